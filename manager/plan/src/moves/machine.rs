@@ -57,7 +57,7 @@ pub(super) enum Transition {
     To(Box<VolumeMove>),
 }
 
-/// Why the volumes could not run on the target. It is asked before the users stop and before the switch, because services and nodes
+/// Why the volumes could not run on the target. It is asked from the stop of the users until the switch, because services and nodes
 /// change during a move.
 type Obstacle<'a> = &'a dyn Fn() -> Option<MoveError>;
 
@@ -98,6 +98,10 @@ impl MoveStep<'_> {
         if !(record.adopt || (is_complete && record.phase() == MovePhase::LastCopy)) {
             self.require(source)?;
         }
+        // The users must not stay stopped for a switch that would be refused, for example because the target's disk hangs.
+        if record.phase() != MovePhase::Copying {
+            self.require_place()?;
+        }
         match (record.phase(), &self.known.user) {
             (MovePhase::Copying, _) if !is_complete => self.unless_stalled(COPY_STALL),
             (MovePhase::Copying, _) if record.adopt => self.advance(MovePhase::Switched),
@@ -110,7 +114,7 @@ impl MoveStep<'_> {
                 self.wait_until(deadline, || format!("task {task} has not ended"))
             }
             (_, Some(task)) => Err(MoveFailure(format!("task {task} was started during the last copy"))),
-            (_, None) if is_complete => self.advance(MovePhase::Switched),
+            (_, None) if is_complete => Ok(self.to(self.in_phase(MovePhase::Switched))),
             (_, None) => {
                 let limit = LAST_COPY_LIMIT.max(record.stopped_at().since(record.started_at()).saturating_mul(2));
                 let reason = || format!("the last copy has taken more than {} s", limit.as_secs());
@@ -156,11 +160,13 @@ impl MoveStep<'_> {
         }
     }
 
+    fn require_place(&self) -> Result<(), MoveFailure> {
+        (self.obstacle)().map_or(Ok(()), |obstacle| Err(MoveFailure(obstacle.to_string())))
+    }
+
     /// Takes a step that interrupts the users, or that can't be undone.
     fn advance(&self, phase: MovePhase) -> Result<Transition, MoveFailure> {
-        if let Some(obstacle) = (self.obstacle)() {
-            return Err(MoveFailure(obstacle.to_string()));
-        }
+        self.require_place()?;
         let stopped_ns = if phase == MovePhase::Stopping { self.now.as_ns() } else { self.record.stopped_ns };
         Ok(self.to(VolumeMove { stopped_ns, ..self.in_phase(phase) }))
     }
@@ -318,6 +324,8 @@ mod tests {
             ("source lost late", LastCopy, |case| case.completes(0).known.source.state = None, Some((Switched, 2))),
             ("a new user", LastCopy, |case| case.completes(0).known.user = Some("db.1".into()), failed),
             ("no place for a user", LastCopy, |case| case.completes(0).is_blocked = true, failed),
+            ("the place is lost", Stopping, |case| case.is_blocked = true, failed),
+            ("the place is lost", LastCopy, |case| case.is_blocked = true, failed),
             ("installed early", LastCopy, |case| _ = case.installs(), None),
             ("not listed yet", Switched, |case| case.installs().known.is_listed = false, None),
             ("installed", Switched, |case| _ = case.installs(), Some((Done, 2))),
