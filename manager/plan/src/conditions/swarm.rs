@@ -109,7 +109,9 @@ fn fragile_quorum(state: &State, observed: &Observations, nodes: &NodeCauses) ->
     let message =
         format!("the swarm loses its quorum if one more manager fails: {reachable} of {voters} are reachable");
     let hint = format!("bring back {}", names(missing.iter().map(|node| node.name())));
-    let found = finding(ConditionKind::FragileQuorum, message).since(first.status().since()).hint(hint);
+    // The time of a node that is ready says nothing about its manager.
+    let since = (first.status().state() != NodeState::Ready).then(|| first.status().since());
+    let found = finding(ConditionKind::FragileQuorum, message).since(since.unwrap_or_default()).hint(hint);
     Some(found.caused_by(nodes.harm(first.id())))
 }
 

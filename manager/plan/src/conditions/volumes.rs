@@ -57,7 +57,7 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
         causes.by_service.extend(services.into_iter().map(|service| (service, id)));
     }
     for (volume, text) in divided(state) {
-        let subject = subject(&volume.id, Some(volume));
+        let subject = subject(state, &volume.id);
         findings.add(Finding::new(&subject, ConditionKind::Ambiguous, text.message).hint(text.hint));
     }
     for volume in state.volumes() {

@@ -420,6 +420,7 @@ fn the_quorum_is_judged_by_what_the_manager_observes() {
         assert_eq!(outline(&report), expected, "{consensus:?} {voters} {absent:?}");
         let word = conditions::of_object(&w.state, &observed, "web").unwrap().selected.remove(0).state;
         assert_eq!(word, if report.current { "healthy" } else { "unknown" });
+        assert!(report.conditions.iter().all(|found| found.since_ns == 0), "all nodes are ready");
         assert_eq!(report.current, consensus == Consensus::Working);
     }
 }
