@@ -326,6 +326,19 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "has exited with 0",
         ),
         (
+            "a service with a published port has ended as its policy allows",
+            |w| {
+                let mut server = spec("server", 1);
+                server.endpoint = crate::world::published(8081, PublishMode::Ingress);
+                never_restart(&mut server);
+                w.start("server", server);
+                w.end(&live(w, "server").id, TaskState::Complete);
+                w.rest(2);
+            },
+            &["server failed!"],
+            "has exited with 0",
+        ),
+        (
             "a reboot has ended a task that is never restarted",
             |w| {
                 let mut once = spec("once", 1);

@@ -110,8 +110,10 @@ impl ExaminedService<'_> {
     /// A job with a schedule has a list of runs for this.
     fn given_up(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
         let task = self.final_task(slot).filter(|_| self.service.runs.is_none())?;
-        let must_run =
-            !self.service.is_job() && self.service.spec().task().restart().condition() == RestartCondition::Any;
+        let spec = self.service.spec();
+        // A program may end by itself if its policy allows that, unless clients expect it at a port.
+        let is_server = spec.endpoint.as_ref().is_some_and(|endpoint| !endpoint.ports.is_empty());
+        let must_run = !spec.is_job() && (is_server || spec.task().restart().condition() == RestartCondition::Any);
         let (end, verb) = match task.observed() {
             TaskState::Complete if must_run => ("has exited with 0", "logs"),
             TaskState::Complete => return None,
