@@ -70,6 +70,10 @@ fn status_names_causes_also_without_a_quorum_and_failures_outlive_their_service(
     let killed = run(&cluster, "service failures --format '{{.Node}} {{.ExitCode}} {{.OutOfMemory}}' greedy")?;
     ensure!(killed == "n4 137 true\n", "{killed}");
 
+    let container = cluster.skep("n4", &["ps", "--quiet"])?;
+    cluster.skep("n4", &["pause", container.trim()])?;
+    wait_for(&cluster, &["db at-risk"])?;
+    cluster.skep("n4", &["unpause", container.trim()])?;
     cluster.lab.fill_disk("n4")?;
     wait_for(&cluster, &["n4 disk-full", "db at-risk < n4 disk-full", "data at-risk < n4 disk-full"])?;
     ensure!(run(&cluster, "status db.1").is_err(), "the task can't write its data");

@@ -28,6 +28,8 @@ pub struct RunState {
     pub(crate) ends: u64,
     /// The container has exited and is going to start: with the daemon, or in the second half of `restart`.
     pub(crate) start_pending: bool,
+    /// A user has paused the container. Only for the status of a task: the kernel has the truth.
+    pub(crate) is_paused: bool,
 }
 
 impl RunState {

@@ -106,6 +106,7 @@ impl Containers {
         let runtime = &self.0.runtime;
         let done = if paused { runtime.pause(&record.id).await } else { runtime.unpause(&record.id).await };
         done.map_err(|error| Error::failed(&format!("container {}", record.name), &error))?;
+        entry.run_state.send_modify(|run_state| run_state.is_paused = paused);
         self.emit(&record, if paused { Action::Pause } else { Action::Unpause });
         Ok(())
     }

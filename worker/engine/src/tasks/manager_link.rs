@@ -152,7 +152,7 @@ impl ManagerLink {
     }
 
     /// Reports the task's status. A task that has ended releases its exclusive resources first.
-    pub(crate) fn report(&mut self, lifecycle: &Lifecycle) {
+    pub(crate) fn report(&mut self, lifecycle: &Lifecycle, is_paused: bool) {
         let (task, command, state) = (self.task().container, lifecycle.next(), lifecycle.task_state());
         if command == Command::Forget || (command == Command::Rest && state.is_terminal()) {
             debug_assert!(
@@ -172,7 +172,7 @@ impl ManagerLink {
             "the states of a task only move forward, but {state:?} follows {:?}",
             self.status
         );
-        let next = is_needed.then(|| status(&task.container.id, state, &lifecycle.facts));
+        let next = is_needed.then(|| status(&task.container.id, state, &lifecycle.facts, is_paused));
         if let Some(next) =
             next.as_ref().filter(|next| self.status.as_ref().is_none_or(|last| last.state != next.state))
         {

@@ -10,7 +10,7 @@ use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
 /// Maximum length of a reported error in characters. Managers refuse statuses over 8 KiB.
 const MAX_ERROR: usize = 1024;
 
-pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts) -> TaskStatus {
+pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts, is_paused: bool) -> TaskStatus {
     let (exit, process) = (facts.exit(), facts.process);
     let (code, oom_killed) = exit.map_or((0, false), |exit| (exit.code, exit.oom_killed));
     let error = match (&facts.failure, state, exit.and_then(|exit| exit.error.as_deref())) {
@@ -18,6 +18,7 @@ pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts) -> Tas
         (None, TaskState::Running | TaskState::Failed, _) if facts.is_unhealthy() => {
             unhealthy_error(facts.failed_probe.as_ref())
         }
+        (None, TaskState::Running, _) if is_paused => "task: its container is paused".to_owned(),
         (None, TaskState::Failed, Some(why)) => format!("task: {NON_ZERO_EXIT} ({code}): {why}"),
         (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Failed, None) => format!("task: {NON_ZERO_EXIT} ({code})"),
@@ -117,7 +118,7 @@ mod tests {
             (exited, Readiness::Ready, true),
         ] {
             let facts = Facts { container, readiness, ..Facts::default() };
-            let told = status("c", TaskState::Running, &facts);
+            let told = status("c", TaskState::Running, &facts, false);
             assert_eq!(told.unready, unready, "{facts:?}");
         }
     }

@@ -80,6 +80,8 @@ impl TaskSteps for NodeSteps {
             ..containers.task_record(&task.container, &image)
         });
         let mut facts = containers.adopt(entry, Ok(state), task.container.was_started).await;
+        let is_paused = facts.container == Container::Running && runtime.is_paused(id);
+        entry.run_state.send_modify(|run_state| run_state.is_paused = is_paused);
         match Namespace::open(&containers.0.networks.node.sandboxes().join(entry.sandbox_id())) {
             Ok(_) => {
                 facts.sandbox = if facts.container == Container::Absent { Sandbox::Open } else { Sandbox::Attached };

@@ -95,7 +95,7 @@ pub(super) fn derive(
             counts: count_tasks(state, service),
         };
         let of_tasks = tasks::derive(&examined).map(|finding| findings.add(finding));
-        for finding in [examined.update(of_tasks), examined.last_run(), examined.closed_ports()]
+        for finding in [examined.update(of_tasks), examined.last_run(), examined.serving_with_error()]
             .into_iter()
             .flatten()
             .chain(examined.dangers())
@@ -197,7 +197,8 @@ impl ExaminedService<'_> {
         Some(found.hint(self.command("runs")))
     }
 
-    fn closed_ports(&self) -> Option<Finding> {
+    /// A task that gets traffic although its published ports are closed, or a user has paused its container.
+    fn serving_with_error(&self) -> Option<Finding> {
         let mut tasks = self.state.tasks_of_service(self.service.id());
         let task = tasks.find(|task| serves(self.state, task) && crate::progress::serves_with_error(task))?;
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));

@@ -107,8 +107,9 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
             }
             let task = self.read_goal();
             let command = self.lifecycle.next();
+            let is_paused = self.executor.entry().run_state.borrow().is_paused;
             if let Some(link) = &mut self.link {
-                link.report(&self.lifecycle);
+                link.report(&self.lifecycle, is_paused);
             }
             if command.is_idle() || command == Command::Forget {
                 self.finish_transition();
@@ -120,7 +121,7 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
                 // A transition that has begun is completed first.
                 (None, _) if self.stop.is_cancelled() => CommandOutcome::DaemonStops,
                 (None, None) if !command.is_idle() => self.begin_transition().await,
-                _ => self.perform(command, task.as_ref()).await,
+                _ => self.perform(command, task.as_ref(), is_paused).await,
             };
             match outcome {
                 CommandOutcome::DaemonStops => return Ended::DaemonStops,
@@ -178,8 +179,10 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
         }
     }
 
-    /// Carries out a command. Requests interrupt only an idle container.
-    async fn perform(&mut self, command: Command, task: Option<&AssignedTask>) -> CommandOutcome {
+    /// Carries out a command. Requests interrupt only an idle container. `is_paused`: what the status of a task says.
+    async fn perform(&mut self, command: Command, task: Option<&AssignedTask>, is_paused: bool) -> CommandOutcome {
+        let mut run_state = self.executor.entry().run_state.subscribe();
+        let pause_changed = async move { run_state.wait_for(|now| now.is_paused != is_paused).await.is_ok() };
         let (request, options) = self.transition.as_ref().map(|it| (it.request, it.options)).unwrap_or_default();
         tracing::debug!(?command, ?request, "next step");
         let work = self.executor.carry_out(command, &mut self.lifecycle, task, request, options);
@@ -194,6 +197,7 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
         let request = tokio::select! {
             outcome = work => return outcome,
             Some(request) = self.requests.recv(), if command.is_idle() => request,
+            true = pause_changed, if task.is_some() && command.is_idle() => return CommandOutcome::Interrupted,
             () = self.stop.cancelled(), if ends_with_daemon => return CommandOutcome::DaemonStops,
         };
         self.accept(*request);

@@ -236,6 +236,7 @@ impl Steps for NodeSteps {
             run_state.error = facts.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
             run_state.exit = Some(exit);
             run_state.ends += 1;
+            run_state.is_paused = false;
             run_state.start_pending = after == AfterRun::Start;
         });
     }
