@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use skep_common::env_file;
 use skep_common::labels::BackupPlan;
+use skep_proto::time::NS_PER_SECOND;
+
+/// A backup may take this long, however soon the next one is due.
+const MIN_OVERRUN_NS: i64 = 60 * NS_PER_SECOND;
 
 /// When the next backup is due, in Unix nanoseconds. A time in the past: now, whether one or several were missed. `since_ns`: the last
 /// attempt, or the creation of the volume.
@@ -15,6 +19,13 @@ pub fn due(plan: &BackupPlan, since_ns: i64, now_ns: i64) -> Option<i64> {
         return Some(now_ns);
     }
     schedule.next(Timestamp::from_nanosecond(since_ns.into()).ok()?)?.as_nanosecond().try_into().ok()
+}
+
+/// Why no backup begins, if the work that has kept its volume busy since `started_ns` has made the schedule miss one.
+pub(crate) fn overrun(plan: &BackupPlan, started_ns: i64, now_ns: i64) -> Option<String> {
+    let missed_ns = due(plan, started_ns, now_ns)?.max(started_ns.saturating_add(MIN_OVERRUN_NS));
+    let started = Timestamp::from_nanosecond(started_ns.into()).ok()?;
+    (now_ns > missed_ns).then(|| format!("the backup or restore that began at {started:.0} has not ended"))
 }
 
 /// Reads the lines `NAME=VALUE` of a file, also with quotes and `export` as in shell scripts.
@@ -30,6 +41,20 @@ mod tests {
 
     fn labels(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
         labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
+    #[test]
+    fn a_backup_overruns_when_the_next_one_is_due_and_a_minute_has_passed() {
+        for (schedule, seconds, expected) in [
+            ("0 * * * *", 3599, false),
+            ("0 * * * *", 3601, true),
+            ("* * * * * *", 59, false),
+            ("* * * * * *", 61, true),
+        ] {
+            let labels = labels(&[("skep.backup.target", "/backup"), ("skep.backup.schedule", schedule)]);
+            let plan = BackupPlan::parse(&labels).unwrap().unwrap();
+            assert_eq!(overrun(&plan, 0, seconds * NS_PER_SECOND).is_some(), expected, "{schedule}, {seconds} s");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ mod restore;
 mod run;
 mod schedule;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,8 +44,8 @@ struct Inner {
     id_file: std::path::PathBuf,
     histories: Histories,
     opened: Instant,
-    /// Volumes that are being backed up or restored.
-    busy: Mutex<BTreeSet<String>>,
+    /// Volumes that are being backed up or restored, and since when, in Unix nanoseconds.
+    busy: Mutex<BTreeMap<String, i64>>,
     /// A schedule or a history has changed.
     changed: Notify,
     stop: CancellationToken,
@@ -144,9 +144,11 @@ impl Backups {
     }
 
     fn start(&self, volume: &str) -> Result<Busy> {
-        if !self.0.busy.lock().insert(volume.to_owned()) {
+        let mut busy = self.0.busy.lock();
+        if busy.contains_key(volume) {
             return Err(Error::Conflict(format!("volume {volume} is being backed up or restored; wait for its end")));
         }
+        busy.insert(volume.to_owned(), now_ns());
         Ok(Busy(self.clone(), volume.to_owned()))
     }
 

@@ -16,7 +16,7 @@ use crate::{command, plan};
 
 /// Maximum time between two checks of the schedules.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// The same while the secrets of a schedule are missing, so that the status soon shows the repair.
+/// The same while the secrets of a schedule are missing or a backup runs, so that the status soon shows a repair or an overrun.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
 /// Time that the application of a volume gets to start before the commands of a new schedule run in it. The volume may just have
 /// moved here, or a deployment may have replaced its task.
@@ -48,7 +48,7 @@ impl Backups {
             let mut pause = self.run_due(&mut refused, &mut first_seen).await;
             let this = self.clone();
             let Some(Ok(now)) = stop.run_until_cancelled(spawn_blocking(move || this.failures())).await else { return };
-            if now.iter().any(|failure| failure.started_ns == 0) {
+            if now.iter().any(|failure| failure.started_ns == 0) || !self.0.busy.lock().is_empty() {
                 pause = pause.min(REPAIR_INTERVAL);
             }
             failed.send_if_modified(|before| std::mem::replace(before, now) != *before);
@@ -61,13 +61,18 @@ impl Backups {
         }
     }
 
-    /// The schedules that have failed, or will fail for lack of their secrets. Blocks.
+    /// The schedules that have failed, will fail for lack of their secrets, or wait for a backup that does not end. Blocks.
     fn failures(&self) -> Vec<FailedSchedule> {
-        let obstacle = |plan: &BackupPlan| location(plan, None).err().map(|error| error.to_string());
+        let (busy, now) = (self.0.busy.lock().clone(), now_ns());
         let volumes = self.0.engine.volumes().list().into_iter();
-        volumes
-            .filter_map(|it| FailedSchedule::of(&it.name, &it.labels, self.history(&it.name).as_ref(), obstacle))
-            .collect()
+        let failures = volumes.filter_map(|volume| {
+            let obstacle = |plan: &BackupPlan| match location(plan, None) {
+                Ok(_) => plan::overrun(plan, *busy.get(&volume.name)?, now),
+                Err(error) => Some(error.to_string()),
+            };
+            FailedSchedule::of(&volume.name, &volume.labels, self.history(&volume.name).as_ref(), obstacle)
+        });
+        failures.collect()
     }
 
     /// Starts the backups that are due. Returns the time until the next check. `refused`: volumes whose labels are not
@@ -104,7 +109,7 @@ impl Backups {
                 pause = pause.min(Duration::from_nanos(left));
                 continue;
             }
-            let is_busy = |busy: &BTreeSet<String>| busy.len() >= MAX_PARALLEL || busy.contains(&volume.name);
+            let is_busy = |busy: &BTreeMap<String, i64>| busy.len() >= MAX_PARALLEL || busy.contains_key(&volume.name);
             if is_busy(&self.0.busy.lock()) {
                 // The schedules are checked again after each backup.
                 continue;
