@@ -108,7 +108,9 @@ fn last_move(
     }
     let failed = volume.last_move.as_ref().filter(|last| last.phase() == MovePhase::Failed)?;
     let at = UnixTime::from_ns(failed.checked_ns);
-    let found =
-        finding(ConditionKind::MoveFailed, &explained("stays there, because its move has failed", &failed.error));
+    let found = finding(
+        ConditionKind::MoveFailed,
+        &explained("stays there; its last move ended with this error", &failed.error),
+    );
     (now.since(at) < FAILED_MOVE_SHOWN).then(|| found.notice().since(at))
 }
