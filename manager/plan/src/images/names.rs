@@ -52,17 +52,26 @@ fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &
         }
         // No user has asked for this change, so it never replaces a build.
         ImageNaming::Found => old.is_none_or(|old| old.in_registry && in_registry && !has_digest),
-        // Other nodes keep an image that is in use. Without its name, a deployment would return to an older one.
-        ImageNaming::Removed => has_digest && !used.contains(&image.digest),
+        // Other nodes keep an image that is in use, and a registry keeps its own. Without their names, a deployment would return to
+        // an older build.
+        ImageNaming::Removed => {
+            let hides_build = old.is_some_and(|old| old.in_registry) && name.earlier.iter().any(|old| !old.in_registry);
+            has_digest && !used.contains(&image.digest) && !hides_build
+        }
     };
     if !applies {
         return None;
     }
-    let newest = (naming != ImageNaming::Removed).then(|| NamedImage { in_registry, ..image.clone() });
+    let newest = if naming == ImageNaming::Removed {
+        // A manager may still have the name for an image that is older than the one that services run.
+        name.earlier.iter().find(|old| used.contains(&old.digest)).cloned()
+    } else {
+        Some(NamedImage { in_registry, ..image.clone() })
+    };
     let earlier = name.newest.take().into_iter().chain(std::mem::take(&mut name.earlier));
     // A push changes the digest, so an image that services use by its former digest is still in no registry.
     let is_newest = |old: &NamedImage| {
-        newest.as_ref().is_some_and(|new| new.digest == old.digest && (old.in_registry || !in_registry))
+        newest.as_ref().is_some_and(|new| new.digest == old.digest && (old.in_registry || !new.in_registry))
     };
     let kept = earlier.filter(|old| !is_newest(old)).enumerate();
     let kept = kept.filter(|(age, old)| *age < MAX_UNUSED || used.contains(&old.digest));

@@ -223,7 +223,10 @@ fn a_name_means_the_image_that_got_it_last() {
         (2, Removed, true, None),
         (4, Made, true, Some((4, false))),
         (4, Removed, false, Some((4, false))),
+        (6, Made, true, Some((6, false))),
+        (6, Removed, true, Some((4, false))),
         (3, Registry, true, Some((3, true))),
+        (3, Removed, false, Some((3, true))),
         (1, Made, true, Some((1, false))),
     ] {
         assert_eq!(name(&mut w, "docker.io/library/api", n, "node0", naming), is_changed, "{n} {naming:?}");
