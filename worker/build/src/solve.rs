@@ -317,7 +317,6 @@ impl Context {
         // This node may have an older image with the name, and so may a registry.
         if !self.options.pull
             && !is_id
-            && !name.contains('@')
             && let Some(id) = self.facilities.swarm_image(name).await.map_err(StepError::from)?
             && let Some(found) = self.local_image(&id, platform).await?
         {

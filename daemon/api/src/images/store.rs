@@ -124,6 +124,7 @@ impl Images {
 
     /// Adds a reference to an image.
     pub(crate) async fn tag(&self, name: &str, reference: &str) -> Result<(), ApiError> {
+        self.follow_swarm(name).await?;
         let (name, tagged) = (self.stored(name).await?, reference.to_owned());
         self.blocking(move |store| store.tag(&name, &tagged)).await?;
         let image = self.inspect(reference).await?;

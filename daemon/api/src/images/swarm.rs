@@ -68,6 +68,9 @@ impl Images {
     /// The id of the image that was last built or loaded under this name on any manager, after copying it to this node. `None`:
     /// there is none for this architecture. Without a leader there is none either: a build then can't give its result a name.
     pub(crate) async fn fetch_newest(&self, name: &str) -> Result<Option<String>, ApiError> {
+        if name.contains('@') {
+            return Ok(None);
+        }
         let Ok(Some(named)) = self.nodes.named_image(name).await else { return Ok(None) };
         if named.in_registry || named.architecture != skep_image::host_architecture() {
             return Ok(None);
@@ -81,6 +84,17 @@ impl Images {
             })?;
         }
         Ok(Some(named.id))
+    }
+
+    /// Gives a name of this node to the swarm's newest build with that name. Otherwise `tag` and `push` would make an older image of
+    /// this node the newest one.
+    pub(super) async fn follow_swarm(&self, name: &str) -> Result<(), ApiError> {
+        let Some(id) = self.fetch_newest(name).await? else { return Ok(()) };
+        let name = name.to_owned();
+        let update = move |store: &Store| {
+            if store.resolve(&name).is_ok_and(|own| own.id == id) { Ok(()) } else { store.tag(&id, &name) }
+        };
+        self.blocking(update).await
     }
 
     /// An image of this node, as the swarm stores it.

@@ -90,6 +90,7 @@ impl Images {
         Ok(streamed(updates, async move {
             progress.line(format!("The push refers to repository [{}]", name.repository())).await;
             for name in &names {
+                this.follow_swarm(&name.familiar()).await?;
                 let source = this.stored(&name.familiar()).await?;
                 this.registries.push(&source, name, &credentials, &progress).await?;
                 this.publish_names(&source, &[name.familiar()], ImageNaming::Registry).await?;

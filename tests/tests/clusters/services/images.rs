@@ -130,12 +130,15 @@ fn the_image_that_runs_is_the_one_that_was_meant() -> Result<()> {
     ensure!(shop.nodes_with(&of_worker) == ["n3"] && shop.nodes_with("whoami") == NODES);
 
     // A build starts from the newest base image, and the same files give the same image on each manager.
-    shop.build("n1", 4, 0)?;
+    let fourth = shop.build("n1", 4, 0)?;
     fs::write(shop.files.path().join("Dockerfile"), "FROM api\nCOPY data /copy\n")?;
     fs::write(shop.files.path().join("compose.yaml"), STACK.replace("image: api", "build: ."))?;
     shop.deploy("n2")?;
     shop.task_with(4)?;
     let again = shop.deploy("n1")?;
     ensure!(again.contains("is unchanged"), "{again}");
+    shop.build("n2", 5, 0)?;
+    shop.run("n1", "tag api release")?;
+    ensure!(shop.run("n1", "images --quiet release")?.trim() != fourth, "the tag has the older image of n1");
     shop.cluster.down()
 }
