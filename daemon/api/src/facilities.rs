@@ -224,6 +224,9 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// The image that last got this name on a manager. `None` on workers.
     fn named_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<v1::NamedImage>, ApiError>>;
 
+    /// The name of the node that has the only copy of a build, if that node is down or has left. `None` on workers.
+    fn absent_holder(&self, image: &v1::NamedImage) -> Option<String>;
+
     /// Stores in the swarm what has happened to names of images on this node. Does nothing on workers.
     fn change_image_names(&self, changes: Vec<v1::ImageNameChange>) -> BoxFuture<'_, Result<(), ApiError>>;
 

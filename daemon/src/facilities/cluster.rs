@@ -108,6 +108,10 @@ impl OtherNodes for ClusterFacility {
         Box::pin(super::swarm_images::named(&self.0, name))
     }
 
+    fn absent_holder(&self, image: &NamedImage) -> Option<String> {
+        skep_plan::images::absent_holder(&self.0.manager()?.store().view().state, image)
+    }
+
     fn change_image_names(&self, changes: Vec<ImageNameChange>) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(super::swarm_images::change_names(&self.0, changes))
     }

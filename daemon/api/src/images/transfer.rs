@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
+use skep_common::Hinted;
 use skep_image::reference::by_content;
 use skep_image::{Digest, Platform, Reference};
 use skep_proto::v1::ImageNaming;
@@ -137,6 +138,15 @@ impl Images {
             return Ok(self.local(name.to_owned()).await);
         }
         if let Some(named) = self.nodes.named_image(name).await? {
+            if let Some(node) = self.nodes.absent_holder(&named)
+                && self.digest_here(&named.id).await.is_none()
+            {
+                let message = format!("image {name} was last built or loaded on node {node}, which is not available");
+                return Err(ApiError::unavailable(Hinted::new(
+                    message,
+                    "start that node, or build or load the image on this one",
+                )));
+            }
             let in_registry = named.in_registry;
             return Ok(Some((swarm::distribution(named)?, in_registry)));
         }

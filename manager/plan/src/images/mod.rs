@@ -8,8 +8,10 @@ use std::collections::BTreeSet;
 
 use skep_proto::id::{ImageNameId, NodeId};
 use skep_proto::image;
-use skep_proto::v1::{ContainerSpec, ServiceSpec};
+use skep_proto::v1::{ContainerSpec, NamedImage, NodeState, ServiceSpec};
 use skep_state::State;
+
+use crate::nodes::node_state;
 
 /// The digits of an id or a digest that lists show.
 const SHORT_DIGITS: usize = 12;
@@ -41,6 +43,17 @@ pub fn may_get(state: &State, node_id: &NodeId, digest: &str) -> bool {
         || requests::of_node(state, node_id).iter().flat_map(|request| &request.images).any(has_digest)
         || copies::of_node(state, node_id).iter().any(is_copy)
         || crate::moves::needs_image(state, node_id, digest)
+}
+
+/// The host name of the node on which an image was built or loaded, if it is down and no other node keeps a copy. A node that has
+/// left is named by its id.
+pub fn absent_holder(state: &State, image: &NamedImage) -> Option<String> {
+    let holder = match state.node(NodeId::new(&image.node_id)) {
+        Some(node) if node_state(&node) != NodeState::Down => return None,
+        Some(node) => node.description().hostname.clone(),
+        None => image.node_id.clone(),
+    };
+    (!image.in_registry && !used(state).contains(&image.digest)).then_some(holder)
 }
 
 /// How `docker images` shows the image of a container: its id if the swarm knows it, else the start of its digest, which

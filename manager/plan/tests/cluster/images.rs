@@ -258,6 +258,16 @@ fn the_answer_of_a_registry_replaces_a_pulled_image_but_no_build() {
 }
 
 #[test]
+fn a_build_that_nothing_uses_is_lost_with_its_node() {
+    let mut w = upgraded(1, 1);
+    w.start("web", pinned(1));
+    for (n, node, expected) in [(2, "node0", None), (2, "gone", Some("gone")), (1, "gone", None)] {
+        let image = NamedImage { digest: digest(n), node_id: node.into(), ..NamedImage::default() };
+        assert_eq!(images::absent_holder(&w.state, &image).as_deref(), expected, "{n} {node}");
+    }
+}
+
+#[test]
 fn names_and_their_earlier_images_are_limited_and_used_ones_stay() {
     let mut w = upgraded(1, 1);
     w.start("web", pinned(1));
