@@ -235,9 +235,11 @@ impl Images {
         answer.map_err(|_| Status::unavailable("the manager does not answer"))?.map(drop)
     }
 
+    /// An image that has lost a layer counts as missing, so that a transfer repairs it before an update stops a task.
     async fn has(&self, name: &str) -> bool {
         let (store, name) = (Arc::clone(self.registries.store()), name.to_owned());
-        tokio::task::spawn_blocking(move || store.resolve(by_content(&name)).is_ok()).await.unwrap_or_default()
+        let is_complete = move || store.resolve(by_content(&name)).and_then(|image| store.layers(&image.id)).is_ok();
+        tokio::task::spawn_blocking(is_complete).await.unwrap_or_default()
     }
 
     fn manager(&self) -> Option<DispatcherClient<Channel>> {

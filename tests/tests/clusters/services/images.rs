@@ -137,6 +137,12 @@ fn the_image_that_runs_is_the_one_that_was_meant() -> Result<()> {
     shop.task_with(4)?;
     let again = shop.deploy("n1")?;
     ensure!(again.contains("is unchanged"), "{again}");
+
+    // A node gets a lost layer again.
+    shop.in_data_dir("n3", "rm -r images/layers/$(ls -t images/layers | head -n 1)")?;
+    shop.run("n1", "service update --force shop_api")?;
+
+    // A new name is for the newest build, and not for the manager's own.
     shop.build("n2", 5, 0)?;
     shop.run("n1", "tag api release")?;
     ensure!(shop.run("n1", "images --quiet release")?.trim() != fourth, "the tag has the older image of n1");
