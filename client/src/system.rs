@@ -140,7 +140,10 @@ impl System<'_> {
     /// Reads an object of any kind as the node sends it. `size`: a container's files are measured.
     pub async fn inspect(self, kind: ObjectKind, name: &str, size: bool) -> Result<Value> {
         let suffix = if matches!(kind, ObjectKind::Container | ObjectKind::Image) { "/json" } else { "" };
-        let path = format!("/{kind}s/{}{suffix}", escape(name));
+        let path = match kind {
+            ObjectKind::Volume => crate::volumes::path(name),
+            _ => format!("/{kind}s/{}{suffix}", escape(name)),
+        };
         self.0.get(path).query_each("size", size.then_some(true)).json().await
     }
 

@@ -58,9 +58,14 @@ impl Volumes<'_> {
 }
 
 fn move_path(volume: &str) -> String {
-    format!("/swarm/moves/{}", escape(volume))
+    format!("/swarm/moves/{}", escape_name(volume))
 }
 
 pub(crate) fn path(volume: &str) -> String {
-    format!("/volumes/{}", escape(volume))
+    format!("/volumes/{}", escape_name(volume))
+}
+
+/// The slashes in the name of a service's directory, `db:/srv`, are no part of the route.
+fn escape_name(volume: &str) -> String {
+    if volume.contains(":/") { escape(volume).replace('/', "%2F") } else { escape(volume) }
 }

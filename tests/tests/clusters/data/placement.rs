@@ -90,5 +90,19 @@ fn data_is_never_split_or_left_behind() -> Result<()> {
     eventually("an unused volume", || on("n2", "volume rm site_html"))?;
     deploy("node.hostname==n1", "{}")?;
     ensure!(skep("exec site_app ls /html")?.is_empty());
+
+    // A directory that a task has used is not replaced by an empty one, until the user frees the service from it.
+    let directory = path("files");
+    let mount = format!("type=bind,src={directory},dst=/files,bind-create-src");
+    skep(&format!("service create --detach --name files --stop-signal KILL --mount {mount} busybox sleep 1000"))?;
+    eventually("the task", || skep("exec files true"))?;
+    skep("service scale files=0")?;
+    fs::remove_dir(&directory)?;
+    skep("service scale --detach files=1")?;
+    shows("service ps --no-trunc files", "bind source path does not exist")?;
+    skep("service scale files=0")?;
+    eventually("an unused directory", || skep(&format!("volume rm files:{directory}")))?;
+    skep("service scale --detach files=1")?;
+    eventually("a new directory", || Ok(fs::metadata(&directory)?))?;
     cluster.down()
 }
