@@ -149,7 +149,7 @@ pub(crate) async fn remove(
         Err(Error::NoVolume(_)) if params.flag("force") => {}
         // Only the record of a missing volume is left, and ended tasks may still name it.
         Err(Error::NoVolume(_) | Error::Conflict(_)) if was_forgotten => {}
-        removed => removed?,
+        removed => removed.map_err(|refusal| engine.containers().explain_use(&name, refusal))?,
     }
     engine.volumes().wait_until_reported().await;
     Ok(StatusCode::NO_CONTENT)

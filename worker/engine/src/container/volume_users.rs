@@ -31,6 +31,22 @@ impl Containers {
         Err(Error::conflict(message, "stop these containers first, or scale their service to 0"))
     }
 
+    /// Adds what helps to the refusal to remove a volume, if only the containers of ended tasks have it. They are kept for their logs.
+    pub fn explain_use(&self, volume: &str, refusal: Error) -> Error {
+        let ended_task = |id: &String| {
+            let user = self.inspect(id).ok()?;
+            (user.owner.is_task() && !user.run_state.phase.is_running()).then(|| user.record.name.clone())
+        };
+        let names: Option<Vec<String>> = self.0.volumes.users(volume).iter().map(ended_task).collect();
+        match (refusal, names) {
+            (Error::Conflict(message), Some(names)) if !names.is_empty() => {
+                let hint = "only ended tasks have it; if no service needs its data, remove them first";
+                Error::conflict(message, format!("{hint}: skep rm {}", names.join(" ")))
+            }
+            (refusal, _) => refusal,
+        }
+    }
+
     /// Protects the volumes of tasks that an earlier daemon has started. A worker adopts these tasks later, or not at all while the
     /// manager is locked or its identity is damaged. Removes the anonymous volumes of tasks that have no container.
     pub(crate) async fn recover_task_volumes(&self) {
