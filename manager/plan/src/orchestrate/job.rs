@@ -1,4 +1,5 @@
-//! Jobs: a task in each slot has to succeed once. A change of the task specification starts a new run of the job.
+//! Jobs: a task in each slot has to succeed once. A change of the task specification starts a new run of the job, once the
+//! tasks of the last one have ended.
 
 use std::sync::Arc;
 
@@ -9,8 +10,14 @@ use crate::drain::stop;
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, create_task};
 use crate::slot_key::SlotKey;
 
-/// Stops tasks of earlier runs and surplus tasks, and removes them from `tasks`.
-pub(crate) fn stop_outdated(draft: &mut Draft<'_>, service: &Service, tasks: &mut Vec<&Arc<Task>>) {
+/// Stops tasks of earlier runs and surplus tasks, and removes them from `tasks`. Returns those of earlier runs that may still work.
+pub(crate) fn stop_outdated<'a>(
+    draft: &mut Draft<'_>,
+    service: &Service,
+    tasks: &mut Vec<&'a Arc<Task>>,
+) -> Vec<&'a Arc<Task>> {
+    let is_earlier = |task: &&Arc<Task>| task.spec_version != service.spec_version && task.occupies_node();
+    let earlier = tasks.iter().copied().filter(is_earlier).collect();
     tasks.retain(|task| {
         let current = service.is_in_run(task);
         if !current && !task.observed().is_terminal() {
@@ -18,6 +25,7 @@ pub(crate) fn stop_outdated(draft: &mut Draft<'_>, service: &Service, tasks: &mu
         }
         current
     });
+    earlier
 }
 
 /// Creates tasks until `total_completions` of them have succeeded, at most `max_concurrent` at a time.

@@ -26,7 +26,7 @@ use crate::constraint::Class;
 use crate::dirty::{Dirty, DirtyServices, Outcome};
 use crate::draft::Draft;
 use crate::drain::stop;
-use crate::orchestrate::reconcile::{leave_unsuitable_nodes, reconcile_node, reconcile_nodes, update_state};
+use crate::orchestrate::reconcile::{awaits_end, leave_unsuitable_nodes, reconcile_node, reconcile_nodes, update_state};
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
 use crate::slot_key::{OwnedSlotKey, SlotKey};
 pub use canonical::{canonical, replaces_tasks, same_meaning};
@@ -127,7 +127,11 @@ fn reconcile_service(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>
     }
     let mut tasks: Vec<&Arc<Task>> = view.tasks_of_service(service.id()).collect();
     if service.is_job() {
-        job::stop_outdated(draft, service, &mut tasks);
+        let earlier = job::stop_outdated(draft, service, &mut tasks);
+        // Two versions of a migration must not work at the same time.
+        if awaits_end(draft, view, service, &earlier) {
+            return false;
+        }
     }
     if service.has_run {
         return false;

@@ -1,5 +1,7 @@
 //! Steps that services and the runs of jobs have in common: they bring the tasks of one slot in line with its node.
 
+use std::sync::Arc;
+
 use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskChange, TaskState};
 use skep_state::State;
 
@@ -107,7 +109,7 @@ pub(crate) fn update_state(draft: &mut Draft<'_>, view: &State, service: &Servic
     }
     if let [task] = slot.live[..]
         && is_held(task)
-        && !awaits_end(draft, view, service, slot)
+        && !awaits_end(draft, view, service, &slot.stopping)
     {
         let running = TaskState::Running.into();
         draft.change_task(TaskChange { id: task.id.clone(), desired_state: Some(running), ..TaskChange::default() });
@@ -120,10 +122,10 @@ fn is_held(task: &Task) -> bool {
     task.desired_state() == TaskState::Ready
 }
 
-/// Whether the next task of a slot has to wait. It starts after the last one has ended, or after a timeout.
-fn awaits_end(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &Slot<'_>) -> bool {
+/// Whether the successors of these tasks have to wait. They start after the last one has ended, or after a timeout.
+pub(crate) fn awaits_end(draft: &mut Draft<'_>, view: &State, service: &Service, stopping: &[&Arc<Task>]) -> bool {
     let timeout = slots::STOP_TIMEOUT + defaults::stop_grace(service);
-    for task in slot.stopping.iter().filter(|t| !is_lost(view, t) && !is_stuck(view, service, t)) {
+    for task in stopping.iter().filter(|t| !is_lost(view, t) && !is_stuck(view, service, t)) {
         let since = if task.drain_version == 0 { draft.now } else { task.drained_at() };
         if draft.now < since + timeout {
             draft.wake_at(since + timeout);
@@ -137,7 +139,7 @@ fn state_of(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &Slot<
     if !slot.live.is_empty() {
         return SlotState::Live;
     }
-    if awaits_end(draft, view, service, slot) {
+    if awaits_end(draft, view, service, &slot.stopping) {
         return SlotState::Stopping;
     }
     match slot.newest {

@@ -202,3 +202,16 @@ fn a_deployment_waits_for_a_task_with_closed_ports_and_then_names_it() {
         assert!(ended.is_good() && ended.problems.concat().contains(CLOSED) != opens, "{ended:#?}");
     }
 }
+
+#[test]
+fn a_job_runs_again_only_when_its_last_run_has_ended() {
+    let mut shop = Shop::new();
+    shop.send(&request(document([job("migrate", "endless")]))).unwrap();
+    (0..3).for_each(|_| shop.turn(500));
+    shop.send(&request(document([job("migrate", "2")]))).unwrap();
+    shop.take_steps();
+    shop.w.settle();
+    let tasks = shop.w.tasks(&shop.id("migrate"));
+    assert!(tasks.len() == 1 && tasks[0].observed() == TaskState::Running, "{tasks:#?}");
+    assert!(shop.finish(2).is_good());
+}
