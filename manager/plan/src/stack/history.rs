@@ -1,8 +1,10 @@
 //! The revisions of a stack: how a deployment starts and ends, and where a rollback leads.
 
+use std::sync::Arc;
+
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    DeploymentResult, Stack, StackChange, StackDeployment, StackObject, StackRevision, StackStep, StackWork,
+    DeploymentResult, Service, Stack, StackChange, StackDeployment, StackObject, StackRevision, StackStep, StackWork,
 };
 use skep_state::State;
 
@@ -154,9 +156,20 @@ pub(super) fn roll_back(
         is_rollback: true,
     };
     let mut preview = preview::run(state, goal, deployment.started_at(), ids)?;
+    if !stack.deployments.iter().any(|kept| kept.is_good() && kept.origin == target.origin) {
+        check_skipped_jobs(&preview, target.number)?;
+    }
     if !target.is_good() && !target.cause.is_empty() {
         preview.notes.push(format!("revision {} was never deployed completely: {}", target.number, target.cause));
     }
     start(state, stack, deployment, (&content, skipped), &preview);
     Ok(preview)
+}
+
+/// Refuses a rollback that changes a job, for a revision that was never good. It would count the job as done, and start what waits for it.
+fn check_skipped_jobs(preview: &Preview, revision: u64) -> Result<(), Error> {
+    let is_skipped = |job: &&Arc<Service>| job.has_run && !job.removing && preview.changes_service(job.name());
+    let Some(job) = preview.after.services().find(is_skipped) else { return Ok(()) };
+    let message = format!("revision {revision} was never deployed completely, and a rollback would not run its job {}", job.name());
+    Err(Error::refused(message, "deploy the files of that revision again"))
 }

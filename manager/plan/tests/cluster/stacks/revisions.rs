@@ -228,3 +228,13 @@ fn failures_do_not_displace_the_good_revisions() {
         assert_eq!(shop.image("web"), expected);
     }
 }
+
+#[test]
+fn no_rollback_skips_a_job_that_has_never_succeeded() {
+    let mut shop = Shop::new();
+    let version = |image| document([job("migrate", image), after(service("web", "1"), "migrate", Completed)]);
+    shop.deploy(version("1"));
+    assert_eq!(shop.run(&request(version(BROKEN))).result(), DeploymentResult::RolledBack);
+    let refusal = shop.send(&rollback(2)).unwrap_err().to_string();
+    assert!(refusal.contains("would not run its job migrate"), "{refusal}");
+}
