@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use skep_proto::id::ServiceId;
 use skep_proto::time::{UnixTime, duration};
+use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    DependencyCondition, DeploymentResult, Service, Stack, StackDeployment, StackService, StackStep, StackWork,
+    DependencyCondition, DeploymentResult, Service, Stack, StackDeployment, StackObject, StackService, StackStep, StackWork,
 };
 use skep_state::State;
 
@@ -17,6 +18,7 @@ use super::verdict::{self, DeploymentFailure, STALL_TIMEOUT, Verdict, Watch};
 use super::{RoundTimes, content, history};
 use crate::defaults;
 use crate::orchestrate::replaces_tasks;
+use crate::orchestrate::slots::STOP_TIMEOUT;
 
 /// The author of what the managers do without a request.
 const MANAGERS: &str = "managers";
@@ -121,6 +123,9 @@ fn take_steps(
             history::list(&mut deployment.problems, &stays);
         }
     }
+    if let Some(until) = removal_deadline(&batch.state, stack, &work.removals, times).filter(|at| *at > times.now) {
+        return Err(Halt::Waits(Some(until)));
+    }
     for verdict in verdicts.values() {
         match verdict {
             Verdict::Ready { .. } | Verdict::Converging { .. } => {}
@@ -159,6 +164,14 @@ fn wait_for_writer(
     let former = service.name();
     let cause = format!("service {name} can't use {data}: tasks of the removed service {former} do not stop");
     Err(Halt::Failed(DeploymentFailure::because(cause)))
+}
+
+/// Until when a deployment waits for the tasks of the services that it has removed. `None`: they have stopped.
+fn removal_deadline(state: &State, stack: &str, removals: &[StackObject], times: RoundTimes) -> Option<UnixTime> {
+    let removed = state.services().filter(|service| service.removing && content::stack_of(service) == Some(stack));
+    let removed = removed.filter(|service| removals.contains(&StackObject::new(Kind::Service, service.name())));
+    let start = |service: &Service| service.meta().updated_at().max(times.elected_at);
+    removed.map(|service| start(service) + defaults::stop_grace(service) + STOP_TIMEOUT).max()
 }
 
 /// Fails if a service has failed that the deployment has changed. Another one that fails does not prevent deployments: it is a problem

@@ -129,7 +129,7 @@ fn a_rollback_restores_what_was_pruned_removes_what_was_added_and_runs_no_job() 
     shop.deploy(document([job("migrate", "1"), service("web", "1")]));
     let third = with_objects(document([job("migrate", "3"), service("new", "1")]), "third", "three");
     assert!(shop.run(&DeployStackRequest { prune: true, ..request(third) }).is_good());
-    assert!(shop.service("old").is_none() && shop.w.state.find_secret("first").is_err());
+    assert!(shop.w.state.find_service("old").is_err() && shop.w.state.find_secret("first").is_err());
     (0..5).for_each(|_| shop.turn(500));
     let runs = shop.tasks("migrate");
     let returned = shop.run(&rollback(0));
