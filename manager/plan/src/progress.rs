@@ -119,6 +119,10 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
         (_, Some(task)) => {
             format!("a task failed and the restart policy does not start it again: {}", error_of(task))
         }
+        // Clients expect the program at its ports.
+        _ if !finished.is_empty() && !service.is_job() && !service.spec().endpoint().ports.is_empty() => {
+            "a task with published ports has exited with 0, and the restart policy does not start it again".to_owned()
+        }
         _ => String::new(),
     };
     let present = (live.len() + finished.len()) as u64;

@@ -8,7 +8,7 @@ use skep_proto::v1::DeploymentResult::{Deployed, Failed, Replaced, RolledBack};
 use skep_proto::v1::*;
 
 use super::{BROKEN, Shop, after, document, job, request, service, with, with_objects};
-use crate::world::{SECOND, container, scale, task};
+use crate::world::{SECOND, container, published, scale, task};
 
 fn on_failure(service: StackService, failure_action: FailureAction) -> StackService {
     let config = UpdateConfig { parallelism: 1, failure_action: failure_action.into(), ..UpdateConfig::default() };
@@ -214,4 +214,18 @@ fn a_job_runs_again_only_when_its_last_run_has_ended() {
     let tasks = shop.w.tasks(&shop.id("migrate"));
     assert!(tasks.len() == 1 && tasks[0].observed() == TaskState::Running, "{tasks:#?}");
     assert!(shop.finish(2).is_good());
+}
+
+#[test]
+fn a_deployment_starts_a_server_that_has_exited_with_0() {
+    let mut shop = Shop::new();
+    let server = with(service("web", "1"), |spec| {
+        task(spec).restart.as_mut().unwrap().set_condition(RestartCondition::OnFailure);
+        spec.endpoint = published(80, PublishMode::Ingress);
+    });
+    shop.deploy(document([server.clone()]));
+    shop.w.end(shop.tasks("web").first().unwrap(), TaskState::Complete);
+    shop.turn(500);
+    shop.deploy(document([server]));
+    assert_eq!(shop.w.ready(&shop.id("web")).len(), 1);
 }
