@@ -199,11 +199,16 @@ async fn follow(client: &Client, stack: &str, answer: &DeployAnswer, detach: boo
     let revision = answer.revision;
     match answer.decision {
         DeployDecision::Planned | DeployDecision::Unconfirmed => return Ok(()),
-        DeployDecision::Unchanged if answer.problems.is_empty() => {
-            return line(format!("Stack {stack} is unchanged: it has revision {revision}"));
-        }
         DeployDecision::Unchanged => {
-            return Err(watch::with_problems(stack, &format!("stack {stack} is unchanged"), &answer.problems));
+            let mut problems = answer.problems.clone();
+            if problems.is_empty() {
+                problems = watch::critical_conditions(client, stack).await;
+            }
+            ensure!(
+                problems.is_empty(),
+                watch::with_problems(stack, &format!("stack {stack} is unchanged"), &problems)
+            );
+            return line(format!("Stack {stack} is unchanged: it has revision {revision}"));
         }
         DeployDecision::InProgress => line(format!("Revision {revision} of stack {stack} is already being deployed"))?,
         DeployDecision::Started => line(format!("Deploying revision {revision} of stack {stack}"))?,

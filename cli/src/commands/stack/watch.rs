@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use skep_client::{Client, OrNone};
 use skep_common::Hinted;
+use skep_model::conditions::Severity;
 use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails, StackProgress};
 
 use crate::ui::bars::Bars;
@@ -65,6 +66,13 @@ pub(super) fn with_problems(stack: &str, state: &str, problems: &[String]) -> an
     Hinted::new(message, format!("\"skep status {stack}\" shows whether that is still so")).into()
 }
 
+/// The critical conditions of a stack, such as a full disk under its database. Empty also if the node does not tell them.
+pub(super) async fn critical_conditions(client: &Client, stack: &str) -> Vec<String> {
+    let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
+    let critical = conditions.into_iter().filter(|it| it.object.stack == stack && it.severity == Severity::Critical);
+    critical.map(|condition| condition.message).take(MAX_REMARKS).collect()
+}
+
 /// Asks for a stack until the node answers. `None`: it does not exist.
 async fn read(client: &Client, stack: &str) -> Result<Option<StackDetails>> {
     let started = Instant::now();
@@ -106,6 +114,8 @@ impl<'a> DeploymentWatcher<'a> {
             DeploymentResult::Deployed if own.problems.is_empty() => {
                 let restores =
                     own.restores.map(|to| format!(", with the content of revision {to}")).unwrap_or_default();
+                // The result may be old, and does not depend on what has happened since.
+                critical_conditions(self.client, stack).await.iter().for_each(|text| output::warning(text));
                 let deployed = Tone::Good.paint("deployed");
                 return self.print(&format!("Revision {revision} of stack {stack} is {deployed}{restores}"));
             }

@@ -26,7 +26,9 @@ use crate::constraint::Class;
 use crate::dirty::{Dirty, DirtyServices, Outcome};
 use crate::draft::Draft;
 use crate::drain::stop;
-use crate::orchestrate::reconcile::{awaits_end, leave_unsuitable_nodes, reconcile_node, reconcile_nodes, update_state};
+use crate::orchestrate::reconcile::{
+    awaits_end, leave_unsuitable_nodes, reconcile_node, reconcile_nodes, update_state,
+};
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
 use crate::slot_key::{OwnedSlotKey, SlotKey};
 pub use canonical::{canonical, replaces_tasks, same_meaning};

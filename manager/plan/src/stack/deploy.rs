@@ -7,7 +7,8 @@ use skep_proto::id::ServiceId;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    DependencyCondition, DeploymentResult, Service, Stack, StackDeployment, StackObject, StackService, StackStep, StackWork,
+    DependencyCondition, DeploymentResult, Service, Stack, StackDeployment, StackObject, StackService, StackStep,
+    StackWork,
 };
 use skep_state::State;
 

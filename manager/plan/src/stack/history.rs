@@ -170,6 +170,9 @@ pub(super) fn roll_back(
 fn check_skipped_jobs(preview: &Preview, revision: u64) -> Result<(), Error> {
     let is_skipped = |job: &&Arc<Service>| job.has_run && !job.removing && preview.changes_service(job.name());
     let Some(job) = preview.after.services().find(is_skipped) else { return Ok(()) };
-    let message = format!("revision {revision} was never deployed completely, and a rollback would not run its job {}", job.name());
+    let message = format!(
+        "revision {revision} was never deployed completely, and a rollback would not run its job {}",
+        job.name()
+    );
     Err(Error::refused(message, "deploy the files of that revision again"))
 }
