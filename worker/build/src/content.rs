@@ -8,20 +8,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use rustix::fs::{FileType, OFlags, Stat, readlinkat};
-use sha2::{Digest as _, Sha256};
-use skep_image::Digest;
+use skep_image::{Digest, Digester};
 
 use crate::patterns::Excluded;
 use skep_tree::root::{self, Root};
 use skep_tree::{Owner, attributes};
 
 /// Collects the inputs of a step.
-pub(crate) struct CacheKey(Sha256);
+pub(crate) struct CacheKey(Digester);
 
 impl CacheKey {
     /// `version`: must change when the meaning of the fields changes.
     pub(crate) fn new(version: &str) -> Self {
-        let mut key = Self(Sha256::new());
+        let mut key = Self(Digester::default());
         key.add(version.as_bytes());
         key
     }
@@ -42,7 +41,7 @@ impl CacheKey {
     }
 
     pub(crate) fn finish(self) -> Digest {
-        Digest::finish(self.0)
+        self.0.finish()
     }
 
     /// Adds a file, or a directory with its content. `owner`: the owner of the copies, if it differs from the original.

@@ -3,9 +3,7 @@
 
 use std::io::{self, BufReader, Cursor, Read, Write};
 
-use sha2::{Digest as _, Sha256};
-
-use crate::digest::Digest;
+use crate::digest::{Digest, Digester};
 use crate::limits::{Budget, LimitExceeded};
 
 /// Maximum window size of a zstd frame: 2^27 bytes, the default limit of `zstd`.
@@ -84,18 +82,18 @@ pub(crate) fn decompress<'a, R: Read + 'a>(stream: R) -> io::Result<Box<dyn Read
 /// Computes the digest of a stream that is read or written through it.
 pub(crate) struct Hashing<T> {
     inner: T,
-    hasher: Sha256,
+    hasher: Digester,
     bytes: u64,
 }
 
 impl<T> Hashing<T> {
     pub(crate) fn new(inner: T) -> Self {
-        Self { inner, hasher: Sha256::new(), bytes: 0 }
+        Self { inner, hasher: Digester::default(), bytes: 0 }
     }
 
     /// The inner stream, the digest and the number of bytes.
     pub(crate) fn finish(self) -> (T, Digest, u64) {
-        (self.inner, Digest::finish(self.hasher), self.bytes)
+        (self.inner, self.hasher.finish(), self.bytes)
     }
 }
 

@@ -3,8 +3,8 @@
 
 use std::fmt;
 
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 /// A checked `sha256:<64 lowercase hex digits>`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -30,13 +30,9 @@ impl Digest {
     /// The digest of some bytes.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
-        Self::finish(Sha256::new_with_prefix(bytes))
-    }
-
-    /// The digest of the bytes that a hasher has got.
-    #[must_use]
-    pub fn finish(hasher: Sha256) -> Self {
-        Self(format!("{PREFIX}{}", hex::encode(hasher.finalize())))
+        let mut hasher = Digester::default();
+        hasher.update(bytes);
+        hasher.finish()
     }
 
     /// `sha256:…`.
@@ -49,6 +45,35 @@ impl Digest {
     #[must_use]
     pub fn hex(&self) -> &str {
         &self.0[PREFIX.len()..]
+    }
+}
+
+/// Computes a [`Digest`] from the parts of some content. It uses `ring`, which is twice as fast as `sha2` on processors without
+/// SHA instructions.
+pub struct Digester(Context);
+
+impl Default for Digester {
+    fn default() -> Self {
+        Self(Context::new(&SHA256))
+    }
+}
+
+impl fmt::Debug for Digester {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Digester").finish_non_exhaustive()
+    }
+}
+
+impl Digester {
+    /// Adds the next part.
+    pub fn update(&mut self, part: impl AsRef<[u8]>) {
+        self.0.update(part.as_ref());
+    }
+
+    /// The digest of all parts.
+    #[must_use]
+    pub fn finish(self) -> Digest {
+        Digest(format!("{PREFIX}{}", hex::encode(self.0.finish())))
     }
 }
 

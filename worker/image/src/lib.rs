@@ -50,7 +50,7 @@ pub use adopt::{Adoption, UnpackedLayer};
 pub use cache::mount::{CacheMount, DirectoryAccess};
 pub use cache::{CacheEntry, CacheItem, Pruned};
 pub use config::{Healthcheck, History, ImageConfig, host_architecture};
-pub use digest::{Digest, chain_ids};
+pub use digest::{Digest, Digester, chain_ids};
 pub use error::{Error, Result};
 pub use limits::{LimitExceeded, Limits};
 pub use load::Source;

@@ -268,10 +268,19 @@ impl Installer<'_, '_> {
         let parents = below.iter().rev().map(|parent| self.open_layer(&parent.chain_id)).collect::<Result<_>>()?;
         let before = self.budgets.bytes.used();
         let stream = decompress(blob.open()?).map_err(Error::reading)?;
-        let mut content = Hashing::new(Metered { inner: stream, budget: &mut self.raw });
-        unpack(&mut content, self.require_end, target, parents, self.limits, &mut self.budgets)
-            .map_err(|error| Error::layer(layer.diff_id.as_str(), error))?;
-        same(&layer.diff_id, content.finish().1)?;
+        let mut content = Metered { inner: stream, budget: &mut self.raw };
+        let unpack_from = |tar: &mut dyn std::io::Read| {
+            unpack(tar, self.require_end, target, parents, self.limits, &mut self.budgets)
+                .map_err(|error| Error::layer(layer.diff_id.as_str(), error))
+        };
+        if let Some(known) = blob.diff_id() {
+            same(&layer.diff_id, known.clone())?;
+            unpack_from(&mut content)?;
+        } else {
+            let mut content = Hashing::new(content);
+            unpack_from(&mut content)?;
+            same(&layer.diff_id, content.finish().1)?;
+        }
         let size = self.budgets.bytes.used() - before;
         let file = LayerFile { chain_id: layer.chain_id.clone(), diff_id: layer.diff_id.clone(), size };
         write_json(&dir.join(LAYER_FILE), &file)?;

@@ -24,6 +24,8 @@ pub(crate) struct Staged {
     pub(crate) compression: Compression,
     path: PathBuf,
     packed: bool,
+    /// The digest was computed while this file was written. An older file may have been damaged since.
+    new: bool,
 }
 
 /// Copies a stream to the new file `path` and computes its digest.
@@ -43,7 +45,7 @@ pub(crate) fn stage(stream: impl Read, path: PathBuf) -> Result<Staged> {
         copy(&mut content, &mut { file }, &disk, &path)?;
     }
     let (_, digest, size) = content.finish();
-    Ok(Staged { digest, size, compression, path, packed })
+    Ok(Staged { digest, size, compression, path, packed, new: true })
 }
 
 /// Writes a new uncompressed tar to the file `path`, compressed with zstd.
@@ -54,7 +56,7 @@ pub(crate) fn create<T>(path: PathBuf, write: impl FnOnce(&mut dyn Write) -> io:
     let written = write(&mut content).map_err(io_at("pack a layer into", &path))?;
     let (encoder, digest, size) = content.finish();
     encoder.finish().map_err(io_at("write", &path))?;
-    Ok((Staged { digest, size, compression: Compression::None, path, packed: true }, written))
+    Ok((Staged { digest, size, compression: Compression::None, path, packed: true, new: true }, written))
 }
 
 /// Like `io::copy`, but with different errors for reading and writing.
@@ -77,7 +79,12 @@ impl Staged {
     /// A file whose digest was already verified.
     pub(crate) fn existing(digest: Digest, size: u64, path: PathBuf, packed: bool) -> Result<Self> {
         let (compression, _) = sniff(open_file(&path, packed)?).map_err(io_at("read", &path))?;
-        Ok(Self { digest, size, compression, path, packed })
+        Ok(Self { digest, size, compression, path, packed, new: false })
+    }
+
+    /// The digest of the uncompressed content, if it is known without reading the file again.
+    pub(crate) fn diff_id(&self) -> Option<&Digest> {
+        (self.new && self.compression == Compression::None).then_some(&self.digest)
     }
 
     pub(crate) fn descriptor(&self, media_type: &str) -> Descriptor {

@@ -6,9 +6,8 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use sha2::{Digest as _, Sha256};
 
-use crate::digest::Digest;
+use crate::digest::{Digest, Digester};
 use crate::error::{Error, Result, io_at};
 use crate::limits::{LimitExceeded, Limits};
 use crate::store::Store;
@@ -25,7 +24,7 @@ pub struct Download {
     file: File,
     partial: PathBuf,
     complete: PathBuf,
-    hasher: Sha256,
+    hasher: Digester,
     digest: Digest,
     size: u64,
     written: u64,
@@ -48,7 +47,7 @@ impl Store {
         let file = options.read(true).write(true).create(true).truncate(false).open(&partial);
         let file = file.map_err(io_at("open", &partial))?;
         let mut download =
-            Download { file, partial, complete, hasher: Sha256::new(), digest: digest.clone(), size, written: 0 };
+            Download { file, partial, complete, hasher: Digester::default(), digest: digest.clone(), size, written: 0 };
         download.resume()?;
         Ok(download)
     }
@@ -124,7 +123,7 @@ impl Download {
     pub fn restart(&mut self) -> Result<()> {
         self.file.set_len(0).map_err(io_at("empty", &self.partial))?;
         self.file.seek(SeekFrom::Start(0)).map_err(io_at("empty", &self.partial))?;
-        (self.hasher, self.written) = (Sha256::new(), 0);
+        (self.hasher, self.written) = (Digester::default(), 0);
         Ok(())
     }
 
@@ -148,7 +147,7 @@ impl Download {
             let (written, size) = (self.written, self.size);
             return Err(Error::Invalid(format!("{} ends after {written} of {size} bytes", self.digest)));
         }
-        let actual = Digest::finish(self.hasher);
+        let actual = self.hasher.finish();
         if actual != self.digest {
             fs::remove_file(&self.partial).map_err(io_at("remove", &self.partial))?;
             return Err(Error::DigestMismatch { what: "a layer".to_owned(), expected: self.digest, actual });
