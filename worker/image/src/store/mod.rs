@@ -9,7 +9,7 @@ pub(crate) mod remove;
 pub(crate) mod staging;
 pub(crate) mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -149,7 +149,7 @@ impl Record {
 }
 
 impl Store {
-    /// Opens the store in the directory `root`, or creates it, and removes staging directories of ended processes. The
+    /// Opens the store in the directory `root`, or creates it, and removes what ended processes have left. The
     /// file system must support trusted extended attributes, device nodes, and overlayfs lower layers.
     pub fn open(root: &Path) -> Result<Self> {
         fs::create_dir_all(root).map_err(io_at("create", root))?;
@@ -160,8 +160,13 @@ impl Store {
             staging::ensure_private_dir(dir)?;
         }
         let store = Self { blobs: Blobs::new(blobs.join("sha256")), root };
-        let _lock = store.lock()?;
-        staging::sweep(&store.tmp())?;
+        let lock = store.lock()?;
+        let was_interrupted = staging::sweep(&store.tmp())?;
+        drop(lock);
+        // The ended process may have added layers without their image.
+        if was_interrupted && let Err(error) = store.collect(&HashSet::new()) {
+            tracing::warn!(%error, "layers of an interrupted load are not removed");
+        }
         Ok(store)
     }
 

@@ -87,8 +87,9 @@ impl Drop for Staging {
     }
 }
 
-/// Removes the staging directories of ended processes. The caller must hold the store's lock.
-pub(crate) fn sweep(tmp: &Path) -> Result<()> {
+/// Removes the staging directories of ended processes. The caller must hold the store's lock. Returns whether there was one.
+pub(crate) fn sweep(tmp: &Path) -> Result<bool> {
+    let mut found = false;
     for entry in fs::read_dir(tmp).map_err(io_at("read", tmp))? {
         let path = entry.map_err(io_at("read", tmp))?.path();
         let owned = match File::open(path.join(OWNER)) {
@@ -98,9 +99,10 @@ pub(crate) fn sweep(tmp: &Path) -> Result<()> {
         if !owned {
             tracing::info!(path = %path.display(), "removing the staging directory of an ended process");
             skep_tree::remove(&path).map_err(io_at("remove", &path))?;
+            found = true;
         }
     }
-    Ok(())
+    Ok(found)
 }
 
 /// Creates a directory that only its owner can read, because layers can contain setuid programs.

@@ -144,7 +144,10 @@ fn collection_removes_unused_layers_and_blobs() {
     let collected = place.store.collect(&kept).unwrap();
     assert_eq!((collected.layers, collected.blobs), (1, 4));
     assert!(paths[0].is_dir() && !paths[1].exists());
-    assert_eq!(place.store.collect(&HashSet::new()).unwrap().layers, 1);
+    // The crash has also left its staging directory, so the next start collects.
+    fs::create_dir(place.path("store/tmp/1-0")).unwrap();
+    skep_image::Store::open(&place.path("store")).unwrap();
+    assert!(!paths[0].exists());
     // Loading the image again repairs it.
     assert_eq!(load(&place, "a", &["a:1"]), id);
     assert_eq!(place.store.layers(&id).unwrap().len(), 2);
