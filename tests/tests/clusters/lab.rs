@@ -41,8 +41,23 @@ fn processes() -> Result<impl Iterator<Item = std::path::PathBuf>> {
     Ok(std::fs::read_dir("/proc")?.flatten().filter(move |e| numbered(&e.file_name())).map(|e| e.path()))
 }
 
-/// The namespaces of a lab's nodes and containers, without those of the host.
-fn namespaces_of(lab: &Lab, name: &str) -> Result<BTreeSet<String>> {
+/// Namespaces of a lab, at a time when they all existed.
+struct LabNamespaces {
+    ids: BTreeSet<String>,
+    /// Clock ticks since boot. The kernel reuses the number of a namespace as soon as its last process ends, so a process that
+    /// started later may belong to another test.
+    seen: u64,
+}
+
+impl LabNamespaces {
+    /// Leaves out the namespaces of the host.
+    fn now(found: &BTreeSet<String>) -> Result<Self> {
+        Ok(Self { ids: found - &namespaces(Path::new("/proc/self")), seen: ticks()? })
+    }
+}
+
+/// The namespaces of a lab's nodes and containers.
+fn namespaces_of(lab: &Lab, name: &str) -> Result<LabNamespaces> {
     let own = namespaces(Path::new("/proc/self"));
     let mut of_lab = BTreeSet::new();
     for machine in machines(lab)? {
@@ -59,17 +74,16 @@ fn namespaces_of(lab: &Lab, name: &str) -> Result<BTreeSet<String>> {
         }
     }
     ensure!(of_lab.len() > machines, "no container has new namespaces");
-    Ok(of_lab.difference(&own).cloned().collect())
+    LabNamespaces::now(&of_lab)
 }
 
-/// The mounts, and the processes started before the time `before`, that still use these namespaces. Later processes are
-/// ignored, because the kernel reuses namespace numbers.
-fn namespace_users(lab_namespaces: &BTreeSet<String>, before: u64) -> Result<Vec<String>> {
+/// The mounts and processes that still use these namespaces.
+fn namespace_users(of_lab: &LabNamespaces) -> Result<Vec<String>> {
     let mut namespace_users = Vec::new();
     for process in processes()? {
         let pid = process.file_name().context("a name")?.to_string_lossy().parse()?;
-        if machine::started(pid).is_some_and(|started| started <= before) {
-            let held: Vec<String> = namespaces(&process).intersection(lab_namespaces).cloned().collect();
+        if machine::started(pid).is_some_and(|started| started <= of_lab.seen) {
+            let held: Vec<String> = namespaces(&process).intersection(&of_lab.ids).cloned().collect();
             if !held.is_empty() {
                 let command = std::fs::read_to_string(process.join("cmdline")).unwrap_or_default().replace('\0', " ");
                 namespace_users.push(format!("process {pid} ({command}): {held:?}"));
@@ -77,7 +91,7 @@ fn namespace_users(lab_namespaces: &BTreeSet<String>, before: u64) -> Result<Vec
         }
     }
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
-    let held = |line: &&str| lab_namespaces.iter().any(|space| line.split(' ').any(|word| word == space));
+    let held = |line: &&str| of_lab.ids.iter().any(|space| line.split(' ').any(|word| word == space));
     namespace_users.extend(mounts.lines().filter(held).map(|line| format!("mount {line}")));
     Ok(namespace_users)
 }
@@ -89,11 +103,10 @@ fn ticks() -> Result<u64> {
 }
 
 /// Checks that a removed lab has left nothing. The kernel may need some time to remove namespaces.
-fn assert_removed(name: &str, lab_namespaces: &BTreeSet<String>, host: &HostNetwork) -> Result<()> {
+fn assert_removed(name: &str, of_lab: &LabNamespaces, host: &HostNetwork) -> Result<()> {
     assert_eq!(leftovers(name), Vec::<String>::new());
-    let down = ticks()?;
     eventually("namespaces, links and tables gone", || {
-        let namespace_users = namespace_users(lab_namespaces, down)?;
+        let namespace_users = namespace_users(of_lab)?;
         ensure!(namespace_users.is_empty(), "{namespace_users:#?}");
         // Only new links and tables are an error. Those that disappeared may have belonged to other tests.
         let now = HostNetwork::now()?;
@@ -113,7 +126,7 @@ fn a_removed_lab_leaves_no_namespace_link_or_table() -> Result<()> {
     cluster.wait_until_reachable(2)?;
     let name = cluster.name().to_owned();
     let of_lab = namespaces_of(&cluster.lab, &name)?;
-    let namespace_users = namespace_users(&of_lab, ticks()?)?;
+    let namespace_users = namespace_users(&of_lab)?;
     ensure!(
         namespace_users.len() >= 8,
         "four machines, two daemons and two containers use namespaces: {namespace_users:#?}"
@@ -283,8 +296,7 @@ fn lab_commands_create_use_and_remove_a_lab() -> Result<()> {
 
     // Simulates a crash that kills all nodes. `lab down` must still remove the lab.
     let crashed = Lab::open(&name)?;
-    let of_lab: BTreeSet<String> = machines(&crashed)?.iter().flat_map(|m| namespaces(m)).collect();
-    let of_lab = of_lab.difference(&namespaces(Path::new("/proc/self"))).cloned().collect();
+    let of_lab = LabNamespaces::now(&machines(&crashed)?.iter().flat_map(|machine| namespaces(machine)).collect())?;
     for machine in machines(&crashed)? {
         let pid = machine.file_name().context("a pid")?;
         ensure!(Command::new("kill").arg("-KILL").arg(pid).status()?.success(), "not killed");
