@@ -79,7 +79,13 @@ run() {
     tool=$1
     shift
     case $tool in
-        cargo-about) version=0.9.3 options=--features=cli ;;
+        cargo-about)
+            # It compares thousands of files with all known licences. Unoptimised, that takes more than 12 minutes.
+            version=0.9.3 options=--features=cli
+            for crate in spdx regex-automata unicode-normalization; do
+                options="$options --config=profile.dev.package.$crate.opt-level=3"
+            done
+            ;;
         cargo-cyclonedx) version=0.5.10 options= ;;
         cargo-deny) version=0.22.3 options= ;;
         mdbook) version=0.5.2 options='--no-default-features --features=search' ;;

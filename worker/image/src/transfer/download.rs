@@ -6,7 +6,6 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-
 use crate::digest::{Digest, Digester};
 use crate::error::{Error, Result, io_at};
 use crate::limits::{LimitExceeded, Limits};
