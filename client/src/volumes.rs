@@ -31,9 +31,10 @@ impl Volumes<'_> {
         self.0.post("/volumes/create").body(request).json().await
     }
 
-    /// Removes a volume. `force`: a missing volume is no error.
+    /// Removes a volume. `force`: a missing volume is no error. `NODE/NAME` may also be the copy from before a move.
     pub async fn remove(self, volume: &str, force: bool) -> Result<()> {
-        self.0.delete(path(volume)).query("force", force).done().await
+        let kept = volume.contains('/').then_some(true);
+        self.0.delete(path(volume)).query("force", force).query_each("kept", kept).done().await
     }
 
     /// Starts to move a volume of the swarm to another node.

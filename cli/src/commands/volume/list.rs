@@ -97,8 +97,11 @@ fn rows<'a>(listed: &'a [Volume], known: &'a [SwarmVolume], with_others: bool) -
     rows.extend(others.map(|known| {
         // These are the names that `volume rm` takes.
         let has_no_files = known.state == VolumeState::Missing || known.name.contains(':');
-        let name =
-            if known.is_here || has_no_files { known.name.clone() } else { format!("{}/{}", known.node, known.name) };
+        let name = if (known.is_here && known.state != VolumeState::Kept) || has_no_files {
+            known.name.clone()
+        } else {
+            format!("{}/{}", known.node, known.name)
+        };
         VolumeRow { name, local: None, known: Some(known) }
     }));
     rows

@@ -143,7 +143,16 @@ pub(crate) async fn remove(
     Path(name): Path,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    let was_forgotten = swarm::forget(&cluster, &engine, &name).await?;
+    let (volumes, owned) = (engine.volumes().clone(), name.clone());
+    let has_only_kept =
+        tokio::task::spawn_blocking(move || volumes.find(&owned).is_err() && volumes.is_kept(&owned)).await?;
+    // `kept`: the user has named this node, and so means its copy from before a move rather than the volume of the swarm.
+    let means_kept = has_only_kept && params.flag("kept");
+    let was_forgotten = !means_kept && swarm::forget(&cluster, &engine, &name).await?;
+    if was_forgotten && has_only_kept {
+        // That copy may be the last one.
+        return Ok(StatusCode::NO_CONTENT);
+    }
     engine.containers().release_copy(&name);
     match engine.volumes().remove(&name).await {
         Err(Error::NoVolume(_)) if params.flag("force") => {}

@@ -57,7 +57,7 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
 pub(super) async fn forget(swarm: &Swarm, engine: &Engine, name: &str) -> Result<bool, ApiError> {
     let Some(control) = swarm.cluster.control() else { return Ok(false) };
     let (volumes, owned) = (engine.volumes().clone(), name.to_owned());
-    if tokio::task::spawn_blocking(move || volumes.is_present(&owned) || volumes.is_kept(&owned)).await? {
+    if tokio::task::spawn_blocking(move || volumes.is_present(&owned)).await? {
         return Ok(false);
     }
     // The directory may have vanished since the last report.

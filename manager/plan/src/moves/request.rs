@@ -166,8 +166,7 @@ pub(super) fn has_other_data(state: &State, node: &Node, volume: &Volume) -> boo
 fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveError> {
     let (volume, node) = (name.to_owned(), target.name().to_owned());
     if let Some(at_ns) = volumes::kept_on(state, &target.id, name) {
-        let time = jiff::Timestamp::from_nanosecond(at_ns.into()).unwrap_or_default();
-        return Err(MoveError::Outdated { volume, node, time: time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string() });
+        return Err(MoveError::Outdated { volume, node, time: volumes::utc(at_ns) });
     }
     let stored = state.volume(VolumeId::new(name));
     let stored =

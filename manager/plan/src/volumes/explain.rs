@@ -25,6 +25,13 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         return Hinted::new(format!("directory {name} is missing: {why}"), hint);
     }
     let adopt = format!("skep volume move --adopt {name} NODE");
+    let kept = state.nodes().filter_map(|node| Some((super::kept_on(state, &node.id, name)?, node.name())));
+    let why = match kept.max() {
+        Some((at_ns, node)) => {
+            format!("{why}; node {node} keeps the content of {}, from before a move, for a day", utc(at_ns))
+        }
+        None => why,
+    };
     match others.is_empty() {
         true => Hinted::new(
             format!("volume {name} is missing: {why}"),
@@ -85,9 +92,13 @@ fn holders(state: &State, nodes: &Holders) -> String {
     names(nodes.iter().map(|(id, facts)| {
         let name = node_name(state, id);
         let Some(VolumeFacts { size_bytes: Some(bytes), changed_ns, .. }) = facts else { return name };
-        let changed = jiff::Timestamp::from_nanosecond((*changed_ns).into()).unwrap_or_default();
-        format!("{name} ({}, changed {})", size(*bytes), changed.strftime("%Y-%m-%d %H:%M UTC"))
+        format!("{name} ({}, changed {})", size(*bytes), utc(*changed_ns))
     }))
+}
+
+/// A time that a node has reported, for messages.
+pub(crate) fn utc(unix_ns: i64) -> String {
+    jiff::Timestamp::from_nanosecond(unix_ns.into()).unwrap_or_default().strftime("%Y-%m-%d %H:%M UTC").to_string()
 }
 
 pub(super) fn names(all: impl Iterator<Item = String>) -> String {

@@ -27,7 +27,7 @@ use skep_state::State;
 pub(crate) use binding::{Reach, follows_data, reads_node_files};
 pub use check::{Finding, Findings, check};
 pub(crate) use claims::{affected_nodes, claims};
-pub(crate) use explain::way_out;
+pub(crate) use explain::{utc, way_out};
 pub(crate) use mounters::Mounters;
 pub(crate) use records::{DirtyVolumes, record_task, run};
 pub(crate) use site::{FirstPlacement, Site, awaits_reports, is_tied};

@@ -222,6 +222,8 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
         assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Owned { .. })));
     }
     change_facts(&mut w, "node1", |facts| facts.volumes = Some(NodeVolumes::default()));
+    let problem = &skep_plan::volumes::problems(&w.state)[0];
+    assert!(problem.text.message.contains("node host-node0 keeps the content of 1970"), "{problem:?}");
     assert!(matches!(start(&mut w, "node0", MoveMode::Adopt), Err(MoveError::Outdated { .. })));
     for (node, mode) in [("node0", MoveMode::ForcedAdopt), ("node2", MoveMode::Adopt)] {
         let target = w.state.node(NodeId::new(node)).unwrap();

@@ -144,5 +144,14 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     refused(&cluster, "volume move --adopt spare n5", "before it moved")?;
     skep(&cluster, "volume move --adopt --force spare n5")?;
     refused(&cluster, "volume move --adopt --force spare n1", "it has no volume spare")?;
+
+    // A manager removes the copy that it keeps only if the user names its node.
+    skep(&cluster, "volume move spare n2")?;
+    skep(&cluster, "volume move spare n5")?;
+    let kept = lab.data_dir("n2").join("engine/volumes/.kept/spare");
+    eventually("the kept copy", || Ok(std::fs::metadata(&kept)?))?;
+    refused(&cluster, "volume rm spare", "volume spare is on node n5")?;
+    skep(&cluster, "volume rm n2/spare")?;
+    assert!(!kept.exists() && created("n5")? == created_first);
     cluster.down()
 }
