@@ -5,7 +5,8 @@ x-policy: &policy
   rollback_config: *update
   restart_policy: {delay: 200ms}
 
-x-check: &check {interval: 1s, start_period: 60s, start_interval: 100ms}
+# Only the first success matters here, and each probe costs processor time.
+x-check: &check {interval: 30s, start_period: 60s, start_interval: 200ms}
 
 services:
   web:

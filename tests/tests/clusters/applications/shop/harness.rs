@@ -89,7 +89,7 @@ impl Shop {
 
     pub(super) fn move_database(&self, client: Client, node: &str) -> Result<()> {
         let listed = || self.skep(&["volume", "ls", "--all", "--filter", "name=shop_db"]);
-        let has_begun = || Ok(listed()?.contains("moving") || listed()?.contains(node));
+        let has_begun = || listed().map(|list| list.contains("moving") || list.contains(node));
         self.operate(client, &["volume", "move", "shop_db", node], has_begun, || {
             ensure!(self.node_of("shop_db")? == node, "{}", listed()?);
             Ok(())

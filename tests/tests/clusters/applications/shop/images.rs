@@ -24,6 +24,13 @@ pub(super) fn context(base: &Path) -> Result<Option<TempDir>> {
     for program in ["postgres", "initdb", "pg_isready"] {
         add_program(&postgresql, &server.join("bin").join(program), &database)?;
     }
+    // The image of the database is built on the other one, and has its libraries already.
+    for library in fs::read_dir(common.join("lib"))?.flatten() {
+        let second = database.join("lib").join(library.file_name());
+        if second.is_file() {
+            fs::remove_file(second)?;
+        }
+    }
     let modules = ["lib/plpgsql.so", "lib/dict_snowball.so"].map(|module| server.join(module));
     let data = ["usr/share/postgresql", "usr/share/zoneinfo/Etc"].map(|directory| postgresql.join(directory));
     for path in modules.iter().chain(&data) {
