@@ -51,7 +51,11 @@ pub fn list(state: &State) -> Vec<VolumeView> {
                 other => {
                     let mut users = mounters.of(&name);
                     // The other services use the volume of its own node.
-                    users.retain(|user| user.consumer.exists() && (other.is_none() || !user.consumer.is_single()));
+                    let runs_here = |user: &Mounter<'_>| {
+                        let mut tasks = state.tasks_of_node(node.id());
+                        tasks.any(|task| task.service_id == user.consumer.id && task.occupies_node())
+                    };
+                    users.retain(|user| user.consumer.exists() && (other.is_none() || runs_here(user)));
                     let state = match other {
                         Some(_) if users.is_empty() => VolumeState::Copy,
                         None if ambiguous.contains(&name) => VolumeState::Ambiguous,

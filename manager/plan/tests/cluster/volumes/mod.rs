@@ -134,6 +134,9 @@ fn replicas_and_readers_run_with_the_service_whose_data_they_share() {
             w.rest(3);
             let nodes: Vec<String> = w.ready(ids[1]).into_iter().map(|task| task.node_id).collect();
             assert_eq!(nodes, vec![node_of(&w, ids[0]); 3], "{source}, {ids:?}");
+            has(&mut w, "node0", "html");
+            let unused = volumes::list(&w.state).into_iter().find(|view| view.node_id == "node0").unwrap();
+            assert_eq!((unused.state() == VolumeState::Copy, unused.services.len()), (source == "html", 0));
         }
     }
 }
