@@ -207,7 +207,7 @@ impl Worker {
         let save_changes = save_changes(file, assigned.subscribe());
         let report_volumes = volumes::report(worker.0.engine.volumes().clone(), worker.0.facts.clone());
         let background: [BoxFuture<'static, ()>; 7] = [
-            Box::pin(moves.run(assigned.subscribe())),
+            Box::pin(moves.run(assigned.subscribe(), worker.0.link.connected.subscribe())),
             Box::pin(report_volumes),
             Box::pin(configure_network),
             Box::pin(introduce),

@@ -51,11 +51,11 @@ impl Moves {
         Arc::new(moves)
     }
 
-    /// Follows the assignments until the future is dropped.
-    pub(crate) async fn run(self: Arc<Self>, assigned: watch::Receiver<Arc<Assignments>>) {
+    /// Follows the assignments until the future is dropped. `manager`: the one with which this node has a session.
+    pub(crate) async fn run(self: Arc<Self>, assigned: watch::Receiver<Arc<Assignments>>, manager: watch::Receiver<Option<String>>) {
         tokio::select! {
-            () = self.follow(assigned) => {}
-            () = self.sweep() => {}
+            () = self.follow(assigned.clone()) => {}
+            () = self.sweep(assigned, manager) => {}
         }
     }
 
@@ -124,14 +124,28 @@ impl Moves {
     }
 
     /// Removes the copies that are no longer needed. Apart from `follow`, because it may take minutes.
-    async fn sweep(&self) {
+    async fn sweep(&self, assigned: watch::Receiver<Arc<Assignments>>, manager: watch::Receiver<Option<String>>) {
         loop {
-            let next = self.on_disk(|volumes| Ok(volumes.sweep(SystemTime::now()))).await.unwrap_or_default();
+            let current = Arc::clone(&assigned.borrow());
+            // The node that has got a volume may have been the only manager.
+            let is_informed = manager.borrow().is_some() && current.is_confirmed();
+            let may_be_last = move |name: &str| {
+                let mut claims = current.node().into_iter().flat_map(|node| &node.volumes);
+                !is_informed || claims.any(|claim| claim.name == name && claim.needed)
+            };
+            let expired = self.on_disk(move |volumes| Ok(volumes.expire_kept(SystemTime::now(), may_be_last)));
+            let next = expired.await.unwrap_or_default().map(|left| tokio::time::Instant::now() + left);
+            drop(self.remove_discarded().await);
             tokio::select! {
                 () = self.has_garbage.notified() => {}
-                () = tokio::time::sleep(next.unwrap_or_default()), if next.is_some() => {}
+                () = tokio::time::sleep_until(next.unwrap_or_else(tokio::time::Instant::now)), if next.is_some() => {}
             }
         }
+    }
+
+    async fn remove_discarded(&self) -> skep_engine::Result<()> {
+        let volumes = self.engine.volumes().clone();
+        Ok(spawn_blocking(move || volumes.sweep()).await?)
     }
 
     async fn on_disk<T: Send + 'static>(

@@ -208,7 +208,7 @@ impl IncomingMove {
             self.moves.engine.containers().release_copy(&name);
             let place = self.moves.on_disk(move |all| all.begin_incoming(&name)).await?;
             // The copy of an earlier attempt must not count as used space.
-            self.moves.on_disk(|all| Ok(all.sweep(std::time::SystemTime::now()))).await?;
+            self.moves.remove_discarded().await?;
             let create = move || {
                 let receiver = TreeReceiver::create(&place.content, &place.scratch)?;
                 receiver.require_room(total_bytes).map_err(|why| Error::NoRoom(total_bytes, why))?;

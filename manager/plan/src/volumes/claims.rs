@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::id::{NodeId, OwnedNodeId, StackId};
-use skep_proto::v1::{NodeFacts, Stack, Volume, VolumeClaim, VolumeKind};
+use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
+use skep_proto::v1::{NodeFacts, NodeState, Stack, Volume, VolumeClaim, VolumeKind};
 use skep_state::{Difference, State};
 
 use super::mounters::{Mounters, fixed_start};
-use super::read_report;
-use super::records::changed_specs;
+use super::records::{changed_reports, changed_specs};
+use super::{is_lost, read_report};
+use crate::nodes::node_state;
 
 /// The claims for a node, by name. That for a directory has its path as the name.
 pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
@@ -38,8 +39,18 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
                 claims.insert(name.clone(), VolumeClaim { needed: true, ..VolumeClaim::default() });
             }
         }
+        for name in report.kept.keys().filter(|name| may_be_lost(state, name)) {
+            claims.entry(name.clone()).or_default().needed = true;
+        }
     });
     claims.into_iter().map(|(name, claim)| VolumeClaim { name, ..claim }).collect()
+}
+
+/// Whether a copy from before a move may be the last data of a volume, which is missing, or on a node that is away.
+fn may_be_lost(state: &State, name: &str) -> bool {
+    state.volume(VolumeId::new(name)).is_some_and(|volume| {
+        is_lost(state, &volume) || state.node(volume.node_id()).is_some_and(|node| node_state(&node) != NodeState::Ready)
+    })
 }
 
 /// Whether a missing directory means that data is lost. The deployment that creates a service may begin with an empty one: its plan
@@ -68,6 +79,13 @@ pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet
         if !old.iter().flat_map(reported_names).eq(new.iter().flat_map(reported_names)) {
             nodes.extend(old.iter().chain(new).map(|facts| NodeId::new(&facts.id)));
         }
+    }
+    let has_other_nodes =
+        difference.nodes.iter().any(|(old, new)| old.as_deref().map(node_state) != new.as_deref().map(node_state));
+    if has_other_nodes || !difference.volumes.is_empty() || changed_reports(difference).next().is_some() {
+        let keeps = |facts: &&Arc<NodeFacts>| facts.volumes.as_ref().is_some_and(|report| !report.kept.is_empty());
+        let keepers = state.all_node_facts().chain(changed_reports(difference)).filter(keeps);
+        nodes.extend(keepers.map(|facts| NodeId::new(&facts.id)));
     }
     let mounts = changed_specs(difference).flat_map(|service| service.spec().task().container().exclusive_mounts());
     for start in mounts.map(|mount| fixed_start(&mount.source)).collect::<BTreeSet<_>>() {

@@ -28,7 +28,7 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
     let kept = state.nodes().filter_map(|node| Some((super::kept_on(state, &node.id, name)?, node.name())));
     let why = match kept.max() {
         Some((at_ns, node)) => {
-            format!("{why}; node {node} keeps the content of {}, from before a move, for a day", utc(at_ns))
+            format!("{why}; node {node} keeps the content of {}, from before a move", utc(at_ns))
         }
         None => why,
     };

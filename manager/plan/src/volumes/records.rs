@@ -78,7 +78,7 @@ pub(super) fn changed_specs(difference: &Difference) -> impl Iterator<Item = &Ar
 }
 
 /// Both versions of the facts of nodes that report other volumes.
-fn changed_reports(difference: &Difference) -> impl Iterator<Item = &Arc<NodeFacts>> {
+pub(super) fn changed_reports(difference: &Difference) -> impl Iterator<Item = &Arc<NodeFacts>> {
     let changed = difference.node_facts.iter();
     let changed =
         changed.filter(|(old, new)| old.as_ref().map(|old| &old.volumes) != new.as_ref().map(|new| &new.volumes));

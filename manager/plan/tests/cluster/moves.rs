@@ -232,6 +232,31 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
 }
 
 #[test]
+fn the_copy_from_before_a_move_is_needed_while_it_may_be_the_last_one() {
+    type Change = fn(&mut World);
+    let table: [(&str, Change); 2] = [
+        ("away", |w| w.worker("node1").connected = false),
+        ("missing", |w| change_facts(w, "node1", |facts| facts.volumes = Some(NodeVolumes::default()))),
+    ];
+    let needed = |w: &World| {
+        let set = skep_plan::assignment::for_node(&w.state, NodeId::new("node0"));
+        let Some(assignment::Kind::Node(own)) = &set[&(AssignmentKind::Node, "node0".to_owned())].kind else { panic!() };
+        own.volumes.iter().filter(|claim| claim.needed && !claim.has_data).count()
+    };
+    for (what, change) in table {
+        let mut w = world();
+        start(&mut w, "node1", MoveMode::Copy).unwrap();
+        assert_on(&mut w, "node1", what);
+        assert_eq!(needed(&w), 0, "{what}");
+        let before = w.state.clone();
+        change(&mut w);
+        w.rest(10);
+        assert_eq!(needed(&w), 2, "{what}");
+        assert!(skep_plan::assignment::Delta::between(&before, &w.state).affects(NodeId::new("node0")), "{what}");
+    }
+}
+
+#[test]
 fn what_would_fail_is_refused_before_anything_changes() {
     type Change = fn(&mut World);
     let table: [(Change, &str, &str); 8] = [

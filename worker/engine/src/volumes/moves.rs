@@ -1,7 +1,8 @@
 //! The copies of a volume that moves between nodes. The worker decides; all calls block, and can be repeated after a crash.
 //!
 //! - On the source, the volume is *frozen* before its last copy: a file beside its content keeps containers from mounting it. Later
-//!   it is either thawed, or *retired*: its directory is renamed into `.kept`, and removed after a day.
+//!   it is either thawed, or *retired*: its directory is renamed into `.kept`, and removed after a day,
+//!   unless it may be the last data of the volume.
 //! - On the target, the copy grows in `.incoming`, and is *installed* when the volume belongs to this node.
 //!
 //! Names of volumes can't start with a dot, and the copies are on the file system of the volumes, so each step is a rename.
@@ -248,23 +249,35 @@ impl Volumes {
         copies.map(|(name, copy)| (name, frozen_at(copy).map_or(UnixTime::EPOCH, UnixTime::from))).collect()
     }
 
-    /// Removes discarded copies, and kept ones whose day is over. Returns the time until the next one expires.
-    pub fn sweep(&self, now: SystemTime) -> Option<Duration> {
-        let mut next = None::<Duration>;
-        for (name, path) in entries(&self.0.dir.join(KEPT)).into_iter().filter(|(name, _)| !name.starts_with(DISCARDED))
-        {
-            let Ok(retired) = fs::metadata(&path).and_then(|directory| directory.modified()) else { continue };
-            match (retired + KEEP).duration_since(now) {
-                Ok(left) => next = Some(next.map_or(left, |next| next.min(left))),
-                Err(_) => match discard(&path) {
-                    Ok(()) => {
-                        tracing::info!(volume = name, "removing the copy from before its move");
-                        self.notify();
-                    }
-                    Err(error) => tracing::warn!(volume = name, %error, "the copy from before its move stays"),
-                },
+    /// Discards the kept copies whose day is over. One that may be the last data of its volume gets another day. Returns the time
+    /// until the next one expires.
+    pub fn expire_kept(&self, now: SystemTime, may_be_last: impl Fn(&str) -> bool) -> Option<Duration> {
+        let copies = entries(&self.0.dir.join(KEPT)).into_iter().filter(|(name, _)| !name.starts_with(DISCARDED));
+        let time_left = |(name, path): (String, PathBuf)| {
+            let retired = fs::metadata(&path).and_then(|directory| directory.modified()).ok()?;
+            if let Ok(left) = (retired + KEEP).duration_since(now) {
+                return Some(left);
             }
-        }
+            if may_be_last(&name) && !self.is_present(&name) {
+                tracing::info!(volume = name, "the copy from before its move stays: there may be no other");
+                // If this fails, the next call only asks earlier.
+                let _ = File::open(&path).and_then(|directory| directory.set_modified(now));
+                return Some(KEEP);
+            }
+            match discard(&path) {
+                Ok(()) => {
+                    tracing::info!(volume = name, "removing the copy from before its move");
+                    self.notify();
+                }
+                Err(error) => tracing::warn!(volume = name, %error, "the copy from before its move stays"),
+            }
+            None
+        };
+        copies.filter_map(time_left).min()
+    }
+
+    /// Removes discarded copies.
+    pub fn sweep(&self) {
         for (name, path) in [KEPT, INCOMING].into_iter().flat_map(|directory| entries(&self.0.dir.join(directory))) {
             if name.starts_with(DISCARDED)
                 && let Err(error) = skep_tree::remove(&path)
@@ -272,7 +285,6 @@ impl Volumes {
                 tracing::warn!(path = %path.display(), %error, "the copy of a volume can't be removed");
             }
         }
-        next
     }
 
     /// Finds the frozen volumes when the engine starts. One whose retirement was interrupted has only its record left.
@@ -453,7 +465,7 @@ mod tests {
             restart().freeze("data").unwrap();
             restart().retire("data").unwrap();
             assert!(restart().open_for("c", "data").unwrap_err().to_string().contains("was moved"));
-            assert!(restart().sweep(SystemTime::now() + KEEP / 2).is_some());
+            assert!(restart().expire_kept(SystemTime::now() + KEEP / 2, |_| false).is_some());
             assert!(restart().kept()["data"] > UnixTime::EPOCH);
             if is_adopted {
                 restart().adopt(&moved()).unwrap();
@@ -461,7 +473,11 @@ mod tests {
                 assert_eq!(content(&restart()), "rows");
             }
         }
-        assert_eq!(restart().sweep(SystemTime::now() + KEEP * 2), None);
+        let late = SystemTime::now() + KEEP * 2;
+        assert_eq!(restart().expire_kept(late, |name| name == "data"), Some(KEEP));
+        assert!(restart().expire_kept(late + KEEP / 2, |_| false).is_some(), "the last data has got another day");
+        assert_eq!(restart().expire_kept(late + KEEP * 2, |_| false), None);
+        restart().sweep();
         assert!(restart().adopt(&moved()).is_err() && entries(&restart().0.dir.join(KEPT)).is_empty());
     }
 
@@ -484,7 +500,7 @@ mod tests {
         }
         assert!(restart().begin_incoming("data").is_err());
         restart().retain_incoming(&BTreeSet::new()).unwrap();
-        restart().sweep(SystemTime::now());
+        restart().sweep();
         assert_eq!((content(&restart()).as_str(), entries(&restart().0.dir.join(INCOMING)).len()), ("rows", 0));
     }
 }
