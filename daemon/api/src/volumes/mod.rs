@@ -146,9 +146,12 @@ pub(crate) async fn remove(
     let (volumes, owned) = (engine.volumes().clone(), name.clone());
     let has_only_kept =
         tokio::task::spawn_blocking(move || volumes.find(&owned).is_err() && volumes.is_kept(&owned)).await?;
-    // `kept`: the user has named this node, and so means its copy from before a move rather than the volume of the swarm.
-    let means_kept = has_only_kept && params.flag("kept");
-    let was_forgotten = !means_kept && swarm::forget(&cluster, &engine, &name).await?;
+    // `kept`: the user has named this node, and so means its copy from before a move, and never the volume of another node. The
+    // name of a service's directory has slashes without naming a node.
+    let claim = engine.volumes().claim(&name);
+    let is_owner = !has_only_kept && (claim.named || claim.has_data);
+    let is_local = params.flag("kept") && !name.contains(':') && !is_owner;
+    let was_forgotten = !is_local && swarm::forget(&cluster, &engine, &name).await?;
     if was_forgotten && has_only_kept {
         // That copy may be the last one.
         return Ok(StatusCode::NO_CONTENT);

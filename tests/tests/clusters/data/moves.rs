@@ -152,6 +152,7 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     eventually("the kept copy", || Ok(std::fs::metadata(&kept)?))?;
     refused(&cluster, "volume rm spare", "volume spare is on node n5")?;
     skep(&cluster, "volume rm n2/spare")?;
+    refused(&cluster, "volume rm n2/spare", "no such volume")?;
     assert!(!kept.exists() && created("n5")? == created_first);
     cluster.down()
 }
