@@ -148,7 +148,7 @@ pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
         if !prompt::is_interactive() {
             let plan = plan::text(&answer, Detail::Objects, width());
             let message = format!(
-                "this deployment removes something or leaves data behind, and there is no terminal to ask on:\n{plan}"
+                "this deployment removes something or puts data at risk, and there is no terminal to ask on:\n{plan}"
             );
             bail!(Hinted::new(message.trim_end(), "--yes deploys it without a question"));
         }
@@ -156,7 +156,7 @@ pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
         let removed = answer.changes.iter().filter(|change| change.action == StackAction::Remove);
         let removed: Vec<String> = removed.map(|change| format!("{} {}", change.kind, change.name)).collect();
         let warning = match removed.is_empty() {
-            true => "WARNING! A service will no longer see its data.".to_owned(),
+            true => "WARNING! A service leaves its data, or shares it with another stack.".to_owned(),
             false => format!("WARNING! This will remove {}.", removed.join(", ")),
         };
         ensure!(prompt::confirmed(&warning)?, "the deployment was cancelled; nothing was changed");

@@ -138,7 +138,7 @@ fn deploy(
     let removals = if request.prune { others.as_slice() } else { &[] };
     let goal = Goal { stack: &stack.id, content: &given, removals, author: &deployment.author, is_rollback: false };
     let mut preview = preview::run(&with_versions, goal, now, ids)?;
-    let leaves_data = check_places(state, &given, &mut preview)?;
+    let risks_data = check_places(state, &given, &mut preview)?;
     others.retain(|object| !preview.removals.contains(object));
     if !request.prune {
         check_leftover_writers(state, &stack.id, &given, &others)?;
@@ -157,7 +157,7 @@ fn deploy(
         let problems = if is_final { problems(state, &content, now) } else { Vec::new() };
         return Ok((Vec::new(), DeployStackResponse { problems, ..answer(preview, decision) }));
     }
-    if (leaves_data || !preview.removals.is_empty()) && !request.confirmed {
+    if (risks_data || !preview.removals.is_empty()) && !request.confirmed {
         return Ok((Vec::new(), answer(preview, DeployDecision::Unconfirmed)));
     }
     let has_services = members.iter().any(|object| object.kind() == Kind::Service);
@@ -183,7 +183,7 @@ fn deploy(
     Ok((actions, answer(preview, DeployDecision::Started)))
 }
 
-/// Refuses services that no node can run, and adds where volumes take the others. Returns whether a service leaves its data.
+/// Refuses services that no node can run, and adds where volumes take the others. Returns whether data is at risk.
 fn check_places(state: &State, given: &StackRevision, preview: &mut Preview) -> Result<bool, Error> {
     let services: Vec<_> = given.services.iter().filter_map(|it| content::service(&preview.after, it.name())).collect();
     let specs: Vec<&ServiceSpec> = services.iter().map(|service| service.spec()).collect();
@@ -197,7 +197,7 @@ fn check_places(state: &State, given: &StackRevision, preview: &mut Preview) -> 
     let notes = findings.notes.iter().filter(|note| preview.changes_service(&note.service));
     let notes: Vec<String> = notes.map(|note| format!("service {}: {}", note.service, note.text)).collect();
     preview.notes.extend(notes);
-    Ok(findings.departures.iter().any(|departure| preview.changes_service(&departure.service)))
+    Ok(findings.risks.iter().any(|risk| preview.changes_service(&risk.service)))
 }
 
 /// Refuses a service that would write to the data of one that the document lacks, and that stays. It is usually the same service with

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use skep_common::Hinted;
 use skep_proto::id::{ServiceId, VolumeId};
-use skep_proto::v1::{Mount, ServiceSpec, Volume, VolumeKind, service_spec::Mode};
+use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind, service_spec::Mode};
 use skep_state::State;
 
 use super::binding::{Consumer, Reach, reads_node_files};
 use super::explain::{self, described};
-use super::mounters::Mounters;
+use super::mounters::{Mounter, Mounters};
 use super::site::{self, Site};
 use crate::cluster::wire_version::has_applications;
 
@@ -34,8 +34,8 @@ pub struct Findings {
     pub notes: Vec<Finding>,
     /// Tasks would get empty volumes beside one with data. Each is among the notes, too.
     pub warnings: Vec<Finding>,
-    /// A service would leave its data for a place that may be empty, so the user has to confirm. Each is among the notes, too.
-    pub departures: Vec<Finding>,
+    /// A service would leave its data, or write to that of another stack, so the user has to confirm. Each is among the notes, too.
+    pub risks: Vec<Finding>,
     /// Why tasks would wait until the user changes something. Each says what.
     pub refusals: Vec<Finding>,
 }
@@ -48,7 +48,7 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
     }
     let mounters = Mounters::with(state, specs);
     let has_data = |spec: &ServiceSpec| spec.task().container().exclusive_mounts().next().is_some();
-    for spec in specs.iter().filter(|spec| has_data(spec) || reads_node_files(spec)) {
+    for spec in specs {
         let consumer = mounters.consumer(spec);
         let slots = match spec.mode {
             Some(Mode::Replicated(replicated)) => replicated.replicas.min(MAX_SLOTS),
@@ -58,10 +58,14 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
         if slots > 0 {
             findings.notes.extend(notes(state, &mounters, consumer).into_iter().map(finding));
             let warnings: Vec<Finding> = warnings(state, &mounters, consumer).into_iter().map(finding).collect();
-            let departures: Vec<Finding> = departures(state, consumer).into_iter().map(finding).collect();
-            findings.notes.extend(warnings.iter().chain(&departures).cloned());
-            findings.departures.extend(departures);
+            let risks = [departures(state, consumer), losses(state, consumer), twins(state, &mounters, consumer)];
+            let risks: Vec<Finding> = risks.into_iter().flatten().map(finding).collect();
+            findings.notes.extend(warnings.iter().chain(&risks).cloned());
+            findings.risks.extend(risks);
             findings.warnings.extend(warnings);
+        }
+        if !has_data(spec) && !reads_node_files(spec) {
+            continue;
         }
         let refusal = (1..=slots).find_map(|slot| refusal(state, &mounters, consumer, slot));
         findings.refusals.extend(refusal.map(|Hinted { message, hint }| finding(format!("{message}; {hint}"))));
@@ -155,6 +159,50 @@ fn departures(state: &State, consumer: Consumer<'_>) -> Vec<String> {
         ))
     };
     consumer.container().exclusive_mounts().filter_map(departure).collect()
+}
+
+/// The data that a service no longer mounts, or exchanges for its other data. A line or an override file was usually forgotten.
+fn losses(state: &State, consumer: Consumer<'_>) -> Vec<String> {
+    let Some(service) = state.service(ServiceId::new(consumer.id)) else { return Vec::new() };
+    let (old, mounts) = (Consumer::of(&service), &consumer.container().mounts);
+    let loss = |former: &Mount| {
+        // A source that has to exist may be a file with settings, which can travel with the stack instead.
+        let is_data = former.is_of_node() || former.create_source;
+        let volume = old.volume(state, &old.binding(former, 1)?, 1).filter(|volume| is_data && volume.has_data)?;
+        let instead = match mounts.iter().find(|new| new.target == former.target && !new.source.is_empty()) {
+            None if mounts.iter().all(|new| new.source != former.source) => "has no lasting data there".to_owned(),
+            Some(new) if new.source != former.source && old.container().mounts.iter().any(|other| other.source == new.source) => {
+                format!("uses {} instead", described(&new.source))
+            }
+            _ => return None,
+        };
+        let (target, node) = (&former.target, &volume.hostname);
+        Some(format!("leaves the data of {target} in {} on {node}, and {instead}", described(&volume.id)))
+    };
+    old.container().exclusive_mounts().filter_map(loss).collect()
+}
+
+/// The directories that a service would begin to share with its namesake in another stack. The usual cause is a deployment of the
+/// same file under another name, which runs two databases on one directory.
+fn twins(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<String> {
+    fn name_in_file(consumer: Consumer<'_>) -> Option<&str> {
+        consumer.name().strip_prefix(consumer.stack()?)
+    }
+    let Some(own_name) = name_in_file(consumer) else { return Vec::new() };
+    let service = state.service(ServiceId::new(consumer.id));
+    let is_new = |mount: &&Mount| {
+        let mut former = service.iter().flat_map(|service| service.spec().task().container().exclusive_mounts());
+        mount.r#type() == MountType::Bind && former.all(|former| former.source != mount.source)
+    };
+    let shared = |other: Mounter<'_>| {
+        let (name, stack) = (other.consumer.name(), other.consumer.stack()?);
+        let is_twin = name != consumer.name() && name_in_file(other.consumer) == Some(own_name) && !other.consumer.is_idle();
+        let directory = other.consumer.volume(state, &other.binding, other.slot).filter(|_| is_twin)?;
+        let node = state.node(directory.node_id()).filter(|node| consumer.class().check(node).is_ok())?;
+        Some(format!("may write to {} on {} while {name} of stack {stack} does", described(&directory.id), node.name()))
+    };
+    let mounts = consumer.container().exclusive_mounts().filter(is_new);
+    mounts.flat_map(|mount| mounters.of(&mount.source)).filter_map(shared).collect()
 }
 
 /// What a service has had in the place of a mount. For one that was removed: its directory with the same last name.

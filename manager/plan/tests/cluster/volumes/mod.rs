@@ -173,8 +173,36 @@ fn a_plan_says_that_a_service_leaves_its_data() {
             w.remove("db");
             w.rest(5);
         }
-        let found = volumes::check(&w.state, &[&mounting("db", 1, &[new])]).departures;
+        let found = volumes::check(&w.state, &[&mounting("db", 1, &[new])]).risks;
         assert_eq!(!found.is_empty(), leaves, "{old} to {new}: {found:?}");
+    }
+    let mut w = upgraded(1);
+    has(&mut w, "node0", "data");
+    has(&mut w, "node0", "log");
+    w.start("db", mounting("db", 1, &["data", "log"]));
+    for (new, count) in [(&["data", "log"][..], 0), (&["data"], 1), (&["data", ""], 1), (&[], 2), (&["log", "data"], 2)] {
+        let found = volumes::check(&w.state, &[&mounting("db", 1, new)]).risks;
+        assert_eq!(found.len(), count, "{new:?}: {found:?}");
+    }
+}
+
+#[test]
+fn a_plan_says_that_the_same_service_of_another_stack_writes_to_a_directory() {
+    let member = |stack: &str, name: &str| {
+        let mut spec = mounting(&format!("{stack}_{name}"), 1, &["/srv/data"]);
+        spec.annotations.get_or_insert_default().set_stack(stack);
+        spec
+    };
+    let mut w = upgraded(1);
+    w.start("db", member("shop", "db"));
+    for (spec, count) in [
+        (member("shop", "db"), 0),
+        (member("typo", "db"), 1),
+        (member("tools", "browser"), 0),
+        (constrained(member("staging", "db"), "node.id!=node0"), 0),
+    ] {
+        let found = volumes::check(&w.state, &[&spec]).risks;
+        assert_eq!(found.len(), count, "{}: {found:?}", spec.annotations().name);
     }
 }
 
