@@ -137,7 +137,10 @@ impl<'a> SiteSearch<'a, '_> {
                     (_, Reach::Slot | Reach::Node) => {}
                     (Some(volume), _) => self.follow(&volume)?,
                     (None, Reach::Cluster) => self.find_copies(binding.source)?,
-                    (None, Reach::Directory) => self.find_directory(consumer, &binding.source),
+                    (None, Reach::Directory) => match self.left_directory(consumer, &binding.source) {
+                        Some(directory) => self.follow(directory)?,
+                        None => self.find_directory(consumer, &binding.source),
+                    },
                 }
             }
             if self.preferred.is_none() && consumer.read_paths().any(|mount| !mount.create_source) {
@@ -185,6 +188,23 @@ impl<'a> SiteSearch<'a, '_> {
             self.anchors.extend(holders.into_keys().map(|node| (node, name.clone())));
         }
         Ok(())
+    }
+
+    /// The directory with this path that a former service of the stack has used, usually the same one under another name. `None`
+    /// also if a present service of the stack has its directory with that path.
+    fn left_directory(&self, consumer: Consumer<'_>, path: &str) -> Option<&'a Volume> {
+        let (state, stack) = (self.state, consumer.stack()?);
+        let has_it = |other: &Mounter<'_>| {
+            other.consumer.stack() == Some(stack) && other.consumer.volume(state, &other.binding, other.slot).is_some()
+        };
+        if self.mounters.of(path).iter().any(has_it) {
+            return None;
+        }
+        let suits = |left: &Volume| state.node(left.node_id()).is_some_and(|node| consumer.class().check(&node).is_ok());
+        let left = state.volumes().map(|volume| &**volume).filter(|volume| {
+            volume.kind() == VolumeKind::Directory && volume.has_data && volume.stack == stack && volume.name() == path
+        });
+        left.max_by_key(|left| (suits(left), left.meta().created_ns))
     }
 
     /// Looks for a directory that has no object. Services of a stack that write to the same path usually mean the same files. That is

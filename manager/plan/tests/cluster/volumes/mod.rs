@@ -207,6 +207,20 @@ fn a_plan_says_that_the_same_service_of_another_stack_writes_to_a_directory() {
 }
 
 #[test]
+fn a_renamed_service_of_a_stack_returns_to_its_directory() {
+    let mut w = upgraded(3);
+    let old = of_shop(&mut w, constrained(mounting("db", 1, &["/srv/data"]), "node.id==node0"));
+    w.start("db", old);
+    w.remove("db");
+    w.rest(5);
+    let new = of_shop(&mut w, mounting("database", 1, &["/srv/data"]));
+    let refusals = volumes::check(&w.state, &[&constrained(new.clone(), "node.id!=node0")]).refusals;
+    assert!(refusals[0].text.ends_with("skep volume rm db:/srv/data"), "{refusals:?}");
+    w.start("database", new);
+    assert_eq!(node_of(&w, "database"), "node0");
+}
+
+#[test]
 fn files_of_a_stack_are_first_looked_for_on_the_node_of_its_deployment() {
     let mut w = upgraded(3);
     for (spec, is_at_home) in [
