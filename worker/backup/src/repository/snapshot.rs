@@ -10,7 +10,7 @@ use skep_common::Hinted;
 
 use super::{Repository, invalid, library_error};
 
-/// Maximum number of volumes that an error names.
+/// Maximum number of volumes or nodes that an error names.
 const MAX_NAMES: usize = 20;
 /// The start of the tag that has the id of a snapshot's machine.
 pub(super) const MACHINE_TAG: &str = "machine=";
@@ -170,7 +170,15 @@ impl Repository {
             // Either each machine has its own volume with this name, or the volume has moved. The user must choose.
             let nodes = nodes.into_iter().collect::<Vec<_>>().join(", ");
             let message = format!("several nodes have backed up volume {name} ({nodes})");
-            return Err(invalid(Hinted::new(message, "choose one with --snapshot")));
+            let mut seen = BTreeSet::new();
+            let newest = all.iter().rev().filter(|snapshot| seen.insert((&snapshot.hostname, &snapshot.machine_id)));
+            let described = |snapshot: &Snapshot| {
+                let node = skep_common::text::line(&snapshot.hostname, 255);
+                format!("{:.8} of {node} at {:.0}", snapshot.id(), snapshot.time)
+            };
+            let newest = newest.take(MAX_NAMES).map(described).collect::<Vec<_>>().join(", ");
+            let hint = format!("choose one with --snapshot; the last of each node, newest first: {newest}");
+            return Err(invalid(Hinted::new(message, hint)));
         }
         let missing = format!("the repository has no backup of volume {name}");
         all.pop().ok_or_else(|| match volumes.is_empty() {
