@@ -9,7 +9,7 @@ use skep_proto::id::{ServiceId, VolumeId};
 use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind, service_spec::Mode};
 use skep_state::State;
 
-use super::binding::{Consumer, Reach, reads_node_files};
+use super::binding::{Consumer, Reach, own_id, reads_node_files};
 use super::explain::{self, described};
 use super::mounters::{Mounter, Mounters};
 use super::site::{self, Site};
@@ -137,7 +137,23 @@ fn warnings(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> V
              the same files, add the constraint node.hostname=={node}"
         )
     });
-    warnings.collect()
+    let directories = consumer.container().exclusive_mounts().filter(|_| was_single);
+    warnings.chain(directories.filter_map(|mount| divided_directory(state, mounters, consumer, mount))).collect()
+}
+
+/// Says that the replicas of a service do not all see a directory that it has used with one replica, or that another one writes to.
+fn divided_directory(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, mount: &Mount) -> Option<String> {
+    if mount.r#type() != MountType::Bind || consumer.is_single() || consumer.spec.is_global() {
+        return None;
+    }
+    let (path, class) = (&mount.source, consumer.class());
+    let own = state.volume(VolumeId::new(&own_id(consumer.name(), path))).map(|own| format!("on {}", own.hostname));
+    let place = own.or_else(|| Some(format!("of {}", mounters.writers(consumer, path).first()?.consumer.name())))?;
+    state.nodes().filter(|node| class.check(node).is_ok()).nth(1)?;
+    Some(format!(
+        "each node has its own directory {path}, so tasks on other nodes do not see the data {place}; if all may write to the same \
+         files, constrain them to that node"
+    ))
 }
 
 /// The data that a service gives up for a volume or directory that the cluster does not know. The usual cause is a deployment from
