@@ -52,7 +52,11 @@ impl Moves {
     }
 
     /// Follows the assignments until the future is dropped. `manager`: the one with which this node has a session.
-    pub(crate) async fn run(self: Arc<Self>, assigned: watch::Receiver<Arc<Assignments>>, manager: watch::Receiver<Option<String>>) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        assigned: watch::Receiver<Arc<Assignments>>,
+        manager: watch::Receiver<Option<String>>,
+    ) {
         tokio::select! {
             () = self.follow(assigned.clone()) => {}
             () = self.sweep(assigned, manager) => {}

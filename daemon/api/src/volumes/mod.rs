@@ -113,6 +113,8 @@ pub(crate) async fn create(
     let checked = labels::check(Object::Volume, &volume.labels, &[&stored]);
     checked.map_err(ApiError::bad_request)?;
     let (plan, is_named) = (BackupPlan::labels(&volume.labels), !volume.name.is_empty());
+    let (volumes, name) = (engine.volumes().clone(), volume.name.clone());
+    tokio::task::spawn_blocking(move || volumes.require_not_kept(&name)).await??;
     let name = engine.volumes().create(volume).await?.name.clone();
     // Docker ignores the labels for a volume that exists. These ones are an order.
     if !plan.is_empty() {

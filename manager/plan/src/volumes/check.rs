@@ -187,7 +187,10 @@ fn losses(state: &State, consumer: Consumer<'_>) -> Vec<String> {
         let volume = old.volume(state, &old.binding(former, 1)?, 1).filter(|volume| is_data && volume.has_data)?;
         let instead = match mounts.iter().find(|new| new.target == former.target && !new.source.is_empty()) {
             None if mounts.iter().all(|new| new.source != former.source) => "has no lasting data there".to_owned(),
-            Some(new) if new.source != former.source && old.container().mounts.iter().any(|other| other.source == new.source) => {
+            Some(new)
+                if new.source != former.source
+                    && old.container().mounts.iter().any(|other| other.source == new.source) =>
+            {
                 format!("uses {} instead", described(&new.source))
             }
             _ => return None,
@@ -212,7 +215,8 @@ fn twins(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<
     };
     let shared = |other: Mounter<'_>| {
         let (name, stack) = (other.consumer.name(), other.consumer.stack()?);
-        let is_twin = name != consumer.name() && name_in_file(other.consumer) == Some(own_name) && !other.consumer.is_idle();
+        let is_twin =
+            name != consumer.name() && name_in_file(other.consumer) == Some(own_name) && !other.consumer.is_idle();
         let directory = other.consumer.volume(state, &other.binding, other.slot).filter(|_| is_twin)?;
         let node = state.node(directory.node_id()).filter(|node| consumer.class().check(node).is_ok())?;
         Some(format!("may write to {} on {} while {name} of stack {stack} does", described(&directory.id), node.name()))

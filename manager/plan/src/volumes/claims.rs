@@ -49,7 +49,8 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
 /// Whether a copy from before a move may be the last data of a volume, which is missing, or on a node that is away.
 fn may_be_lost(state: &State, name: &str) -> bool {
     state.volume(VolumeId::new(name)).is_some_and(|volume| {
-        is_lost(state, &volume) || state.node(volume.node_id()).is_some_and(|node| node_state(&node) != NodeState::Ready)
+        is_lost(state, &volume)
+            || state.node(volume.node_id()).is_some_and(|node| node_state(&node) != NodeState::Ready)
     })
 }
 

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::Hinted;
 use skep_proto::id::{OwnedNodeId, StackId, VolumeId};
-use skep_proto::v1::{ContainerSpec, Node, NodeState, Resources, Task, Volume, VolumeKind};
+use skep_proto::v1::{Availability, ContainerSpec, Node, NodeState, Resources, Task, Volume, VolumeKind};
 use skep_state::State;
 
 use super::binding::{Binding, Consumer, Reach, own_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::{copies, is_absent, is_lost, read_report};
+use super::{copies, is_absent, is_lost, kept_on, read_report};
 use crate::cluster::wire_version::{APPLICATIONS, has_applications};
 use crate::constraint::Class;
 use crate::nodes::node_state;
@@ -75,6 +75,7 @@ impl Site {
             former: None,
             preferred: None,
             wishes: Vec::new(),
+            keepers: BTreeSet::new(),
             shared: None,
             first: None,
         };
@@ -102,6 +103,8 @@ struct SiteSearch<'a, 'm> {
     preferred: Option<OwnedNodeId>,
     /// The constraints of other services that want to run with the data. They count if some node satisfies them all.
     wishes: Vec<Class>,
+    /// The nodes on which a new volume would hide a copy from before a move, which may be the last data of its name.
+    keepers: BTreeSet<OwnedNodeId>,
     /// The nodes on which the shared volumes of the members were created.
     shared: Option<BTreeSet<OwnedNodeId>>,
     /// A volume that restricts the choice of the node.
@@ -177,6 +180,8 @@ impl<'a> SiteSearch<'a, '_> {
                     Reach::Directory | Reach::Node => {}
                 }
             }
+            let keepers = self.state.nodes().filter(|node| kept_on(self.state, &node.id, &name).is_some());
+            self.keepers.extend(keepers.map(|node| node.id().to_owned()));
         } else if is_shared(&holders) {
             // Another node would create a local volume with this name.
             let nodes = holders.into_keys().filter(|node| self.shared.as_ref().is_none_or(|all| all.contains(node)));
@@ -200,7 +205,8 @@ impl<'a> SiteSearch<'a, '_> {
         if self.mounters.of(path).iter().any(has_it) {
             return None;
         }
-        let suits = |left: &Volume| state.node(left.node_id()).is_some_and(|node| consumer.class().check(&node).is_ok());
+        let suits =
+            |left: &Volume| state.node(left.node_id()).is_some_and(|node| consumer.class().check(&node).is_ok());
         let left = state.volumes().map(|volume| &**volume).filter(|volume| {
             volume.kind() == VolumeKind::Directory && volume.has_data && volume.stack == stack && volume.name() == path
         });
@@ -225,7 +231,7 @@ impl<'a> SiteSearch<'a, '_> {
         if let Some((node, source)) = self.anchors.pop_first().or(self.former) {
             return Site::Node(node, source);
         }
-        if self.first.is_none() && self.preferred.is_none() && self.wishes.is_empty() {
+        if self.first.is_none() && self.preferred.is_none() && self.wishes.is_empty() && self.keepers.is_empty() {
             return Site::Anywhere;
         }
         let classes: Vec<_> = self.members.iter().map(|(member, ..)| member.class()).collect();
@@ -237,6 +243,13 @@ impl<'a> SiteSearch<'a, '_> {
         let is_wished = |node: &&Node| self.wishes.iter().all(|class| class.check(node).is_ok());
         if nodes.iter().any(is_wished) {
             nodes.retain(is_wished);
+        }
+        if !self.keepers.is_empty() && self.preferred.is_none() {
+            let is_active = |node: &Node| {
+                node_state(node) == NodeState::Ready && node.spec().availability() == Availability::Active
+            };
+            let other = nodes.iter().find(|node| is_active(node) && !self.keepers.contains(node.id()));
+            self.preferred = other.map(|node| node.id().to_owned());
         }
         let nodes: Vec<OwnedNodeId> = nodes.into_iter().map(|node| node.id().to_owned()).collect();
         match (nodes.is_empty(), &self.first) {

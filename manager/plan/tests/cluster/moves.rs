@@ -240,7 +240,9 @@ fn the_copy_from_before_a_move_is_needed_while_it_may_be_the_last_one() {
     ];
     let needed = |w: &World| {
         let set = skep_plan::assignment::for_node(&w.state, NodeId::new("node0"));
-        let Some(assignment::Kind::Node(own)) = &set[&(AssignmentKind::Node, "node0".to_owned())].kind else { panic!() };
+        let Some(assignment::Kind::Node(own)) = &set[&(AssignmentKind::Node, "node0".to_owned())].kind else {
+            panic!()
+        };
         own.volumes.iter().filter(|claim| claim.needed && !claim.has_data).count()
     };
     for (what, change) in table {

@@ -150,6 +150,7 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     skep(&cluster, "volume move spare n5")?;
     let kept = lab.data_dir("n2").join("engine/volumes/.kept/spare");
     eventually("the kept copy", || Ok(std::fs::metadata(&kept)?))?;
+    refused(&cluster, "volume create spare", "was moved to another node")?;
     refused(&cluster, "volume rm spare", "volume spare is on node n5")?;
     skep(&cluster, "volume rm n2/spare")?;
     refused(&cluster, "volume rm n2/spare", "no such volume")?;

@@ -184,7 +184,8 @@ fn location(plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Location> {
         Some(Secrets(settings)) => (settings, "the request".to_owned()),
         None => {
             let path = plan.env_file.as_str();
-            let unreadable = |error| Error::Invalid(format!("{path}: {error}; the node needs this file, with {PASSWORD}"));
+            let unreadable =
+                |error| Error::Invalid(format!("{path}: {error}; the node needs this file, with {PASSWORD}"));
             (read_env(path).map_err(unreadable)?, path.to_owned())
         }
     };

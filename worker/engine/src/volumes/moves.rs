@@ -318,10 +318,7 @@ impl Volumes {
 
     /// Refuses a user's container that would get an empty volume in place of one that has moved away.
     pub(crate) fn require_not_moved(&self, mounts: &[v1::Mount]) -> Result<()> {
-        match names_of(mounts).find(|name| self.find(name).is_err() && self.is_kept(name)) {
-            Some(name) => Err(self.absent(&name)),
-            None => Ok(()),
-        }
+        names_of(mounts).try_for_each(|name| self.require_not_kept(&name))
     }
 
     /// The error for a volume that a container needs, and that does not exist.
@@ -329,8 +326,19 @@ impl Volumes {
         if !self.is_kept(name) {
             return missing(name);
         }
-        let hint = format!("run the container there; \"skep volume create {name}\" makes an empty one on this node");
+        let hint = format!(
+            "use it there. This node keeps its content from before the move: \"skep volume move --adopt --force {name} NODE\" returns \
+             to that, and \"skep volume rm NODE/{name}\" removes it"
+        );
         Error::conflict(format!("volume {name} was moved to another node"), hint)
+    }
+
+    /// Checks that a new volume with this name would not hide a copy from before a move, which may be the last data.
+    ///
+    /// # Errors
+    /// This node keeps such a copy.
+    pub fn require_not_kept(&self, name: &str) -> Result<()> {
+        if self.find(name).is_err() && self.is_kept(name) { Err(self.absent(name)) } else { Ok(()) }
     }
 
     /// Waits until none of these volumes is frozen, or until the timeout.

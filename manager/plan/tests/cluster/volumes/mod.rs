@@ -180,7 +180,8 @@ fn a_plan_says_that_a_service_leaves_its_data() {
     has(&mut w, "node0", "data");
     has(&mut w, "node0", "log");
     w.start("db", mounting("db", 1, &["data", "log"]));
-    for (new, count) in [(&["data", "log"][..], 0), (&["data"], 1), (&["data", ""], 1), (&[], 2), (&["log", "data"], 2)] {
+    for (new, count) in [(&["data", "log"][..], 0), (&["data"], 1), (&["data", ""], 1), (&[], 2), (&["log", "data"], 2)]
+    {
         let found = volumes::check(&w.state, &[&mounting("db", 1, new)]).risks;
         assert_eq!(found.len(), count, "{new:?}: {found:?}");
     }
@@ -203,6 +204,32 @@ fn a_plan_says_that_the_same_service_of_another_stack_writes_to_a_directory() {
     ] {
         let found = volumes::check(&w.state, &[&spec]).risks;
         assert_eq!(found.len(), count, "{}: {found:?}", spec.annotations().name);
+    }
+}
+
+#[test]
+fn replicas_that_would_divide_a_directory_get_a_warning() {
+    let mut w = upgraded(3);
+    let db = of_shop(&mut w, mounting("db", 1, &["/srv/data"]));
+    w.start("db", db);
+    for (spec, count) in [
+        (mounting("db", 2, &["/srv/data"]), 1),
+        (mounting("web", 2, &["/srv/data"]), 1),
+        (mounting("web", 2, &["/srv/cache"]), 0),
+        (constrained(mounting("web", 2, &["/srv/data"]), "node.id==node2"), 0),
+    ] {
+        let spec = of_shop(&mut w, spec);
+        assert_eq!(volumes::check(&w.state, &[&spec]).warnings.len(), count, "{spec:?}");
+    }
+}
+
+#[test]
+fn a_new_volume_avoids_the_nodes_that_keep_earlier_data_of_its_name() {
+    for (keeper, other) in [("node0", "node1"), ("node1", "node0")] {
+        let mut w = upgraded(2);
+        report(&mut w, keeper, |report| _ = report.kept.insert("data".into(), 0));
+        w.start("db", mounting("db", 1, &["data"]));
+        assert_eq!(node_of(&w, "db"), other);
     }
 }
 
