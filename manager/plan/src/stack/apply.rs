@@ -8,15 +8,15 @@ use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::network::is_encrypted;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    Annotations, MountType, Network, NetworkSpec, PortConfig, Service, ServiceSpec, StackFile, StackObject,
-    StackRevision, UpdateState,
+    Annotations, MountType, Network, NetworkSpec, PortConfig, Replicated, Service, ServiceSpec, StackFile, StackObject,
+    StackRevision, UpdateState, service_spec::Mode,
 };
 use skep_state::State;
 
 use super::Error;
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::content::{self, FileVersion};
-use super::takeover::{self, FormerWriter};
+use super::takeover::{self, FormerWriter, writes};
 use crate::allocate::is_mesh;
 use crate::orchestrate::{replaces_tasks, same_meaning};
 use crate::{progress, validate};
@@ -202,12 +202,26 @@ impl Goal<'_> {
         Ok(())
     }
 
-    /// Starts the removal of the services whose data a specification takes over. Returns one whose tasks have not stopped yet.
+    /// Stops the services whose data a specification takes over. Returns one whose tasks have not stopped yet.
     pub(super) fn free_data(&self, batch: &mut StepBatch, wanted: &ServiceSpec) -> Result<Option<FormerWriter>, Stop> {
         let is_leaving = |service: &Service| service.removing || self.removals.contains(&service_object(service));
-        let writers = takeover::former_writers(&batch.state, self.stack, wanted, is_leaving);
-        for writer in writers.iter().filter(|writer| !writer.service.removing) {
-            put(batch, Service { removing: true, ..writer.service.as_ref().clone() })?;
+        let gives_up = |service: &Service, data: &str| {
+            // A stop of several replicas would be an outage that their own update avoids.
+            let ends_soon = !writes(service.spec(), data) || takeover::replicas(service.spec()) == Some(1);
+            is_leaving(service) || (ends_soon && self.spec_of(service.name()).is_some_and(|later| !writes(later, data)))
+        };
+        let writers = takeover::former_writers(&batch.state, self.stack, wanted, gives_up);
+        for FormerWriter { service, data } in writers.iter().filter(|writer| !writer.service.removing) {
+            let mut next = service.as_ref().clone();
+            if is_leaving(service) {
+                next.removing = true;
+            } else if writes(service.spec(), data) {
+                // Until its own step, which may wait for this one: it depends on this service, or both exchange their volumes.
+                next.spec.get_or_insert_default().mode = Some(Mode::Replicated(Replicated { replicas: 0 }));
+            } else {
+                continue;
+            }
+            put(batch, next)?;
         }
         Ok(writers.into_iter().next())
     }

@@ -148,7 +148,7 @@ fn applied(service: &Service, is_changed: bool, now: UnixTime) -> StackStep {
     }
 }
 
-/// Until when a service waits for the tasks of a removed one, whose data it gets. Fails after that time.
+/// Until when a service waits for the tasks of another one, whose data it gets. Fails after that time.
 fn wait_for_writer(
     state: &State,
     name: &str,
@@ -156,14 +156,14 @@ fn wait_for_writer(
     timeout: Option<Duration>,
     times: RoundTimes,
 ) -> Result<UnixTime, Halt> {
-    // The removal may have begun in this round.
-    let removed_at = state.service(service.id()).map_or(times.now, |removed| removed.meta().updated_at());
-    let until = removed_at.max(times.elected_at) + defaults::stop_grace(service) + timeout.unwrap_or(STALL_TIMEOUT);
+    // The stop may have begun in this round.
+    let stopped_at = state.service(service.id()).map_or(times.now, |stopped| stopped.meta().updated_at());
+    let until = stopped_at.max(times.elected_at) + defaults::stop_grace(service) + timeout.unwrap_or(STALL_TIMEOUT);
     if until > times.now {
         return Ok(until);
     }
     let former = service.name();
-    let cause = format!("service {name} can't use {data}: tasks of the removed service {former} do not stop");
+    let cause = format!("service {name} can't use {data}: the tasks of service {former} that write to it do not stop");
     Err(Halt::Failed(DeploymentFailure::because(cause)))
 }
 

@@ -238,3 +238,36 @@ fn no_rollback_skips_a_job_that_has_never_succeeded() {
     let refusal = shop.send(&rollback(2)).unwrap_err().to_string();
     assert!(refusal.contains("would not run its job migrate"), "{refusal}");
 }
+
+fn mounting(service: StackService, name: &str) -> StackService {
+    with(service, |spec| container(spec).mounts = vec![volume(name)])
+}
+
+#[test]
+fn a_service_gets_the_data_that_another_one_gives_up_only_when_that_has_stopped() {
+    let postgres = |image| mounting(service("postgres", image), "data");
+    let pooler = || after(service("db", "pooler"), "postgres", Healthy);
+    let table = [
+        ("both are due", vec![service("db", "pooler"), postgres("1")], true),
+        ("the former writer waits for the next", vec![postgres("1"), pooler()], true),
+        ("rolled back", vec![postgres(BROKEN), pooler()], false),
+        ("exchanged", vec![mounting(service("db", "1"), "other"), mounting(service("cache", "1"), "data")], true),
+    ];
+    for (what, services, is_good) in table {
+        let mut shop = Shop::new();
+        shop.deploy(document([mounting(service("db", "1"), "data"), mounting(service("cache", "1"), "other")]));
+        shop.send(&request(document(services))).unwrap();
+        for _ in 0..200 {
+            shop.take_steps();
+            shop.w.settle();
+            let state = &shop.w.state;
+            let specs = state.tasks().filter(|task| !task.observed().is_terminal()).filter_map(|task| state.spec_of(task));
+            let writers = specs.filter(|spec| spec.container().mounts.iter().any(|mount| mount.source == "data"));
+            assert!(writers.count() <= 1, "{what}: two tasks have the volume");
+            shop.turn(500);
+        }
+        let stack = shop.stack();
+        assert!(stack.newest().unwrap().is_good() && stack.deployment(2).unwrap().is_good() == is_good, "{what}: {stack:#?}");
+        assert_eq!(shop.w.ready(&shop.id("db")).len(), 1, "{what}");
+    }
+}
