@@ -102,6 +102,9 @@ pub(crate) struct RollbackFlags {
     /// The revision to return to (default: the last good one before the current one)
     #[arg(long, value_name = "REVISION")]
     to: Option<u64>,
+    /// Do not ask before a service leaves its data
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     revision: RevisionFlags,
     /// Stack
@@ -145,21 +148,7 @@ pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
     let mut answer = client.stacks().deploy(stack, &request).await.map_err(|error| unanswered(stack, error))?;
     let mut shown = None;
     if answer.decision == DeployDecision::Unconfirmed {
-        if !prompt::is_interactive() {
-            let plan = plan::text(&answer, Detail::Objects, width());
-            let message = format!(
-                "this deployment removes something or puts data at risk, and there is no terminal to ask on:\n{plan}"
-            );
-            bail!(Hinted::new(message.trim_end(), "--yes deploys it without a question"));
-        }
-        show(&answer)?;
-        let removed = answer.changes.iter().filter(|change| change.action == StackAction::Remove);
-        let removed: Vec<String> = removed.map(|change| format!("{} {}", change.kind, change.name)).collect();
-        let warning = match removed.is_empty() {
-            true => "WARNING! A service leaves its data, or shares it with another stack.".to_owned(),
-            false => format!("WARNING! This will remove {}.", removed.join(", ")),
-        };
-        ensure!(prompt::confirmed(&warning)?, "the deployment was cancelled; nothing was changed");
+        confirm(&answer)?;
         (request.confirmed, request.options.expected_revision) = (true, Some(answer.revision));
         shown = Some(answer.changes);
         answer = client.stacks().deploy(stack, &request).await.map_err(|error| unanswered(stack, error))?;
@@ -170,11 +159,37 @@ pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
     follow(client, stack, &answer, flags.revision.detach).await
 }
 
-pub(super) async fn rollback(client: &Client, RollbackFlags { to, revision, stack }: &RollbackFlags) -> Result<()> {
-    let request = RollbackRequest { to: *to, options: revision.options() };
-    let answer = client.stacks().rollback(stack, &request).await.map_err(|error| unanswered(stack, error))?;
-    show(&answer)?;
+pub(super) async fn rollback(client: &Client, RollbackFlags { to, yes, revision, stack }: &RollbackFlags) -> Result<()> {
+    let mut request = RollbackRequest { to: *to, confirmed: *yes, options: revision.options() };
+    let mut answer = client.stacks().rollback(stack, &request).await.map_err(|error| unanswered(stack, error))?;
+    if answer.decision == DeployDecision::Unconfirmed {
+        confirm(&answer)?;
+        (request.confirmed, request.options.expected_revision) = (true, Some(answer.revision));
+        answer = client.stacks().rollback(stack, &request).await.map_err(|error| unanswered(stack, error))?;
+    } else {
+        show(&answer)?;
+    }
     follow(client, stack, &answer, revision.detach).await
+}
+
+/// Shows a plan that needs consent, and fails unless the user gives it.
+fn confirm(answer: &DeployAnswer) -> Result<()> {
+    if !prompt::is_interactive() {
+        let plan = plan::text(answer, Detail::Objects, width());
+        let message = format!(
+            "this deployment removes something or puts data at risk, and there is no terminal to ask on:\n{plan}"
+        );
+        bail!(Hinted::new(message.trim_end(), "--yes deploys it without a question"));
+    }
+    show(answer)?;
+    let removed = answer.changes.iter().filter(|change| change.action == StackAction::Remove);
+    let removed: Vec<String> = removed.map(|change| format!("{} {}", change.kind, change.name)).collect();
+    let warning = match removed.is_empty() {
+        true => "WARNING! A service leaves its data, or shares it with another stack.".to_owned(),
+        false => format!("WARNING! This will remove {}.", removed.join(", ")),
+    };
+    ensure!(prompt::confirmed(&warning)?, "the deployment was cancelled; nothing was changed");
+    Ok(())
 }
 
 /// Says that a request without an answer may have been carried out.

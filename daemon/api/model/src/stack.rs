@@ -116,6 +116,8 @@ pub struct DeployRequest {
 pub struct RollbackRequest {
     /// The revision whose content is deployed again. Absent: the last good one before the current one.
     pub to: Option<u64>,
+    /// Without this, a rollback that would put data at risk only returns its plan.
+    pub confirmed: bool,
     /// The settings that a deployment has too.
     pub options: DeployOptions,
 }

@@ -122,12 +122,12 @@ pub(crate) async fn rollback(
     State(swarm): State<Swarm>,
     Extension(caller): Extension<Caller>,
     Path(name): Path,
-    JsonBody(RollbackRequest { to, options }): JsonBody<RollbackRequest>,
+    JsonBody(RollbackRequest { to, confirmed, options }): JsonBody<RollbackRequest>,
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
     if to == Some(0) {
         return Err(ApiError::bad_request("there is no revision 0: revisions start at 1"));
     }
-    let request = v1::DeployStackRequest { restores: to.unwrap_or(0), ..convert::request_in(name, options) };
+    let request = v1::DeployStackRequest { restores: to.unwrap_or(0), confirmed, ..convert::request_in(name, options) };
     send(&swarm, &caller, request).await.map(SortedJson)
 }
 

@@ -63,8 +63,11 @@ pub fn prepare(
         Some(document) => deploy(state, &mut stack, deployment, (request, document), ids)?,
         None => {
             let restores = target(state, &stack, request.restores)?;
-            let preview = history::roll_back(state, &mut stack, StackDeployment { restores, ..deployment }, ids)?;
-            (Vec::new(), answer(preview, DeployDecision::Started))
+            let mut preview = history::roll_back(state, &mut stack, StackDeployment { restores, ..deployment }, ids)?;
+            let whole = stack.newest().map(|started| content::of(state, started)).unwrap_or_default();
+            let risks_data = check_places(state, &content::without(whole, &stack.work().skipped), &mut preview)?;
+            let asks = risks_data && !request.confirmed;
+            (Vec::new(), answer(preview, if asks { DeployDecision::Unconfirmed } else { DeployDecision::Started }))
         }
     };
     if request.dry_run {
