@@ -17,6 +17,7 @@ mod unplaced;
 
 use std::cell::LazyCell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_common::phrases::DUE_TO_FAILED_TASK;
 use skep_proto::v1::{FailureAction, Service, Task, UpdateConfig, UpdateOrder, UpdateState};
@@ -28,6 +29,7 @@ use crate::nodes::{is_lost, is_unreachable};
 use crate::orchestrate::restart;
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
 use crate::orchestrate::update_config::config_of;
+use crate::progress::serves_with_error;
 use crate::schedule::{Places, is_refused};
 use crate::slot_key::SlotKey;
 pub use status::waits_for_nodes;
@@ -39,6 +41,8 @@ pub(crate) use unplaced::unplaced_tasks;
 
 /// Why an update stops a task.
 const OUTDATED: &str = "its specification is outdated";
+/// How long an update waits for a new task to open a port, after its readiness timeout. It fails then.
+const FAULT_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The next step of an update. Slots are indexes in the list of replicas.
 #[derive(Debug, Default)]
@@ -70,6 +74,17 @@ pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slo
     }
     if active && survey.has_failed(&config) && config.failure_action() != FailureAction::Continue {
         let cause = format!("{DUE_TO_FAILED_TASK} {}", survey.failed_task);
+        return status::fail(draft, service, &config, rollback, &cause);
+    }
+    if state == UpdateState::Updating
+        && config.failure_action() != FailureAction::Continue
+        && let Some(task) = faulty_successor(&mut target, &survey, &list)
+    {
+        let until = task.meta().updated_at() + FAULT_TIMEOUT;
+        if until > draft.now {
+            return draft.wake_at(until);
+        }
+        let cause = format!("{DUE_TO_FAILED_TASK} {}: {}", task.id, task.status().error.trim_start_matches("task: "));
         return status::fail(draft, service, &config, rollback, &cause);
     }
     let missing_images = preparation::take_failures(&view, service, &list, &mut survey.outdated, draft.now);
@@ -117,6 +132,14 @@ pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slo
         let end = status::End { rollback, without_node: blocked.len(), is_unfinished };
         status::end(draft, service, &survey, &config, end);
     }
+}
+
+/// A new task that runs with an error, such as closed ports, while old ones work. The next slots would end in the same way.
+fn faulty_successor<'a>(target: &mut Target<'_>, survey: &Survey, list: &[&mut Slot<'a>]) -> Option<&'a Arc<Task>> {
+    let mut tasks = list.iter().filter_map(|slot| current_task(slot));
+    let faulty = tasks.find(|task| serves_with_error(task) && !target.is_outdated(task))?;
+    let mut old = survey.outdated.iter().flat_map(|at| &list[*at].live);
+    old.any(|task| task.is_ready() && !serves_with_error(task)).then_some(faulty)
 }
 
 /// Whether an update has to start because of outdated tasks in these slots.

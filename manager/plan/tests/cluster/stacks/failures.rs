@@ -10,6 +10,15 @@ use skep_proto::v1::*;
 use super::{BROKEN, Shop, after, document, job, request, service, with, with_objects};
 use crate::world::{SECOND, container, published, scale, task};
 
+const CLOSED: &str = "it accepts no connections";
+
+/// The node says that a task gets traffic, and has this error.
+fn report_error(shop: &mut Shop, task: &Task, error: &str) {
+    let status = Some(TaskStatus { error: error.to_owned(), unready: false, ..task.status().clone() });
+    let (id, reporter_node_id) = (task.id.clone(), task.node_id.clone());
+    shop.commit(vec![Action::new(TaskChange { id, status, reporter_node_id, ..TaskChange::default() })]);
+}
+
 fn on_failure(service: StackService, failure_action: FailureAction) -> StackService {
     let config = UpdateConfig { parallelism: 1, failure_action: failure_action.into(), ..UpdateConfig::default() };
     with(service, |spec| spec.update = Some(config))
@@ -181,22 +190,16 @@ fn an_unchanged_stack_names_a_service_whose_task_is_not_ready() {
 
 #[test]
 fn a_deployment_waits_for_a_task_with_closed_ports_and_then_names_it() {
-    const CLOSED: &str = "it accepts no connections";
-    let report = |shop: &mut Shop, error: &str| {
-        let task = shop.w.ready(&shop.id("web")).remove(0);
-        let status = Some(TaskStatus { error: error.to_owned(), ..task.status().clone() });
-        let change = TaskChange { id: task.id, status, reporter_node_id: task.node_id, ..TaskChange::default() };
-        shop.commit(vec![Action::new(change)]);
-    };
     for opens in [true, false] {
         let mut shop = Shop::new();
         shop.send(&request(document([service("web", "1")]))).unwrap();
         shop.until(500, |shop| shop.service("web").is_some() && !shop.w.ready(&shop.id("web")).is_empty());
-        report(&mut shop, CLOSED);
+        let task = shop.w.ready(&shop.id("web")).remove(0);
+        report_error(&mut shop, &task, CLOSED);
         (0..60).for_each(|_| shop.turn(500));
         assert!(shop.stack().deploying().is_some());
         if opens {
-            report(&mut shop, "");
+            report_error(&mut shop, &task, "");
         }
         let ended = shop.finish(1);
         assert!(ended.is_good() && ended.problems.concat().contains(CLOSED) != opens, "{ended:#?}");
@@ -228,4 +231,33 @@ fn a_deployment_starts_a_server_that_has_exited_with_0() {
     shop.turn(500);
     shop.deploy(document([server]));
     assert_eq!(shop.w.ready(&shop.id("web")).len(), 1);
+}
+
+#[test]
+fn an_update_replaces_no_further_task_while_a_new_one_has_closed_ports() {
+    let web = |image| document([with(service("web", image), |spec| scale(spec, 3))]);
+    let running = |shop: &Shop, image: &str| -> Vec<Task> {
+        let has_image = |task: &Task| shop.w.state.spec_of(task).unwrap().container().image == image;
+        shop.w.ready(&shop.id("web")).into_iter().filter(has_image).collect()
+    };
+    for opens in [true, false] {
+        let mut shop = Shop::new();
+        shop.deploy(web("1"));
+        shop.w.late_images.insert("2".to_owned());
+        shop.send(&request(web("2"))).unwrap();
+        (0..10).for_each(|_| shop.turn(500));
+        let task = shop.w.tasks(&shop.id("web")).into_iter().find(|task| task.in_service() && !task.is_ready()).unwrap();
+        shop.w.late_images.clear();
+        report_error(&mut shop, &task, CLOSED);
+        (0..60).for_each(|_| shop.turn(500));
+        assert_eq!(running(&shop, "1").len(), 2);
+        if opens {
+            report_error(&mut shop, &task, "");
+            (0..10).for_each(|_| shop.turn(500));
+        }
+        assert_eq!(running(&shop, "2").len(), if opens { 3 } else { 1 });
+        let ended = shop.finish(2);
+        assert!(ended.is_good() == opens && ended.cause.contains(CLOSED) != opens, "{ended:#?}");
+        assert_eq!(running(&shop, if opens { "2" } else { "1" }).len(), 3);
+    }
 }
