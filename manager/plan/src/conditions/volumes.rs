@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_proto::id::{NodeId, VolumeId};
+use skep_proto::id::{NodeId, OwnedNodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     ConditionKind, ConditionSubject, MovePhase, NodeState, Service, SubjectKind, Volume, VolumeKind, VolumeState,
@@ -25,12 +25,19 @@ const FAILED_MOVE_SHOWN: Duration = Duration::from_hours(1);
 #[derive(Debug, Default)]
 pub(super) struct VolumeCauses {
     by_service: BTreeMap<String, FindingId>,
+    /// By the name of a service: a missing volume, and the node that has had it.
+    losses: BTreeMap<String, (FindingId, OwnedNodeId)>,
 }
 
 impl VolumeCauses {
     /// Why a task of the service may wait for one of its volumes.
     pub(super) fn obstacle(&self, service: &Service) -> Option<FindingId> {
         self.by_service.get(service.name()).copied()
+    }
+
+    /// The finding for a missing volume of the service, and the node that has had it.
+    pub(super) fn loss(&self, service: &Service) -> Option<&(FindingId, OwnedNodeId)> {
+        self.losses.get(service.name())
     }
 }
 
@@ -49,11 +56,12 @@ pub(super) fn subject(state: &State, name: &str) -> ConditionSubject {
 
 pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut Findings) -> VolumeCauses {
     let mut causes = VolumeCauses::default();
-    for VolumeProblem { volume, state: problem, services, text, .. } in problems(state) {
+    for VolumeProblem { volume, state: problem, node_id, services, text } in problems(state) {
         let kind = if problem == VolumeState::Ambiguous { ConditionKind::Ambiguous } else { ConditionKind::Missing };
         let subject = subject(state, &volume);
         let id =
             findings.add(Finding::new(&subject, kind, text.message).critical_if(!services.is_empty()).hint(text.hint));
+        causes.losses.extend(services.iter().filter_map(|service| Some((service.clone(), (id, node_id.clone()?)))));
         causes.by_service.extend(services.into_iter().map(|service| (service, id)));
     }
     for (volume, text) in divided(state) {

@@ -202,6 +202,16 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "volume data is missing",
         ),
         (
+            "the volume is lost while the database runs",
+            |w| {
+                let facts = w.state.node_facts(NodeFactsId::new("node1")).unwrap().as_ref().clone();
+                w.must(vec![Action::put(NodeFacts { volumes: Some(NodeVolumes::default()), ..facts })]);
+                w.rest(15);
+            },
+            &["data missing!", ">db at-risk!"],
+            "service db has lost its data",
+        ),
+        (
             "two nodes have the volume of a new service",
             |w| {
                 for node in ["node0", "node2"] {

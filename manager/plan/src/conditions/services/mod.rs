@@ -95,7 +95,7 @@ pub(super) fn derive(
             counts: count_tasks(state, service),
         };
         let of_tasks = tasks::derive(&examined).map(|finding| findings.add(finding));
-        for finding in [examined.update(of_tasks), examined.last_run(), examined.serving_with_error()]
+        for finding in [examined.update(of_tasks), examined.last_run(), examined.serving_with_error(), examined.without_data()]
             .into_iter()
             .flatten()
             .chain(examined.dangers())
@@ -204,6 +204,16 @@ impl ExaminedService<'_> {
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
         let predicate = explained(&format!("may lose requests in task {name} on {node}"), &task.status().error);
         Some(self.finding(ConditionKind::AtRisk, &predicate).hint(self.command("logs")))
+    }
+
+    /// A task that still runs although its volume is gone.
+    fn without_data(&self) -> Option<Finding> {
+        let (cause, node) = self.volumes.loss(self.service)?;
+        let mut tasks = self.state.tasks_of_service(self.service.id());
+        let task = tasks.find(|task| serves(self.state, task) && task.node_id == node.as_str())?;
+        let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
+        let found = self.finding(ConditionKind::AtRisk, &format!("has lost its data: task {name} runs on {node}"));
+        Some(found.critical().caused_by(Some(*cause)))
     }
 
     /// One finding for each kind of danger to tasks which still count as running.
