@@ -146,6 +146,12 @@ pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
         None => {}
     }
     let mut answer = client.stacks().deploy(stack, &request).await.map_err(|error| unanswered(stack, error))?;
+    if answer.decision == DeployDecision::Unchanged && !answer.problems.is_empty() && !flags.revision.detach {
+        // Its tasks may only be starting.
+        watch::starting_tasks(client, stack).await;
+        request.options.expected_revision = Some(answer.revision);
+        answer = client.stacks().deploy(stack, &request).await.map_err(|error| unanswered(stack, error))?;
+    }
     let mut shown = None;
     if answer.decision == DeployDecision::Unconfirmed {
         confirm(&answer)?;

@@ -20,6 +20,8 @@ const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a command waits for the tasks of a removed stack: longer than most stop grace periods.
 const REMOVAL_TIMEOUT: Duration = Duration::from_mins(5);
+/// How long a deployment without changes waits for tasks that are starting.
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a command waits for the log of a failed task. Its node may hang.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// The last lines of that log that are shown.
@@ -71,6 +73,18 @@ pub(super) async fn critical_conditions(client: &Client, stack: &str) -> Vec<Str
     let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
     let critical = conditions.into_iter().filter(|it| it.object.stack == stack && it.severity == Severity::Critical);
     critical.map(|condition| condition.message).take(MAX_REMARKS).collect()
+}
+
+/// Waits for a limited time while services of a stack start or are updated.
+pub(super) async fn starting_tasks(client: &Client, stack: &str) {
+    let started = Instant::now();
+    while started.elapsed() < START_TIMEOUT {
+        let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
+        if !conditions.iter().any(|it| it.object.stack == stack && matches!(it.kind.as_str(), "starting" | "updating")) {
+            return;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Asks for a stack until the node answers. `None`: it does not exist.
