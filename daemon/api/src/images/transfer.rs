@@ -144,7 +144,7 @@ impl Images {
                 let message = format!("image {name} was last built or loaded on node {node}, which is not available");
                 return Err(ApiError::unavailable(Hinted::new(
                     message,
-                    "start that node, or build or load the image on this one",
+                    "build or load the image on this node, or start that one unless it was removed",
                 )));
             }
             let in_registry = named.in_registry;
