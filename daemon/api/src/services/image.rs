@@ -34,9 +34,11 @@ pub(crate) async fn resolve(
     headers: &HeaderMap,
 ) -> Result<Option<String>, ApiError> {
     let (auth, credentials) = (registries::auth(headers), registries::credentials(headers)?);
+    // A restart must not undo the rollback of a stack, nor run a build that was never deployed.
+    let is_pinned = spec.annotations().stack().is_some();
     let Some(task) = &mut spec.task else { return Ok(None) };
     let before = before.and_then(|spec| spec.task.as_ref());
-    let forced = again || before.is_some_and(|before| before.force_update != task.force_update);
+    let forced = again || (!is_pinned && before.is_some_and(|before| before.force_update != task.force_update));
     let before = before.and_then(|task| task.container.as_ref());
     let Some(container) = &mut task.container else { return Ok(None) };
     container.registry_auth = if credentials.is_empty() {

@@ -104,6 +104,7 @@ fn the_image_that_runs_is_the_one_that_was_meant() -> Result<()> {
     let usage = shop.run("n2", "system df --format {{.Type}}:{{.Reclaimable}}")?;
     ensure!(usage.contains("Images:0B"), "n2 has only layers that a revision needs: {usage}");
     shop.run("n1", "stack rollback shop")?;
+    shop.run("n1", "service update --force shop_api")?;
     let task = shop.task_with(1)?;
 
     // An update whose image does not arrive says why, and the old task goes on.
