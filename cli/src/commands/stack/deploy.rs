@@ -165,7 +165,10 @@ pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
     follow(client, stack, &answer, flags.revision.detach).await
 }
 
-pub(super) async fn rollback(client: &Client, RollbackFlags { to, yes, revision, stack }: &RollbackFlags) -> Result<()> {
+pub(super) async fn rollback(
+    client: &Client,
+    RollbackFlags { to, yes, revision, stack }: &RollbackFlags,
+) -> Result<()> {
     let mut request = RollbackRequest { to: *to, confirmed: *yes, options: revision.options() };
     let mut answer = client.stacks().rollback(stack, &request).await.map_err(|error| unanswered(stack, error))?;
     if answer.decision == DeployDecision::Unconfirmed {

@@ -80,7 +80,8 @@ pub(super) async fn starting_tasks(client: &Client, stack: &str) {
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
         let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
-        if !conditions.iter().any(|it| it.object.stack == stack && matches!(it.kind.as_str(), "starting" | "updating")) {
+        if !conditions.iter().any(|it| it.object.stack == stack && matches!(it.kind.as_str(), "starting" | "updating"))
+        {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -211,7 +211,9 @@ fn check_leftover_writers(
     given: &StackRevision,
     leftovers: &[StackObject],
 ) -> Result<(), Error> {
-    let stays = |other: &Service, _: &str| !other.removing && leftovers.contains(&StackObject::new(Kind::Service, other.name()));
+    let stays = |other: &Service, _: &str| {
+        !other.removing && leftovers.contains(&StackObject::new(Kind::Service, other.name()))
+    };
     for wanted in &given.services {
         if let Some(writer) = takeover::former_writers(state, stack, wanted.spec(), stays).first() {
             let (name, former, data) = (wanted.name(), writer.service.name(), &writer.data);

@@ -54,9 +54,13 @@ pub(super) fn replicas(spec: &ServiceSpec) -> Option<u64> {
 /// Whether a service has a task with the data that has not ended, or will get one. As for the removal of a service, nothing waits
 /// for a node that is down.
 fn may_write(state: &State, service: &Service, data: &str) -> bool {
-    let running = state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task));
+    let running =
+        state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task));
     running.filter_map(|task| state.spec_of(task)).any(|spec| written(spec.container()).any(|own| own == data))
-        || (!service.removing && !service.is_job() && writes(service.spec(), data) && progress::of(state, service).wanted > 0)
+        || (!service.removing
+            && !service.is_job()
+            && writes(service.spec(), data)
+            && progress::of(state, service).wanted > 0)
 }
 
 /// The volumes and directories of a node to which a container can write.

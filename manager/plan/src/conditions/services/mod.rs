@@ -95,10 +95,11 @@ pub(super) fn derive(
             counts: count_tasks(state, service),
         };
         let of_tasks = tasks::derive(&examined).map(|finding| findings.add(finding));
-        for finding in [examined.update(of_tasks), examined.last_run(), examined.serving_with_error(), examined.without_data()]
-            .into_iter()
-            .flatten()
-            .chain(examined.dangers())
+        for finding in
+            [examined.update(of_tasks), examined.last_run(), examined.serving_with_error(), examined.without_data()]
+                .into_iter()
+                .flatten()
+                .chain(examined.dangers())
         {
             findings.add(finding);
         }

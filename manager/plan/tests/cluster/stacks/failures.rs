@@ -246,7 +246,8 @@ fn an_update_replaces_no_further_task_while_a_new_one_has_closed_ports() {
         shop.w.late_images.insert("2".to_owned());
         shop.send(&request(web("2"))).unwrap();
         (0..10).for_each(|_| shop.turn(500));
-        let task = shop.w.tasks(&shop.id("web")).into_iter().find(|task| task.in_service() && !task.is_ready()).unwrap();
+        let task =
+            shop.w.tasks(&shop.id("web")).into_iter().find(|task| task.in_service() && !task.is_ready()).unwrap();
         shop.w.late_images.clear();
         report_error(&mut shop, &task, CLOSED);
         (0..60).for_each(|_| shop.turn(500));

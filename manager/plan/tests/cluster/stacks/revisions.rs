@@ -261,13 +261,17 @@ fn a_service_gets_the_data_that_another_one_gives_up_only_when_that_has_stopped(
             shop.take_steps();
             shop.w.settle();
             let state = &shop.w.state;
-            let specs = state.tasks().filter(|task| !task.observed().is_terminal()).filter_map(|task| state.spec_of(task));
+            let specs =
+                state.tasks().filter(|task| !task.observed().is_terminal()).filter_map(|task| state.spec_of(task));
             let writers = specs.filter(|spec| spec.container().mounts.iter().any(|mount| mount.source == "data"));
             assert!(writers.count() <= 1, "{what}: two tasks have the volume");
             shop.turn(500);
         }
         let stack = shop.stack();
-        assert!(stack.newest().unwrap().is_good() && stack.deployment(2).unwrap().is_good() == is_good, "{what}: {stack:#?}");
+        assert!(
+            stack.newest().unwrap().is_good() && stack.deployment(2).unwrap().is_good() == is_good,
+            "{what}: {stack:#?}"
+        );
         assert_eq!(shop.w.ready(&shop.id("db")).len(), 1, "{what}");
     }
 }
@@ -279,12 +283,17 @@ fn a_rollback_asks_before_a_service_leaves_its_data() {
     shop.deploy(document([mounting(service("db", "1"), "data")]));
     let id = shop.w.ready(&shop.id("db")).remove(0).node_id;
     let meta = shop.w.state.node_facts(NodeFactsId::new(&id)).and_then(|facts| facts.meta);
-    let volumes = NodeVolumes { present: [("data".to_owned(), VolumeFacts::default())].into(), ..NodeVolumes::default() };
+    let volumes =
+        NodeVolumes { present: [("data".to_owned(), VolumeFacts::default())].into(), ..NodeVolumes::default() };
     shop.commit(vec![Action::put(NodeFacts { id, meta, volumes: Some(volumes), ..NodeFacts::default() })]);
     shop.turn(500);
     let index = shop.w.index;
     let answer = shop.send(&DeployStackRequest { confirmed: false, ..rollback(0) }).unwrap();
-    assert_eq!((answer.decision(), answer.revision, shop.w.index), (DeployDecision::Unconfirmed, 2, index), "{answer:#?}");
+    assert_eq!(
+        (answer.decision(), answer.revision, shop.w.index),
+        (DeployDecision::Unconfirmed, 2, index),
+        "{answer:#?}"
+    );
     assert!(answer.notes.concat().contains("leaves the data"), "{answer:#?}");
     assert!(shop.run(&DeployStackRequest { confirmed: true, ..rollback(0) }).is_good());
 }
