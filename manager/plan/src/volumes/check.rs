@@ -162,7 +162,7 @@ fn departures(state: &State, consumer: Consumer<'_>) -> Vec<String> {
     let bindings = consumer.bindings(consumer.container(), 1);
     let departure = |mount: &Mount| {
         let new = consumer.binding(mount, 1).filter(|new| matches!(new.reach, Reach::Cluster | Reach::Directory))?;
-        if consumer.volume(state, &new, 1).is_some() || !super::copies(state, &new.source).is_empty() {
+        if exists(state, consumer, mount) {
             return None;
         }
         let is_left = |old: &Arc<Volume>| old.has_data && !bindings.iter().any(|kept| kept.source == old.name());
@@ -177,7 +177,15 @@ fn departures(state: &State, consumer: Consumer<'_>) -> Vec<String> {
     consumer.container().exclusive_mounts().filter_map(departure).collect()
 }
 
-/// The data that a service no longer mounts, or exchanges for its other data. A line or an override file was usually forgotten.
+/// Whether the cluster knows the volume or directory of a mount.
+fn exists(state: &State, consumer: Consumer<'_>, mount: &Mount) -> bool {
+    consumer.binding(mount, 1).is_some_and(|binding| {
+        consumer.volume(state, &binding, 1).is_some() || !super::copies(state, &binding.source).is_empty()
+    })
+}
+
+/// The data that a service no longer mounts, or exchanges for other data that exists. A line or an override file was usually
+/// forgotten, or a rollback returns to an older volume.
 fn losses(state: &State, consumer: Consumer<'_>) -> Vec<String> {
     let Some(service) = state.service(ServiceId::new(consumer.id)) else { return Vec::new() };
     let (old, mounts) = (Consumer::of(&service), &consumer.container().mounts);
@@ -189,7 +197,8 @@ fn losses(state: &State, consumer: Consumer<'_>) -> Vec<String> {
             None if mounts.iter().all(|new| new.source != former.source) => "has no lasting data there".to_owned(),
             Some(new)
                 if new.source != former.source
-                    && old.container().mounts.iter().any(|other| other.source == new.source) =>
+                    && (old.container().mounts.iter().any(|other| other.source == new.source)
+                        || exists(state, consumer, new)) =>
             {
                 format!("uses {} instead", described(&new.source))
             }

@@ -278,22 +278,24 @@ fn a_service_gets_the_data_that_another_one_gives_up_only_when_that_has_stopped(
 
 #[test]
 fn a_rollback_asks_before_a_service_leaves_its_data() {
-    let mut shop = Shop::new();
-    shop.deploy(document([service("db", "1")]));
-    shop.deploy(document([mounting(service("db", "1"), "data")]));
-    let id = shop.w.ready(&shop.id("db")).remove(0).node_id;
-    let meta = shop.w.state.node_facts(NodeFactsId::new(&id)).and_then(|facts| facts.meta);
-    let volumes =
-        NodeVolumes { present: [("data".to_owned(), VolumeFacts::default())].into(), ..NodeVolumes::default() };
-    shop.commit(vec![Action::put(NodeFacts { id, meta, volumes: Some(volumes), ..NodeFacts::default() })]);
-    shop.turn(500);
-    let index = shop.w.index;
-    let answer = shop.send(&DeployStackRequest { confirmed: false, ..rollback(0) }).unwrap();
-    assert_eq!(
-        (answer.decision(), answer.revision, shop.w.index),
-        (DeployDecision::Unconfirmed, 2, index),
-        "{answer:#?}"
-    );
-    assert!(answer.notes.concat().contains("leaves the data"), "{answer:#?}");
-    assert!(shop.run(&DeployStackRequest { confirmed: true, ..rollback(0) }).is_good());
+    for first in [service("db", "1"), mounting(service("db", "1"), "older")] {
+        let mut shop = Shop::new();
+        shop.deploy(document([first]));
+        shop.deploy(document([mounting(service("db", "1"), "data")]));
+        let id = shop.w.ready(&shop.id("db")).remove(0).node_id;
+        let meta = shop.w.state.node_facts(NodeFactsId::new(&id)).and_then(|facts| facts.meta);
+        let present = ["data", "older"].map(|name| (name.to_owned(), VolumeFacts::default()));
+        let volumes = NodeVolumes { present: present.into(), ..NodeVolumes::default() };
+        shop.commit(vec![Action::put(NodeFacts { id, meta, volumes: Some(volumes), ..NodeFacts::default() })]);
+        shop.turn(500);
+        let index = shop.w.index;
+        let answer = shop.send(&DeployStackRequest { confirmed: false, ..rollback(0) }).unwrap();
+        assert_eq!(
+            (answer.decision(), answer.revision, shop.w.index),
+            (DeployDecision::Unconfirmed, 2, index),
+            "{answer:#?}"
+        );
+        assert!(answer.notes.concat().contains("leaves the data"), "{answer:#?}");
+        assert!(shop.run(&DeployStackRequest { confirmed: true, ..rollback(0) }).is_good());
+    }
 }
