@@ -26,7 +26,7 @@ pub(crate) fn require_consent(warning: &str) -> Result<()> {
 /// Prints a question and reads one line, which is returned without surrounding white space.
 pub(crate) fn ask(question: &str) -> Result<String> {
     if is_interactive() && !std::io::stdout().is_terminal() {
-        // In a file, nobody would see why the command waits.
+        // Standard output is redirected, so the user would not see the question there.
         eprint!("{}", style::printable(question));
     } else {
         output::text(question)?;

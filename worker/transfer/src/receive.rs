@@ -93,7 +93,7 @@ impl TreeReceiver {
     /// Writes the copy to the disk.
     ///
     /// # Errors
-    /// The disk fails.
+    /// A write to the file system has failed.
     pub fn sync(&self) -> Result<(), Error> {
         // It reports all write errors of the file system since `top` was opened.
         Ok(syncfs(&self.top)?)

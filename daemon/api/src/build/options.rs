@@ -35,7 +35,7 @@ pub(super) fn read(params: &Params) -> Result<Options, ApiError> {
             off: params.flag("nocache"),
             from: list("cachefrom", params.get("cachefrom"))?,
             inline: inline_cache,
-            // An extension.
+            // Docker does not have this parameter.
             from_swarm: params.flag("swarmcache"),
             ..CacheOptions::default()
         },

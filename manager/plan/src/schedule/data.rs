@@ -105,7 +105,7 @@ impl<'v> Round<'v> {
         }
     }
 
-    /// The best node for data that has none yet. One with room for all its services comes before others. `prepared`: the node
+    /// Chooses the node for a new volume, and prefers one with room for all services that mount it. `prepared`: the node
     /// that has got the images for an update.
     fn choose(
         &self,

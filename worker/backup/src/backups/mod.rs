@@ -67,7 +67,7 @@ impl std::fmt::Debug for Secrets {
 pub struct Work<T> {
     /// The progress so far.
     pub progress: watch::Receiver<BackupProgress>,
-    /// The result.
+    /// Completes when the operation has ended.
     pub result: JoinHandle<Result<T>>,
     _cancel: DropGuard,
 }

@@ -118,7 +118,7 @@ impl Volumes {
     /// Lets containers mount a frozen volume again.
     ///
     /// # Errors
-    /// The disk fails.
+    /// The mark can not be removed from the disk.
     pub fn thaw(&self, name: &str) -> Result<()> {
         if self.is_frozen(name) {
             file::remove_durably(&self.0.dir.join(name).join(FROZEN)).map_err(failed(name, "thawed"))?;
@@ -179,7 +179,7 @@ impl Volumes {
     /// Records that the last copy of a move is on disk.
     ///
     /// # Errors
-    /// The disk fails.
+    /// The mark can not be written to the disk.
     pub fn complete_incoming(&self, name: &str, move_id: &str) -> Result<()> {
         file::replace_durably(&self.incoming(name).join(COMPLETE), move_id.as_bytes()).map_err(failed(name, "received"))
     }
@@ -204,7 +204,7 @@ impl Volumes {
     /// Discards the copies of all other volumes, which belong to moves that have ended. [`Volumes::sweep`] removes them.
     ///
     /// # Errors
-    /// The disk fails.
+    /// A copy can not be removed from the disk.
     pub fn retain_incoming(&self, names: &BTreeSet<&str>) -> Result<()> {
         for (name, path) in entries(&self.0.dir.join(INCOMING)) {
             if !name.starts_with(DISCARDED) && !names.contains(name.as_str()) {
