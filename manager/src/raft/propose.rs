@@ -7,6 +7,7 @@ use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError,
 use skep_proto::v1;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
+use tonic::Status;
 
 use super::error::{Error, Result};
 use super::network::Purpose;
@@ -17,6 +18,10 @@ use super::{Committed, Inner, Leader};
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Longest pause before another attempt.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
+/// Metadata key with which a leader refuses a read because it has lost its quorum. The value is the number of reachable voters.
+///
+/// Of four or more managers, a follower may survive with its leader. It still gets heartbeats, so it can't see the loss itself.
+pub(crate) const QUORUM_LOST_KEY: &str = "skep-quorum-lost";
 
 /// The deadline of a call.
 #[derive(Clone, Copy)]
@@ -101,7 +106,7 @@ impl Inner {
             let index = if leader.id == self.config.node {
                 self.own_read_index(&deadline).await?
             } else {
-                self.leaders_read_index(&leader, &deadline).await
+                self.leaders_read_index(&leader, &deadline).await?
             };
             if let Some(index) = index {
                 return self.wait_until_applied(index, &deadline).await;
@@ -125,17 +130,33 @@ impl Inner {
         }
     }
 
-    async fn leaders_read_index(&self, leader: &Leader, deadline: &Deadline) -> Option<u64> {
-        let (mut client, health) = self.pool.client(&leader.address, Purpose::Control).ok()?;
+    async fn leaders_read_index(&self, leader: &Leader, deadline: &Deadline) -> Result<Option<u64>> {
+        let Ok((mut client, health)) = self.pool.client(&leader.address, Purpose::Control) else { return Ok(None) };
         let request = v1::RaftReadIndexRequest { to: leader.id, from: self.config.node };
         let mut leadership = self.leadership.subscribe();
         let response = tokio::select! {
-            response = timeout_at(deadline.end, client.read_index(request)) => response.ok()?.ok()?,
+            response = timeout_at(deadline.end, client.read_index(request)) => response,
             // A former leader may never answer.
-            _ = leadership.wait_for(|now| now.leader.as_ref() != Some(leader)) => return None,
+            _ = leadership.wait_for(|now| now.leader.as_ref() != Some(leader)) => return Ok(None),
         };
-        health.record_success();
-        response.into_inner().id.map(|id| id.index)
+        match response {
+            Ok(Ok(response)) => {
+                health.record_success();
+                Ok(response.into_inner().id.map(|id| id.index))
+            }
+            // Until then, a manager that restarts may complete the quorum again.
+            Ok(Err(refusal)) if deadline.waited() >= self.config.leaderless_timeout => {
+                self.lost_quorum(&refusal).map_or(Ok(None), Err)
+            }
+            Ok(Err(_)) | Err(_) => Ok(None),
+        }
+    }
+
+    /// The error for a refusal with [`QUORUM_LOST_KEY`].
+    fn lost_quorum(&self, refusal: &Status) -> Option<Error> {
+        let reachable = refusal.metadata().get(QUORUM_LOST_KEY)?.to_str().ok()?.parse().ok()?;
+        let voters = self.metrics().membership_config.voter_ids().count();
+        Some(Error::NoQuorum { reachable, needed: voters / 2 + 1, voters, lost: true })
     }
 
     async fn wait_until_applied(&self, index: u64, deadline: &Deadline) -> Result<u64> {

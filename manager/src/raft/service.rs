@@ -23,6 +23,7 @@ use super::error::Error;
 use super::failure_detector::WHILE_LEADING_KEY;
 use super::network::SUPERSEDED_KEY;
 use super::offload::offload;
+use super::propose::QUORUM_LOST_KEY;
 use super::snapshot::{CHUNK_BYTES, FrameWriter, Snapshot, SnapshotData, SnapshotFile};
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use super::{Authorizer, Inner, codec};
@@ -280,8 +281,18 @@ impl raft_server::Raft for RaftService {
         if !self.inner.metrics().state.is_leader() {
             return Err(Status::failed_precondition("this manager does not lead"));
         }
-        let linearizer = self.inner.core.get_read_linearizer(ReadPolicy::ReadIndex).await;
-        let linearizer = linearizer.map_err(|e| Status::unavailable(e.to_string()))?;
+        let linearizer = tokio::select! {
+            biased;
+            linearizer = self.inner.core.get_read_linearizer(ReadPolicy::ReadIndex) => linearizer.map_err(|e| e.to_string()),
+            () = self.inner.wait_leaderless() => Err("no quorum confirms that this manager leads".to_owned()),
+        };
+        let linearizer = linearizer.map_err(|reason| {
+            let mut status = Status::unavailable(reason);
+            if let Err(Error::NoQuorum { reachable, lost: true, .. }) = self.inner.quorum() {
+                status.metadata_mut().insert(QUORUM_LOST_KEY, reachable.into());
+            }
+            status
+        })?;
         let id = Some(codec::log_id_to(linearizer.read_log_id().log_id()));
         Ok(Response::new(v1::RaftReadIndexResponse { id }))
     }

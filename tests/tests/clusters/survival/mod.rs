@@ -82,16 +82,16 @@ fn five_managers_survive_the_loss_of_two() -> Result<()> {
             eventually("a write is accepted", || create(asked, &name))?;
         }
     }
-    let third = nodes.pop().context("three nodes")?;
+    // The leader stays: its follower goes on getting heartbeats, and has to learn from it that the quorum is lost.
+    let second_leader = cluster.leader(&nodes[0])?;
+    let third = nodes.remove(usize::from(nodes[0] == second_leader));
     cluster.lab.kill(&third)?;
-    let error = eventually("no write without a quorum", || match create(&nodes[0], "none") {
-        Ok(_) => {
-            cluster.skep(&nodes[0], &["service", "rm", "none"])?;
-            bail!("the change was accepted")
-        }
-        Err(error) => Ok(format!("{error:#}")),
-    })?;
-    ensure!(error.contains("The swarm does not have a leader") && error.contains("5 managers"), "{error}");
+    nodes.sort_by_key(|node| *node == second_leader);
+    for asked in &nodes {
+        let Err(error) = create(asked, "none") else { bail!("{asked} has accepted a change without a quorum") };
+        let error = format!("{error:#}");
+        ensure!(error.contains("The swarm does not have a leader") && error.contains("5 managers"), "{error}");
+    }
     for back in [&third, &last, &leader] {
         cluster.lab.restart(back)?;
     }
