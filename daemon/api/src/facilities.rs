@@ -157,6 +157,9 @@ pub trait Cluster: Send + Sync + 'static {
     /// The cluster's API; `None` when this node is not a manager.
     fn control(&self) -> Option<Arc<Control>>;
 
+    /// Returns when [`Cluster::control`] has an API: at once on a manager.
+    fn until_manager(&self) -> BoxFuture<'_, ()>;
+
     /// Marks a call of [`Cluster::control`] as local, for services that check who calls.
     fn mark(&self, extensions: &mut tonic::Extensions);
 

@@ -24,6 +24,10 @@ impl Cluster for ClusterFacility {
         self.0.manager().map(|manager| Arc::new(manager.control().clone()) as Arc<Control>)
     }
 
+    fn until_manager(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.until_manager())
+    }
+
     fn mark(&self, extensions: &mut tonic::Extensions) {
         extensions.insert(skep_manager::control::InProcess);
     }

@@ -110,7 +110,7 @@ impl Member {
         let resumed = resume(&self.config, &self.identity, self.membership(), None, &self.stop).await?;
         *self.membership.write() = resumed.membership;
         self.set_group_error(|_| resumed.group_error);
-        *self.manager.write() = Some(resumed.manager);
+        self.set_manager(resumed.manager);
         Ok(())
     }
 

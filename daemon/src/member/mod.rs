@@ -56,6 +56,8 @@ pub(crate) struct Dependencies {
     pub(crate) engine_server: EngineServer,
     /// Set when the swarm has removed this node.
     pub(crate) removed: watch::Sender<Option<Removal>>,
+    /// Changed when the running member has started a manager.
+    pub(crate) manager_started: watch::Sender<()>,
     pub(crate) failed_backups: watch::Receiver<Vec<FailedSchedule>>,
     /// See [`skep_worker::Config::disk_probe`].
     pub(crate) disk_probe: PathBuf,
@@ -103,6 +105,7 @@ pub(crate) struct Member {
     config: Arc<Config>,
     worker: Worker,
     manager: RwLock<Option<RunningManager>>,
+    manager_started: watch::Sender<()>,
     removed: watch::Sender<Option<Removal>>,
     announced: Announced,
     /// Why this manager is not in the Raft group.
@@ -168,6 +171,7 @@ impl Member {
             config: dependencies.config,
             worker,
             manager: RwLock::new(running),
+            manager_started: dependencies.manager_started,
             removed: dependencies.removed,
             announced,
             group_error: RwLock::new(group_error),
@@ -260,6 +264,11 @@ impl Member {
 
     pub(crate) fn manager(&self) -> Option<Manager> {
         self.manager.read().as_ref().map(|r| r.manager.clone())
+    }
+
+    fn set_manager(&self, running: RunningManager) {
+        *self.manager.write() = Some(running);
+        self.manager_started.send_replace(());
     }
 
     /// The current role: manager if a manager is running, whatever the certificate says.

@@ -87,8 +87,7 @@ impl Member {
                 let membership = self.with_unused_raft_id()?;
                 let start =
                     start_manager(&self.config, &self.identity, &membership, None, ManagerStart::Promote, &self.stop);
-                let running = start.await?;
-                *self.manager.write() = Some(running);
+                self.set_manager(start.await?);
             }
             Role::Worker => {
                 let running = self.manager.write().take();

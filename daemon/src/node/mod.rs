@@ -60,6 +60,8 @@ pub(crate) struct Node {
     standing: RwLock<Standing>,
     /// Set when the swarm has removed this node.
     removed: watch::Sender<Option<Removal>>,
+    /// Changes when this node may have become a manager.
+    started: watch::Sender<()>,
     failed_backups: watch::Sender<Vec<FailedSchedule>>,
     changes: MembershipChanges,
     former_tasks: former_tasks::FormerTasks,
@@ -134,6 +136,7 @@ impl Node {
             started_ns: unix_ns(SystemTime::now()),
             standing: RwLock::default(),
             removed: watch::Sender::new(None),
+            started: watch::Sender::default(),
             failed_backups: watch::Sender::default(),
             changes: MembershipChanges::default(),
             former_tasks: former_tasks::FormerTasks::default(),
@@ -241,6 +244,7 @@ impl Node {
             registries: Arc::clone(&self.registries),
             engine_server: self.engine_server.clone(),
             removed: self.removed.clone(),
+            manager_started: self.started.clone(),
             failed_backups: self.failed_backups.subscribe(),
             disk_probe: self.config.data_dir.join(disk::ENGINE_ID),
         };
@@ -446,6 +450,13 @@ impl Node {
     fn set_standing(&self, standing: Standing) {
         // The former member is dropped after the lock is released.
         let _former = std::mem::replace(&mut *self.standing.write(), standing);
+        self.started.send_replace(());
+    }
+
+    /// Returns when this node is a manager.
+    pub(crate) async fn until_manager(&self) {
+        let mut started = self.started.subscribe();
+        while self.manager().is_none() && started.changed().await.is_ok() {}
     }
 
     /// The manager on this node, if this node is a manager.

@@ -33,13 +33,14 @@ impl Published {
 }
 
 /// Publishes the swarm's events on this node until the daemon stops. Run it as one task per node. While the node is not a
-/// manager, it retries.
+/// manager, it sleeps.
 pub async fn follow_cluster(swarm: Swarm, hub: Arc<EventHub>) {
     let Follower { follows, wake } = &swarm.follower;
     let mut published = Published::default();
     let follow = async {
         follows.send_replace(Some(false));
         loop {
+            swarm.cluster.until_manager().await;
             if let Some(control) = swarm.cluster.control()
                 && let Ok(events) = control.watch_events(swarm.call(WatchEventsRequest {})).await
             {

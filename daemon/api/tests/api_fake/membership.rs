@@ -19,6 +19,11 @@ impl Cluster for Membership {
         manager.then(|| self.0.clone() as Arc<Control>)
     }
 
+    /// Does not wait, so the caller repeats [`Cluster::control`] after a pause.
+    fn until_manager(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     fn init(&self, request: Init) -> BoxFuture<'_, Result<OwnedNodeId, ApiError>> {
         Box::pin(async move {
             let mut state = self.0.state();
