@@ -53,6 +53,16 @@ pub fn error_chain(error: &dyn Error) -> String {
     messages + &hints
 }
 
+/// Makes the hints in the text of an error a part of its sentence, for places that show a hint of their own.
+///
+/// ```
+/// let error = skep_common::Hinted::new("port 80 is in use", "publish another port");
+/// assert_eq!(skep_common::inline_hints(&error.to_string()), "port 80 is in use; publish another port");
+/// ```
+pub fn inline_hints(text: &str) -> String {
+    text.replace(SEPARATOR, "; ")
+}
+
 /// Leaves out the middle of a text with more than `max` characters. Errors repeat what a client has sent, and end with the reason.
 ///
 /// ```

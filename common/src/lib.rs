@@ -20,7 +20,7 @@ pub mod text;
 pub mod timer;
 pub mod units;
 
-pub use hint::{Hinted, error_chain, shortened};
+pub use hint::{Hinted, error_chain, inline_hints, shortened};
 pub use ipv6::{Ipv6Range, PrefixError};
 pub use mac::Mac;
 pub use subnet::Subnet;

@@ -66,8 +66,8 @@ impl Finding {
     }
 
     fn to_condition(&self, cause: Option<u32>) -> Condition {
-        // The error of a node or task may have a hint, which becomes a part of the sentence.
-        let message = self.message.replace("\nHint: ", "; ");
+        // The error of a node or task may have a hint.
+        let message = skep_common::inline_hints(&self.message);
         Condition {
             subject: Some(self.subject.clone()),
             kind: self.kind.into(),
