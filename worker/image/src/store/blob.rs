@@ -3,7 +3,10 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
 
 use crate::codec::{Compression, Hashing, sniff};
 use crate::digest::Digest;
@@ -14,6 +17,9 @@ use crate::manifest::Descriptor;
 const PACK_FROM: usize = 64 << 10;
 const PACK_LEVEL: i32 = 1;
 const PACKED: &str = "zst";
+/// What is read at once, and how many such chunks wait for the disk.
+const CHUNK_BYTES: usize = 256 << 10;
+const QUEUED_CHUNKS: usize = 4;
 
 /// A blob in a staging directory.
 #[derive(Clone, Debug)]
@@ -59,20 +65,27 @@ pub(crate) fn create<T>(path: PathBuf, write: impl FnOnce(&mut dyn Write) -> io:
     Ok((Staged { digest, size, compression: Compression::None, path, packed: true, new: true }, written))
 }
 
-/// Like `io::copy`, but with different errors for reading and writing.
-fn copy(from: &mut impl Read, to: &mut impl Write, disk: &File, path: &Path) -> Result<()> {
-    let mut buffer = vec![0; 128 << 10];
-    loop {
-        match from.read(&mut buffer) {
-            Ok(0) => return Ok(()),
-            Ok(n) => {
-                let written = skep_tree::check_room(disk, n as u64).and_then(|()| to.write_all(&buffer[..n]));
-                written.map_err(io_at("write", path))?;
+/// Like `io::copy`, but with different errors for reading and writing. A second thread writes, because the compression takes about
+/// as long as the digest.
+fn copy(from: &mut impl Read, to: &mut (impl Write + Send), disk: &File, path: &Path) -> Result<()> {
+    let (chunks, queued) = mpsc::sync_channel::<Vec<u8>>(QUEUED_CHUNKS);
+    let mut write =
+        |chunk: Vec<u8>| skep_tree::check_room(disk, chunk.len() as u64).and_then(|()| to.write_all(&chunk));
+    thread::scope(|scope| {
+        let writer = thread::Builder::new().spawn_scoped(scope, || queued.into_iter().try_for_each(&mut write));
+        let writer = writer.map_err(io_at("write", path))?;
+        let read = loop {
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            match from.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk) {
+                // If the writer has ended, it has the error.
+                Ok(1..) if chunks.send(chunk).is_ok() => {}
+                end => break end,
             }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(Error::reading(error)),
-        }
-    }
+        };
+        drop(chunks);
+        writer.join().unwrap_or_else(|panic| resume_unwind(panic)).map_err(io_at("write", path))?;
+        read.map(drop).map_err(Error::reading)
+    })
 }
 
 impl Staged {
