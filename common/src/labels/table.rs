@@ -61,7 +61,8 @@ table! {
     /// Flag: `--rebalance`.
     REBALANCE: Rebalance = "skep.rebalance", on [Service], default Rebalance::Off;
     /// How long balancers wait until a new task accepts connections on its published TCP ports. After this time the task gets
-    /// traffic in any case. With `off`, it gets traffic as soon as its process has started.
+    /// traffic, unless it has opened none of them and an update would replace tasks that work. With `off`, it gets traffic as soon
+    /// as its process has started.
     READINESS_TIMEOUT: ReadinessTimeout = "skep.readiness.timeout", on [Service],
         default ReadinessTimeout(Some(Duration::from_secs(10)));
 

@@ -93,6 +93,7 @@ fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<Nod
         // a restart of its daemon.
         new.unhealthy &=
             skep_plan::progress::shown_state(&task) == TaskState::Running || became_ready.contains(task.id());
+        new.unready |= skep_plan::orchestrate::is_held_back(state, &task, new);
         if new.state() == TaskState::Running && !new.unready {
             became_ready.insert(task.id().to_owned());
         }

@@ -37,6 +37,9 @@ const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long tasks may wait for something that the managers expect soon, such as the end of other tasks, before the command ends.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a running task may have an error, such as closed ports, before the command ends: enough for most servers that start slowly.
+const FAULT_TIMEOUT: Duration = Duration::from_mins(1);
+
 /// How long the node may be unreachable, for example while its daemon restarts.
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -321,7 +324,15 @@ impl<'a> Wait<'a> {
             matches!(update_state(progress), Some(UpdateState::COMPLETED | UpdateState::ROLLBACK_COMPLETED));
         let monitor = Duration::from_nanos(u64::try_from(progress.monitor).unwrap_or(0));
         let stable = self.converged_since.get_or_insert_with(Instant::now).elapsed();
-        let (verify, step) = if has_ended && !is_updated {
+        let faulty = progress.tasks.iter().find(|task| !task.err.is_empty() && self.operation != Rebalance);
+        let (verify, step) = if let Some(task) = faulty {
+            if stable >= FAULT_TIMEOUT {
+                let (name, error) = (self.service.spec.name(), task.err.trim_start_matches("task: "));
+                let hint = format!("it may only start slowly; see \"skep service logs {name}\"");
+                bail!(Hinted::new(format!("task {name}.{} runs, but {error}", task.slot), hint));
+            }
+            ("Waiting for a task that has an error...".to_owned(), ControlFlow::Continue(()))
+        } else if has_ended && !is_updated {
             // Completed tasks need no monitoring.
             (completion(progress.completed), ControlFlow::Break(()))
         } else if (is_updated && self.is_monitored) || stable >= monitor {

@@ -32,7 +32,7 @@ use crate::orchestrate::reconcile::{
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
 use crate::slot_key::{OwnedSlotKey, SlotKey};
 pub use canonical::{canonical, replaces_tasks, same_meaning};
-pub use update::tasks_to_replace;
+pub use update::{is_held_back, tasks_to_replace};
 
 /// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service does
 /// not delay the others.

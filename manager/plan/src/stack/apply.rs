@@ -8,8 +8,8 @@ use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::network::is_encrypted;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    Annotations, MountType, Network, NetworkSpec, PortConfig, Replicated, Service, ServiceSpec, StackFile, StackObject,
-    StackRevision, UpdateState, service_spec::Mode,
+    Annotations, MountType, Network, NetworkSpec, PortConfig, Service, ServiceSpec, StackFile, StackObject,
+    StackRevision, UpdateState,
 };
 use skep_state::State;
 
@@ -19,7 +19,7 @@ use super::content::{self, FileVersion};
 use super::takeover::{self, FormerWriter, writes};
 use crate::allocate::is_mesh;
 use crate::orchestrate::{replaces_tasks, same_meaning};
-use crate::{progress, validate};
+use crate::{progress, validate, volumes};
 
 /// What a deployment is to achieve.
 #[derive(Clone, Copy)]
@@ -103,6 +103,9 @@ impl Goal<'_> {
             self.check_owner(&object, old.spec().annotations())?;
             check_mode(&object, old.spec(), &spec)?;
             inherit(old.spec(), &mut spec);
+            if self.is_rollback {
+                stay_with_data(&batch.state, old.spec(), &mut spec);
+            }
         }
         self.free_ports(batch, wanted)?;
         let spec = validate::service(&batch.state, spec, old.as_deref()).map_err(|why| invalid(&object, why))?;
@@ -206,19 +209,16 @@ impl Goal<'_> {
     pub(super) fn free_data(&self, batch: &mut StepBatch, wanted: &ServiceSpec) -> Result<Option<FormerWriter>, Stop> {
         let is_leaving = |service: &Service| service.removing || self.removals.contains(&service_object(service));
         let gives_up = |service: &Service, data: &str| {
-            // A stop of several replicas would be an outage that their own update avoids.
-            let ends_soon = !writes(service.spec(), data) || takeover::replicas(service.spec()) == Some(1);
-            is_leaving(service) || (ends_soon && self.spec_of(service.name()).is_some_and(|later| !writes(later, data)))
+            is_leaving(service) || self.spec_of(service.name()).is_some_and(|later| !writes(later, data))
         };
         let writers = takeover::former_writers(&batch.state, self.stack, wanted, gives_up);
         for FormerWriter { service, data } in writers.iter().filter(|writer| !writer.service.removing) {
             let mut next = service.as_ref().clone();
             if is_leaving(service) {
                 next.removing = true;
-            } else if writes(service.spec(), data) {
-                // Until its own step, which may wait for this one: it depends on this service, or both exchange their volumes.
-                next.spec.get_or_insert_default().mode = Some(Mode::Replicated(Replicated { replicas: 0 }));
-            } else {
+            } else if !writes(service.spec(), data)
+                || !takeover::suspend(&batch.state, self.content, next.spec.get_or_insert_default())
+            {
                 continue;
             }
             put(batch, next)?;
@@ -226,7 +226,7 @@ impl Goal<'_> {
         Ok(writers.into_iter().next())
     }
 
-    fn spec_of(&self, service: &str) -> Option<&ServiceSpec> {
+    pub(super) fn spec_of(&self, service: &str) -> Option<&ServiceSpec> {
         self.content.services.iter().find(|other| other.name() == service).map(|found| found.spec())
     }
 
@@ -324,6 +324,20 @@ fn inherit(old: &ServiceSpec, spec: &mut ServiceSpec) {
         if let Some(before) = before.find(|it| it.source == mount.source && it.target == mount.target) {
             mount.create_source |= before.create_source;
         }
+    }
+}
+
+/// Keeps the present constraints in a rollback if the former ones exclude the node to which the service's data has moved since.
+fn stay_with_data(state: &State, old: &ServiceSpec, spec: &mut ServiceSpec) {
+    let present = &old.task().placement().constraints;
+    let has_node = |spec: &ServiceSpec| volumes::check(state, &[spec]).refusals.is_empty();
+    if spec.task().placement().constraints == *present || has_node(spec) {
+        return;
+    }
+    let mut staying = spec.clone();
+    staying.task.get_or_insert_default().placement.get_or_insert_default().constraints.clone_from(present);
+    if has_node(&staying) {
+        *spec = staying;
     }
 }
 

@@ -14,8 +14,8 @@ use skep_state::State;
 
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
-use super::takeover::FormerWriter;
-use super::verdict::{self, DeploymentFailure, STALL_TIMEOUT, Verdict, Watch};
+use super::takeover::{self, FormerWriter};
+use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, STALL_TIMEOUT, Verdict, Watch};
 use super::{RoundTimes, content, history};
 use crate::defaults;
 use crate::orchestrate::replaces_tasks;
@@ -110,6 +110,17 @@ fn take_steps(
             deadlines.push(wait_for_writer(&batch.state, &step.name, &writer, timeout, times)?);
             continue;
         }
+        if let Some(job) = takeover::former_job(&batch.state, goal, service.spec()) {
+            let former = job.name();
+            let waits = format!("job {} waits for the run of job {former}, which is not in the file", step.name);
+            let until = deployment.started_at() + timeout.unwrap_or(JOB_TIMEOUT);
+            if until <= times.now {
+                return Err(Halt::Failed(DeploymentFailure::because(format!("{waits}, and that does not end"))));
+            }
+            history::list(&mut deployment.notes, &waits);
+            deadlines.push(until);
+            continue;
+        }
         *step = applied(&*goal.put_service(batch, service.spec(), ids)?, step.is_changed, times.now);
         verdicts.insert(step.name.clone(), judge(&batch.state, step));
     }
@@ -119,6 +130,9 @@ fn take_steps(
         return Err(Halt::Waits(wake));
     }
     check_failures(&work.steps, &verdicts)?;
+    if !is_rollback {
+        check_ports(deployment, &work.steps, &verdicts)?;
+    }
     for object in &work.removals {
         if let Some(stays) = apply::remove(batch, stack, object)? {
             history::list(&mut deployment.problems, &stays);
@@ -131,7 +145,9 @@ fn take_steps(
         match verdict {
             Verdict::Ready { .. } | Verdict::Converging { .. } => {}
             Verdict::Incomplete(text) => history::list(&mut deployment.problems, text),
-            Verdict::Failed(failure) => history::list(&mut deployment.problems, &failure.cause),
+            Verdict::Unreachable(failure) | Verdict::Failed(failure) => {
+                history::list(&mut deployment.problems, &failure.cause);
+            }
         }
     }
     Ok(())
@@ -185,6 +201,24 @@ fn check_failures(steps: &[StackStep], verdicts: &BTreeMap<String, Verdict>) -> 
     })
 }
 
+/// Fails without a rollback if a changed service has a task that has opened no port. Such a revision must not count as good. But the
+/// first start of some applications takes many minutes, and a rollback would interrupt it.
+fn check_ports(
+    deployment: &mut StackDeployment,
+    steps: &[StackStep],
+    verdicts: &BTreeMap<String, Verdict>,
+) -> Result<(), Halt> {
+    for step in steps.iter().filter(|step| step.is_changed) {
+        if let Some(Verdict::Unreachable(failure)) = verdicts.get(&step.name) {
+            deployment.keeps_failure = true;
+            let advice = "no rollback follows, because it may only start slowly; deploy again when it answers";
+            history::list(&mut deployment.problems, advice);
+            return Err(Halt::Failed(failure.clone()));
+        }
+    }
+    Ok(())
+}
+
 /// Whether the dependencies of a service allow its step. `is_strict`: a condition that will never hold fails the deployment.
 fn is_due(service: &StackService, verdicts: &BTreeMap<String, Verdict>, is_strict: bool) -> Result<bool, Halt> {
     let mut is_due = true;
@@ -201,12 +235,13 @@ fn is_due(service: &StackService, verdicts: &BTreeMap<String, Verdict>, is_stric
             (Some(Verdict::Converging { is_healthy, .. }), DependencyCondition::Healthy) => *is_healthy,
             (Some(Verdict::Converging { .. }), DependencyCondition::Completed) => false,
             (Some(_), DependencyCondition::Started) => true,
-            (Some(Verdict::Failed(failure)), _) => unmet(failure.clone())?,
+            (Some(Verdict::Failed(failure)), _)
+            | (Some(Verdict::Unreachable(failure)), DependencyCondition::Completed) => unmet(failure.clone())?,
             (Some(Verdict::Incomplete(text)), DependencyCondition::Completed) => because(text.clone())?,
             (Some(Verdict::Ready { has_ended: true }), DependencyCondition::Healthy) => because(format!(
                 "service {other} is not healthy: its tasks have ended, and its restart policy starts no others"
             ))?,
-            (Some(Verdict::Ready { .. } | Verdict::Incomplete(_)), _) => true,
+            (Some(Verdict::Ready { .. } | Verdict::Incomplete(_) | Verdict::Unreachable(_)), _) => true,
         };
     }
     Ok(is_due)

@@ -101,6 +101,8 @@ pub(super) fn run(
     if goal.is_rollback {
         let services = changes.iter().filter(|change| change.kind() == Kind::Service);
         lasting_notes.extend(services.filter_map(|change| job_note(before, &after, &change.name)));
+        lasting_notes
+            .extend(goal.content.services.iter().filter_map(|service| constraint_note(&after, service.spec())));
     }
     notes.extend_from_slice(&lasting_notes);
     Ok(Preview { after, changes, unchanged, removals, notes, lasting_notes })
@@ -201,4 +203,12 @@ fn job_note(before: &State, after: &State, name: &str) -> Option<String> {
     let has_started = |state: TaskState| state >= TaskState::Running && state != TaskState::Rejected;
     let has_run = before.tasks_of_service(job.id()).any(|task| job.is_in_run(task) && has_started(task.observed()));
     (is_left && has_run).then(|| format!("job {name} has run, and the rollback does not undo its work"))
+}
+
+/// Says that a rollback does not give a service the constraints of its revision.
+fn constraint_note(after: &State, wanted: &ServiceSpec) -> Option<String> {
+    let service = content::service(after, &wanted.annotations().name)?;
+    (service.spec().task().placement().constraints != wanted.task().placement().constraints).then(|| {
+        format!("service {} keeps its constraints: the former ones exclude the node of its data", service.name())
+    })
 }

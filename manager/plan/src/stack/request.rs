@@ -272,7 +272,7 @@ fn problems(state: &State, content: &StackRevision, now: UnixTime) -> Vec<String
                 }
             }
             Verdict::Incomplete(text) => history::list(&mut problems, &text),
-            Verdict::Failed(failure) => history::list(&mut problems, &failure.cause),
+            Verdict::Unreachable(failure) | Verdict::Failed(failure) => history::list(&mut problems, &failure.cause),
         }
     }
     problems

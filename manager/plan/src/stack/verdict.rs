@@ -21,7 +21,7 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 /// The same for a service that the deployment does not change, and that must not hold up the result.
 const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 /// The same for a job whose task runs: a migration may take hours.
-const JOB_TIMEOUT: Duration = Duration::from_hours(6);
+pub(super) const JOB_TIMEOUT: Duration = Duration::from_hours(6);
 /// How long a new task may keep all published ports closed after its readiness timeout: enough for most servers that start slowly.
 const PORTS_TIMEOUT: Duration = Duration::from_mins(1);
 /// The most tasks without a node that a verdict names.
@@ -43,8 +43,10 @@ pub(super) enum Verdict {
     Ready {
         has_ended: bool,
     },
-    /// It has not failed, but the text names tasks that have no node, keep their ports closed, or fail as often as its policy tolerates.
+    /// It has not failed, but the text names tasks that have no node, or fail as often as its policy tolerates.
     Incomplete(String),
+    /// A task runs, but has opened no port. It may only start slowly.
+    Unreachable(DeploymentFailure),
     Failed(DeploymentFailure),
 }
 
@@ -200,15 +202,18 @@ impl Judge<'_> {
         })
     }
 
-    /// The verdict for a service with a task that has opened no port. That is no failure: the first start of some applications takes
-    /// many minutes, and a rollback would interrupt it.
+    /// The verdict for a service with a task that has opened no port.
     fn without_ports(&self, task: &Task) -> Verdict {
         let until = self.stable_at(task) + self.watch.timeout.unwrap_or(PORTS_TIMEOUT);
         if self.watch.is_changed && until > self.watch.times.now {
             return Verdict::Converging { has_started: true, is_healthy: true, until };
         }
         let (name, error) = (self.service.name(), &task.status().error);
-        Verdict::Incomplete(format!("service {name} may lose requests in {}: {error}", self.describe(task)))
+        Verdict::Unreachable(DeploymentFailure {
+            cause: format!("service {name} may lose requests in {}: {error}", self.describe(task)),
+            service: name.to_owned(),
+            task: Some(task.id().to_owned()),
+        })
     }
 
     /// Waits for the service, unless nothing has happened for too long.

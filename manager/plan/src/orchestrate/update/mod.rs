@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::phrases::DUE_TO_FAILED_TASK;
-use skep_proto::v1::{FailureAction, Service, Task, UpdateConfig, UpdateOrder, UpdateState};
+use skep_proto::v1::{FailureAction, Service, Task, TaskState, TaskStatus, UpdateConfig, UpdateOrder, UpdateState};
 use skep_state::State;
 
 use crate::draft::{Draft, PROVISIONAL};
@@ -134,12 +134,32 @@ pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slo
     }
 }
 
-/// A new task that runs with an error, such as closed ports, while old ones work. The next slots would end in the same way.
+/// A new task that runs with an error, such as closed ports, and is held back or has old ones beside it that work. The next slots
+/// would end in the same way.
 fn faulty_successor<'a>(target: &mut Target<'_>, survey: &Survey, list: &[&mut Slot<'a>]) -> Option<&'a Arc<Task>> {
+    let has_error = |task: &Task| task.observed() == TaskState::Running && !task.status().error.is_empty();
     let mut tasks = list.iter().filter_map(|slot| current_task(slot));
-    let faulty = tasks.find(|task| serves_with_error(task) && !target.is_outdated(task))?;
+    let faulty = tasks.find(|task| has_error(task) && !task.status().unhealthy && !target.is_outdated(task))?;
     let mut old = survey.outdated.iter().flat_map(|at| &list[*at].live);
-    old.any(|task| task.is_ready() && !serves_with_error(task)).then_some(faulty)
+    (!faulty.is_ready() || old.any(|task| works(task))).then_some(faulty)
+}
+
+/// Whether a new task stays out of the balancers although its node reports that its readiness timeout has ended: it has opened no
+/// port, and older tasks of its service work. Otherwise it would get requests, and take the place of a task that answers them.
+pub fn is_held_back(state: &State, task: &Task, reported: &TaskStatus) -> bool {
+    if task.is_ready() || reported.state() != TaskState::Running || reported.error.is_empty() {
+        return false;
+    }
+    state.service(task.service_id()).is_some_and(|service| {
+        let is_older = |other: &Task| other.spec_version < task.spec_version && other.in_service();
+        matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused)
+            && config_of(&service, false).failure_action() != FailureAction::Continue
+            && state.tasks_of_service(service.id()).any(|other| is_older(other) && works(other))
+    })
+}
+
+fn works(task: &Task) -> bool {
+    task.is_ready() && !serves_with_error(task)
 }
 
 /// Whether an update has to start because of outdated tasks in these slots.
@@ -205,17 +225,17 @@ fn order_for(
         SlotKey::Node(_) => !is_lost(state, task),
         SlotKey::Number(_) => state.node_of(task).is_some_and(|node| !is_unreachable(&node)),
     };
-    let works = slot.live.iter().any(|task| task.occupies_node() && is_reachable(task));
+    let is_needed = slot.live.iter().any(|task| task.occupies_node() && is_reachable(task));
     if config.order() == UpdateOrder::StartFirst && is_ready(slot) && matches!(key, SlotKey::Number(_)) {
         let makes_way = |places: &Places<'_>| old.iter().any(|task| places.is_in_the_way(task));
         if places.reserve(key, &[]).is_some() || (makes_way(places) && places.reserve(key, &old).is_some()) {
             return Some(UpdateOrder::StartFirst);
         }
-        if works && !(may_stop_first && places.has_node(key, &old) && !places.opens_soon(key, &[])) {
+        if is_needed && !(may_stop_first && places.has_node(key, &old) && !places.opens_soon(key, &[])) {
             return None;
         }
     }
-    (places.reserve(key, &old).is_some() || !works).then_some(UpdateOrder::StopFirst)
+    (places.reserve(key, &old).is_some() || !is_needed).then_some(UpdateOrder::StopFirst)
 }
 
 fn is_ready(slot: &Slot<'_>) -> bool {

@@ -12,10 +12,11 @@ use crate::world::{SECOND, container, published, scale, task};
 
 const CLOSED: &str = "it accepts no connections";
 
-/// The node says that a task gets traffic, and has this error.
+/// The node says that a task may get traffic, and has this error. The leader stores that.
 fn report_error(shop: &mut Shop, task: &Task, error: &str) {
-    let status = Some(TaskStatus { error: error.to_owned(), unready: false, ..task.status().clone() });
-    let (id, reporter_node_id) = (task.id.clone(), task.node_id.clone());
+    let mut status = TaskStatus { error: error.to_owned(), unready: false, ..task.status().clone() };
+    status.unready = skep_plan::orchestrate::is_held_back(&shop.w.state, task, &status);
+    let (id, reporter_node_id, status) = (task.id.clone(), task.node_id.clone(), Some(status));
     shop.commit(vec![Action::new(TaskChange { id, status, reporter_node_id, ..TaskChange::default() })]);
 }
 
@@ -189,10 +190,11 @@ fn an_unchanged_stack_names_a_service_whose_task_is_not_ready() {
 }
 
 #[test]
-fn a_deployment_waits_for_a_task_with_closed_ports_and_then_names_it() {
+fn a_deployment_waits_for_a_task_with_closed_ports_and_then_fails_without_a_rollback() {
     for opens in [true, false] {
         let mut shop = Shop::new();
-        shop.send(&request(document([service("web", "1")]))).unwrap();
+        shop.deploy(document([service("cache", "1")]));
+        shop.send(&request(document([service("cache", "1"), service("web", "1")]))).unwrap();
         shop.until(500, |shop| shop.service("web").is_some() && !shop.w.ready(&shop.id("web")).is_empty());
         let task = shop.w.ready(&shop.id("web")).remove(0);
         report_error(&mut shop, &task, CLOSED);
@@ -201,13 +203,27 @@ fn a_deployment_waits_for_a_task_with_closed_ports_and_then_names_it() {
         if opens {
             report_error(&mut shop, &task, "");
         }
-        let ended = shop.finish(1);
-        assert!(ended.is_good() && ended.problems.concat().contains(CLOSED) != opens, "{ended:#?}");
+        let ended = shop.finish(2);
+        assert!(ended.is_good() == opens && ended.cause.contains(CLOSED) != opens, "{ended:#?}");
+        assert_eq!((shop.stack().deployments.len(), shop.tasks("web").len()), (2, 1));
+        // The next failure returns to the last revision that has answered.
+        shop.run(&request(document([service("cache", BROKEN)])));
+        assert_eq!(shop.stack().newest().unwrap().restores, if opens { 2 } else { 1 });
     }
 }
 
 #[test]
 fn a_job_runs_again_only_when_its_last_run_has_ended() {
+    let mut shop = Shop::new();
+    shop.send(&request(document([job("migrate", "endless")]))).unwrap();
+    (0..3).for_each(|_| shop.turn(500));
+    let running = shop.tasks("migrate").pop_first().unwrap();
+    shop.send(&DeployStackRequest { prune: true, ..request(document([job("renamed", "2")])) }).unwrap();
+    (0..10).for_each(|_| shop.turn(500));
+    assert!(shop.service("renamed").is_none() && shop.tasks("migrate").contains(&running));
+    shop.w.end(&running, TaskState::Complete);
+    assert!(shop.finish(2).is_good() && shop.service("renamed").is_some());
+
     let mut shop = Shop::new();
     shop.send(&request(document([job("migrate", "endless")]))).unwrap();
     (0..3).for_each(|_| shop.turn(500));
@@ -234,13 +250,20 @@ fn a_deployment_starts_a_server_that_has_exited_with_0() {
 }
 
 #[test]
-fn an_update_replaces_no_further_task_while_a_new_one_has_closed_ports() {
-    let web = |image| document([with(service("web", image), |spec| scale(spec, 3))]);
+fn a_new_task_with_closed_ports_gets_no_traffic_and_replaces_no_further_task() {
     let running = |shop: &Shop, image: &str| -> Vec<Task> {
         let has_image = |task: &Task| shop.w.state.spec_of(task).unwrap().container().image == image;
         shop.w.ready(&shop.id("web")).into_iter().filter(has_image).collect()
     };
-    for opens in [true, false] {
+    let cases = [(UpdateOrder::StopFirst, 3, 2), (UpdateOrder::StartFirst, 1, 1)];
+    for ((order, replicas, serving), opens) in cases.into_iter().flat_map(|case| [(case, true), (case, false)]) {
+        let update = UpdateConfig { parallelism: 1, order: order.into(), ..UpdateConfig::default() };
+        let web = |image| {
+            document([with(service("web", image), |spec| {
+                scale(spec, replicas as u64);
+                spec.update = Some(update);
+            })])
+        };
         let mut shop = Shop::new();
         shop.deploy(web("1"));
         shop.w.late_images.insert("2".to_owned());
@@ -248,17 +271,17 @@ fn an_update_replaces_no_further_task_while_a_new_one_has_closed_ports() {
         (0..10).for_each(|_| shop.turn(500));
         let task =
             shop.w.tasks(&shop.id("web")).into_iter().find(|task| task.in_service() && !task.is_ready()).unwrap();
-        shop.w.late_images.clear();
         report_error(&mut shop, &task, CLOSED);
         (0..60).for_each(|_| shop.turn(500));
-        assert_eq!(running(&shop, "1").len(), 2);
+        assert_eq!((running(&shop, "1").len(), running(&shop, "2").len()), (serving, 0), "{order:?}");
         if opens {
+            shop.w.late_images.clear();
             report_error(&mut shop, &task, "");
             (0..10).for_each(|_| shop.turn(500));
         }
-        assert_eq!(running(&shop, "2").len(), if opens { 3 } else { 1 });
+        assert_eq!(running(&shop, "2").len(), if opens { replicas } else { 0 });
         let ended = shop.finish(2);
         assert!(ended.is_good() == opens && ended.cause.contains(CLOSED) != opens, "{ended:#?}");
-        assert_eq!(running(&shop, if opens { "2" } else { "1" }).len(), 3);
+        assert_eq!(running(&shop, if opens { "2" } else { "1" }).len(), replicas);
     }
 }

@@ -1,9 +1,13 @@
 //! Revisions: what a request stores or refuses, and where a rollback leads.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use skep_plan::{stack, validate};
-use skep_proto::id::{NodeFactsId, ServiceId};
+use skep_proto::id::{NodeFactsId, ServiceId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::DependencyCondition::{Completed, Healthy};
+use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::*;
 
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
@@ -274,6 +278,48 @@ fn a_service_gets_the_data_that_another_one_gives_up_only_when_that_has_stopped(
         );
         assert_eq!(shop.w.ready(&shop.id("db")).len(), 1, "{what}");
     }
+}
+
+#[test]
+fn several_tasks_give_up_their_data_in_their_update_unless_that_waits_for_the_next_writer() {
+    let modes = [Mode::Replicated(Replicated { replicas: 2 }), Mode::Global(Global {})];
+    for (mode, waits) in modes.into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
+        let logs = |image| with(service("logs", image), |spec| spec.mode = Some(mode));
+        let mut shop = Shop::new();
+        shop.deploy(document([mounting(logs("1"), "data")]));
+        let former = if waits { after(logs("2"), "store", Healthy) } else { logs("2") };
+        shop.send(&request(document([mounting(service("store", "1"), "data"), former]))).unwrap();
+        shop.until(500, |shop| {
+            let state = &shop.w.state;
+            let has_data = |task: &&Arc<Task>| !state.spec_of(task).unwrap().container().mounts.is_empty();
+            let writers = state.tasks().filter(|task| !task.observed().is_terminal()).filter(has_data);
+            assert!(writers.map(|task| &task.service_id).collect::<BTreeSet<_>>().len() <= 1, "{mode:?} {waits}");
+            assert!(waits || !shop.w.ready(&shop.id("logs")).is_empty(), "{mode:?}: an outage");
+            shop.stack().deploying().is_none()
+        });
+        let deployed = shop.finish(2);
+        assert!(deployed.is_good() && deployed.problems.is_empty(), "{mode:?} {waits}: {deployed:#?}");
+        assert!(shop.w.ready(&shop.id("logs")).len() >= 2);
+    }
+}
+
+#[test]
+fn a_rollback_keeps_the_constraints_with_which_a_service_reaches_its_moved_volume() {
+    let on = |node: &str, image| {
+        let constraint = format!("node.id=={node}");
+        document([with(mounting(service("db", image), "data"), |spec| constrain(spec, &constraint))])
+    };
+    let mut shop = Shop::new();
+    shop.deploy(on("node0", "1"));
+    let moved =
+        Volume { node_id: "node1".into(), ..Volume::clone(&shop.w.state.volume(VolumeId::new("data")).unwrap()) };
+    let id = shop.id("db");
+    shop.w.update(&id, |spec| scale(spec, 0));
+    shop.w.rest(10);
+    shop.commit(vec![Action::put(moved)]);
+    assert_eq!(shop.run(&request(on("node1", BROKEN))).result(), DeploymentResult::RolledBack);
+    assert!(shop.stack().newest().unwrap().notes.concat().contains("db keeps its constraints"));
+    assert_eq!((shop.image("db").as_str(), shop.w.ready(&id)[0].node_id.as_str()), ("1", "node1"));
 }
 
 #[test]
