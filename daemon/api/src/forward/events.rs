@@ -156,19 +156,24 @@ struct AllEvents {
 }
 
 impl AllEvents {
-    /// The next event. `None`: there are no more, because the client gave an end.
+    /// The next event. `None`: there are no more, because the client gave an end, or this node is no longer a manager.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             tokio::select! {
                 event = self.sources.next() => return event,
-                _ = self.look_for_nodes.tick() => self.add_nodes(),
+                _ = self.look_for_nodes.tick() => {
+                    let nodes = self.forwarder.others.nodes();
+                    if nodes.is_empty() && !self.known.is_empty() {
+                        return None;
+                    }
+                    self.add_nodes(nodes);
+                }
             }
         }
     }
 
     /// Adds the events of nodes that have joined, from the start of the client's request.
-    fn add_nodes(&mut self) {
-        let nodes = self.forwarder.others.nodes();
+    fn add_nodes(&mut self, nodes: Vec<EngineNode>) {
         self.known.retain(|id| nodes.iter().any(|node| node.id == *id));
         for node in nodes {
             if self.known.insert(node.id.clone()) {
