@@ -21,6 +21,11 @@ impl Service {
         self.spec().is_job()
     }
 
+    /// Whether the service gets no tasks, because a deployment gives its data to another one.
+    pub fn is_yielding(&self) -> bool {
+        !self.yields_to.is_empty()
+    }
+
     /// See [`ServiceSpec::is_global`].
     pub fn is_global(&self) -> bool {
         self.spec().is_global()

@@ -40,9 +40,18 @@ pub fn of(state: &State, service: &Service) -> ServiceProgress {
     } else if service.has_run {
         progress = ServiceProgress { converged: true, ..ServiceProgress::default() };
     }
+    if service.is_yielding() {
+        progress.stopped = format!("service {} {}", service.name(), yielding(service));
+        progress.converged = false;
+    }
     progress.revision = if service.failed_revision == 0 { service.revision } else { service.failed_revision };
     progress.converged &= !service.rebalancing;
     progress
+}
+
+/// Why a service that yields has no tasks. It follows the name of the service.
+pub(crate) fn yielding(service: &Service) -> String {
+    format!("is stopped, because a deployment gives its data to service {}", service.yields_to)
 }
 
 /// The progress of a job with a schedule: clients wait only for a run that they requested. `newest`: the progress of the newest run.

@@ -35,3 +35,21 @@ fn an_update_goes_on_once_the_new_task_accepts_connections() {
         assert!(ready.len() == 3 && ready.iter().all(|t| t.spec_version == version), "{order:?}: {ready:?}");
     }
 }
+
+#[test]
+fn a_rollback_keeps_the_task_that_a_start_first_update_has_not_replaced_yet() {
+    let mut w = World::new(2);
+    let mut wanted = spec("web", 1);
+    wanted.update =
+        Some(UpdateConfig { parallelism: 1, order: UpdateOrder::StartFirst.into(), ..UpdateConfig::default() });
+    w.start("web", wanted.clone());
+    let serving = w.ready("web").remove(0).id;
+    w.late_images.insert("image:2".into());
+    w.update("web", |s| container(s).image = "image:2".into());
+    w.rest(20);
+    w.update("web", |s| *s = ServiceSpec { update: None, ..wanted });
+    w.rest(40);
+    let left: Vec<String> = w.tasks("web").into_iter().filter(Task::in_service).map(|task| task.id).collect();
+    assert_eq!(left, [serving]);
+    assert!(skep_plan::progress::of(&w.state, &w.service("web")).converged);
+}

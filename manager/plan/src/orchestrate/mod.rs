@@ -8,6 +8,7 @@
 
 pub(crate) mod canonical;
 pub(crate) mod cron;
+pub(crate) mod handover;
 pub(crate) mod job;
 mod reconcile;
 pub(crate) mod restart;
@@ -52,6 +53,9 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices, ids: &mut
             for task in view.tasks_of_service(service.id()).filter(|t| !t.observed().is_terminal()) {
                 stop(draft, task, "its service is removed");
             }
+        } else if service.is_yielding() {
+            handover::run(draft, &view, &service);
+            (part, coupled) = (Dirty::Service, true);
         } else if service.is_job()
             || !matches!(&part, Dirty::Slots(slots) if reconcile_slots(draft, &view, &service, slots, ids))
         {

@@ -116,8 +116,9 @@ impl Goal<'_> {
             }
             Some(old) => self.updated(batch, old, spec).map_err(|why| invalid(&object, why))?,
         };
-        if let Some(next) = next {
-            put(batch, next)?;
+        let resumed = || old.as_deref().filter(|old| old.is_yielding()).cloned();
+        if let Some(next) = next.or_else(resumed) {
+            put(batch, Service { yields_to: String::new(), ..next })?;
         }
         Ok(content::service(&batch.state, &object.name).unwrap_or_default())
     }
@@ -214,11 +215,13 @@ impl Goal<'_> {
         let writers = takeover::former_writers(&batch.state, self.stack, wanted, gives_up);
         for FormerWriter { service, data } in writers.iter().filter(|writer| !writer.service.removing) {
             let mut next = service.as_ref().clone();
-            if is_leaving(service) {
+            // A migration must not be interrupted.
+            if is_leaving(service) && (self.is_rollback || !runs_once(service.spec())) {
                 next.removing = true;
-            } else if !writes(service.spec(), data)
-                || !takeover::suspend(&batch.state, self.content, next.spec.get_or_insert_default())
+            } else if takeover::is_writer(service, data) && takeover::has_to_yield(&batch.state, self.content, service)
             {
+                next.yields_to.clone_from(&wanted.annotations().name);
+            } else {
                 continue;
             }
             put(batch, next)?;
@@ -287,7 +290,9 @@ pub(super) fn remove(batch: &mut StepBatch, stack: &str, object: &StackObject) -
 
 /// Whether a service does not converge further without a user.
 pub(super) fn has_stopped(state: &State, service: &Service) -> bool {
-    state.settings(service).schedule.is_none() && !progress::of(state, service).stopped.is_empty()
+    !service.is_yielding()
+        && state.settings(service).schedule.is_none()
+        && !progress::of(state, service).stopped.is_empty()
 }
 
 /// Whether the service is a job without a schedule.

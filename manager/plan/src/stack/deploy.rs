@@ -101,24 +101,24 @@ fn take_steps(
         result?;
         work.has_objects = true;
     }
-    let mut deadlines = Vec::new();
+    let (mut deadlines, since) = (Vec::new(), deployment.started_at().max(times.elected_at));
     for (step, service) in work.steps.iter_mut().zip(&content.services).filter(|(step, _)| step.applied_ns == 0) {
         if !is_due(service, &verdicts, step.is_changed && !is_rollback)? {
-            continue;
-        }
-        if let Some(writer) = goal.free_data(batch, service.spec())? {
-            deadlines.push(wait_for_writer(&batch.state, &step.name, &writer, timeout, times)?);
             continue;
         }
         if let Some(job) = takeover::former_job(&batch.state, goal, service.spec()) {
             let former = job.name();
             let waits = format!("job {} waits for the run of job {former}, which is not in the file", step.name);
-            let until = deployment.started_at() + timeout.unwrap_or(JOB_TIMEOUT);
+            let until = since + timeout.unwrap_or(JOB_TIMEOUT);
             if until <= times.now {
                 return Err(Halt::Failed(DeploymentFailure::because(format!("{waits}, and that does not end"))));
             }
             history::list(&mut deployment.notes, &waits);
             deadlines.push(until);
+            continue;
+        }
+        if let Some(writer) = goal.free_data(batch, service.spec())? {
+            deadlines.push(wait_for_writer(&batch.state, &step.name, &writer, timeout, since, times.now)?);
             continue;
         }
         *step = applied(&*goal.put_service(batch, service.spec(), ids)?, step.is_changed, times.now);
@@ -164,18 +164,21 @@ fn applied(service: &Service, is_changed: bool, now: UnixTime) -> StackStep {
     }
 }
 
-/// Until when a service waits for the tasks of another one, whose data it gets. Fails after that time.
+/// Until when a service waits for the tasks of another one, whose data it gets. Fails after that time. `since`: the earliest
+/// start of the wait.
 fn wait_for_writer(
     state: &State,
     name: &str,
     FormerWriter { service, data }: &FormerWriter,
     timeout: Option<Duration>,
-    times: RoundTimes,
+    since: UnixTime,
+    now: UnixTime,
 ) -> Result<UnixTime, Halt> {
     // The stop may have begun in this round.
-    let stopped_at = state.service(service.id()).map_or(times.now, |stopped| stopped.meta().updated_at());
-    let until = stopped_at.max(times.elected_at) + defaults::stop_grace(service) + timeout.unwrap_or(STALL_TIMEOUT);
-    if until > times.now {
+    let stopped_at = state.service(service.id()).map_or(now, |stopped| stopped.meta().updated_at());
+    let default = if service.is_job() && !service.removing { JOB_TIMEOUT } else { STALL_TIMEOUT };
+    let until = stopped_at.max(since) + defaults::stop_grace(service) + timeout.unwrap_or(default);
+    if until > now {
         return Ok(until);
     }
     let former = service.name();

@@ -176,6 +176,8 @@ fn service_change(before: &State, after: &State, new: &Service) -> Option<StackC
     }
     if old_spec.task().force_update != new_spec.task().force_update {
         details.push("it has failed, and starts again".to_owned());
+    } else if old.is_yielding() {
+        details.push(format!("it was stopped for service {}, and starts again", old.yields_to));
     } else if old_spec == new_spec {
         details.push("its paused update continues".to_owned());
     }

@@ -221,7 +221,9 @@ fn check_leftover_writers(
                 format!(
                     "service {name} would write to {data} while service {former}, which is not in the file, still does"
                 ),
-                format!("--prune stops {former} first; if both are to run, keep both in the file"),
+                format!(
+                    "with --prune, {name} starts after the end of {former}; if both are to run, keep both in the file"
+                ),
             ));
         }
     }

@@ -6,16 +6,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::v1::{ContainerSpec, Replicated, Service, ServiceSpec, StackRevision, service_spec::Mode};
+use skep_proto::v1::{Service, ServiceSpec, StackRevision, service_spec::Mode};
 use skep_state::State;
 
 use super::apply::{Goal, runs_once};
 use super::content;
 use crate::nodes::is_lost;
+use crate::orchestrate::handover::{has_writing_task, written};
 use crate::progress;
-
-/// A constraint that no node satisfies. It stops the tasks of a global service, which can't be scaled.
-const NO_NODE: &str = "node.id==stopped-until-its-volume-is-handed-over";
 
 /// A service of the stack whose tasks may write to data that another service is about to get.
 pub(super) struct FormerWriter {
@@ -47,23 +45,15 @@ pub(super) fn former_writers(
 /// The data to which a service does not write yet, but will with this specification.
 fn added_data<'a>(state: &State, wanted: &'a ServiceSpec) -> Vec<&'a str> {
     let present = content::service(state, &wanted.annotations().name).unwrap_or_default();
-    written(wanted.task().container()).filter(|data| writes(wanted, data) && !writes(present.spec(), data)).collect()
+    written(wanted.task().container()).filter(|data| writes(wanted, data) && !is_writer(&present, data)).collect()
 }
 
-/// Stops the tasks of a service until its own step, if waiting for that step would not do. Returns whether it has changed `spec`.
+/// Whether the tasks of a service have to stop before its own step.
 ///
 /// One replica is stopped in any case: its update would do the same. Several tasks go on serving through their update, unless that
 /// may in turn wait for the data. A job ends by itself.
-pub(super) fn suspend(state: &State, revision: &StackRevision, spec: &mut ServiceSpec) -> bool {
-    if spec.is_job() || (replicas(spec) != Some(1) && !may_wait_for_data(state, revision, &spec.annotations().name)) {
-        return false;
-    }
-    if spec.is_global() {
-        spec.task.get_or_insert_default().placement.get_or_insert_default().constraints = vec![NO_NODE.to_owned()];
-    } else {
-        spec.mode = Some(Mode::Replicated(Replicated { replicas: 0 }));
-    }
-    true
+pub(super) fn has_to_yield(state: &State, revision: &StackRevision, service: &Service) -> bool {
+    !service.is_job() && (replicas(service.spec()) == Some(1) || may_wait_for_data(state, revision, service.name()))
 }
 
 /// Whether a service of the revision, or one that it depends on, gets data to which another service still writes.
@@ -97,8 +87,7 @@ pub(super) fn former_job(state: &State, goal: Goal<'_>, wanted: &ServiceSpec) ->
 
 /// Whether a specification asks for tasks that can write to the data.
 pub(super) fn writes(spec: &ServiceSpec, data: &str) -> bool {
-    let is_suspended = replicas(spec) == Some(0) || spec.task().placement().constraints == [NO_NODE];
-    !is_suspended && written(spec.task().container()).any(|own| own == data)
+    replicas(spec) != Some(0) && written(spec.task().container()).any(|own| own == data)
 }
 
 /// `None`: the service is global, or a job.
@@ -106,19 +95,16 @@ fn replicas(spec: &ServiceSpec) -> Option<u64> {
     if let Some(Mode::Replicated(replicated)) = spec.mode { Some(replicated.replicas) } else { None }
 }
 
-/// Whether a service has a task with the data that has not ended, or will get one. As for the removal of a service, nothing waits
-/// for a node that is down.
-fn may_write(state: &State, service: &Service, data: &str) -> bool {
-    let running =
-        state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task));
-    running.filter_map(|task| state.spec_of(task)).any(|spec| written(spec.container()).any(|own| own == data))
-        || (!service.removing
-            && !service.is_job()
-            && writes(service.spec(), data)
-            && progress::of(state, service).wanted > 0)
+/// Whether a service gets tasks that can write to the data.
+pub(super) fn is_writer(service: &Service, data: &str) -> bool {
+    !service.is_yielding() && writes(service.spec(), data)
 }
 
-/// The volumes and directories of a node to which a container can write.
-fn written(container: &ContainerSpec) -> impl Iterator<Item = &str> {
-    container.exclusive_mounts().filter(|mount| !mount.read_only).map(|mount| mount.source.as_str())
+/// Whether a service has a task with the data that has not ended, or will get one.
+fn may_write(state: &State, service: &Service, data: &str) -> bool {
+    has_writing_task(state, service, data)
+        || (!service.removing
+            && !service.is_job()
+            && is_writer(service, data)
+            && progress::of(state, service).wanted > 0)
 }

@@ -15,6 +15,7 @@ use super::nodes::{Danger, NodeCauses};
 use super::volumes::VolumeCauses;
 use super::{RECENT, explained, failures, listed_services};
 use crate::nodes::is_lost;
+use crate::orchestrate::handover;
 use crate::orchestrate::update::waits_for_nodes;
 
 /// The numbers of tasks that lists show for a service.
@@ -94,7 +95,7 @@ pub(super) fn derive(
             subject: subject(service),
             counts: count_tasks(state, service),
         };
-        let of_tasks = tasks::derive(&examined).map(|finding| findings.add(finding));
+        let of_tasks = examined.yielding().or_else(|| tasks::derive(&examined)).map(|finding| findings.add(finding));
         for finding in
             [examined.update(of_tasks), examined.last_run(), examined.serving_with_error(), examined.without_data()]
                 .into_iter()
@@ -134,6 +135,18 @@ impl ExaminedService<'_> {
 
     fn is_updating(&self) -> bool {
         matches!(self.service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted)
+    }
+
+    fn yielding(&self) -> Option<Finding> {
+        let service = Some(self.service).filter(|service| service.is_yielding())?;
+        let predicate = crate::progress::yielding(service);
+        let found = if handover::is_in_progress(self.state, service) {
+            self.finding(ConditionKind::Updating, &predicate).notice()
+        } else {
+            let hint = format!("deploy stack {} with this service in its file, or with --prune", self.subject.stack);
+            self.finding(ConditionKind::UpdatePaused, &predicate).critical().hint(hint)
+        };
+        Some(found.since(service.meta().updated_at()))
     }
 
     /// `of_tasks`: what is wrong with the tasks, which is why an update does not go on.

@@ -67,6 +67,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slo
     let (config, view) = (config_of(service, rollback), draft.state.clone());
     let mut target = Target::new(&view, service);
     let mut list: Vec<&mut Slot<'_>> = slots.values_mut().filter(|s| s.is_replica()).collect();
+    list.iter_mut().for_each(|slot| keep_predecessor(draft, &mut target, slot));
     let mut survey = Survey::of(&mut target, &config, &list, draft.now);
     let is_needed = active || waits || survey.has_outdated();
     if let Some(settled) = survey.next_settled.filter(|_| is_needed) {
@@ -76,7 +77,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slo
         let cause = format!("{DUE_TO_FAILED_TASK} {}", survey.failed_task);
         return status::fail(draft, service, &config, rollback, &cause);
     }
-    if state == UpdateState::Updating
+    if active
         && config.failure_action() != FailureAction::Continue
         && let Some(task) = faulty_successor(&mut target, &survey, &list)
     {
@@ -134,6 +135,19 @@ pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slo
     }
 }
 
+/// Stops the outdated successor of a ready task that has the present specification: a rollback has overtaken a start-first update.
+fn keep_predecessor(draft: &mut Draft<'_>, target: &mut Target<'_>, slot: &mut Slot<'_>) {
+    if let [.., old, new] = slot.live[..]
+        && !slot.created
+        && old.is_ready()
+        && !target.is_outdated(old)
+        && target.is_outdated(new)
+    {
+        stop(draft, new, OUTDATED);
+        slot.stopping.extend(slot.live.pop());
+    }
+}
+
 /// A new task that runs with an error, such as closed ports, and is held back or has old ones beside it that work. The next slots
 /// would end in the same way.
 fn faulty_successor<'a>(target: &mut Target<'_>, survey: &Survey, list: &[&mut Slot<'a>]) -> Option<&'a Arc<Task>> {
@@ -145,16 +159,19 @@ fn faulty_successor<'a>(target: &mut Target<'_>, survey: &Survey, list: &[&mut S
 }
 
 /// Whether a new task stays out of the balancers although its node reports that its readiness timeout has ended: it has opened no
-/// port, and older tasks of its service work. Otherwise it would get requests, and take the place of a task that answers them.
+/// port, and other tasks of its service work. Otherwise it would get requests, and take the place of a task that answers them.
 pub fn is_held_back(state: &State, task: &Task, reported: &TaskStatus) -> bool {
     if task.is_ready() || reported.state() != TaskState::Running || reported.error.is_empty() {
         return false;
     }
     state.service(task.service_id()).is_some_and(|service| {
-        let is_older = |other: &Task| other.spec_version < task.spec_version && other.in_service();
-        matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused)
-            && config_of(&service, false).failure_action() != FailureAction::Continue
-            && state.tasks_of_service(service.id()).any(|other| is_older(other) && works(other))
+        let rollback = match service.update_status().state() {
+            UpdateState::Updating | UpdateState::Paused => false,
+            UpdateState::RollbackStarted | UpdateState::RollbackPaused => true,
+            UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => return false,
+        };
+        config_of(&service, rollback).failure_action() != FailureAction::Continue
+            && state.tasks_of_service(service.id()).any(|other| other.in_service() && works(other))
     })
 }
 

@@ -8,7 +8,7 @@ use skep_proto::v1::DeploymentResult::{Deployed, Failed, Replaced, RolledBack};
 use skep_proto::v1::*;
 
 use super::{BROKEN, Shop, after, document, job, request, service, with, with_objects};
-use crate::world::{SECOND, container, published, scale, task};
+use crate::world::{SECOND, container, published, scale, task, volume};
 
 const CLOSED: &str = "it accepts no connections";
 
@@ -215,10 +215,12 @@ fn a_deployment_waits_for_a_task_with_closed_ports_and_then_fails_without_a_roll
 #[test]
 fn a_job_runs_again_only_when_its_last_run_has_ended() {
     let mut shop = Shop::new();
-    shop.send(&request(document([job("migrate", "endless")]))).unwrap();
+    let with_data =
+        |name, image| document([with(job(name, image), |spec| container(spec).mounts = vec![volume("data")])]);
+    shop.send(&request(with_data("migrate", "endless"))).unwrap();
     (0..3).for_each(|_| shop.turn(500));
     let running = shop.tasks("migrate").pop_first().unwrap();
-    shop.send(&DeployStackRequest { prune: true, ..request(document([job("renamed", "2")])) }).unwrap();
+    shop.send(&DeployStackRequest { prune: true, ..request(with_data("renamed", "2")) }).unwrap();
     (0..10).for_each(|_| shop.turn(500));
     assert!(shop.service("renamed").is_none() && shop.tasks("migrate").contains(&running));
     shop.w.end(&running, TaskState::Complete);

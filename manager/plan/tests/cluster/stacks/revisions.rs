@@ -304,6 +304,37 @@ fn several_tasks_give_up_their_data_in_their_update_unless_that_waits_for_the_ne
 }
 
 #[test]
+fn a_service_that_yields_its_data_keeps_its_specification_and_runs_again_unless_the_other_has_the_data() {
+    for is_taken in [false, true] {
+        let mut shop = Shop::new();
+        shop.deploy(document([mounting(service("db", "1"), "data")]));
+        let (id, before) = (shop.id("db"), shop.service("db").unwrap());
+        shop.w.late_images.insert("slow".to_owned());
+        let pooler = after(service("db", "pooler"), "postgres", Healthy);
+        shop.send(&request(document([mounting(service("postgres", "slow"), "data"), pooler]))).unwrap();
+        shop.take_steps();
+        assert_eq!(
+            (shop.service("db").unwrap().revision, shop.service("db").unwrap().spec()),
+            (before.revision, before.spec())
+        );
+        if is_taken {
+            shop.until(500, |shop| shop.service("postgres").is_some());
+            shop.w.update(&id, |spec| scale(spec, 2));
+        }
+        shop.deploy(document([service("other", "1")]));
+        (0..10).for_each(|_| shop.turn(500));
+        let stopped = skep_plan::progress::of(&shop.w.state, &shop.service("db").unwrap()).stopped;
+        assert_eq!(
+            (shop.w.ready(&id).len(), stopped.contains("to service postgres")),
+            (usize::from(!is_taken), is_taken)
+        );
+        // The former writer gets its data back only when the other has stopped.
+        shop.deploy(document([mounting(service("db", "1"), "data"), service("postgres", "1")]));
+        assert_eq!(shop.w.ready(&id).len(), 1);
+    }
+}
+
+#[test]
 fn a_rollback_keeps_the_constraints_with_which_a_service_reaches_its_moved_volume() {
     let on = |node: &str, image| {
         let constraint = format!("node.id=={node}");

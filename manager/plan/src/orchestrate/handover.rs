@@ -1,0 +1,53 @@
+//! Keeps a service without tasks while it hands its data over to another service of its stack.
+//!
+//! A deployment sets `Service.yields_to`, and clears it in the step of the service. The specification stays as it is, so neither a
+//! user's change nor a rollback can start a second writer, or keep the service stopped.
+
+use skep_proto::id::StackId;
+use skep_proto::v1::{ContainerSpec, Service};
+use skep_state::State;
+
+use crate::draft::Draft;
+use crate::drain::stop;
+use crate::nodes::is_lost;
+
+/// Stops the tasks of a service that yields. Lets it run again if the deployment has ended early, and the other does not have its data.
+pub(super) fn run(draft: &mut Draft<'_>, view: &State, service: &Service) {
+    debug_assert!(service.is_yielding() && !service.is_job(), "only services that would restart their tasks yield");
+    if !is_in_progress(view, service) && !is_taken(view, service) {
+        draft.put_service(Service { yields_to: String::new(), ..service.clone() });
+        return;
+    }
+    for task in view.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal()) {
+        stop(draft, task, "another service gets its data");
+    }
+    // The stack and the other service decide when this ends.
+    draft.look_again();
+}
+
+/// Whether a deployment of the service's stack is running.
+pub(crate) fn is_in_progress(state: &State, service: &Service) -> bool {
+    let stack = service.spec().annotations().stack().and_then(|name| state.stack(StackId::new(name)));
+    stack.is_some_and(|stack| stack.deploying().is_some())
+}
+
+/// Whether the service to which one yields can write to its data.
+fn is_taken(state: &State, service: &Service) -> bool {
+    let own: Vec<&str> = written(service.spec().task().container()).collect();
+    state.services().filter(|other| other.name() == service.yields_to).any(|other| {
+        let wanted = |data: &str| !other.removing && written(other.spec().task().container()).any(|its| its == data);
+        own.iter().any(|data| wanted(data) || has_writing_task(state, other, data))
+    })
+}
+
+/// Whether a service has a task with the data that has not ended. As for the removal of a service, nothing waits for a node that is down.
+pub(crate) fn has_writing_task(state: &State, service: &Service, data: &str) -> bool {
+    let running =
+        state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task));
+    running.filter_map(|task| state.spec_of(task)).any(|spec| written(spec.container()).any(|own| own == data))
+}
+
+/// The volumes and directories of a node to which a container can write.
+pub(crate) fn written(container: &ContainerSpec) -> impl Iterator<Item = &str> {
+    container.exclusive_mounts().filter(|mount| !mount.read_only).map(|mount| mount.source.as_str())
+}
