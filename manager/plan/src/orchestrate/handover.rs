@@ -1,4 +1,4 @@
-//! Keeps a service without tasks while it hands its data over to another service of its stack.
+//! Keeps a service without tasks while it gives its data to another service of its stack.
 //!
 //! A deployment sets `Service.yields_to`, and clears it in the step of the service. The specification stays as it is, so neither a
 //! user's change nor a rollback can start a second writer, or keep the service stopped.
