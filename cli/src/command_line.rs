@@ -101,7 +101,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Image(commands::image::Command),
     /// Build an image from a Dockerfile
-    Build(Box<commands::build::Args>),
+    Build(Box<crate::builder::Args>),
     /// Manage the containers of this node
     #[command(subcommand)]
     Container(commands::container::Command),

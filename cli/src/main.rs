@@ -3,6 +3,7 @@
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "doc comments are the help texts")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "output belongs to the command line")]
 
+mod builder;
 mod command_line;
 mod commands;
 mod completion;
@@ -110,7 +111,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Task(command) => commands::task::run(client, command).await?,
         Command::Network(command) => commands::network::run(client, command).await?,
         Command::Image(command) => commands::image::run(client, command).await?,
-        Command::Build(args) => commands::build::run(client, *args).await?,
+        Command::Build(args) => builder::run(client, *args).await?,
         Command::Container(command) => return commands::container::run(client, command).await,
         Command::Lifecycle(command) => return commands::container::lifecycle::run(client, command).await,
         Command::Volume(command) => commands::volume::run(client, command).await?,

@@ -11,8 +11,9 @@ use skep_proto::id::{OwnedNodeId, OwnedTaskId};
 use tokio::sync::watch;
 
 use crate::assignments::Assignments;
-use crate::introductions::{self, NodeAddresses};
-use crate::{attachments, network_config, reachability};
+use crate::peers::introductions::{self, NodeAddresses};
+use crate::peers::reachability;
+use crate::{attachments, network_config};
 
 /// The other nodes that have tasks of services, and those that are not reachable.
 pub(crate) struct RemoteNodes {

@@ -14,9 +14,9 @@ use crate::assignments::Assignments;
 use crate::connector::Connector;
 use crate::facts::Facts;
 use crate::images::Images;
-use crate::introductions::PeerSources;
 use crate::moves::Moves;
-use crate::removed_nodes::RemovedNodes;
+use crate::peers::introductions::PeerSources;
+use crate::peers::removed_nodes::RemovedNodes;
 use crate::statuses::Statuses;
 
 pub(crate) struct WorkerState {

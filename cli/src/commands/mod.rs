@@ -1,6 +1,5 @@
 //! One module for each noun of the command line. A command uses the client, `ui` and `flags`, and never another command.
 
-pub(crate) mod build;
 pub(crate) mod container;
 pub(crate) mod context;
 pub(crate) mod daemon;

@@ -15,6 +15,7 @@ pub(crate) mod names;
 pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod prompt;
+pub(crate) mod services;
 pub(crate) mod style;
 pub(crate) mod table;
 pub(crate) mod tasks;

@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde_json::Value;
 use skep_common::template::Template;
 
+use crate::ui::human;
 use crate::ui::style::{self, Tone};
-use crate::ui::{human, table};
 
 /// Fields that the API may leave out when they are empty.
 const OPTIONAL: &str = "\
@@ -121,27 +121,6 @@ pub(crate) fn inspect(values: &[Value], format: Option<&str>) -> Result<()> {
     }
 }
 
-/// Prints one line for each item of a list that is no table: JSON, or the result of a template, which may start with `table`.
-pub(crate) fn items(items: &[impl Serialize], format: &str) -> Result<()> {
-    let values = items.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?;
-    match format.strip_prefix("table ") {
-        Some(columns) => text(&table_of(&values, columns)?),
-        None => inspect(&values, Some(format)),
-    }
-}
-
-/// A table with a row for each object. `columns`: a template with tabs between the cells.
-fn table_of(values: &[Value], columns: &str) -> Result<String> {
-    let template = template(columns, &[])?;
-    let header: Vec<String> = template.printed_fields().into_iter().map(str::to_uppercase).collect();
-    let mut rows: Vec<Vec<String>> = Vec::new();
-    for value in values {
-        check_fields(&template, value)?;
-        rows.push(template.render(value)?.split('\t').map(table::one_line).collect());
-    }
-    Ok(table::plain(header, rows))
-}
-
 /// Refuses a template whose top-level fields do not exist in the object. Optional and nested fields can't be checked,
 /// because the API leaves out empty ones.
 pub(crate) fn check_fields(template: &Template, value: &Value) -> Result<()> {
@@ -183,13 +162,6 @@ pub(crate) fn join_errors(failed: Vec<String>) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn items_can_be_a_table() {
-        let values = [serde_json::json!({ "Number": 7, "State": "failed" })];
-        let text = table_of(&values, r"{{.Number}}\t{{.State}}").ok();
-        assert_eq!(text.as_deref(), Some("NUMBER    STATE\n7         failed\n"));
-    }
 
     #[test]
     fn a_template_with_a_field_that_the_object_cannot_have_is_refused() {

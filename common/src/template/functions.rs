@@ -1,12 +1,11 @@
 //! The functions that every template has: those of Go and of Docker.
 
-use std::borrow::Cow;
-
 use serde_json::Value;
 
 use super::Error;
+use super::budget::Budget;
 use super::printf::printf;
-use super::render::Budget;
+use super::values::{is_true, join, text};
 
 /// The name of a built-in function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,36 +60,6 @@ impl Builtin {
             (name, _) => return Err(Error::Arguments(name.to_owned())),
         })
     }
-}
-
-/// Whether `if` takes its first branch: the value is not empty.
-pub(super) fn is_true(value: &Value) -> bool {
-    match value {
-        Value::Null => false,
-        Value::Bool(truth) => *truth,
-        Value::Number(number) => number.as_f64() != Some(0.0),
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(members) => !members.is_empty(),
-    }
-}
-
-/// Formats a value like Go.
-pub(super) fn text(value: &Value) -> Cow<'_, str> {
-    match value {
-        Value::Null => "<no value>".into(),
-        Value::String(text) => text.into(),
-        Value::Array(items) => format!("[{}]", join(items, " ")).into(),
-        Value::Object(members) => {
-            let members: Vec<String> = members.iter().map(|(key, value)| format!("{key}:{}", text(value))).collect();
-            format!("map[{}]", members.join(" ")).into()
-        }
-        Value::Bool(_) | Value::Number(_) => value.to_string().trim_end_matches(".0").to_owned().into(),
-    }
-}
-
-fn join(values: &[Value], separator: &str) -> String {
-    values.iter().map(text).collect::<Vec<_>>().join(separator)
 }
 
 fn index<'a>(value: &'a Value, key: &Value) -> Result<&'a Value, Error> {

@@ -4,6 +4,7 @@
 //! no `define`, so a template can't call itself. Users write the templates that managers and workers render, so the depth of a
 //! template and the work to render it are limited.
 
+mod budget;
 mod functions;
 mod parse;
 mod placeholders;
@@ -11,14 +12,16 @@ mod printf;
 mod render;
 #[cfg(test)]
 mod tests;
+mod values;
 
 use std::ops::Range;
 
 use serde_json::Value;
 
+use budget::Budget;
 use functions::Builtin;
 pub use placeholders::{Field, PlaceholderError, expand, expand_file, expand_variable, has_foreign_braces, is_plain};
-use render::{Budget, Renderer};
+use render::Renderer;
 
 /// Answers a call of a function that [`Template::parse_with`] has named, given its name and its one argument.
 pub type Functions<'a> = &'a dyn Fn(&str, &str) -> Result<String, Error>;

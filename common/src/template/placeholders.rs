@@ -6,7 +6,8 @@ use std::fmt::Display;
 
 use serde_json::Value;
 
-use super::render::{Budget, Renderer};
+use super::budget::Budget;
+use super::render::Renderer;
 use super::{Error, Functions, Problem, Reference, SyntaxError, Template};
 
 /// The most work that any template may cause, in bytes.

@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::Error;
-use super::functions::text;
-use super::render::Budget;
+use super::budget::Budget;
+use super::values::text;
 
 /// What is between `%` and the verb.
 struct Modifiers<'a> {

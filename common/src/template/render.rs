@@ -2,24 +2,9 @@
 
 use serde_json::Value;
 
-use super::functions::{is_true, text};
+use super::budget::{Budget, size};
+use super::values::{is_true, text};
 use super::{Block, Command, Error, Functions, Keyword, Node, Operand};
-
-/// What is left of the work that a template may cause. Each text and each value costs its size in bytes.
-pub(super) struct Budget(pub(super) usize);
-
-impl Budget {
-    /// For a user's own template: far more than formatting the data needs, but not all of the machine's memory.
-    pub(super) fn generous(data: &Value) -> Self {
-        Self(size(data).saturating_mul(16).saturating_add(64 << 20))
-    }
-
-    /// Call this before an allocation whose size the template chooses.
-    pub(super) fn spend(&mut self, cost: usize) -> Result<(), Error> {
-        self.0 = self.0.checked_sub(cost).ok_or(Error::TooLarge)?;
-        Ok(())
-    }
-}
 
 pub(super) struct Renderer<'a> {
     functions: Functions<'a>,
@@ -128,15 +113,4 @@ fn field(mut value: &Value, path: &[String]) -> Result<Value, Error> {
         value = members.get(name).or_else(similar).unwrap_or(&Value::Null);
     }
     Ok(value.clone())
-}
-
-/// About the bytes that a value occupies.
-fn size(value: &Value) -> usize {
-    size_of::<Value>()
-        + match value {
-            Value::String(text) => text.len(),
-            Value::Array(items) => items.iter().map(size).sum(),
-            Value::Object(members) => members.iter().map(|(key, value)| key.len() + size(value)).sum(),
-            Value::Null | Value::Bool(_) | Value::Number(_) => 0,
-        }
 }

@@ -50,7 +50,7 @@ pub(crate) async fn update(
 ) -> Result<StatusCode, ApiError> {
     let control = swarm.control().await?;
     let request = v1::UpdateNodeRequest {
-        reference: own(&swarm, reference).await,
+        reference: swarm.resolve_self(reference).await,
         version: params.number("version")?,
         spec: Some(convert::node::spec_in(body)?),
     };
@@ -70,7 +70,7 @@ pub(crate) async fn forecast_drain(
     params: Params,
 ) -> Result<SortedJson<DrainOutlook>, ApiError> {
     let ForecastQuery { with: others } = params.read()?;
-    let request = v1::DrainRequest { node: own(&swarm, reference).await, others, start_first: false };
+    let request = v1::DrainRequest { node: swarm.resolve_self(reference).await, others, start_first: false };
     Ok(SortedJson(outlook(swarm.control().await?.forecast_drain(swarm.call(request)).await?.into_inner())))
 }
 
@@ -92,7 +92,7 @@ pub(crate) async fn drain(
     let DrainQuery { start_first, move_volumes, with: others } = params.read()?;
     let mut moves = Vec::new();
     if move_volumes {
-        let request = v1::DrainRequest { node: own(&swarm, reference.clone()).await, others, start_first };
+        let request = v1::DrainRequest { node: swarm.resolve_self(reference.clone()).await, others, start_first };
         moves = outlook(swarm.control().await?.move_volumes_of_node(swarm.call(request)).await?.into_inner()).moves;
     }
     if moves.is_empty() {
@@ -139,9 +139,4 @@ pub(crate) async fn remove(
     let request = v1::RemoveNodeRequest { reference, force: params.flag("force") };
     swarm.control().await?.remove_node(swarm.call(request)).await?;
     Ok(StatusCode::OK)
-}
-
-/// Replaces `self` with the id of this node.
-pub(super) async fn own(swarm: &Swarm, reference: String) -> String {
-    if reference == "self" { swarm.node.facts().await.swarm.node_id.to_string() } else { reference }
 }

@@ -14,33 +14,32 @@ pub mod cluster;
 pub mod conditions;
 mod constraint;
 pub mod defaults;
-mod dirty;
-mod draft;
-mod drain;
 pub mod facts;
 pub mod images;
-mod inputs;
 pub mod moves;
 pub mod nodes;
 pub mod orchestrate;
 pub mod progress;
-mod reap;
 pub mod rebalance;
+mod retire;
+mod round;
 mod schedule;
-mod slot_key;
 pub mod stack;
 pub mod untrusted;
 pub mod validate;
 pub mod versions;
 pub mod volumes;
 
-pub use draft::{Plan, Reason};
-pub use inputs::{Heartbeat, Inputs, LeaderTime};
+pub use round::draft::{Plan, Reason};
+pub use round::inputs::{Heartbeat, Inputs, LeaderTime};
 
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Service};
 use skep_state::State;
+
+use retire::{drain, reap};
+use round::{dirty, draft};
 
 /// Plans the next round. The cost of a round depends on the changes since the last one.
 ///

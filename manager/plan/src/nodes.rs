@@ -17,8 +17,8 @@ use skep_proto::v1::{Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, 
 use skep_state::State;
 
 use crate::defaults;
-use crate::draft::Draft;
-use crate::inputs::{Inputs, LeaderTime};
+use crate::round::draft::Draft;
+use crate::round::inputs::{Inputs, LeaderTime};
 
 /// Number of heartbeats that a node may miss.
 const MISSED_HEARTBEATS: u32 = 3;

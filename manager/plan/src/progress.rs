@@ -14,7 +14,7 @@ use crate::constraint::Class;
 use crate::images::requests;
 use crate::nodes::node_state;
 use crate::orchestrate::{restart, runs, update, update_config};
-use crate::slot_key::SlotKey;
+use crate::round::slot_key::SlotKey;
 
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
 const MAX_TASKS: usize = 20;

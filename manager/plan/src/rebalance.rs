@@ -18,10 +18,10 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::defaults;
-use crate::dirty::DirtyObjects;
-use crate::draft::{Draft, PROVISIONAL};
 use crate::nodes::node_state;
 use crate::orchestrate::update;
+use crate::round::dirty::DirtyObjects;
+use crate::round::draft::{Draft, PROVISIONAL};
 use crate::schedule;
 
 /// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A node that

@@ -7,7 +7,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Annotations, Config, ConfigSpec, Meta, Secret, SecretSpec, Service, ServiceSpec};
 use skep_state::State;
 
-use crate::draft::Draft;
+use crate::round::draft::Draft;
 use crate::stack;
 use crate::validate::{self, Error};
 

@@ -6,10 +6,7 @@ use crate::world::World;
 const COMMANDS: &str = "cli/src/commands/";
 
 /// These folders serve all commands.
-const SHARED: [&str; 2] = ["cli/src/ui/", "cli/src/flags/"];
-
-/// These nouns are views of the objects of other nouns, and may use them.
-const EXEMPT: [&str; 1] = ["stack"];
+const SHARED: [&str; 3] = ["cli/src/builder/", "cli/src/ui/", "cli/src/flags/"];
 
 pub(super) fn check(world: &World) -> Vec<String> {
     let mut wrong = Vec::new();
@@ -17,7 +14,7 @@ pub(super) fn check(world: &World) -> Vec<String> {
         let module = file.path.strip_prefix(COMMANDS).map(|path| path.trim_end_matches(".rs").trim_end_matches("/mod"));
         let own = module.and_then(|module| module.split('/').next());
         let is_shared = SHARED.iter().any(|folder| file.path.starts_with(folder));
-        if !is_shared && own.is_none_or(|own| EXEMPT.contains(&own)) {
+        if !is_shared && own.is_none() {
             continue;
         }
         let code = source::code(&file.text);
@@ -72,7 +69,7 @@ mod tests {
             ("commands/node/mod.rs", "use super::task::Row;", 1),
             ("commands/node/mod.rs", "use crate::commands::{node::{a, task}, task};", 1),
             ("commands/secret.rs", "fn f() { crate::commands::task::ls() } // commands::task", 1),
-            ("commands/stack/mod.rs", "use crate::commands::task;", 0),
+            ("commands/stack/mod.rs", "use crate::commands::task;", 1),
             ("ui/logs.rs", "use crate::commands::task;", 1),
             ("main.rs", "use crate::commands::task;", 0),
         ] {

@@ -4,6 +4,7 @@ mod architecture;
 mod arrows;
 mod commands;
 mod docs;
+mod layers;
 mod places;
 mod purity;
 mod security;
@@ -27,6 +28,7 @@ pub(crate) fn check(world: &World) -> Findings {
     let mut errors = Vec::new();
     errors.extend(arrows::check(world));
     errors.extend(commands::check(world));
+    errors.extend(layers::check(world));
     errors.extend(purity::check(world));
     errors.extend(unsafety::check(world));
     errors.extend(docs::missing(world));

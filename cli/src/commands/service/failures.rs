@@ -3,7 +3,7 @@
 use anyhow::Result;
 use skep_client::Client;
 
-use crate::ui::{changes, failure, human, output};
+use crate::ui::{changes, failure, human, output, table};
 
 /// Flags of `failures`.
 #[derive(Debug, clap::Args)]
@@ -18,7 +18,7 @@ pub(crate) struct Args {
 pub(super) async fn print(client: &Client, args: &Args) -> Result<()> {
     let failures = client.services().failures(&args.service).await?;
     if let Some(format) = args.format.as_deref().filter(|format| *format != "table") {
-        return output::items(&failures, format);
+        return table::items(&failures, format);
     }
     if failures.is_empty() {
         return output::line(format!("no failure of service {} is recorded", args.service));

@@ -11,7 +11,7 @@ use skep_model::service::Revision;
 use super::spec::{self, MountedFile};
 use crate::ui::changes::{Difference, differences};
 use crate::ui::style::Tone;
-use crate::ui::{changes, human, output};
+use crate::ui::{changes, human, output, table};
 
 /// The most changed values that are shown for a specification.
 const MAX_CHANGES: usize = 5;
@@ -20,7 +20,7 @@ pub(super) async fn print(client: &Client, service: &str, format: Option<&str>) 
     let revisions = client.services().history(service).await?;
     match format {
         None | Some("table") => output::text(&text(&revisions, changes::width())),
-        Some(format) => output::items(&revisions, format),
+        Some(format) => table::items(&revisions, format),
     }
 }
 

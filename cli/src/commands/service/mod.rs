@@ -5,7 +5,6 @@ mod create;
 mod failures;
 mod flags;
 mod history;
-mod list;
 mod port_forward;
 mod pretty;
 mod rebalance;
@@ -24,7 +23,6 @@ use crate::ui::logs::{self, LogSource};
 use crate::ui::output::{self, ListArgs, line};
 use crate::ui::progress::{self, Changed, Operation, ProgressOutput};
 use crate::ui::tasks::{self, PsArgs};
-pub(crate) use list::ls;
 use pretty::Pretty;
 
 /// Maximum attempts of an update that conflicts with concurrent changes of the service.
@@ -136,7 +134,7 @@ pub(crate) struct Scale {
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
         Command::Create(args) => create::run(client, *args).await,
-        Command::Ls(args) => ls(client, args).await,
+        Command::Ls(args) => crate::ui::services::print(client, args).await,
         Command::Ps { args, services } => ps(client, args, services).await,
         Command::Inspect(args) => inspect(client, args).await,
         Command::Logs { flags, target } => Box::pin(print_logs(client, &flags, &target)).await,

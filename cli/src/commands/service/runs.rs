@@ -24,7 +24,7 @@ pub(crate) struct Args {
 pub(super) async fn print(client: &Client, args: &Args) -> Result<()> {
     let job = client.services().runs(&args.service).await?;
     if let Some(format) = args.format.as_deref().filter(|format| *format != "table") {
-        return output::items(&job.runs, format);
+        return table::items(&job.runs, format);
     }
     let mut logs = Vec::new();
     for run in &job.runs {

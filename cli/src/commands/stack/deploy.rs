@@ -16,12 +16,11 @@ use skep_model::stack::{
 use super::files::ComposeFlags;
 use super::plan::{self, Detail};
 use super::watch;
-use crate::commands::build;
-use crate::credentials;
 use crate::flags::parse;
 use crate::ui::changes::width;
 use crate::ui::output::{self, line};
 use crate::ui::prompt;
+use crate::{builder, credentials};
 
 /// Flags of `diff`: all that decides what a deployment changes.
 #[derive(Debug, clap::Args)]
@@ -117,7 +116,7 @@ impl DocumentFlags {
         let Converted { mut document, builds, .. } = self.source.read(&self.stack)?;
         for build in &builds {
             line(format!("Building {}", build.image))?;
-            build::run(client, build::Args::of_service(build)).await?;
+            builder::run(client, builder::Args::of_service(build)).await?;
         }
         for service in &mut document.services {
             let image = service.spec.image();

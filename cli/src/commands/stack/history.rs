@@ -8,7 +8,7 @@ use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails};
 use super::plan;
 use crate::ui::output::{self, ListArgs};
 use crate::ui::style::Tone;
-use crate::ui::table::{HealthColumn, Table};
+use crate::ui::table::{self, HealthColumn, Table};
 use crate::ui::{changes, human};
 
 pub(super) async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
@@ -60,7 +60,7 @@ pub(super) async fn print(client: &Client, stack: &str, format: Option<&str>) ->
             output::line(format!("Stack {stack} has no revisions until \"skep stack deploy\" deploys it"))
         }
         None | Some("table") => revisions.iter().try_for_each(|it| output::text(&describe(it, changes::width()))),
-        Some(format) => output::items(&revisions, format),
+        Some(format) => table::items(&revisions, format),
     }
 }
 

@@ -13,9 +13,8 @@ use skep_common::Hinted;
 use skep_compose::NAMESPACE_LABEL;
 use skep_model::service::Service;
 
-use crate::commands::service;
 use crate::ui::output::{self, ListArgs, error_text, line};
-use crate::ui::{logs, tasks};
+use crate::ui::{logs, services, tasks};
 use files::ComposeFlags;
 
 /// Deploy Compose files as stacks
@@ -99,7 +98,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Services { mut args, stack } => {
             services(client, &stack).await?;
             args.filters.push(of_stack(&stack));
-            service::ls(client, args).await
+            services::print(client, args).await
         }
         Command::Logs { flags, stack } => {
             let services = services(client, &stack).await?;

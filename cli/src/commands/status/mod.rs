@@ -11,7 +11,7 @@ use skep_model::conditions::HealthReport;
 use skep_model::docker::TaskState;
 use skep_model::task::Task;
 
-use crate::ui::{changes, human, output};
+use crate::ui::{changes, human, output, table};
 
 /// The length of ids in lists. A shorter start of an id could be, by chance, the name of a service that no longer exists.
 const MIN_PREFIX: usize = 12;
@@ -43,7 +43,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<ExitCode> {
 
 async fn print(client: &Client, mut report: HealthReport, args: &Args) -> Result<bool> {
     if let Some(format) = &args.format {
-        output::items(std::slice::from_ref(&report), format)?;
+        table::items(std::slice::from_ref(&report), format)?;
         return Ok(report.healthy);
     }
     if let Some(failure) = report.last_failure.as_mut().filter(|_| args.name.is_some() && report.current) {

@@ -245,3 +245,24 @@ impl<'a, T> Table<'a, T> {
         known.map_or_else(|| field.to_uppercase(), |column| column.header.to_owned())
     }
 }
+
+/// Prints one line for each item of a list that is no table: JSON, or the result of a template, which may start with `table`.
+pub(crate) fn items(items: &[impl Serialize], format: &str) -> Result<()> {
+    let values = items.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?;
+    match format.strip_prefix("table ") {
+        Some(columns) => output::text(&table_of(&values, columns)?),
+        None => output::inspect(&values, Some(format)),
+    }
+}
+
+/// A table with a row for each object. `columns`: a template with tabs between the cells.
+fn table_of(values: &[Value], columns: &str) -> Result<String> {
+    let template = output::template(columns, &[])?;
+    let header: Vec<String> = template.printed_fields().into_iter().map(str::to_uppercase).collect();
+    let mut rows: Vec<Vec<String>> = Vec::new();
+    for value in values {
+        output::check_fields(&template, value)?;
+        rows.push(template.render(value)?.split('\t').map(one_line).collect());
+    }
+    Ok(plain(header, rows))
+}

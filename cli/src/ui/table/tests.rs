@@ -131,3 +131,10 @@ fn a_template_with_an_unknown_field_is_an_error_that_lists_the_known_ones() {
     let error = table.format("{{.Bogus}}").unwrap_err();
     assert_eq!(error.to_string(), "template: there is no field \"Bogus\" in this list; it has ID, Name");
 }
+
+#[test]
+fn items_can_be_a_table() {
+    let values = [serde_json::json!({ "Number": 7, "State": "failed" })];
+    let text = table_of(&values, r"{{.Number}}\t{{.State}}").ok();
+    assert_eq!(text.as_deref(), Some("NUMBER    STATE\n7         failed\n"));
+}

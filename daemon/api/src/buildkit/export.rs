@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
 use super::session::MAX_MESSAGE;
-use super::state::Build;
+use super::state::{Build, Export, ExportKind};
 use crate::build::builder::Builder;
 use crate::facilities::Upload;
 use crate::protocol::file_mode;
@@ -27,23 +27,6 @@ const ARCHIVE_CHUNK: usize = 1 << 20;
 const FILE_CHUNK: usize = 32 << 10;
 /// Capacity of message channels.
 const CHANNEL_CAPACITY: usize = 16;
-
-/// An output that the client wants of a build.
-#[derive(Debug)]
-pub(super) struct Export {
-    kind: ExportKind,
-    /// The names of the image, separated by commas.
-    pub(super) names: Option<String>,
-}
-
-#[derive(Debug, Clone, Copy)]
-enum ExportKind {
-    /// The image stays in the node's store.
-    Store,
-    ImageArchive,
-    FileArchive,
-    Directory,
-}
 
 /// Reads the exporters of a request. Refuses unsupported ones before the build starts.
 pub(super) fn exports(exporters: Vec<Exporter>) -> Result<Vec<Export>, Status> {

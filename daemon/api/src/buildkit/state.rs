@@ -6,7 +6,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::export::Export;
 use super::progress::ProgressSender;
 use crate::build::builder::BuildContext;
 
@@ -58,4 +57,21 @@ impl Build {
         };
         result.unwrap_or_else(|| Err(Status::cancelled("the build was cancelled")))
     }
+}
+
+/// An output that the client wants of a build.
+#[derive(Debug)]
+pub(super) struct Export {
+    pub(super) kind: ExportKind,
+    /// The names of the image, separated by commas.
+    pub(super) names: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ExportKind {
+    /// The image stays in the node's store.
+    Store,
+    ImageArchive,
+    FileArchive,
+    Directory,
 }

@@ -31,6 +31,11 @@ pub struct Swarm {
 }
 
 impl Swarm {
+    /// Replaces `self` in the place of a node's name with the id of this node.
+    pub(crate) async fn resolve_self(&self, reference: String) -> String {
+        if reference == "self" { self.node.facts().await.swarm.node_id.to_string() } else { reference }
+    }
+
     /// `ending` is cancelled when the daemon stops; it ends streams and retries.
     pub fn new(node: Arc<dyn NodeInfo>, cluster: Arc<dyn Cluster>, ending: CancellationToken) -> Self {
         Self { node, cluster, follower: Follower::default(), ending }
@@ -51,7 +56,7 @@ impl Swarm {
     /// `self` names this node.
     pub(crate) async fn get_node(&self, reference: String) -> Result<v1::Node, ApiError> {
         let control = self.control().await?;
-        let reference = crate::nodes::own(self, reference).await;
+        let reference = self.resolve_self(reference).await;
         Ok(control.get_node(self.call(v1::GetRequest { reference })).await?.into_inner())
     }
 

@@ -8,7 +8,7 @@ use skep_proto::v1::{self, MovePhase};
 
 use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::params::Path;
-use crate::{ApiError, Swarm, nodes};
+use crate::{ApiError, Swarm};
 
 /// Starts to move a volume to another node, together with the volumes that services tie to it.
 #[cfg_attr(test, utoipa::path(
@@ -21,7 +21,7 @@ pub(crate) async fn start(
     Path(volume): Path,
     JsonBody(MoveRequest { node, adopt, force }): JsonBody<MoveRequest>,
 ) -> Result<SortedJson<MoveStatus>, ApiError> {
-    let request = v1::MoveVolumeRequest { volume, node: nodes::own(&swarm, node).await, adopt, force };
+    let request = v1::MoveVolumeRequest { volume, node: swarm.resolve_self(node).await, adopt, force };
     Ok(SortedJson(status(swarm.control().await?.move_volume(swarm.call(request)).await?.into_inner())))
 }
 

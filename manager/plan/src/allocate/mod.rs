@@ -22,8 +22,8 @@ use skep_state::{Difference, State};
 
 use crate::allocate::pools::count;
 use crate::allocate::reserved::Reserved;
-use crate::dirty::DirtyObjects;
-use crate::draft::Draft;
+use crate::round::dirty::DirtyObjects;
+use crate::round::draft::Draft;
 pub(crate) use network::{Error as NetworkError, FixedProperties as NetworkPlan, can_join, plan as plan_network};
 pub(crate) use pools::{Pools, derived_from, reserved as reserved_addresses};
 

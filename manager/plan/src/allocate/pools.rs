@@ -9,7 +9,7 @@ use skep_proto::v1::{IpamConfig, Network};
 use skep_state::State;
 use skep_state::subnet::{format_address, parse_address, parse_subnet, subnets_of};
 
-use crate::draft::Draft;
+use crate::round::draft::Draft;
 
 /// The address pools of the networks that were used in this round.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@
 
 use skep_proto::v1::{Cluster, Node};
 
-use crate::draft::Draft;
+use crate::round::draft::Draft;
 
 /// Whether a node needs another certificate, because another CA signs certificates now, or nodes trust another root.
 pub fn is_outdated(cluster: &Cluster, node: &Node) -> bool {

@@ -8,7 +8,7 @@ use skep_proto::formats;
 use skep_proto::v1::Cluster;
 use skep_state::State;
 
-use crate::draft::Draft;
+use crate::round::draft::Draft;
 
 /// Raises the cluster's version when all managers know a higher one.
 pub(crate) fn run(draft: &mut Draft<'_>) {

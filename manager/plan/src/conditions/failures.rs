@@ -74,7 +74,7 @@ fn failure(state: &State, report: &TaskStatusReport) -> Option<TaskFailure> {
         // The node's clock may be behind.
         at_ns: status.at_ns.max(task.meta().created_ns),
         task_id: task.id.clone(),
-        task_name: super::services::task_name(state, &service, &task),
+        task_name: super::subjects::task_name(state, &service, &task),
         service_name: service.name().to_owned(),
         node_id: node.id.clone(),
         node_name: node.name().to_owned(),

@@ -10,6 +10,7 @@ mod nodes;
 mod select;
 mod services;
 mod stacks;
+mod subjects;
 mod swarm;
 mod volumes;
 

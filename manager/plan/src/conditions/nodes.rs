@@ -10,13 +10,12 @@ use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
 use skep_proto::v1::{
-    Availability, ConditionKind, ConditionSubject, DiskFault, DiskState, Node, NodeFault, NodeState, OverlayFault,
-    Severity, SubjectKind,
+    Availability, ConditionKind, DiskFault, DiskState, Node, NodeFault, NodeState, OverlayFault, Severity,
 };
 use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings};
-use super::{Observations, explained, names, volumes};
+use super::{Observations, explained, names, subjects};
 use crate::defaults;
 use crate::facts::{NodeReport, hindrance_of, report};
 use crate::nodes::{LEFT, NO_HEARTBEAT_YET, OTHER_SWARM};
@@ -83,19 +82,10 @@ impl NodeCauses {
     }
 }
 
-pub(super) fn subject(node: &Node) -> ConditionSubject {
-    ConditionSubject {
-        kind: SubjectKind::Node.into(),
-        id: node.id.clone(),
-        name: node.name().to_owned(),
-        stack: String::new(),
-    }
-}
-
 /// A warning. `predicate` follows the name of the node.
 fn finding(node: &Node, kind: ConditionKind, predicate: &str) -> Finding {
     let separator = if predicate.starts_with(':') { "" } else { " " };
-    Finding::new(&subject(node), kind, format!("node {}{separator}{predicate}", node.name()))
+    Finding::new(&subjects::node(node), kind, format!("node {}{separator}{predicate}", node.name()))
 }
 
 /// `upgrade`: the finding that nodes have different versions.
@@ -210,7 +200,10 @@ fn remark(node: &Node, observed: &Observations) -> Option<Finding> {
 fn unreachable(node: &Node, observed: &Observations) -> Option<Finding> {
     observed.listed_nodes.get(node.id())?.manager.as_ref().filter(|manager| !manager.reachable)?;
     let message = format!("manager {} can't be reached by the others, or does not store their log", node.name());
-    Some(Finding::new(&subject(node), ConditionKind::Unreachable, message).hint(on(node, "skep info; skep doctor")))
+    Some(
+        Finding::new(&subjects::node(node), ConditionKind::Unreachable, message)
+            .hint(on(node, "skep info; skep doctor")),
+    )
 }
 
 fn availability(node: &Node) -> Option<Finding> {
@@ -275,7 +268,7 @@ fn add_fault(
         }
         Fault::Backup(backup) => {
             let message = format!("volume {} on {} is not backed up: {}", backup.volume, node.name(), backup.error);
-            let found = Finding::new(&volumes::subject(state, &backup.volume), ConditionKind::BackupFailed, message);
+            let found = Finding::new(&subjects::volume(state, &backup.volume), ConditionKind::BackupFailed, message);
             (found.hint(format!("skep volume backup {} --node {}", backup.volume, node.name())), None)
         }
     };
@@ -307,7 +300,7 @@ fn disk(state: &State, node: &Node, disk: &DiskFault, effect: &str) -> (Finding,
         "" => (finding(node, kind, &format!("{predicate}{effect}")), Danger::Disk),
         volume => {
             let message = format!("volume {volume} on {} {predicate}", node.name());
-            (Finding::new(&volumes::subject(state, volume), kind, message), Danger::Volume(volume.to_owned()))
+            (Finding::new(&subjects::volume(state, volume), kind, message), Danger::Volume(volume.to_owned()))
         }
     };
     let refuses_writes = disk.state() != DiskState::Low;

@@ -7,7 +7,7 @@ use skep_proto::v1::{ConditionKind, ConditionSubject, ObjectState, SubjectKind};
 use skep_state::{FindError, State};
 
 use super::finding::{Finding, Findings};
-use super::{TaskCounts, count_tasks, listed_services, nodes, services, stacks, volumes};
+use super::{TaskCounts, count_tasks, listed_services, subjects};
 
 /// A shorter reference is only a name: `n1` would often be the start of an id by chance.
 const MIN_PREFIX: usize = 4;
@@ -25,34 +25,34 @@ pub(super) struct Selected {
 pub(super) fn find(state: &State, reference: &str) -> Result<Selected, FindError> {
     let one = |subject| Ok(Selected { subjects: vec![subject], stack: None, holders: Vec::new() });
     if let Some(service) = listed_services(state).find(|service| service.name() == reference) {
-        return one(services::subject(service));
+        return one(subjects::service(service));
     }
     if state.nodes().any(|node| node.name() == reference) {
-        return one(nodes::subject(state.find_node(reference)?.as_ref()));
+        return one(subjects::node(state.find_node(reference)?.as_ref()));
     }
-    let mut subjects: Vec<_> = listed_services(state).map(|service| services::subject(service)).collect();
+    let mut subjects: Vec<_> = listed_services(state).map(|service| subjects::service(service)).collect();
     subjects.retain(|subject| subject.stack == reference);
     subjects.sort_by(|a, b| a.name.cmp(&b.name));
     if subjects.is_empty() && state.stack(StackId::new(reference)).is_some() {
-        subjects.push(stacks::subject(reference));
+        subjects.push(subjects::stack(reference));
     }
     if !subjects.is_empty() {
         return Ok(Selected { subjects, stack: Some(reference.to_owned()), holders: Vec::new() });
     }
     if state.volume(VolumeId::new(reference)).is_some() {
-        return one(volumes::subject(state, reference));
+        return one(subjects::volume(state, reference));
     }
     let copies = crate::volumes::copies(state, reference);
     if !copies.is_empty() {
         let holders = copies.iter().map(|(node, _)| node.id.clone()).collect();
-        return Ok(Selected { subjects: vec![volumes::subject(state, reference)], stack: None, holders });
+        return Ok(Selected { subjects: vec![subjects::volume(state, reference)], stack: None, holders });
     }
     if reference.len() < MIN_PREFIX {
         return Err(FindError::NotFound);
     }
     match state.find_service(reference) {
-        Ok(service) if !service.removing && service.attached_container().is_none() => one(services::subject(&service)),
-        Ok(_) | Err(FindError::NotFound) => one(nodes::subject(state.find_node(reference)?.as_ref())),
+        Ok(service) if !service.removing && service.attached_container().is_none() => one(subjects::service(&service)),
+        Ok(_) | Err(FindError::NotFound) => one(subjects::node(state.find_node(reference)?.as_ref())),
         Err(error) => Err(error),
     }
 }

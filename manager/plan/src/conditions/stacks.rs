@@ -4,24 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ConditionKind, ConditionSubject, Severity, SubjectKind};
+use skep_proto::v1::{ConditionKind, Severity, SubjectKind};
 use skep_state::State;
 
-use super::explained;
 use super::finding::{Finding, FindingId, Findings};
+use super::{explained, subjects};
 use crate::stack::{StackState, state_of};
 
 /// A deployment that takes longer leaves the stack half deployed for too long, even if it makes progress.
 const SLOW_DEPLOYMENT: Duration = Duration::from_mins(30);
-
-pub(super) fn subject(name: &str) -> ConditionSubject {
-    ConditionSubject {
-        kind: SubjectKind::Stack.into(),
-        id: name.to_owned(),
-        name: name.to_owned(),
-        stack: name.to_owned(),
-    }
-}
 
 pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
     let mut obstacles: BTreeMap<String, FindingId> = BTreeMap::new();
@@ -30,7 +21,8 @@ pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
     }
     for stack in state.stacks() {
         let name = &stack.id;
-        let finding = |kind, predicate: &str| Finding::new(&subject(name), kind, format!("stack {name} {predicate}"));
+        let finding =
+            |kind, predicate: &str| Finding::new(&subjects::stack(name), kind, format!("stack {name} {predicate}"));
         let obstacle = obstacles.get(name).copied();
         let in_progress = |activity: &str, since: UnixTime| {
             let found = match obstacle.is_some() || now.since(since) > SLOW_DEPLOYMENT {

@@ -1,19 +1,16 @@
 //! Conditions of volumes. Failed backups and the disks of single volumes are faults that nodes report: see `nodes`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use skep_proto::id::{NodeId, OwnedNodeId, VolumeId};
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{
-    ConditionKind, ConditionSubject, MovePhase, NodeState, Service, SubjectKind, Volume, VolumeKind, VolumeState,
-};
+use skep_proto::v1::{ConditionKind, MovePhase, NodeState, Service, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings};
 use super::nodes::{Danger, NodeCauses};
-use super::{explained, listed_services};
+use super::{explained, subjects};
 use crate::volumes::{VolumeProblem, divided, problems};
 
 /// A move that has switched can only go forward, and the users of the volume wait. Its target confirms within a second.
@@ -41,31 +38,18 @@ impl VolumeCauses {
     }
 }
 
-/// A volume of which each node has its own, or that is ambiguous, has no object. It belongs to the stack of a service that mounts it.
-pub(super) fn subject(state: &State, name: &str) -> ConditionSubject {
-    let of_user = || {
-        let mounts = |service: &&Arc<Service>| {
-            service.spec().task().container().volumes_of_node().any(|mount| mount.source == name)
-        };
-        let stack = listed_services(state).filter(mounts).find_map(|service| service.spec().annotations().stack());
-        stack.unwrap_or_default().to_owned()
-    };
-    let stack = state.volume(VolumeId::new(name)).map_or_else(of_user, |volume| volume.stack.clone());
-    ConditionSubject { kind: SubjectKind::Volume.into(), id: name.to_owned(), name: name.to_owned(), stack }
-}
-
 pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut Findings) -> VolumeCauses {
     let mut causes = VolumeCauses::default();
     for VolumeProblem { volume, state: problem, node_id, services, text } in problems(state) {
         let kind = if problem == VolumeState::Ambiguous { ConditionKind::Ambiguous } else { ConditionKind::Missing };
-        let subject = subject(state, &volume);
+        let subject = subjects::volume(state, &volume);
         let id =
             findings.add(Finding::new(&subject, kind, text.message).critical_if(!services.is_empty()).hint(text.hint));
         causes.losses.extend(services.iter().filter_map(|service| Some((service.clone(), (id, node_id.clone()?)))));
         causes.by_service.extend(services.into_iter().map(|service| (service, id)));
     }
     for (volume, text) in divided(state) {
-        let subject = subject(state, &volume.id);
+        let subject = subjects::volume(state, &volume.id);
         findings.add(Finding::new(&subject, ConditionKind::Ambiguous, text.message).hint(text.hint));
     }
     for volume in state.volumes() {
@@ -75,7 +59,7 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
         if volume.kind() == VolumeKind::Named {
             let finding = |kind, predicate: &str| {
                 let message = format!("volume {} on {} {predicate}", volume.id, node.name());
-                Finding::new(&subject(state, &volume.id), kind, message)
+                Finding::new(&subjects::volume(state, &volume.id), kind, message)
             };
             if node.status().state() == NodeState::Down {
                 findings.add(finding(ConditionKind::Unavailable, "is not available").caused_by(obstacle));

@@ -13,8 +13,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::cluster::wire_version::APPLICATIONS;
-use crate::orchestrate::tasks_in;
-use crate::slot_key::SlotKey;
+use crate::round::slot_key::{SlotKey, tasks_in};
 
 /// Whether the program of a node follows requests and keeps copies.
 pub(crate) fn gets_images(node: &Node) -> bool {

@@ -27,9 +27,9 @@ pub use request::{MoveError, MoveMode, cancel, start};
 pub use views::{find, view};
 
 use crate::defaults;
-use crate::draft::Draft;
-use crate::drain::stop;
 use crate::nodes::node_state;
+use crate::retire::drain::stop;
+use crate::round::draft::Draft;
 use crate::volumes::{self, Mounters};
 use machine::{MoveSituation, Party, Transition};
 

@@ -7,9 +7,9 @@ use skep_proto::id::StackId;
 use skep_proto::v1::{ContainerSpec, Service};
 use skep_state::State;
 
-use crate::draft::Draft;
-use crate::drain::stop;
 use crate::nodes::is_lost;
+use crate::retire::drain::stop;
+use crate::round::draft::Draft;
 
 /// Stops the tasks of a service that yields. Lets it run again if the deployment has ended early, and the other does not have its data.
 pub(super) fn run(draft: &mut Draft<'_>, view: &State, service: &Service) {

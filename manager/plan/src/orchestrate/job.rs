@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use skep_proto::v1::{ReplicatedJob, Service, Task};
 
-use crate::draft::Draft;
-use crate::drain::stop;
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, create_task};
-use crate::slot_key::SlotKey;
+use crate::retire::drain::stop;
+use crate::round::draft::Draft;
+use crate::round::slot_key::SlotKey;
 
 /// Stops tasks of earlier runs and surplus tasks, and removes them from `tasks`. Returns those of earlier runs that may still work.
 pub(crate) fn stop_outdated<'a>(

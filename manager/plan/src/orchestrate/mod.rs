@@ -24,14 +24,14 @@ use skep_proto::v1::{Service, Task, UpdateState, service_spec};
 use skep_state::State;
 
 use crate::constraint::Class;
-use crate::dirty::{Dirty, DirtyServices, Outcome};
-use crate::draft::Draft;
-use crate::drain::stop;
 use crate::orchestrate::reconcile::{
     awaits_end, leave_unsuitable_nodes, reconcile_node, reconcile_nodes, update_state,
 };
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
-use crate::slot_key::{OwnedSlotKey, SlotKey};
+use crate::retire::drain::stop;
+use crate::round::dirty::{Dirty, DirtyServices, Outcome};
+use crate::round::draft::Draft;
+use crate::round::slot_key::{OwnedSlotKey, SlotKey, tasks_in};
 pub use canonical::{canonical, replaces_tasks, same_meaning};
 pub use update::{is_held_back, tasks_to_replace};
 
@@ -107,16 +107,6 @@ fn reconcile_slots(
         }
     }
     true
-}
-
-/// The tasks in one slot of a service.
-pub(crate) fn tasks_in<'a>(view: &'a State, service: &Service, slot: &OwnedSlotKey) -> Vec<&'a Arc<Task>> {
-    match slot {
-        OwnedSlotKey::Node(node) => {
-            view.tasks_of_node(node).filter(|t| t.service_id == service.id && t.slot == 0).collect()
-        }
-        OwnedSlotKey::Number(number) => view.tasks_of_slot(service.id(), *number).collect(),
-    }
 }
 
 /// Reconciles a whole service. Returns whether its slots are now independent: a change of one slot then affects that slot

@@ -8,13 +8,13 @@ use skep_state::State;
 use crate::cluster::wire_version::has_applications;
 use crate::constraint::Class;
 use crate::defaults;
-use crate::draft::Draft;
-use crate::drain::stop;
 use crate::facts::is_stuck;
 use crate::nodes::{is_lost, is_tied, node_state};
 use crate::orchestrate::slots::{self, Ids, Slot, SlotState, Slots, create_task};
 use crate::orchestrate::{restart, update, update_config};
-use crate::slot_key::SlotKey;
+use crate::retire::drain::stop;
+use crate::round::draft::Draft;
+use crate::round::slot_key::SlotKey;
 
 /// Stops tasks whose node is lost, can't start them, is drained or no longer matches the constraints, and those that move to spread the service again.
 ///

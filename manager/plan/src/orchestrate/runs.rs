@@ -13,14 +13,14 @@ use skep_proto::v1::{JobRun, JobRunState, JobRuns, Service, Task, TaskState, ser
 use skep_state::State;
 
 use crate::constraint::Class;
-use crate::draft::Draft;
-use crate::drain::stop;
 use crate::nodes::is_lost;
 use crate::orchestrate::cron;
 use crate::orchestrate::job;
 use crate::orchestrate::reconcile::{is_suitable, leave_unsuitable_nodes, reconcile_nodes, update_state};
 use crate::orchestrate::slots::{self, Ids, SlotState, Slots};
-use crate::slot_key::SlotKey;
+use crate::retire::drain::stop;
+use crate::round::draft::Draft;
+use crate::round::slot_key::SlotKey;
 
 /// Number of runs that are kept after their end.
 const MAX_ENDED: usize = 20;

@@ -10,9 +10,9 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState};
 
 use crate::allocate::host_ports;
-use crate::draft::{Draft, PROVISIONAL, Reason};
 use crate::orchestrate::restart;
-use crate::slot_key::SlotKey;
+use crate::round::draft::{Draft, PROVISIONAL, Reason};
+use crate::round::slot_key::SlotKey;
 
 /// Generates unique ids.
 pub(crate) type Ids<'a> = dyn FnMut() -> OwnedTaskId + 'a;

@@ -13,8 +13,8 @@ use skep_state::State;
 use super::group::Group;
 use super::{Round, explain, set_reason};
 use crate::cluster::wire_version::has_applications;
-use crate::draft::Draft;
 use crate::images::requests;
+use crate::round::draft::Draft;
 use crate::volumes::{self, FirstPlacement, Mounters, Site};
 
 /// How long a task with a new volume waits for nodes that have not reported their volumes. They need milliseconds, and one that

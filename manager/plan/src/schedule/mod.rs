@@ -25,9 +25,9 @@ use skep_state::State;
 
 use crate::allocate::Pools;
 use crate::constraint::Class;
-use crate::draft::Draft;
-use crate::drain::stop;
 use crate::images::requests;
+use crate::retire::drain::stop;
+use crate::round::draft::Draft;
 use crate::volumes::Mounters;
 use group::{Group, group_of};
 pub(crate) use places::Places;

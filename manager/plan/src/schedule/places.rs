@@ -11,7 +11,7 @@ use super::group::{Group, group_of};
 use super::table::NodeTable;
 use super::{data, explain};
 use crate::allocate::host_ports;
-use crate::slot_key::SlotKey;
+use crate::round::slot_key::SlotKey;
 use crate::volumes::{Mounters, Site};
 
 /// The nodes on which tasks with the current specification of a service could run.

@@ -8,7 +8,7 @@ use super::explain;
 use super::group::{Group, group_of};
 use super::places::successor;
 use super::table::NodeTable;
-use crate::slot_key::SlotKey;
+use crate::round::slot_key::SlotKey;
 
 /// The room that nodes have left, after the tasks that were given a node so far.
 pub(crate) struct Vacancies<'v> {

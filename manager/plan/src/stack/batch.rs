@@ -6,7 +6,7 @@ use skep_proto::v1::{Action, Meta, StackObject, object};
 use skep_state::State;
 
 use super::Error;
-use crate::draft::PROVISIONAL;
+use crate::round::draft::PROVISIONAL;
 use crate::validate;
 
 /// The most bytes of actions in one command. A log entry has 1.5 MiB, and contains the stack too.

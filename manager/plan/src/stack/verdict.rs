@@ -11,7 +11,7 @@ use skep_state::State;
 
 use super::RoundTimes;
 use crate::orchestrate::update_config::config_of;
-use crate::slot_key::SlotKey;
+use crate::round::slot_key::SlotKey;
 use crate::{defaults, progress};
 
 /// After so many failures in one slot, a service has failed. The first ones may only show that a dependency was not ready.

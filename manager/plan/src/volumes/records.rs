@@ -11,9 +11,9 @@ use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::mounters::{Mounters, fixed_start};
 use super::{copy_on, upkeep};
 use crate::cluster::wire_version::has_applications;
-use crate::dirty::DirtyObjects;
-use crate::draft::Draft;
-use crate::drain::stop;
+use crate::retire::drain::stop;
+use crate::round::dirty::DirtyObjects;
+use crate::round::draft::Draft;
 
 /// The most directories and copies of removed services that are remembered for one node. Nobody removes these objects, so a
 /// cluster that runs tests in services with new names would collect them for ever.

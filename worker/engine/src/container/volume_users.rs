@@ -1,6 +1,9 @@
 //! What depends on both containers and volumes: who uses a volume, and when anonymous volumes are removed.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use skep_lifecycle::Phase;
 
 use crate::container::state::ContainerInfo;
 use crate::container::{Containers, spec};
@@ -15,6 +18,45 @@ impl Containers {
             .filter_map(|id| self.inspect(&id).ok())
             .filter(|container| container.run_state.phase.is_running())
             .collect()
+    }
+
+    /// The directory of a volume that is to be copied to another node.
+    ///
+    /// # Errors
+    /// It can't move, or is used by something that the managers can't stop. With `is_last`, tasks count too.
+    pub fn outgoing_volume(&self, name: &str, is_last: bool) -> Result<PathBuf> {
+        let volumes = &self.0.volumes;
+        if !volumes.find(name)?.options.is_empty() {
+            let text = format!("volume {name} has driver options, so its content is not the node's to move");
+            return Err(Error::conflict(text, "create it on the other node, and use \"skep volume move --adopt\""));
+        }
+        let opened = volumes.opened_by(name);
+        let running = self.running_users(name).into_iter().map(|container| container.record.id.clone());
+        for id in opened.into_iter().chain(running) {
+            let user = match self.inspect(&id) {
+                Ok(container) if container.owner.is_task() && !is_last => continue,
+                Ok(container) => format!("container {}", container.record.name),
+                // The container of a task is listed once it is created.
+                Err(_) if skep_proto::id::is_container_id(&id) && !is_last => continue,
+                Err(_) => id,
+            };
+            let hint = "only tasks of services move with a volume; stop it or let it end, then move the volume again";
+            return Err(Error::conflict(format!("volume {name} is in use by {user}"), hint));
+        }
+        Ok(volumes.mountpoint(name))
+    }
+
+    /// Lets a copy be removed that only exited tasks have. They are kept for their logs, and their successors have the volume of
+    /// another node.
+    pub fn release_copy(&self, name: &str) {
+        let volumes = &self.0.volumes;
+        let has_exited = |id: &String| {
+            self.inspect(id).is_ok_and(|user| user.owner.is_task() && user.run_state.phase == Phase::Exited)
+        };
+        let users = volumes.users(name);
+        if volumes.claims().is_some() && !volumes.claim(name).has_data && users.iter().all(has_exited) {
+            volumes.remove_users(name, &users);
+        }
     }
 
     /// Call before the content of a volume is replaced: a running container would continue to write to the old content.

@@ -15,12 +15,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use skep_common::file;
-use skep_lifecycle::Phase;
 use skep_proto::time::{UnixTime, unix_ns};
 use skep_proto::v1::{self, LocalVolume, MovedVolume};
 
 use super::{VolumeTable, Volumes, missing, names_of};
-use crate::container::Containers;
 use crate::error::{Error, Result};
 use crate::events::VolumeAction;
 use crate::{names, new_id};
@@ -50,54 +48,21 @@ pub struct IncomingVolume {
     pub scratch: PathBuf,
 }
 
-impl Containers {
-    /// The directory of a volume that is to be copied to another node.
-    ///
-    /// # Errors
-    /// It can't move, or is used by something that the managers can't stop. With `is_last`, tasks count too.
-    pub fn outgoing_volume(&self, name: &str, is_last: bool) -> Result<PathBuf> {
-        let volumes = &self.0.volumes;
-        if !volumes.find(name)?.options.is_empty() {
-            let text = format!("volume {name} has driver options, so its content is not the node's to move");
-            return Err(Error::conflict(text, "create it on the other node, and use \"skep volume move --adopt\""));
-        }
-        let opened = {
-            let table = volumes.0.table.lock();
-            table.running.iter().filter(|(_, names)| names.contains(name)).map(|(id, _)| id.clone()).collect::<Vec<_>>()
-        };
-        let running = self.running_users(name).into_iter().map(|container| container.record.id.clone());
-        for id in opened.into_iter().chain(running) {
-            let user = match self.inspect(&id) {
-                Ok(container) if container.owner.is_task() && !is_last => continue,
-                Ok(container) => format!("container {}", container.record.name),
-                // The container of a task is listed once it is created.
-                Err(_) if skep_proto::id::is_container_id(&id) && !is_last => continue,
-                Err(_) => id,
-            };
-            let hint = "only tasks of services move with a volume; stop it or let it end, then move the volume again";
-            return Err(Error::conflict(format!("volume {name} is in use by {user}"), hint));
-        }
-        Ok(volumes.mountpoint(name))
-    }
-
-    /// Lets a copy be removed that only exited tasks have. They are kept for their logs, and their successors have the volume of
-    /// another node.
-    pub fn release_copy(&self, name: &str) {
-        let volumes = &self.0.volumes;
-        let has_exited = |id: &String| {
-            self.inspect(id).is_ok_and(|user| user.owner.is_task() && user.run_state.phase == Phase::Exited)
-        };
-        let users = volumes.users(name);
-        if volumes.claims().is_some() && !volumes.claim(name).has_data && users.iter().all(has_exited) {
-            let mut table = volumes.0.table.lock();
-            for id in &users {
-                table.users.entry(id.clone()).and_modify(|names| _ = names.remove(name));
-            }
-        }
-    }
-}
-
 impl Volumes {
+    /// The containers and operations that have a volume open.
+    pub(crate) fn opened_by(&self, name: &str) -> Vec<String> {
+        let table = self.0.table.lock();
+        table.running.iter().filter(|(_, names)| names.contains(name)).map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Stops counting these containers as users of a volume.
+    pub(crate) fn remove_users(&self, name: &str, users: &[String]) {
+        let mut table = self.0.table.lock();
+        for id in users {
+            table.users.entry(id.clone()).and_modify(|names| _ = names.remove(name));
+        }
+    }
+
     /// The volumes that are frozen.
     pub fn frozen(&self) -> BTreeSet<String> {
         self.0.table.lock().frozen.clone()

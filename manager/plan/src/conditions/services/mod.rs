@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    ConditionKind, ConditionSubject, JobRunState, Service, SubjectKind, Task, TaskState, UpdateState, service_spec,
+    ConditionKind, ConditionSubject, JobRunState, Service, Task, TaskState, UpdateState, service_spec,
 };
 use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings};
 use super::nodes::{Danger, NodeCauses};
+use super::subjects::{self, node_name, task_name};
 use super::volumes::VolumeCauses;
 use super::{RECENT, explained, failures, listed_services};
 use crate::nodes::is_lost;
@@ -57,27 +58,6 @@ fn serves(state: &State, task: &Task) -> bool {
     task.is_ready() && !is_lost(state, task)
 }
 
-pub(super) fn subject(service: &Service) -> ConditionSubject {
-    ConditionSubject {
-        kind: SubjectKind::Service.into(),
-        id: service.id.clone(),
-        name: service.name().to_owned(),
-        stack: service.spec().annotations().stack().unwrap_or_default().to_owned(),
-    }
-}
-
-/// The name of a task for messages: `web.1`, or `web.n2` in a global service.
-pub(super) fn task_name(state: &State, service: &Service, task: &Task) -> String {
-    match task.slot {
-        0 => format!("{}.{}", service.name(), node_name(state, task)),
-        slot => format!("{}.{slot}", service.name()),
-    }
-}
-
-fn node_name(state: &State, task: &Task) -> String {
-    state.node_of(task).map_or_else(|| task.node_id.clone(), |node| node.name().to_owned())
-}
-
 pub(super) fn derive(
     state: &State,
     now: UnixTime,
@@ -92,7 +72,7 @@ pub(super) fn derive(
             nodes,
             volumes,
             service,
-            subject: subject(service),
+            subject: subjects::service(service),
             counts: count_tasks(state, service),
         };
         let of_tasks = examined.yielding().or_else(|| tasks::derive(&examined)).map(|finding| findings.add(finding));

@@ -7,13 +7,14 @@ use std::time::Duration;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, RestartCondition, Task, TaskState};
 
-use super::{ExaminedService, node_name, serves, task_name};
+use super::{ExaminedService, serves};
 use crate::conditions::explained;
 use crate::conditions::finding::{Finding, FindingId};
+use crate::conditions::subjects::{node_name, task_name};
 use crate::nodes::{is_lost, node_problem};
 use crate::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
 use crate::progress::shown_state;
-use crate::slot_key::SlotKey;
+use crate::round::slot_key::SlotKey;
 
 /// So many consecutive ends in a slot are a crash loop. One end may be an accident.
 const LOOP_ENDS: usize = 2;

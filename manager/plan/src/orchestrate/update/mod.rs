@@ -23,15 +23,15 @@ use skep_common::phrases::DUE_TO_FAILED_TASK;
 use skep_proto::v1::{FailureAction, Service, Task, TaskState, TaskStatus, UpdateConfig, UpdateOrder, UpdateState};
 use skep_state::State;
 
-use crate::draft::{Draft, PROVISIONAL};
-use crate::drain::stop;
 use crate::nodes::{is_lost, is_unreachable};
 use crate::orchestrate::restart;
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
 use crate::orchestrate::update_config::config_of;
 use crate::progress::serves_with_error;
+use crate::retire::drain::stop;
+use crate::round::draft::{Draft, PROVISIONAL};
+use crate::round::slot_key::SlotKey;
 use crate::schedule::{Places, is_refused};
-use crate::slot_key::SlotKey;
 pub use status::waits_for_nodes;
 use survey::{Survey, current_task};
 use target::Target;

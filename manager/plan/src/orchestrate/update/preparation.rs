@@ -17,12 +17,12 @@ use skep_state::State;
 
 use crate::allocate::{self, Pools, host_ports};
 use crate::cluster::wire_version::has_applications;
-use crate::draft::Draft;
 use crate::images::{self, requests};
 use crate::nodes::node_state;
 use crate::orchestrate::slots::{Slot, create_task};
+use crate::round::draft::Draft;
+use crate::round::slot_key::SlotKey;
 use crate::schedule;
-use crate::slot_key::SlotKey;
 
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(30 * 60);

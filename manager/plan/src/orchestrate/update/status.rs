@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateState, UpdateStatus};
 
 use super::survey::Survey;
-use crate::draft::Draft;
+use crate::round::draft::Draft;
 use crate::validate;
 
 /// How an update ends that has nothing more to replace.

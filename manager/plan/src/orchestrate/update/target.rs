@@ -9,9 +9,9 @@ use skep_state::State;
 
 use crate::allocate::{host_ports, is_mesh, networks_of};
 use crate::constraint::Class;
-use crate::draft::PROVISIONAL;
 use crate::orchestrate::canonical::{needs_new_task, replaces_tasks};
 use crate::orchestrate::slots::{self, Slot};
+use crate::round::draft::PROVISIONAL;
 
 /// The specification that tasks of a service should have.
 pub(super) struct Target<'a> {

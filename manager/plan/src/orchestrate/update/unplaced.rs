@@ -11,8 +11,8 @@ use crate::constraint::Class;
 use crate::nodes::{is_lost, node_problem, node_state};
 use crate::orchestrate::restart;
 use crate::orchestrate::slots::{self, Slot};
+use crate::round::slot_key::SlotKey;
 use crate::schedule::{Places, is_refused};
-use crate::slot_key::SlotKey;
 
 /// What keeps a slot from having a ready task with the current specification.
 enum Standing<'a> {

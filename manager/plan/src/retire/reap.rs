@@ -8,11 +8,10 @@ use skep_proto::v1::{Service, Task, TaskState, service_spec};
 use skep_state::State;
 
 use crate::defaults;
-use crate::dirty::{Dirty, DirtyServices, Outcome};
-use crate::draft::Draft;
 use crate::nodes::is_lost;
-use crate::orchestrate::tasks_in;
-use crate::slot_key::{OwnedSlotKey, SlotKey};
+use crate::round::dirty::{Dirty, DirtyServices, Outcome};
+use crate::round::draft::Draft;
+use crate::round::slot_key::{OwnedSlotKey, SlotKey, tasks_in};
 
 /// Removes ended tasks of all dirty services, and completes removals.
 pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {

@@ -1,7 +1,10 @@
 //! Identifies a slot within its service: by its number, or by its node in a global service.
 
+use std::sync::Arc;
+
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::Task;
+use skep_proto::v1::{Service, Task};
+use skep_state::State;
 
 /// A slot, borrowed from one of its tasks or from its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,5 +38,15 @@ impl From<SlotKey<'_>> for OwnedSlotKey {
             SlotKey::Number(number) => Self::Number(number),
             SlotKey::Node(node) => Self::Node(node.to_owned()),
         }
+    }
+}
+
+/// The tasks in one slot of a service.
+pub(crate) fn tasks_in<'a>(view: &'a State, service: &Service, slot: &OwnedSlotKey) -> Vec<&'a Arc<Task>> {
+    match slot {
+        OwnedSlotKey::Node(node) => {
+            view.tasks_of_node(node).filter(|t| t.service_id == service.id && t.slot == 0).collect()
+        }
+        OwnedSlotKey::Number(number) => view.tasks_of_slot(service.id(), *number).collect(),
     }
 }

@@ -1,4 +1,4 @@
-//! `skep build`: sends a build context to the node and prints the output of the build.
+//! Sends a build context to the node and prints the output of the build, for `skep build` and for the images of stacks.
 
 mod context;
 mod session;

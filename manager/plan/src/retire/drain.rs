@@ -7,9 +7,9 @@ use std::time::Duration;
 use skep_proto::id::NetworkId;
 use skep_proto::v1::{NodeState, Task, TaskChange, TaskState};
 
-use crate::draft::{Draft, Reason};
-use crate::inputs::Inputs;
 use crate::nodes::{is_lost, node_state};
+use crate::round::draft::{Draft, Reason};
+use crate::round::inputs::Inputs;
 
 /// How long to wait for acknowledgements of the balancers.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);

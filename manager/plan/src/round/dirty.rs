@@ -12,7 +12,7 @@ use skep_proto::v1::{Node, Task};
 use skep_state::{Difference, State};
 
 use crate::facts::prevents_starts;
-use crate::slot_key::{OwnedSlotKey, SlotKey};
+use crate::round::slot_key::{OwnedSlotKey, SlotKey};
 
 /// Tracks objects of one kind.
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! `skep service ls`.
+//! The list of services, for `skep service ls` and `skep stack services`.
 
 use anyhow::Result;
 use itertools::Itertools as _;
@@ -13,7 +13,7 @@ use crate::ui::output::ListArgs;
 use crate::ui::style::Tone;
 use crate::ui::table::{HealthColumn, Table};
 
-pub(crate) async fn ls(client: &Client, args: ListArgs) -> Result<()> {
+pub(crate) async fn print(client: &Client, args: ListArgs) -> Result<()> {
     let mut services = client.services().list(&Filters::parse(&args.filters)?).await?;
     services.sort_by(|a, b| a.spec.name().cmp(b.spec.name()));
     let with_host_mode = args.is_for_terminal();
