@@ -381,6 +381,9 @@ pub trait ImageResolver: Send + Sync + 'static {
 
     /// The digest that an image name has on the managers. Asks no registry.
     fn known_digest<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<String>, ApiError>>;
+
+    /// The paths for which an image asks for volumes. `None`: neither this node nor the registry has described the image.
+    fn volumes<'a>(&'a self, name: &'a str, digest: &'a str, auth: &'a str) -> BoxFuture<'a, Option<BTreeSet<String>>>;
 }
 
 /// What the name of an image means.

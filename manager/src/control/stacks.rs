@@ -1,14 +1,15 @@
 //! Calls for stacks. They store a revision or start a removal; the leader's loop does the rest.
 
+use skep_plan::conditions;
 use skep_plan::stack::{self, Prepared};
 use skep_proto::v1::{
-    DeployStackRequest, DeployStackResponse, GetRequest, ListStacksRequest, ListStacksResponse, RemoveStackResponse,
-    StackView,
+    DeployDecision, DeployStackRequest, DeployStackResponse, GetRequest, HealthRequest, ListStacksRequest,
+    ListStacksResponse, RemoveStackResponse, StackView,
 };
 use skep_state::State;
 use tonic::{Code, Status};
 
-use super::{CALL_DEADLINE, Call, Control, MAX_ATTEMPTS, errors};
+use super::{CALL_DEADLINE, Call, Control, MAX_ATTEMPTS, errors, health};
 use crate::store;
 
 /// Validates a deployment or rollback, and stores its revision.
@@ -17,7 +18,7 @@ pub(super) async fn deploy(
     call: &Call,
     request: DeployStackRequest,
 ) -> Result<DeployStackResponse, Status> {
-    let _storing = if request.dry_run { None } else { Some(control.storing_revision.lock().await) };
+    let storing = if request.dry_run { None } else { Some(control.storing_revision.lock().await) };
     let mut attempts = 1;
     loop {
         let state = control.store.view().state;
@@ -25,8 +26,13 @@ pub(super) async fn deploy(
         if let Some(answer) = state.answer_of(&call.id).and_then(|stored| prost::Message::decode(stored).ok()) {
             return Ok(answer);
         }
-        let Prepared { staged, commit, answer } = prepare(state, request.clone(), call.author.clone()).await?;
+        let Prepared { staged, commit, mut answer } = prepare(state, request.clone(), call.author.clone()).await?;
         if commit.is_empty() {
+            drop(storing);
+            if answer.decision() == DeployDecision::Unchanged && answer.problems.is_empty() {
+                let report = health::get(control, HealthRequest::default()).await?;
+                answer.problems = conditions::problems_of_stack(report, &request.name);
+            }
             return Ok(answer);
         }
         // The state keeps the answer for a repetition of the call, and has no room for the plan.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use http::{Method, header};
 use serde::Deserialize;
-use skep_image::{Descriptor, Digest, Fetched, Index, Limits, Platform, Reference, Source};
+use skep_image::{Descriptor, Digest, Fetched, ImageConfig, Index, Limits, Platform, Reference, Source};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
@@ -52,6 +52,16 @@ impl RemoteImage {
     #[must_use]
     pub fn elsewhere(origin: Arc<dyn Origin>, image: Fetched, digest: Digest) -> Self {
         Self { origin, image, digest }
+    }
+
+    /// The default configuration of its containers. `None`: the document is invalid.
+    #[must_use]
+    pub fn config(&self) -> Option<ImageConfig> {
+        #[derive(Deserialize)]
+        struct ConfigDocument {
+            config: Option<ImageConfig>,
+        }
+        Some(serde_json::from_slice::<ConfigDocument>(&self.image.config).ok()?.config.unwrap_or_default())
     }
 
     /// The same image, for a task and not for a user: see [`Fetched::for_task`].

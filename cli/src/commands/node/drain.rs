@@ -8,9 +8,8 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
 use skep_model::docker::{Node, NodeSpecAvailabilityEnum as Availability, NodeState, TaskState};
-use skep_model::moves::{DrainOutlook, MoveStage};
+use skep_model::moves::DrainOutlook;
 use skep_model::swarm::DrainQuery;
-use skep_model::volume::VolumeState;
 
 use crate::ui::moves::{named, persistently, wait_for_services, watch};
 use crate::ui::output::{error_text, join_errors, line, note};
@@ -65,9 +64,10 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
     let with: Vec<String> = nodes.iter().map(|drained| drained.node.id().to_owned()).collect();
     for drained in &mut nodes {
         drained.outlook = client.nodes().forecast_drain(&drained.node, &with).await?;
-    }
-    if !args.force {
-        refuse_targets(client, &nodes).await?;
+        if let Some(volume) = drained.outlook.arriving.first().filter(|_| !args.force) {
+            let message = format!("nothing was changed: volume {volume} is being moved to node {}", drained.name);
+            bail!(Hinted::new(message, format!("wait for that, or end it: skep volume move --cancel {volume}")));
+        }
     }
     let (move_volumes, left_down) = consent(args, &nodes)?;
     let query = DrainQuery { start_first: args.wait || move_volumes, move_volumes, with };
@@ -111,20 +111,6 @@ fn require_none(left_down: &[String]) -> Result<()> {
     if !left_down.is_empty() {
         let message = format!("no other node takes over these tasks: {}", left_down.join(", "));
         bail!(Hinted::new(message, "to end the drain: skep node update --availability active NODE"));
-    }
-    Ok(())
-}
-
-/// Refuses a drain that would make a move fail.
-async fn refuse_targets(client: &Client, nodes: &[DrainedNode<'_>]) -> Result<()> {
-    let volumes = client.volumes().of_swarm().await?;
-    for name in volumes.iter().filter(|volume| volume.state == VolumeState::Moving).map(|volume| &volume.name) {
-        let status = client.volumes().get_move(name).await?;
-        let is_open = matches!(status.stage, MoveStage::Copying | MoveStage::Stopping | MoveStage::LastCopy);
-        if is_open && nodes.iter().any(|drained| drained.node.hostname() == status.target) {
-            let message = format!("nothing was changed: volume {name} is being moved to node {}", status.target);
-            bail!(Hinted::new(message, format!("wait for that, or end it: skep volume move --cancel {name}")));
-        }
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::MembershipExt as _;
 use skep_client::{Client, Filters};
 use skep_common::phrases::NodeProblem;
-use skep_model::conditions::SubjectKind;
+use skep_model::conditions::{ConditionKind, SubjectKind};
 use skep_model::docker::{Node, SwarmInfo};
 
 use crate::ui::human::title;
@@ -57,10 +57,11 @@ fn status(node: &Node) -> String {
 
 /// The state of a node, and its worst condition that no other cell shows.
 fn status_with(node: &Node, health: &HealthColumn) -> String {
-    let (state, is_shown) = (node.state().to_string(), ["drained", "paused", "unreachable"]);
+    use ConditionKind::{Disconnected, Down, Drained, Paused, Unreachable};
+    let state = node.state();
     let conditions = health.conditions(SubjectKind::Node, node.id());
     match HealthColumn::worst(
-        conditions.filter(|found| found.kind != state && !is_shown.contains(&found.kind.as_str())),
+        conditions.filter(|found| !matches!(found.kind, Down | Disconnected | Drained | Paused | Unreachable)),
     ) {
         Some(worst) => format!("{} ({worst})", title(state)),
         None => title(state),

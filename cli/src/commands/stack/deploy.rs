@@ -223,14 +223,8 @@ async fn follow(client: &Client, stack: &str, answer: &DeployAnswer, detach: boo
     match answer.decision {
         DeployDecision::Planned | DeployDecision::Unconfirmed => return Ok(()),
         DeployDecision::Unchanged => {
-            let mut problems = answer.problems.clone();
-            if problems.is_empty() {
-                problems = watch::critical_conditions(client, stack).await;
-            }
-            ensure!(
-                problems.is_empty(),
-                watch::with_problems(stack, &format!("stack {stack} is unchanged"), &problems)
-            );
+            let problems = &answer.problems;
+            ensure!(problems.is_empty(), watch::with_problems(stack, &format!("stack {stack} is unchanged"), problems));
             return line(format!("Stack {stack} is unchanged: it has revision {revision}"));
         }
         DeployDecision::InProgress => line(format!("Revision {revision} of stack {stack} is already being deployed"))?,

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use skep_client::{Client, OrNone};
 use skep_common::Hinted;
+use skep_model::conditions::ConditionKind::{Starting, Updating};
 use skep_model::conditions::Severity;
 use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails, StackProgress};
 
@@ -69,7 +70,7 @@ pub(super) fn with_problems(stack: &str, state: &str, problems: &[String]) -> an
 }
 
 /// The critical conditions of a stack, such as a full disk under its database. Empty also if the node does not tell them.
-pub(super) async fn critical_conditions(client: &Client, stack: &str) -> Vec<String> {
+async fn critical_conditions(client: &Client, stack: &str) -> Vec<String> {
     let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
     let critical = conditions.into_iter().filter(|it| it.object.stack == stack && it.severity == Severity::Critical);
     critical.map(|condition| condition.message).take(MAX_REMARKS).collect()
@@ -80,8 +81,7 @@ pub(super) async fn starting_tasks(client: &Client, stack: &str) {
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
         let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
-        if !conditions.iter().any(|it| it.object.stack == stack && matches!(it.kind.as_str(), "starting" | "updating"))
-        {
+        if !conditions.iter().any(|it| it.object.stack == stack && matches!(it.kind, Starting | Updating)) {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

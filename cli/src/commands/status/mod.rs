@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use skep_client::nodes::NodeExt as _;
 use skep_client::{Client, OrNone as _};
+use skep_model::conditions::ConditionKind::{NetworkError, OverlayDown};
 use skep_model::conditions::HealthReport;
 use skep_model::docker::TaskState;
 use skep_model::task::Task;
@@ -77,7 +78,7 @@ async fn print_other(client: &Client, name: &str, args: &Args) -> Result<bool> {
     let services = network.services.map_or(0, |services| services.len());
     output::line(format!("network {name} is used by {}", human::count(services as u64, "service")))?;
     let is_overlay = network.driver.as_deref() == Some("overlay");
-    swarm.conditions.retain(|found| is_overlay && matches!(found.kind.as_str(), "overlay-down" | "network-error"));
+    swarm.conditions.retain(|found| is_overlay && matches!(found.kind, OverlayDown | NetworkError));
     swarm.omitted = 0;
     output::text(&text::conditions(&swarm, changes::width(), args.all))?;
     Ok(swarm.conditions.is_empty())

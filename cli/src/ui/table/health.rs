@@ -30,7 +30,7 @@ impl HealthColumn {
     /// The kind of the first among the worst conditions, in words: `disk full`.
     pub(crate) fn worst<'a>(conditions: impl Iterator<Item = &'a Condition>) -> Option<String> {
         let worst = conditions.min_by_key(|condition| std::cmp::Reverse(condition.severity))?;
-        Some(worst.kind.replace('-', " "))
+        Some(worst.kind.to_string().replace('-', " "))
     }
 
     /// Adds the column `HEALTH`.
@@ -59,7 +59,7 @@ mod tests {
                 stack: "shop".into(),
                 ..Default::default()
             },
-            kind: kind.to_owned(),
+            kind: kind.into(),
             severity,
             ..Condition::default()
         };

@@ -56,7 +56,8 @@ pub struct Condition {
     /// What it is about.
     pub object: ConditionObject,
     /// A constant for scripts, such as `disk-full`. Later versions may add kinds.
-    pub kind: String,
+    #[schema(value_type = String)]
+    pub kind: ConditionKind,
     /// How much attention it needs.
     pub severity: Severity,
     /// When it began, if that is known.
@@ -67,6 +68,75 @@ pub struct Condition {
     pub hint: String,
     /// The position of its cause in the list, starting at 0.
     pub cause: Option<u32>,
+}
+
+/// What a condition is. The guide "Check the health of a cluster" explains each kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "a test keeps the guide complete")]
+pub enum ConditionKind {
+    #[default]
+    NotReported,
+    NoQuorum,
+    NoLeader,
+    NotStoring,
+    FragileQuorum,
+    TwoSwarms,
+    CaRotation,
+    MixedVersions,
+    Down,
+    Disconnected,
+    Slow,
+    Unreachable,
+    Misconfigured,
+    Drained,
+    Paused,
+    ClockDiffers,
+    CertificateExpires,
+    CertificateExpired,
+    DiskLow,
+    DiskFull,
+    DiskHangs,
+    DiskError,
+    MemoryLow,
+    NetworkError,
+    OverlayDown,
+    Failed,
+    Degraded,
+    Starting,
+    CrashLoop,
+    Unhealthy,
+    Unplaced,
+    AtRisk,
+    Updating,
+    UpdatePaused,
+    RolledBack,
+    JobFailed,
+    RunMissed,
+    Deploying,
+    HalfDeployed,
+    Removing,
+    Missing,
+    Ambiguous,
+    Unavailable,
+    Moving,
+    MoveFailed,
+    BackupFailed,
+    /// A kind of a later version.
+    #[serde(untagged)]
+    Other(String),
+}
+
+impl From<&str> for ConditionKind {
+    fn from(name: &str) -> Self {
+        Self::deserialize(serde_json::Value::from(name)).unwrap_or_else(|_| Self::Other(name.to_owned()))
+    }
+}
+
+impl fmt::Display for ConditionKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The object of a condition.

@@ -104,6 +104,8 @@ pub struct DrainOutlook {
     pub services: Vec<String>,
     /// The services of the swarm that lack tasks now.
     pub shortfalls: Vec<ServiceShortfall>,
+    /// The volumes that are being moved to the node. A drain makes these moves fail.
+    pub arriving: Vec<String>,
 }
 
 /// Volumes that keep tasks on a node.

@@ -1,6 +1,7 @@
 //! Transfers images from and to registries, and resolves their names. Dropping a stream of updates cancels the transfer. An error
 //! before the first update fails the whole request.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -236,6 +237,21 @@ impl ImageResolver for Images {
 
     fn known_digest<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<String>, ApiError>> {
         Box::pin(async move { Ok(self.known(name).await?.map(|(found, _)| found.descriptor.digest.to_string())) })
+    }
+
+    fn volumes<'a>(&'a self, name: &'a str, digest: &'a str, auth: &'a str) -> BoxFuture<'a, Option<BTreeSet<String>>> {
+        Box::pin(async move {
+            if let Ok(image) = self.inspect(digest).await {
+                return Some(image.config.volumes);
+            }
+            if self.nodes.named_image(name).await.ok()?.is_some_and(|named| !named.in_registry) {
+                return None;
+            }
+            let pinned = parse(name).ok()?.pinned(Digest::parse(digest).ok()?);
+            let credentials = Credentials::from_header(auth).ok()?;
+            let found = tokio::time::timeout(REGISTRY_TIMEOUT, self.registries.find(&pinned, None, &credentials));
+            Some(found.await.ok()?.ok()?.config()?.volumes)
+        })
     }
 }
 

@@ -1,15 +1,18 @@
 //! `/stacks`: applications whose revisions the managers deploy.
 
+mod anonymous;
 mod convert;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::extract::{Extension, State};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue};
 use skep_common::Hinted;
-use skep_model::stack::{DeployAnswer, DeployRequest, DocumentService, RollbackRequest, StackDetails, StackRemoval};
+use skep_model::stack::{
+    DeployAnswer, DeployRequest, DocumentService, RollbackRequest, StackDetails, StackObjectKind, StackRemoval,
+};
 use skep_proto::v1;
 use tonic::{Code, Request, Status};
 
@@ -71,8 +74,9 @@ pub(crate) async fn deploy(
     let lookups = std::mem::take(&mut document.services).into_iter();
     let lookups: Vec<_> = lookups.map(|service| complete(&swarm, &*resolver, &existing, service)).collect();
     let completed: Vec<_> = stream::iter(lookups).buffered(PARALLEL_LOOKUPS).try_collect().await?;
-    let (services, warnings): (Vec<_>, Vec<Vec<String>>) = completed.into_iter().unzip();
+    let (services, warnings): (Vec<v1::StackService>, Vec<Vec<String>>) = completed.into_iter().unzip();
     let mut notes = [std::mem::take(&mut document.notes), warnings.concat()].concat();
+    let mut specs: Vec<v1::ServiceSpec> = services.iter().map(|service| service.spec().clone()).collect();
     let request = v1::DeployStackRequest {
         prune,
         confirmed,
@@ -82,6 +86,12 @@ pub(crate) async fn deploy(
     };
     let mut answer = send(&swarm, &caller, request).await?;
     notes.append(&mut answer.notes);
+    // Only for services that change, so that an unchanged stack needs no further request to a registry.
+    let changed = answer.changes.iter().filter(|change| change.kind == StackObjectKind::Service);
+    let changed: BTreeSet<&String> = changed.map(|change| &change.name).collect();
+    specs.retain(|spec| changed.contains(&spec.annotations().name));
+    let lookups: Vec<_> = specs.iter().map(|spec| anonymous::note(&*resolver, spec)).collect();
+    notes.extend(stream::iter(lookups).buffered(PARALLEL_LOOKUPS).collect::<Vec<_>>().await.into_iter().flatten());
     Ok(SortedJson(DeployAnswer { notes, ..answer }))
 }
 

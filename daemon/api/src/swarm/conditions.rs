@@ -59,7 +59,7 @@ fn condition_out(condition: v1::Condition) -> Condition {
         v1::Severity::Critical => Severity::Critical,
     };
     Condition {
-        kind: skep_plan::conditions::kind_name(condition.kind()),
+        kind: skep_plan::conditions::kind_name(condition.kind()).as_str().into(),
         object: object_out(condition.subject),
         severity,
         since: (condition.since_ns != 0).then(|| rfc3339(condition.since_ns)),
@@ -94,5 +94,21 @@ fn failure_out(failure: v1::TaskFailure) -> TaskFailure {
         out_of_memory: failure.out_of_memory,
         error: failure.error,
         output: failure.output.lines().map(str::to_owned).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::conditions::ConditionKind;
+
+    use super::*;
+
+    #[test]
+    fn clients_know_each_kind_of_condition_and_show_later_ones() {
+        for kind in (0..1000).filter_map(|number| v1::ConditionKind::try_from(number).ok()) {
+            let converted = condition_out(v1::Condition { kind: kind.into(), ..v1::Condition::default() }).kind;
+            assert_eq!(format!("{converted:?}"), format!("{kind:?}"));
+        }
+        assert_eq!(ConditionKind::from("on-fire").to_string(), "on-fire");
     }
 }

@@ -85,6 +85,7 @@ pub(crate) fn outlook(forecast: v1::DrainForecast) -> DrainOutlook {
         moves: forecast.moves.into_iter().map(needed).collect(),
         stranded: forecast.stranded.into_iter().map(unmovable).collect(),
         services: forecast.services,
+        arriving: forecast.arriving,
         shortfalls: forecast.shortfalls.into_iter().map(shortfall).collect(),
     }
 }

@@ -1,5 +1,7 @@
 //! Node information, logs of tasks, and names of images.
 
+use std::collections::BTreeSet;
+
 use futures::future::BoxFuture;
 use skep_api::ApiError;
 use skep_api::facilities::*;
@@ -56,6 +58,10 @@ impl ImageResolver for Fake {
 
     fn known_digest<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Option<String>, ApiError>> {
         Box::pin(async { Ok(None) })
+    }
+
+    fn volumes<'a>(&'a self, _: &'a str, _: &'a str, _: &'a str) -> BoxFuture<'a, Option<BTreeSet<String>>> {
+        Box::pin(async { None })
     }
 }
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 use skep_common::Hinted;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ConditionKind, HealthReport, Node, Role, Service, SwarmTotals, TaskState};
+use skep_proto::v1::{ConditionKind, HealthReport, Node, Role, Service, Severity, SwarmTotals, TaskState};
 use skep_state::{FindError, State};
 
 use crate::nodes::is_lost;
@@ -91,6 +91,16 @@ pub fn of_object(state: &State, observed: &Observations, reference: &str) -> Res
     let selected = selection.states(state, &findings, observed.consensus == Consensus::Working);
     let last_failure = failures::newest(state, selection.service_names());
     Ok(HealthReport { selected, last_failure, ..report(state, observed, findings) })
+}
+
+/// The critical conditions of a stack, such as a full disk under its database. With any of them, a deployment without changes is no
+/// success.
+pub fn problems_of_stack(report: HealthReport, stack: &str) -> Vec<String> {
+    const MAX_PROBLEMS: usize = 50;
+    let critical = report.conditions.into_iter().filter(|condition| {
+        condition.severity() == Severity::Critical && condition.subject.as_ref().is_some_and(|it| it.stack == stack)
+    });
+    critical.map(|condition| condition.message).take(MAX_PROBLEMS).collect()
 }
 
 /// The name of a kind for clients.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use skep_proto::id::{OwnedNodeId, OwnedServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Action, DrainForecast, Node, PlannedMove, Service, StrandedTask, Task, TaskState, Volume, VolumeKind, VolumeMove,
-    service_spec::Mode,
+    Action, DrainForecast, MovePhase, Node, PlannedMove, Service, StrandedTask, Task, TaskState, Volume, VolumeKind,
+    VolumeMove, service_spec::Mode,
 };
 use skep_state::State;
 
@@ -32,6 +32,9 @@ pub fn forecast(state: &State, node: &Node, others: &[OwnedNodeId], now: UnixTim
     // The client watches those that it has seen on the node, so a cut must not hit them first.
     forecast.shortfalls.sort_by_key(|lacking| !forecast.services.contains(&lacking.service));
     forecast.shortfalls.truncate(MAX_LISTED);
+    let arrives = |record: &VolumeMove| record.target_node_id == node.id && record.phase() < MovePhase::Switched;
+    let arriving = state.moving_volumes().filter(|volume| volume.moving.as_ref().is_some_and(arrives));
+    forecast.arriving = arriving.map(|volume| volume.id.clone()).collect();
     forecast
 }
 

@@ -18,7 +18,7 @@ services:
     links: ["db:database"]
     deploy: { placement: { constraints: [node.hostname==n2] } }
   db:
-    build: { dockerfile_inline: "FROM shell\nRUN --mount=type=secret,id=pw cp /run/secrets/pw /index.html", secrets: [pw] }
+    build: { dockerfile_inline: "FROM shell\nVOLUME /data\nRUN --mount=type=secret,id=pw cp /run/secrets/pw /index.html", secrets: [pw] }
     container_name: mine
     entrypoint: [httpd, -f]
 networks: { default: { driver: bridge } }
@@ -59,7 +59,8 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
         })
     };
 
-    deploy(true, &["the bridge becomes an overlay", "./app.conf travels with the stack"])?;
+    let anonymous = "shop_db: each new task starts with an empty volume";
+    deploy(true, &[anonymous, "the bridge becomes an overlay", "./app.conf travels with the stack"])?;
     prints("echo $PW $COUNTRY $T", "s3cret NO Hello {{name}} from n2")?;
     prints("wget -qO- http://mine/ http://database/", "s3crets3cret")?;
     prints("cat /etc/app.conf /www/keys/key; stat -c ' %a' /www/keys/key", "firstprivate 400")?;
