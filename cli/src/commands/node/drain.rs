@@ -154,7 +154,11 @@ async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> 
         let current = persistently(|| client.nodes().get(node)).await?;
         let availability = current.availability();
         if availability != Availability::DRAIN {
-            bail!("the drain of node {node} was cancelled: its availability is {availability} now");
+            let message = format!("the drain of node {node} was cancelled: its availability is {availability} now");
+            bail!(Hinted::new(
+                message,
+                "a user has changed it, or other data has arrived there; run this command again"
+            ));
         }
         let mut tasks = persistently(|| client.tasks().list(&of_node)).await?;
         tasks.retain(|task| ACTIVE.contains(&task.status.state));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use skep_common::phrases::NodeProblem;
-use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_proto::id::{NodeId, OwnedNodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
 use skep_proto::v1::{
@@ -269,7 +269,15 @@ fn add_fault(
         Fault::Backup(backup) => {
             let message = format!("volume {} on {} is not backed up: {}", backup.volume, node.name(), backup.error);
             let found = Finding::new(&subjects::volume(state, &backup.volume), ConditionKind::BackupFailed, message);
-            (found.hint(format!("skep volume backup {} --node {}", backup.volume, node.name())), None)
+            let command = format!("skep volume backup {} --node {}", backup.volume, node.name());
+            let hint = match state.volume(VolumeId::new(&backup.volume)).filter(|used| used.node_id != node.id) {
+                Some(used) => format!(
+                    "services use the volume on {}; to end the backups of this copy: {command} --no-schedule",
+                    used.hostname
+                ),
+                None => command,
+            };
+            (found.hint(hint), None)
         }
     };
     // A fault that the managers could not store has the time of this request.

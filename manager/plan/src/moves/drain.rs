@@ -13,7 +13,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::group::VolumeGroup;
-use super::request::{for_group, has_other_data, new_record, put, require_usable, running_move};
+use super::request::{for_group, is_being_emptied, new_record, put, require_usable, running_move};
 use super::views::shortfall;
 use super::{MAX_MOVES, MoveError, node_name};
 use crate::cluster::wire_version::has_applications;
@@ -148,10 +148,12 @@ impl<'a> DrainPlan<'a> {
         let record = for_group(state, group, new_record("", node, now)).map_err(|error| first_line(&error))?;
         // A node with a full disk or with other data under a name would refuse. It is the last choice, and then says why.
         let is_good = |other: &Node| {
-            hindrance(state, other.id()).is_none()
-                && !group.volumes.values().any(|one| has_other_data(state, other, one))
+            let mut copies = group.volumes.keys().filter_map(|name| volumes::copy_on(state, &other.id, name));
+            hindrance(state, other.id()).is_none() && copies.all(|copy| copy.size_bytes == Some(0))
         };
-        let can_receive = |other: &Node| stays(other, node, others) && require_usable(state, other).is_ok();
+        let can_receive = |other: &Node| {
+            stays(other, node, others) && !is_being_emptied(state, other) && require_usable(state, other).is_ok()
+        };
         let slots = group.slots();
         let target = self.vacancies.take(&slots, |other| can_receive(other) && is_good(other));
         match target.or_else(|_| self.vacancies.take(&slots, can_receive)) {

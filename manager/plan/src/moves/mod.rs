@@ -136,11 +136,17 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
     }
 }
 
-/// Drains the source when the last move of its drain is done. After a failure it keeps its tasks.
+/// Drains the source when the last move of its drain is done. After a failure it keeps its tasks, and also if it has got other
+/// data in the meantime, whose tasks the drain would stop for good.
 fn complete_drain(draft: &mut Draft<'_>, done: &VolumeMove) {
     let records = draft.state.volumes().filter_map(|volume| volume.moving.as_ref().or(volume.last_move.as_ref()));
     let is_open = |record: &VolumeMove| record.drain_id == done.drain_id && record.phase() != MovePhase::Done;
-    if !records.into_iter().any(is_open) {
+    let has_arrived = |volume: &Arc<Volume>| {
+        let moved_ns = volume.moving.as_ref().or(volume.last_move.as_ref()).map_or(0, |record| record.checked_ns);
+        !volume.services.is_empty() && volume.meta().created_ns.max(moved_ns) > done.started_ns
+    };
+    let has_new_data = draft.state.volumes_of_node(NodeId::new(&done.source_node_id)).any(has_arrived);
+    if !records.into_iter().any(is_open) && !has_new_data {
         let (id, drain_start_first) = (done.source_node_id.clone(), done.drain_start_first);
         draft.change_node(NodeChange { id, drain: true, drain_start_first, ..NodeChange::default() });
     }

@@ -65,6 +65,8 @@ pub enum MoveError {
     Outdated { volume: String, node: String, time: String },
     #[error("{}", Hinted::new(format!("the data of volume {volume} is on node {owner}, and the copy on node {node} may be older"), FORCE))]
     Owned { volume: String, owner: String, node: String },
+    #[error("{}", Hinted::new(format!("volume {volume} is empty on node {node}, and node {keeper} keeps earlier content"), FORCE))]
+    Empty { volume: String, keeper: String, node: String },
     #[error("{}", Hinted::new(format!("service {service} can't run on node {node}: {reason}"), PLACE))]
     NoPlace { service: String, node: String, reason: String },
     #[error("{}", Hinted::new(format!("a service has begun to use volume {}, too", .0), "move the volumes again"))]
@@ -131,6 +133,9 @@ pub fn start(
         }
     }
     require_usable(state, target)?;
+    if is_being_emptied(state, target) {
+        return Err(MoveError::TargetAway { node: target.name().to_owned(), absence: "is being drained" });
+    }
     let mounters = Mounters::new(state);
     if mode == MoveMode::Adopt {
         require_no_loss(state, name, target)?;
@@ -155,8 +160,15 @@ pub fn start(
     Ok((put(group.volumes.values(), &record), record))
 }
 
+/// Whether volumes are leaving a node that is drained afterwards.
+pub(super) fn is_being_emptied(state: &State, node: &Node) -> bool {
+    active(state)
+        .values()
+        .any(|running| running.record.source_node_id == node.id && !running.record.drain_id.is_empty())
+}
+
 /// Whether a node reports files under the name of a volume. The source of its last move may do so until it has retired them.
-pub(super) fn has_other_data(state: &State, node: &Node, volume: &Volume) -> bool {
+fn has_other_data(state: &State, node: &Node, volume: &Volume) -> bool {
     let has_left = |last: &VolumeMove| last.phase() == MovePhase::Done && !last.adopt && last.source_node_id == node.id;
     volumes::copy_on(state, &node.id, &volume.id).is_some_and(|copy| copy.size_bytes > Some(0))
         && !volume.last_move.as_ref().is_some_and(has_left)
@@ -167,6 +179,11 @@ fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveE
     let (volume, node) = (name.to_owned(), target.name().to_owned());
     if let Some(at_ns) = volumes::kept_on(state, &target.id, name) {
         return Err(MoveError::Outdated { volume, node, time: volumes::utc(at_ns) });
+    }
+    if volumes::copy_on(state, &target.id, name).is_some_and(|copy| copy.size_bytes == Some(0))
+        && let Some(keeper) = state.nodes().find(|other| volumes::kept_on(state, &other.id, name).is_some())
+    {
+        return Err(MoveError::Empty { volume, keeper: keeper.name().to_owned(), node });
     }
     let stored = state.volume(VolumeId::new(name));
     let stored =

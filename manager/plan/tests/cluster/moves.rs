@@ -229,6 +229,11 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
         let target = w.state.node(NodeId::new(node)).unwrap();
         moves::start(&w.state, "data", &target, mode, "id", UnixTime::from_ns(w.now)).unwrap();
     }
+    let empty = VolumeFacts { size_bytes: Some(0), ..with_files() };
+    change_facts(&mut w, "node2", |facts| {
+        _ = facts.volumes.get_or_insert_default().present.insert("data".into(), empty)
+    });
+    assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Empty { .. })));
 }
 
 #[test]
@@ -385,4 +390,28 @@ fn a_drain_names_what_cannot_leave_and_begins_only_after_its_moves() {
     assert_eq!(stranded(&w), ["backup.1", "db.1"], "a second drain still sees the tasks that wait for the node");
     let lacking: Vec<_> = forecast(&w).shortfalls.into_iter().map(|one| (one.service, one.is_stuck)).collect();
     assert_eq!(lacking, ["backup", "db", "pinned"].map(|name| (name.to_owned(), true)));
+}
+
+#[test]
+fn a_drain_with_moves_stops_no_task_whose_data_has_arrived_since() {
+    let mut w = world();
+    let start_on = |w: &mut World, name: &str, node: &str| {
+        let mut spec = mounting(name, &[name]);
+        constrain(&mut spec, &format!("node.id=={node}"));
+        w.start(name, spec);
+        obey(w, node);
+        w.update(name, |spec| task(spec).placement = None);
+    };
+    start_on(&mut w, "other", "node2");
+    let (node, now) = (w.state.node(NodeId::new("node0")).unwrap(), UnixTime::from_ns(w.now));
+    w.must(moves::start_drain(&w.state, &node, &[], true, "drain", now).0);
+    let refused = moves::start(&w.state, "other", &node, MoveMode::Copy, "move", now).unwrap_err();
+    assert_eq!(refused.to_string(), "node host-node0 is being drained");
+    w.turn(500, 1);
+    start_on(&mut w, "late", "node0");
+    for _ in 0..20 {
+        ["node0", "node1", "node2"].into_iter().for_each(|node| obey(&mut w, node));
+        w.turn(500, 1);
+    }
+    assert_eq!((phase(&w), w.ready("late").len()), (MovePhase::Done, 1));
 }
