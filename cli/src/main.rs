@@ -111,7 +111,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Task(command) => commands::task::run(client, command).await?,
         Command::Network(command) => commands::network::run(client, command).await?,
         Command::Image(command) => commands::image::run(client, command).await?,
-        Command::Build(args) => builder::run(client, *args).await?,
+        Command::Build(args) => drop(builder::run(client, *args).await?),
         Command::Container(command) => return commands::container::run(client, command).await,
         Command::Lifecycle(command) => return commands::container::lifecycle::run(client, command).await,
         Command::Volume(command) => commands::volume::run(client, command).await?,

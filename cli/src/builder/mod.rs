@@ -128,8 +128,8 @@ struct ImageArgs {
     target: String,
 }
 
-/// Builds an image and prints the build's output.
-pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
+/// Builds an image and prints the build's output. Returns the id of the image.
+pub(crate) async fn run(client: &Client, args: Args) -> Result<String> {
     let is_remote = skep_compose::is_remote(&args.path) && !Path::new(&args.path).is_dir();
     let dockerfile = match &args.dockerfile_text {
         _ if is_remote => context::Dockerfile::remote(args.file.as_deref())?,
@@ -183,9 +183,9 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     }
     let id = id.context("the connection ended before the image was built")?;
     if let Some(file) = &args.iidfile {
-        std::fs::write(file, id).with_context(|| format!("{} can't be written", file.display()))?;
+        std::fs::write(file, &id).with_context(|| format!("{} can't be written", file.display()))?;
     }
-    Ok(())
+    Ok(id)
 }
 
 /// Parses `NAME=VALUE`. A name without a value takes the value from this program's environment.

@@ -311,6 +311,17 @@ pub(crate) fn machine_answers(node: &Node) -> bool {
     node.status().machine_answers
 }
 
+/// How long after its election a leader may know only the last leader's states of tasks. By then each node has reported, or is known
+/// to be silent.
+pub(crate) fn first_reports_within(state: &State) -> Duration {
+    defaults::heartbeat(state).saturating_mul(SLOW_AFTER_HEARTBEATS + 1)
+}
+
+/// Whether a node is slow or disconnected: it keeps its tasks, but does not report their ends.
+pub(crate) fn is_silent(node: &Node) -> bool {
+    node_state(node) == NodeState::Disconnected || node_state(node) == NodeState::Ready && machine_answers(node)
+}
+
 /// Whether the node's containers can't be reached: the node is down, and its host does not answer.
 pub(crate) fn is_unreachable(node: &Node) -> bool {
     node_state(node) == NodeState::Down && !machine_answers(node)

@@ -96,7 +96,11 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
         update::is_current(service, task, task_spec.as_deref(), ingress)
             && !update::is_displaced(state, service, &class, task)
     };
-    let tasks: Vec<&Task> = state.tasks_of_service(service.id()).filter(is_current).map(AsRef::as_ref).collect();
+    let (tasks, outdated): (Vec<_>, Vec<_>) = state.tasks_of_service(service.id()).partition(is_current);
+    let mut tasks: Vec<&Task> = tasks.into_iter().map(AsRef::as_ref).collect();
+    if !service.is_job() {
+        drop_superseded(&mut tasks, &outdated);
+    }
     let is_up = |id: &NodeId| state.node(id).is_none_or(|node| node_state(&node) != NodeState::Down);
     let mut progress = summary(service, &tasks, is_up, state.nodes().next().is_some());
     for task in requests::waiting_tasks(state, service).take(MAX_TASKS.saturating_sub(progress.tasks.len())) {
@@ -109,6 +113,18 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
         progress.converged &= progress.unplaced.is_empty();
     }
     progress
+}
+
+/// Removes the ended tasks that an outdated one has followed in their slot. After a rollback they have the present specification
+/// again, but their end says nothing about the task that is to come.
+fn drop_superseded(tasks: &mut Vec<&Task>, outdated: &[&Arc<Task>]) {
+    let mut newest: BTreeMap<SlotKey<'_>, i64> = BTreeMap::new();
+    for task in outdated {
+        let created_ns = newest.entry(SlotKey::of(task)).or_default();
+        *created_ns = task.meta().created_ns.max(*created_ns);
+    }
+    let is_followed = |task: &Task| newest.get(&SlotKey::of(task)).is_some_and(|at| *at > task.meta().created_ns);
+    tasks.retain(|task| !(task.observed().is_terminal() && is_followed(task)));
 }
 
 /// Says that an update or a rollback is paused, and why. The `message` of its status may begin with the same words.
@@ -135,7 +151,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
         _ => String::new(),
     };
     let present = (live.len() + finished.len()) as u64;
-    let running = live.iter().filter(|task| task.counts_as_running()).count() + finished.len();
+    let running = live.iter().filter(|task| task.is_ready()).count() + finished.len();
     let running = running as u64;
     let (wanted, created) = match service.spec().mode {
         Some(service_spec::Mode::Replicated(replicated)) => (replicated.replicas, true),

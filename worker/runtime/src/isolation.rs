@@ -251,6 +251,13 @@ pub(crate) fn mounts(spec: &ContainerSpec, files: &[PreparedFile], devices_filte
     order(list)
 }
 
+/// Whether the mount at `path` is a tmpfs with the mode 555. It becomes read-only, because root would ignore that mode. Stacks use it
+/// for a read-only directory whose files are configs.
+pub(crate) fn is_unwritable(spec: &ContainerSpec, path: &Path) -> bool {
+    let mut mounts = spec.filesystem.mounts.iter();
+    mounts.any(|mount| matches!(mount, Mount::Tmpfs { mode: Some(0o555), target, .. } if target == path))
+}
+
 /// Applies options of a tmpfs to its parameters and attributes. The last one of a kind counts.
 fn tmpfs(
     options: &[String],

@@ -37,7 +37,7 @@ pub(super) fn written_sources(file: &ComposeFile) -> BTreeSet<&Path> {
     written.map(|mount| Path::new(&mount.source)).collect()
 }
 
-/// A file that travels with the stack.
+/// A file or an empty directory that travels with the stack.
 struct CarriedFile {
     path: PathBuf,
     info: PathInfo,
@@ -210,6 +210,9 @@ impl Converter<'_> {
                         info,
                     });
                 }
+                PathKind::Directory(more) if more.is_empty() => {
+                    found.push(CarriedFile { path, info, content: Vec::new() })
+                }
                 PathKind::Directory(more) if entries + more.len() > MAX_ENTRIES => return Err(StayReason::TooLarge),
                 PathKind::Directory(more) => {
                     entries += more.len();
@@ -236,13 +239,22 @@ impl Converter<'_> {
     }
 
     fn carry_directory(&mut self, source: &Path, found: Vec<CarriedFile>, target: &str, files: &mut ContainerFiles) {
-        // Like the bind mount, this hides what the image has in the directory. The files are mounted on it.
-        files
-            .mounts
-            .push(tmpfs(target, MountTmpfsOptions { size_bytes: Some(4096), mode: Some(0o555), options: None }));
+        // Like the bind mount, this hides what the image has in the directory. The files are mounted on it, and its mode makes it
+        // read-only afterwards.
+        let directory =
+            |path: &str| tmpfs(path, MountTmpfsOptions { size_bytes: Some(4096), mode: Some(0o555), options: None });
+        files.mounts.push(directory(target));
         for file in found {
             let below = Path::new(target).join(file.path.strip_prefix(source).unwrap_or(&file.path));
-            self.carry(file, below.to_string_lossy().into_owned(), files);
+            let is_hidden =
+                below.ancestors().take_while(|it| *it != Path::new(target)).any(|it| files.targets.contains(it));
+            match file.info.kind {
+                _ if is_hidden => {}
+                PathKind::Directory(_) => files.mounts.push(directory(&below.to_string_lossy())),
+                PathKind::File(_) | PathKind::Special => {
+                    _ = self.carry(file, below.to_string_lossy().into_owned(), files)
+                }
+            }
         }
     }
 

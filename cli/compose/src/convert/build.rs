@@ -11,6 +11,8 @@ use crate::model::{ComposeService, ServiceBuild, is_remote};
 /// How the image of a service is built.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Build {
+    /// The name of the service in the cluster.
+    pub service: String,
     /// The name of the image in the service's specification.
     pub image: String,
     /// Further names of the image.
@@ -68,7 +70,8 @@ impl Converter<'_> {
         let image =
             given(service.image.clone()).unwrap_or_else(|| format!("{}-{key}:latest", self.stack).to_lowercase());
         let build = self.build(build, &service.platform)?;
-        self.builds.insert(key.to_owned(), Build { image: image.clone(), ..build });
+        self.builds
+            .insert(key.to_owned(), Build { service: self.name(key, "", false)?, image: image.clone(), ..build });
         Ok(image)
     }
 
@@ -109,6 +112,7 @@ impl Converter<'_> {
         let agent =
             |(id, socket): (&String, &String)| if socket.is_empty() { id.clone() } else { format!("{id}={socket}") };
         Ok(Build {
+            service: String::new(),
             image: String::new(),
             tags: build.tags.clone(),
             context: build.context.clone(),

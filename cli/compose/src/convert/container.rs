@@ -11,7 +11,7 @@ use crate::model::{ComposeDuration, ComposeService, ServiceHealthcheck, ServiceL
 
 impl Converter<'_> {
     pub(super) fn container(&mut self, image: String, service: &ComposeService) -> Result<TaskSpecContainerSpec> {
-        let ContainerFiles { mounts, secrets, configs } = self.container_files(service)?;
+        let ContainerFiles { mounts, secrets, configs, .. } = self.container_files(service)?;
         let variable = |(name, value): (&String, &Option<String>)| match value {
             Some(value) => format!("{name}={value}"),
             None => name.clone(),

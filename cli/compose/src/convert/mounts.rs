@@ -1,7 +1,8 @@
 //! What is mounted into the containers of a service: volumes, memory, images, secrets and configs. See [`super::binds`] for files of
 //! the machine.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use skep_common::container::tmpfs_option;
 use skep_model::docker::{
@@ -27,6 +28,8 @@ pub(super) struct ContainerFiles {
     pub(super) mounts: Vec<Mount>,
     pub(super) secrets: Vec<TaskSpecContainerSpecSecrets>,
     pub(super) configs: Vec<TaskSpecContainerSpecConfigs>,
+    /// The paths at which the Compose file mounts something. That hides the content of a directory which is mounted above.
+    pub(super) targets: BTreeSet<PathBuf>,
 }
 
 /// Where a container has a secret or config, and with which permissions.
@@ -63,9 +66,13 @@ impl Converter<'_> {
             for reference in kind.references(service) {
                 let (name, target) =
                     self.reference(kind, reference).map_err(|error| error.below(&format!("{}s", kind.word())))?;
+                files.targets.insert(clean(Path::new(&target.path)));
                 files.add(kind, name, target);
             }
         }
+        let in_memory = service.tmpfs.iter().filter_map(|entry| entry.split(':').next());
+        let targets = service.volumes.iter().map(|mount| mount.target.as_str()).chain(in_memory);
+        files.targets.extend(targets.map(|target| clean(&Path::new("/").join(target))));
         for mount in &service.volumes {
             self.mount(mount, &mut files)?;
         }

@@ -116,11 +116,17 @@ impl DocumentFlags {
         let Converted { mut document, builds, .. } = self.source.read(&self.stack)?;
         for build in &builds {
             line(format!("Building {}", build.image))?;
-            builder::run(client, builder::Args::of_service(build)).await?;
+            let id = builder::run(client, builder::Args::of_service(build)).await?;
+            for service in document.services.iter_mut().filter(|service| service.spec.image() == build.image) {
+                // Several services may build different images under one name.
+                if service.built_image.is_empty() || service.spec.name.as_ref() == Some(&build.service) {
+                    service.built_image.clone_from(&id);
+                }
+            }
         }
         for service in &mut document.services {
             let image = service.spec.image();
-            service.keep_image = self.resolve_image != "always" && builds.iter().all(|build| build.image != image);
+            service.keep_image = self.resolve_image != "always" && service.built_image.is_empty();
             if self.with_registry_auth {
                 service.registry_auth = credentials::for_image(image)?;
             }

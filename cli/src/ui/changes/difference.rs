@@ -57,6 +57,9 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference
         }
         return;
     }
+    if let (Some(old), Some(new), true) = (before.as_array(), after.as_array(), path.ends_with(".Mounts")) {
+        return compare_mounts(path, old, new, found);
+    }
     if let (Some(old), Some(new)) = (texts(before), texts(after))
         && !COMMAND_LINES.iter().any(|end| path.ends_with(end))
     {
@@ -75,6 +78,17 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference
             before: excerpt(&before, std::slice::from_ref(&after)),
             after: excerpt(&after, std::slice::from_ref(&before)),
         });
+    }
+}
+
+/// Compares the fields of mounts with the same target. As whole items they are too long to show what differs.
+fn compare_mounts(path: &str, old: &[Value], new: &[Value], found: &mut Vec<Difference>) {
+    let twin = |all: &[Value], mount: &Value| all.iter().find(|other| other["Target"] == mount["Target"]).cloned();
+    let only = |these: &[Value], others| these.iter().filter(|it| twin(others, it).is_none()).cloned().collect();
+    compare(path, &only(old, new), &Value::Null, found);
+    compare(path, &Value::Null, &only(new, old), found);
+    for (before, after) in old.iter().filter_map(|before| Some((before, twin(new, before)?))) {
+        compare(&format!("{path}[{}]", text(&before["Target"])), before, &after, found);
     }
 }
 

@@ -50,6 +50,9 @@ pub struct DocumentService {
     pub depends_on: Vec<ServiceDependency>,
     /// The service keeps its digest if the name of its image is unchanged.
     pub keep_image: bool,
+    /// The id of the image that the client has built under the name in the spec. The service gets it, also if another build has taken
+    /// the name since. Empty: the name is resolved.
+    pub built_image: String,
     /// No registry resolves the name of the image. The document is refused unless a manager has built, loaded or pulled it.
     pub never_pull: bool,
     /// Credentials for the image's registry, as in the header `X-Registry-Auth`. Empty: the service keeps those that it has.

@@ -16,11 +16,13 @@ use crate::{ApiError, Swarm};
 
 /// How the name of an image is resolved.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct NameLookup {
+pub(crate) struct NameLookup<'a> {
     /// An unchanged name is resolved too.
     pub(crate) again: bool,
     /// No registry is asked, and a name that the managers do not know is an error.
     pub(crate) never_pull: bool,
+    /// The id of the image that was built for this request. Empty: the newest image of the name counts.
+    pub(crate) built_image: &'a str,
 }
 
 /// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied from
@@ -30,7 +32,7 @@ pub(crate) async fn resolve(
     resolver: &dyn ImageResolver,
     spec: &mut v1::ServiceSpec,
     before: Option<&v1::ServiceSpec>,
-    NameLookup { again, never_pull }: NameLookup,
+    NameLookup { again, never_pull, built_image }: NameLookup<'_>,
     headers: &HeaderMap,
 ) -> Result<Option<String>, ApiError> {
     let (auth, credentials) = (registries::auth(headers), registries::credentials(headers)?);
@@ -57,7 +59,9 @@ pub(crate) async fn resolve(
     }
     // Stored credentials are for the registry of the stored name.
     let auth = if same.is_some() { container.registry_auth.as_str() } else { auth };
-    let found = if never_pull && !named {
+    let found = if let Some(digest) = digest_of_build(swarm, &container.image, built_image).await? {
+        Ok(ResolvedImage { digest, registry_failure: None })
+    } else if never_pull && !named {
         Ok(without_registry(resolver, &container.image).await?)
     } else {
         resolver.digest(&container.image, auth).await
@@ -95,6 +99,22 @@ pub(crate) async fn resolve(
     }
     keep_notation(container, before);
     Ok(warning)
+}
+
+/// The digest of the image with this id among those that have had a name. `None`: there is no id, or the managers are too old to
+/// store names.
+async fn digest_of_build(swarm: &Swarm, image: &str, id: &str) -> Result<Option<String>, ApiError> {
+    if id.is_empty() {
+        return Ok(None);
+    }
+    let request = swarm.call(v1::GetRequest { reference: skep_proto::image::tagged_name(image) });
+    let name = swarm.control().await?.get_image_name(request).await?.into_inner();
+    let digest = name.images().find(|known| known.id == id).map(|built| built.digest.clone());
+    if digest.is_none() && name.newest.is_some() {
+        let message = format!("the managers do not know the build {id:.19} of image {image}");
+        return Err(ApiError::bad_request(Hinted::new(message, "deploy again")));
+    }
+    Ok(digest)
 }
 
 async fn without_registry(resolver: &dyn ImageResolver, image: &str) -> Result<ResolvedImage, ApiError> {

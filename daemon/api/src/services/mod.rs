@@ -240,7 +240,7 @@ pub(crate) async fn update(
             _ => current.spec.as_ref(),
         };
         // `resolveImage` is an extension.
-        let lookup = NameLookup { again: params.flag("resolveImage"), never_pull: false };
+        let lookup = NameLookup { again: params.flag("resolveImage"), ..NameLookup::default() };
         warning = service_image::resolve(&swarm, &*resolver, spec, before, lookup, &headers).await?;
     }
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };

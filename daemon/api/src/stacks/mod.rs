@@ -100,7 +100,7 @@ async fn complete(
     swarm: &Swarm,
     resolver: &dyn ImageResolver,
     existing: &BTreeMap<String, v1::ServiceSpec>,
-    DocumentService { spec, depends_on, keep_image, never_pull, registry_auth }: DocumentService,
+    DocumentService { spec, depends_on, keep_image, built_image, never_pull, registry_auth }: DocumentService,
 ) -> Result<(v1::StackService, Vec<String>), ApiError> {
     let name = spec.name.clone().unwrap_or_default();
     let named = |error: ApiError| ApiError::new(error.status, format!("service {name}: {}", error.message));
@@ -114,7 +114,7 @@ async fn complete(
         headers.insert("x-registry-auth", auth.map_err(|_| named(ApiError::bad_request("invalid credentials")))?);
     }
     let of_ports = services::check_ports(swarm, &spec, before).await.map_err(named)?;
-    let lookup = services::image::NameLookup { again: !keep_image, never_pull };
+    let lookup = services::image::NameLookup { again: !keep_image, never_pull, built_image: &built_image };
     let of_image = services::image::resolve(swarm, resolver, &mut spec, before, lookup, &headers).await;
     let warnings = of_ports.into_iter().chain(of_image.map_err(named)?);
     let warnings = warnings.map(|warning| format!("service {name}: {warning}")).collect();

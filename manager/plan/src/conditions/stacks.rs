@@ -9,7 +9,7 @@ use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings};
 use super::{explained, subjects};
-use crate::stack::{StackState, state_of};
+use crate::stack::{StackState, missing_services, state_of};
 
 /// A deployment that takes longer leaves the stack half deployed for too long, even if it makes progress.
 const SLOW_DEPLOYMENT: Duration = Duration::from_mins(30);
@@ -31,6 +31,13 @@ pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
             };
             found.since(since).hint(format!("skep stack wait {name}")).caused_by(obstacle)
         };
+        if let Some(newest) = stack.newest().filter(|newest| newest.is_good() && !stack.removing) {
+            for service in missing_services(state, newest) {
+                let predicate = format!("lacks service {service} of revision {}: it was removed", newest.number);
+                let hint = format!("deploy the stack again, with or without that service: skep stack deploy {name}");
+                findings.add(finding(ConditionKind::HalfDeployed, &predicate).critical().hint(hint));
+            }
+        }
         findings.add(match state_of(stack) {
             StackState::Deployed => continue,
             StackState::Deploying { revision, since } => in_progress(&format!("deploying revision {revision}"), since),

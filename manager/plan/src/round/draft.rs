@@ -42,6 +42,8 @@ pub(crate) struct Draft<'a> {
     /// The state after the decisions so far.
     pub(crate) state: State,
     pub(crate) now: UnixTime,
+    /// When this leader was elected.
+    pub(crate) elected_at: UnixTime,
     changes_cluster: bool,
     networks: BTreeSet<OwnedNetworkId>,
     services: BTreeSet<OwnedServiceId>,
@@ -81,6 +83,7 @@ impl<'a> Draft<'a> {
             base,
             state: base.clone(),
             now,
+            elected_at: UnixTime::EPOCH,
             changes_cluster: false,
             networks: BTreeSet::new(),
             services: BTreeSet::new(),

@@ -123,6 +123,16 @@ pub(super) fn of(state: &State, deployment: &StackDeployment) -> StackRevision {
     content
 }
 
+/// The names of the services that the files of a revision have, and that do not exist.
+pub(crate) fn missing_services(state: &State, deployment: &StackDeployment) -> Vec<String> {
+    let mut missing = Vec::new();
+    for part in deployment.parts.iter().filter_map(|id| state.stack_revision(StackRevisionId::new(id))) {
+        let names = part.services.iter().filter(|wanted| !wanted.is_leftover).map(|wanted| wanted.name());
+        missing.extend(names.filter(|name| service(state, name).is_none()).map(str::to_owned));
+    }
+    missing
+}
+
 /// Splits a content into parts that each fit into a command. They replace what an earlier request has left under their ids.
 pub(super) fn split(state: &State, stack: &str, number: u64, content: StackRevision) -> Vec<StackRevision> {
     let one = StackRevision::default;

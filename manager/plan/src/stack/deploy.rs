@@ -14,9 +14,9 @@ use skep_state::State;
 
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
-use super::takeover::{self, FormerWriter};
+use super::takeover::FormerWriter;
 use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, STALL_TIMEOUT, Verdict, Watch};
-use super::{RoundTimes, content, history};
+use super::{RoundTimes, content, history, jobs};
 use crate::defaults;
 use crate::orchestrate::replaces_tasks;
 use crate::orchestrate::slots::STOP_TIMEOUT;
@@ -106,14 +106,8 @@ fn take_steps(
         if !is_due(service, &verdicts, step.is_changed && !is_rollback)? {
             continue;
         }
-        if let Some(job) = takeover::former_job(&batch.state, goal, service.spec()) {
-            let former = job.name();
-            let waits = format!("job {} waits for the run of job {former}, which is not in the file", step.name);
-            let until = since + timeout.unwrap_or(JOB_TIMEOUT);
-            if until <= times.now {
-                return Err(Halt::Failed(DeploymentFailure::because(format!("{waits}, and that does not end"))));
-            }
-            history::list(&mut deployment.notes, &waits);
+        let job = jobs::before_step(&batch.state, goal, service.spec(), step.is_changed);
+        if let Some(until) = wait_for_job(job.as_deref(), deployment, times)? {
             deadlines.push(until);
             continue;
         }
@@ -132,6 +126,9 @@ fn take_steps(
     check_failures(&work.steps, &verdicts)?;
     if !is_rollback {
         check_ports(deployment, &work.steps, &verdicts)?;
+    }
+    if let Some(until) = wait_for_job(jobs::before_removals(&batch.state, goal).as_deref(), deployment, times)? {
+        return Err(Halt::Waits(Some(until)));
     }
     for object in &work.removals {
         if let Some(stays) = apply::remove(batch, stack, object)? {
@@ -162,6 +159,26 @@ fn applied(service: &Service, is_changed: bool, now: UnixTime) -> StackStep {
         is_changed,
         applied_ns: now.as_ns(),
     }
+}
+
+/// Until when a deployment waits for the run of a job. It fails after that time, and a rollback goes on.
+fn wait_for_job(
+    job: Option<&Service>,
+    deployment: &mut StackDeployment,
+    times: RoundTimes,
+) -> Result<Option<UnixTime>, Halt> {
+    let Some(name) = job.map(Service::name) else { return Ok(None) };
+    let timeout = if deployment.timeout_ns > 0 { duration(deployment.timeout_ns) } else { JOB_TIMEOUT };
+    let until = deployment.started_at().max(times.elected_at) + timeout;
+    if until > times.now {
+        return Ok(Some(until));
+    }
+    let cause = format!("the earlier run of job {name} has not ended within {} s", timeout.as_secs());
+    if deployment.restores == 0 {
+        return Err(Halt::Failed(DeploymentFailure { cause, service: name.to_owned(), task: None }));
+    }
+    history::list(&mut deployment.notes, &format!("{cause}, and is interrupted"));
+    Ok(None)
 }
 
 /// Until when a service waits for the tasks of another one, whose data it gets. Fails after that time. `since`: the earliest

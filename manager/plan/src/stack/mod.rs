@@ -13,6 +13,7 @@ mod content;
 mod deploy;
 mod document;
 mod history;
+mod jobs;
 mod preview;
 mod removal;
 mod request;
@@ -28,7 +29,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, DeploymentResult, Stack, StackObject, StackRevision};
 use skep_state::State;
 
-pub(crate) use content::keeps_version;
+pub(crate) use content::{keeps_version, missing_services};
 pub use removal::remove;
 pub use request::{Prepared, prepare};
 pub use view::{list, view};

@@ -5,11 +5,11 @@ use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{NetworkSpec, Service, ServiceSpec, StackAction, StackChange, StackFile, StackObject, TaskState};
 use skep_state::State;
 
-use super::Error;
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
 use super::content::{self, FileVersion};
 use super::document::MAX_OBJECTS;
+use super::{Error, jobs};
 use crate::orchestrate::{canonical, replaces_tasks, tasks_to_replace};
 use crate::validate;
 
@@ -105,6 +105,15 @@ pub(super) fn run(
             .extend(goal.content.services.iter().filter_map(|service| constraint_note(&after, service.spec())));
     }
     notes.extend_from_slice(&lasting_notes);
+    let is_changed = |name: &str| changes.iter().any(|change| change.kind() == Kind::Service && change.name == name);
+    let steps = goal.content.services.iter();
+    let awaited = steps.filter_map(|it| jobs::before_step(before, goal, it.spec(), is_changed(it.name())));
+    notes.extend(
+        awaited
+            .chain(jobs::before_removals(before, goal))
+            .map(|job| format!("job {0} still runs, and ends first; to interrupt it: skep kill {0}", job.name())),
+    );
+    notes.dedup();
     Ok(Preview { after, changes, unchanged, removals, notes, lasting_notes })
 }
 

@@ -9,9 +9,7 @@ use std::sync::Arc;
 use skep_proto::v1::{Service, ServiceSpec, StackRevision, service_spec::Mode};
 use skep_state::State;
 
-use super::apply::{Goal, runs_once};
 use super::content;
-use crate::nodes::is_lost;
 use crate::orchestrate::handover::{has_writing_task, written};
 use crate::progress;
 
@@ -68,21 +66,6 @@ fn may_wait_for_data(state: &State, revision: &StackRevision, name: &str) -> boo
         open.extend(service.depends_on.iter().map(|it| it.service.as_str()).filter(|other| seen.insert(other)));
     }
     false
-}
-
-/// For a job that the stack does not have yet: a job that the revision lacks, and that still runs. It is usually the same migration
-/// under its former name.
-pub(super) fn former_job(state: &State, goal: Goal<'_>, wanted: &ServiceSpec) -> Option<Arc<Service>> {
-    if goal.is_rollback || !runs_once(wanted) || content::service(state, &wanted.annotations().name).is_some() {
-        return None;
-    }
-    let is_former = |job: &&Arc<Service>| {
-        content::stack_of(job) == Some(goal.stack)
-            && runs_once(job.spec())
-            && goal.spec_of(job.name()).is_none()
-            && state.tasks_of_service(job.id()).any(|task| task.occupies_node() && !is_lost(state, task))
-    };
-    state.services().find(is_former).cloned()
 }
 
 /// Whether a specification asks for tasks that can write to the data.

@@ -1,15 +1,17 @@
 //! Decides whether a service of a deployment works, has failed, or needs more time. Each service gets a final verdict after a
 //! limited time.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::{UnixTime, duration};
-use skep_proto::v1::{Service, ServiceProgress, StackStep, Task, TaskState};
+use skep_proto::v1::{Node, Service, ServiceProgress, ServiceSpec, StackStep, Task, TaskState};
 use skep_state::State;
 
 use super::RoundTimes;
+use crate::nodes::{first_reports_within, is_silent};
 use crate::orchestrate::update_config::config_of;
 use crate::round::slot_key::SlotKey;
 use crate::{defaults, progress};
@@ -24,6 +26,8 @@ const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 pub(super) const JOB_TIMEOUT: Duration = Duration::from_hours(6);
 /// How long a new task may keep all published ports closed after its readiness timeout: enough for most servers that start slowly.
 const PORTS_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long the states of its tasks may follow the first heartbeat of a node that has returned.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// The most tasks without a node that a verdict names.
 const MAX_NAMED: usize = 5;
 
@@ -176,12 +180,14 @@ impl Judge<'_> {
     /// All tasks that have a node are ready, or have ended for good.
     fn settled(&self) -> Option<Verdict> {
         let ServiceProgress { converged, running, completed, wanted, ref unplaced, .. } = self.progress;
-        if !converged && unplaced.is_empty() {
+        if !converged && unplaced.is_empty() || self.nodes_of_new_tasks().any(|node| is_silent(&node)) {
             return None;
         }
         let monitored = self.live().filter(|task| self.watch.is_changed || task.history().short_runs > 0);
         let stable_at = monitored.filter(|task| task.counts_as_running()).map(|task| self.stable_at(task)).max();
-        if let Some(until) = stable_at.filter(|at| *at > self.watch.times.now) {
+        // Tasks stay when only their ports change, and their nodes need time to probe the new ones.
+        let probed_at = self.has_other_ports().then(|| self.watch.since() + defaults::MONITOR);
+        if let Some(until) = stable_at.max(probed_at).max(self.reported_at()).filter(|at| *at > self.watch.times.now) {
             return Some(Verdict::Converging { has_started: true, is_healthy: true, until });
         }
         if let Some(task) = self.live().find(|task| progress::serves_with_error(task)) {
@@ -202,18 +208,47 @@ impl Judge<'_> {
         })
     }
 
+    /// The nodes of the tasks that the deployment has started.
+    fn nodes_of_new_tasks(&self) -> impl Iterator<Item = Arc<Node>> {
+        let new = self.live().filter(|task| self.watch.is_changed && task.meta().created_at() >= self.watch.since());
+        new.filter_map(|task| self.state.node_of(task))
+    }
+
+    /// By when these nodes have reported what happened while they had no leader or no session, for example in a power failure.
+    fn reported_at(&self) -> Option<UnixTime> {
+        let (since, elected_at) = (self.watch.since(), self.watch.times.elected_at);
+        // A node could change its description for ever.
+        let changed_at =
+            self.nodes_of_new_tasks().map(|node| node.meta().updated_at()).max()?.min(since + STALL_TIMEOUT);
+        let after_election = (since < elected_at).then(|| elected_at + first_reports_within(self.state));
+        after_election.max(Some(changed_at + REPORT_DELAY))
+    }
+
     /// The verdict for a service with a task that has opened no port.
     fn without_ports(&self, task: &Task) -> Verdict {
-        let until = self.stable_at(task) + self.watch.timeout.unwrap_or(PORTS_TIMEOUT);
+        let is_kept = self.has_other_ports() && task.meta().created_at() < self.watch.since();
+        let timeout = if is_kept { Duration::ZERO } else { self.watch.timeout.unwrap_or(PORTS_TIMEOUT) };
+        let until = self.stable_at(task) + timeout;
         if self.watch.is_changed && until > self.watch.times.now {
             return Verdict::Converging { has_started: true, is_healthy: true, until };
         }
         let (name, error) = (self.service.name(), &task.status().error);
-        Verdict::Unreachable(DeploymentFailure {
+        let failure = DeploymentFailure {
             cause: format!("service {name} may lose requests in {}: {error}", self.describe(task)),
             service: name.to_owned(),
             task: Some(task.id().to_owned()),
-        })
+        };
+        // A wrong port is then more likely than a slow start.
+        if self.has_other_ports() { Verdict::Failed(failure) } else { Verdict::Unreachable(failure) }
+    }
+
+    /// Whether the deployment has changed the ports of the containers at which requests arrive.
+    fn has_other_ports(&self) -> bool {
+        let targets = |spec: &ServiceSpec| -> BTreeSet<_> {
+            spec.endpoint().ports.iter().map(|port| (port.target_port, port.protocol)).collect()
+        };
+        let previous = self.service.previous_spec.as_ref().filter(|_| self.watch.is_changed);
+        previous.is_some_and(|previous| targets(previous) != targets(self.service.spec()))
     }
 
     /// Waits for the service, unless nothing has happened for too long.
@@ -225,8 +260,8 @@ impl Judge<'_> {
         };
         let start = self.watch.since().max(self.watch.times.elected_at).max(self.service.meta().created_at());
         let timeout = self.stall_timeout();
-        // Restarts in a slot whose failures the policy tolerates would never end.
-        let is_progress = |task: &&Task| task.history().restarts < self.max_failures();
+        // A policy may allow any number of restarts.
+        let is_progress = |task: &&Task| task.history().restarts < MAX_FAILURES;
         let until = self.tasks.iter().copied().filter(is_progress).map(last_event).fold(start, UnixTime::max)
             + timeout
             + self.configured_waits();

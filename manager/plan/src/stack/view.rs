@@ -7,7 +7,7 @@ use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{Stack, StackDeployment, StackFailureLog, StackProgress, StackStep, StackView};
 use skep_state::State;
 
-use super::{Error, content};
+use super::{Error, content, jobs};
 use crate::progress;
 
 /// All stacks by name, each with its newest revision.
@@ -60,7 +60,8 @@ fn progress_of(state: &State, stack: &Stack) -> Vec<StackProgress> {
         let shown = StackProgress { service: step.name.clone(), ..StackProgress::default() };
         if step.applied_ns == 0 {
             let wanted = content.services.iter().find(|service| service.name() == step.name)?;
-            let waits_for: Vec<String> = wanted.depends_on.iter().map(|other| other.service.clone()).collect();
+            let mut waits_for: Vec<String> = wanted.depends_on.iter().map(|other| other.service.clone()).collect();
+            waits_for.extend(jobs::running(state, &stack.id, &step.name).map(|_| "its earlier run".to_owned()));
             return (!waits_for.is_empty()).then_some(StackProgress { waits_for, ..shown });
         }
         let found = progress::of(state, &*content::service(state, &step.name)?);

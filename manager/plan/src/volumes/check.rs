@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use skep_common::Hinted;
+use skep_common::labels::{BACKUP_CONTAINER, BackupPlan};
 use skep_proto::id::{ServiceId, VolumeId};
 use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind, service_spec::Mode};
 use skep_state::State;
@@ -64,6 +65,10 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
             findings.risks.extend(risks);
             findings.warnings.extend(warnings);
         }
+        let of_backups =
+            spec.task().container().mounts.iter().filter_map(|it| backup_note(state, &mounters, consumer, it));
+        findings.notes.extend(of_backups.map(finding));
+        findings.refusals.extend(changed_options(state, consumer).map(finding));
         if !has_data(spec) && !reads_node_files(spec) {
             continue;
         }
@@ -117,6 +122,49 @@ fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<
         }
     }
     notes
+}
+
+/// The mount with the same source in the specification that the service has now.
+fn present_mount(state: &State, consumer: Consumer<'_>, mount: &Mount) -> Option<Mount> {
+    let service = state.service(ServiceId::new(consumer.id))?;
+    service.spec().task().container().mounts.iter().find(|present| present.source == mount.source).cloned()
+}
+
+/// Says that the scheduled backups of a volume end, or that its backups can't work.
+fn backup_note(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, mount: &Mount) -> Option<String> {
+    let plan_of = |mount: &Mount| BackupPlan::parse(&mount.volume.as_ref()?.labels).ok()?;
+    let is_scheduled = |mount: &Mount| plan_of(mount).is_some_and(|plan| plan.schedule.is_some());
+    let name = &mount.source;
+    let users = mounters.followers(name);
+    let ends = !users.is_empty() && !users.iter().any(|user| is_scheduled(user.mount));
+    if ends && present_mount(state, consumer, mount).is_some_and(|present| is_scheduled(&present)) {
+        return Some(format!("the scheduled backups of volume {name} end"));
+    }
+    plan_of(mount).filter(|plan| plan.container.is_empty() && !(plan.before.is_empty() && plan.after.is_empty()))?;
+    let others = users.iter().map(|user| user.consumer);
+    let other =
+        others.filter(|it| !it.spec.is_job() && !consumer.spec.is_job()).find(|it| it.name() != consumer.name())?;
+    Some(format!(
+        "backups of volume {name} fail while {} uses it too; name the service for their commands in {BACKUP_CONTAINER}",
+        other.name()
+    ))
+}
+
+/// Finds an existing volume that would get other driver options. Its node would refuse the new task after the old one has stopped.
+fn changed_options(state: &State, consumer: Consumer<'_>) -> Option<String> {
+    let options =
+        |mount: &Mount| Some(mount.volume.as_ref()?.driver.as_ref()?.options.clone()).filter(|it| !it.is_empty());
+    let service = state.service(ServiceId::new(consumer.id))?;
+    // Only a task that runs shows which options the volume has.
+    let running =
+        state.tasks_of_service(service.id()).find(|task| task.is_ready()).and_then(|task| state.spec_of(task))?;
+    let differs = |new: &&Mount| {
+        let mut present =
+            running.container().mounts.iter().filter(|old| !old.source.is_empty() && old.source == new.source);
+        present.any(|old| options(old).zip(options(new)).is_some_and(|(old, new)| old != new))
+    };
+    let name = &consumer.container().mounts.iter().find(differs)?.source;
+    Some(format!("volume {name} exists with other driver options, and these can't be changed; give it another name"))
 }
 
 /// For a service that begins to run several tasks: the volumes whose data only the tasks on one node will see.

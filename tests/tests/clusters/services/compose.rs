@@ -14,13 +14,18 @@ services:
     pull_policy: never
     entrypoint: []
     environment: { PW: , COUNTRY: NO, T: "Hello {{name}} from {{.Node.Hostname}}" }
-    volumes: [./app.conf:/etc/app.conf, ./site:/www:ro]
+    volumes: [./app.conf:/etc/app.conf, ./site:/www:ro, ./app.conf:/www/hidden]
     links: ["db:database"]
     deploy: { placement: { constraints: [node.hostname==n2] } }
   db:
     build: { dockerfile_inline: "FROM shell\nVOLUME /data\nRUN --mount=type=secret,id=pw cp /run/secrets/pw /index.html", secrets: [pw] }
     container_name: mine
     entrypoint: [httpd, -f]
+    image: built
+    ports: ["8080:80"]
+  later:
+    build: { dockerfile_inline: "FROM shell\nENTRYPOINT []\nCMD sleep 100000" }
+    image: built
 networks: { default: { driver: bridge } }
 secrets: { pw: { environment: PW } }
 "#;
@@ -39,6 +44,8 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
         Ok(fs::set_permissions(path, PermissionsExt::from_mode(mode))?)
     };
     fs::create_dir_all(directory.path().join("site/keys"))?;
+    fs::create_dir_all(directory.path().join("site/empty"))?;
+    write("site/hidden", "below", 0o644)?;
     write("compose.yaml", COMPOSE, 0o644)?;
     write(".env", "PW=s3cret", 0o600)?;
     write("app.conf", "first", 0o644)?;
@@ -64,11 +71,23 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
     prints("echo $PW $COUNTRY $T", "s3cret NO Hello {{name}} from n2")?;
     prints("wget -qO- http://mine/ http://database/", "s3crets3cret")?;
     prints("cat /etc/app.conf /www/keys/key; stat -c ' %a' /www/keys/key", "firstprivate 400")?;
+    prints("cat /www/hidden; ls /www/empty && touch /www/new 2>&1 | grep -o Read-only", "firstRead-only")?;
     deploy(true, &["is unchanged"])?;
 
     write("app.conf", "second", 0o644)?;
     deploy(true, &["shop_app: its tasks are replaced"])?;
     prints("cat /etc/app.conf", "second")?;
+
+    // The task stays when only its port changes.
+    write("compose.override.yaml", "services: { db: { ports: !override ['8080:81'] } }", 0o644)?;
+    deploy(false, &["was rolled back", "accepts no connections"])?;
+    cluster.skep("n1", &["status", "shop"])?;
+    cluster.skep("n1", &["service", "rm", "shop_later"])?;
+    let status = cluster.lab.skep("n1", &["status", "shop"])?;
+    ensure!(
+        !status.status.success() && String::from_utf8_lossy(&status.stdout).contains("lacks service shop_later"),
+        "{status:?}"
+    );
 
     write("compose.override.yaml", "services: { app: { image: unknown } }", 0o644)?;
     deploy(false, &["no manager has image unknown"])?;

@@ -278,6 +278,7 @@ impl InitProcess<'_> {
                 root.make_plain_file(target)?;
             }
         }
+        let mut unwritable = Vec::new();
         for place in isolation::mounts(spec, &files, self.request.filters_devices) {
             let shown = &place.target;
             let io_error = |errno: Errno| Error::Container(format!("mount on {}: {errno}", shown.display()));
@@ -318,8 +319,11 @@ impl InitProcess<'_> {
             if shown == Path::new("/dev") && matches!(place.what, MountKind::New(..)) {
                 devices::create_standard(&tree).map_err(failed("make devices"))?;
             }
+            unwritable.extend(isolation::is_unwritable(spec, shown).then_some(tree));
         }
-        Ok(())
+        // Last, because the mount points of other mounts are created in them.
+        let protect = |tree| set_attributes(tree, libc::MOUNT_ATTR_RDONLY, 0, false);
+        unwritable.iter().try_for_each(protect).map_err(failed("make a directory read-only"))
     }
 
     /// Mounts the container's own cgroups. Version 1 has one directory for each controller.

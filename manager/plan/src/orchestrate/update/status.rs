@@ -6,6 +6,7 @@ use std::time::Duration;
 use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateState, UpdateStatus};
 
 use super::survey::Survey;
+use crate::nodes::first_reports_within;
 use crate::round::draft::Draft;
 use crate::validate;
 
@@ -73,8 +74,13 @@ pub(super) fn fail(draft: &mut Draft<'_>, service: &Arc<Service>, config: &Updat
 /// Ends the update when the last new task has run for the monitoring period.
 pub(super) fn end(draft: &mut Draft<'_>, service: &Service, survey: &Survey, config: &UpdateConfig, end: End) {
     let period = if config.failure_action() == FailureAction::Continue { Duration::ZERO } else { config.monitor() };
-    if survey.last_ready + period > draft.now {
-        return draft.wake_at(survey.last_ready + period);
+    let mut until = survey.last_ready + period;
+    if service.update_status().started_at() < draft.elected_at && !period.is_zero() {
+        // New tasks may have failed while there was no leader.
+        until = until.max(draft.elected_at + first_reports_within(&draft.state));
+    }
+    if until > draft.now {
+        return draft.wake_at(until);
     }
     let (what, count) = (word(end.rollback), end.without_node);
     let lack = format!("no node is suitable for {count} new {}", if count == 1 { "task" } else { "tasks" });

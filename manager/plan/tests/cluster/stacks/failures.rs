@@ -7,7 +7,7 @@ use skep_proto::v1::DependencyCondition::{Completed, Healthy};
 use skep_proto::v1::DeploymentResult::{Deployed, Failed, Replaced, RolledBack};
 use skep_proto::v1::*;
 
-use super::{BROKEN, Shop, after, document, job, request, service, with, with_objects};
+use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
 use crate::world::{SECOND, container, published, scale, task, volume};
 
 const CLOSED: &str = "it accepts no connections";
@@ -226,15 +226,76 @@ fn a_job_runs_again_only_when_its_last_run_has_ended() {
     shop.w.end(&running, TaskState::Complete);
     assert!(shop.finish(2).is_good() && shop.service("renamed").is_some());
 
+    let version = |image| document([service("web", "1"), job("migrate", image)]);
+    let without = DeployStackRequest { prune: true, ..request(document([service("web", "1")])) };
+    for next in [request(version("2")), rollback(0), without] {
+        let mut shop = Shop::new();
+        shop.deploy(version("1"));
+        shop.send(&request(version("endless"))).unwrap();
+        (0..4).for_each(|_| shop.turn(500));
+        let running = shop.w.ready(&shop.id("migrate"));
+        assert!(shop.send(&next).unwrap().notes.concat().contains("job migrate still runs"));
+        (0..20).for_each(|_| shop.turn(500));
+        assert_eq!(shop.w.ready(&shop.id("migrate")), running);
+        shop.w.end(&running[0].id, TaskState::Complete);
+        assert!(shop.finish(3).is_good());
+    }
+
+    // A user's update of the service stops the run, and the next one waits for its end.
     let mut shop = Shop::new();
     shop.send(&request(document([job("migrate", "endless")]))).unwrap();
     (0..3).for_each(|_| shop.turn(500));
-    shop.send(&request(document([job("migrate", "2")]))).unwrap();
-    shop.take_steps();
+    shop.w.update(&shop.id("migrate"), |spec| container(spec).image = "2".into());
     shop.w.settle();
     let tasks = shop.w.tasks(&shop.id("migrate"));
     assert!(tasks.len() == 1 && tasks[0].observed() == TaskState::Running, "{tasks:#?}");
-    assert!(shop.finish(2).is_good());
+}
+
+#[test]
+fn a_rollback_does_not_count_what_has_ended_in_its_former_revision() {
+    for end in [TaskState::Failed, TaskState::Complete] {
+        let once = |spec: &mut ServiceSpec| task(spec).restart.as_mut().unwrap().set_condition(RestartCondition::None);
+        let mut shop = Shop::new();
+        shop.deploy(document([with(service("web", "1"), once)]));
+        shop.w.end(shop.tasks("web").first().unwrap(), end);
+        shop.deploy(document([with(service("web", "2"), once)]));
+        assert!(shop.run(&rollback(0)).is_good(), "{:#?}", shop.stack());
+        assert_eq!((shop.image("web").as_str(), shop.w.ready(&shop.id("web")).len()), ("1", 1));
+    }
+}
+
+#[test]
+fn the_time_in_which_a_node_cannot_report_is_no_proof_that_a_new_task_works() {
+    for (name, loses_leader) in [("web", true), ("new", true), ("web", false), ("new", false)] {
+        let mut shop = Shop::new();
+        shop.deploy(document([service("web", "1")]));
+        shop.send(&request(document([service(name, "2")]))).unwrap();
+        let runs =
+            |shop: &Shop| shop.service(name).is_some_and(|it| skep_plan::progress::of(&shop.w.state, &it).running == 1);
+        shop.until(100, |shop| runs(shop) && shop.image(name) == "2");
+        let task = shop.w.ready(&shop.id(name)).remove(0);
+        if loses_leader {
+            shop.w.now += 60 * SECOND;
+            shop.w.elected_ns = shop.w.now;
+        } else {
+            let worker = shop.w.worker(&task.node_id);
+            (worker.connected, worker.answer) = (false, PortAnswer::Refused);
+        }
+        (0..16).for_each(|_| shop.turn(500));
+        shop.w.worker(&task.node_id).connected = true;
+        shop.turn(500);
+        shop.w.failing_images.insert("2".to_owned());
+        shop.w.fail(&task.id);
+        assert_eq!(shop.finish(2).result(), RolledBack, "{name} {loses_leader}");
+    }
+}
+
+#[test]
+fn the_timeout_ends_a_crash_loop_that_the_restart_policy_allows() {
+    let patient = with(service("web", BROKEN), |spec| task(spec).restart.as_mut().unwrap().max_attempts = 1000);
+    let mut shop = Shop::new();
+    let ended = shop.run(&DeployStackRequest { timeout_ns: 60 * SECOND, ..request(document([patient])) });
+    assert!(ended.result() == Failed && ended.cause.contains("no progress for 60 s"), "{ended:#?}");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use skep_plan::{assignment, volumes};
 use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
 
 use super::*;
+use crate::world::map;
 
 /// A cluster whose managers know volumes as objects.
 fn upgraded(nodes: usize) -> World {
@@ -204,6 +205,29 @@ fn a_plan_says_that_the_same_service_of_another_stack_writes_to_a_directory() {
     ] {
         let found = volumes::check(&w.state, &[&spec]).risks;
         assert_eq!(found.len(), count, "{}: {found:?}", spec.annotations().name);
+    }
+}
+
+#[test]
+fn a_plan_names_backups_that_end_or_fail_and_options_that_cannot_change() {
+    let with = |name, labels: &[(&str, &str)], device: &str| {
+        let mut spec = mounting(name, 1, &["data"]);
+        let driver =
+            Some(Driver { options: map(&[("device", device)]), ..Driver::default() }).filter(|_| !device.is_empty());
+        let options = container(&mut spec).mounts[0].volume.get_or_insert_default();
+        (options.labels, options.driver) = (map(labels), driver);
+        spec
+    };
+    let plan = [("skep.backup.target", "/b"), ("skep.backup.schedule", "0 3 * * *"), ("skep.backup.before", "sync")];
+    for (old, new, expected) in [
+        (with("db", &plan, ""), with("db", &[], ""), "the scheduled backups of volume data end"),
+        (with("db", &plan, ""), with("web", &plan, ""), "fail while db uses it too"),
+        (with("db", &[], "/one"), with("db", &[], "/two"), "exists with other driver options"),
+    ] {
+        let mut w = upgraded(1);
+        w.start("db", old.clone());
+        let says_it = |spec| format!("{:?}", volumes::check(&w.state, &[spec])).contains(expected);
+        assert!(says_it(&new) && !says_it(&old), "{expected}");
     }
 }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use skep_lifecycle::{AfterRun, Command, Desired, Exit, Facts, HealthStatus, Lifecycle, Readiness, Request, Sandbox};
+use skep_lifecycle::{
+    AfterRun, Command, Container, Desired, Exit, Facts, HealthStatus, Lifecycle, Readiness, Request, Sandbox,
+};
 use skep_proto::time::unix_ns;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -337,6 +339,16 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 let accepts = task.ready_within.is_none() || self.steps.is_ready(task, RequiredPorts::All).await;
                 if accepts { Readiness::Ready } else { Readiness::Pending }
             }
+        }
+    }
+
+    /// Probes a ready task again after its service has got other ports, which does not replace it.
+    pub(crate) async fn probe_changed_ports(&self, task: &TaskContainer, facts: &mut Facts) {
+        let was_probed = task.ready_within.is_some() && facts.readiness == Readiness::Ready;
+        let serves = task.desired == Desired::Running && facts.container == Container::Running;
+        if was_probed && serves && !self.steps.is_ready(task, RequiredPorts::Any).await {
+            tracing::warn!("none of the changed published ports accepts connections");
+            facts.readiness = Readiness::TimedOut;
         }
     }
 

@@ -100,12 +100,17 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
             // Before the first report, or else the balancers would remove a task that an earlier daemon has started.
             self.lifecycle.facts.readiness = self.executor.readiness(&task.container).await;
         }
-        let mut pauses = RETRY.build();
+        let (mut pauses, mut probed) = (RETRY.build(), None);
         loop {
             if let Ok(request) = self.requests.try_recv() {
                 self.accept(*request);
             }
             let task = self.read_goal();
+            if let Some(task) = &task
+                && probed.replace(task.container.ready_at.clone()).is_some_and(|old| old != task.container.ready_at)
+            {
+                self.executor.probe_changed_ports(&task.container, &mut self.lifecycle.facts).await;
+            }
             let command = self.lifecycle.next();
             let is_paused = self.executor.entry().run_state.borrow().is_paused;
             if let Some(link) = &mut self.link {
