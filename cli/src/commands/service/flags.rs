@@ -256,7 +256,7 @@ impl CommonFlags {
 
 impl ContainerFlags {
     fn apply(&self, container: &mut TaskSpecContainerSpec) -> Result<()> {
-        set(&mut container.command, self.entrypoint.as_deref().map(words));
+        set(&mut container.command, self.entrypoint.as_deref().map(words).transpose()?);
         set(&mut container.hostname, self.hostname.clone());
         set(&mut container.init, self.init);
         set(&mut container.oom_score_adj, self.oom_score_adj);

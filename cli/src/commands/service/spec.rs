@@ -55,9 +55,9 @@ pub(super) fn signed(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// Splits a command line at white space.
-pub(super) fn words(text: &str) -> Vec<String> {
-    text.split_whitespace().map(str::to_owned).collect()
+/// Splits a command line as a shell does, without expansions.
+pub(super) fn words(text: &str) -> anyhow::Result<Vec<String>> {
+    shlex::split(text).ok_or_else(|| anyhow::anyhow!("invalid command line {text:?}: close its quotation marks"))
 }
 
 /// The name in `NAME=value`.

@@ -124,7 +124,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
 async fn new_spec(client: &Client, args: &Args, mut spec: ServiceSpec) -> Result<ServiceSpec> {
     let container = container_mut(&mut spec);
     set(&mut container.image, args.image.as_deref().map(parse::image));
-    set(&mut container.args, args.args.as_deref().map(words));
+    set(&mut container.args, args.args.as_deref().map(words).transpose()?);
     if args.force {
         let count = spec.task_template.get_or_insert_default().force_update.get_or_insert(0);
         *count = count.wrapping_add(1);

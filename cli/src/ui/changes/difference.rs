@@ -11,6 +11,9 @@ const CONTEXT: usize = 20;
 /// Path suffixes of fields that are command lines. The order of their words matters.
 const COMMAND_LINES: [&str; 3] = [".Args", ".Command", ".Test"];
 
+/// Path suffixes of lists whose items have a path in the container.
+const MOUNTED: [&str; 3] = [".Mounts", ".Configs", ".Secrets"];
+
 /// A value that differs between two specifications.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
@@ -57,7 +60,9 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference
         }
         return;
     }
-    if let (Some(old), Some(new), true) = (before.as_array(), after.as_array(), path.ends_with(".Mounts")) {
+    if let (Some(old), Some(new), true) =
+        (before.as_array(), after.as_array(), MOUNTED.iter().any(|end| path.ends_with(end)))
+    {
         return compare_mounts(path, old, new, found);
     }
     if let (Some(old), Some(new)) = (texts(before), texts(after))
@@ -83,12 +88,13 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference
 
 /// Compares the fields of mounts with the same target. As whole items they are too long to show what differs.
 fn compare_mounts(path: &str, old: &[Value], new: &[Value], found: &mut Vec<Difference>) {
-    let twin = |all: &[Value], mount: &Value| all.iter().find(|other| other["Target"] == mount["Target"]).cloned();
+    let target = |mount: &Value| text(mount.get("Target").unwrap_or(&mount["File"]["Name"]));
+    let twin = |all: &[Value], mount: &Value| all.iter().find(|other| target(other) == target(mount)).cloned();
     let only = |these: &[Value], others| these.iter().filter(|it| twin(others, it).is_none()).cloned().collect();
     compare(path, &only(old, new), &Value::Null, found);
     compare(path, &Value::Null, &only(new, old), found);
     for (before, after) in old.iter().filter_map(|before| Some((before, twin(new, before)?))) {
-        compare(&format!("{path}[{}]", text(&before["Target"])), before, &after, found);
+        compare(&format!("{path}[{}]", target(before)), before, &after, found);
     }
 }
 
