@@ -48,9 +48,10 @@ pub(crate) async fn resolve(
     } else {
         auth.to_owned()
     };
-    let same = before.filter(|before| before.image == container.image);
+    let same = before.filter(|before| is_same_reference(&before.image, &container.image));
     let named = skep_proto::image::digest(container).is_some();
     if let Some(before) = same.filter(|before| named || !(before.image_digest.is_empty() || forced)) {
+        container.image.clone_from(&before.image);
         container.image_digest.clone_from(&before.image_digest);
         return Ok(None);
     }
@@ -160,6 +161,12 @@ fn keep_notation(container: &mut v1::ContainerSpec, before: Option<&v1::Containe
         container.image.clone_from(&before.image);
         container.image_digest.clone_from(&before.image_digest);
     }
+}
+
+/// Whether two texts differ only in their notation. The `docker` client adds `:latest` in each update, also when it scales.
+fn is_same_reference(one: &str, other: &str) -> bool {
+    let parsed = |image| Reference::parse(image).ok().map(Reference::or_latest);
+    one == other || parsed(one).is_some_and(|one| Some(one) == parsed(other))
 }
 
 fn name(image: &str) -> Option<Reference> {

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use skep_tests::{Cluster, eventually, program, shell_archive};
+use skep_tests::{Cluster, docker, eventually, program, shell_archive};
 
 const COMPOSE: &str = r#"
 services:
@@ -72,6 +72,8 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
     prints("wget -qO- http://mine/ http://database/", "s3crets3cret")?;
     prints("cat /etc/app.conf /www/keys/key; stat -c ' %a' /www/keys/key", "firstprivate 400")?;
     prints("cat /www/hidden; ls /www/empty && touch /www/new 2>&1 | grep -o Read-only", "firstRead-only")?;
+    // This client adds `:latest` to the name, which the other service has built last.
+    docker(&cluster.lab, "n1", None, &["service", "scale", "--detach", "shop_db=1"])?;
     deploy(true, &["is unchanged"])?;
 
     write("app.conf", "second", 0o644)?;
