@@ -34,6 +34,8 @@ const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 const JOIN_TIMEOUT: Duration = Duration::from_hours(1);
 /// How long the network attachments of a node's containers are kept while the node is down.
 const ATTACHMENT_TIMEOUT: Duration = Duration::from_hours(24);
+/// How long the states of its tasks may follow the first heartbeat of a node that has returned.
+pub(crate) const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// The resolution of the leader's clock. A timeout has passed when it is exceeded by this much.
 const TICK: Duration = Duration::from_nanos(1);
 /// Time between checks whether the host of a node that never connected has joined as another node.
@@ -320,6 +322,12 @@ pub(crate) fn first_reports_within(state: &State) -> Duration {
 /// Whether a node is slow or disconnected: it keeps its tasks, but does not report their ends.
 pub(crate) fn is_silent(node: &Node) -> bool {
     node_state(node) == NodeState::Disconnected || node_state(node) == NodeState::Ready && machine_answers(node)
+}
+
+/// Whether the node of a task is silent, and may have been so before the task had run for the monitoring period.
+pub(crate) fn is_unconfirmed(state: &State, task: &Task, monitor: Duration) -> bool {
+    let noticed_by = || task.meta().updated_at() + monitor + first_reports_within(state);
+    state.node_of(task).is_some_and(|node| is_silent(&node) && node.meta().updated_at() < noticed_by())
 }
 
 /// Whether the node's containers can't be reached: the node is down, and its host does not answer.

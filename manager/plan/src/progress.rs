@@ -12,7 +12,7 @@ use skep_state::State;
 
 use crate::constraint::Class;
 use crate::images::requests;
-use crate::nodes::node_state;
+use crate::nodes::{is_unconfirmed, node_state};
 use crate::orchestrate::{restart, runs, update, update_config};
 use crate::round::slot_key::SlotKey;
 
@@ -111,6 +111,16 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     if progress.stopped.is_empty() && (!progress.converged || service.is_global()) {
         progress.unplaced = update::unplaced_tasks(state, service, MAX_TASKS);
         progress.converged &= progress.unplaced.is_empty();
+    }
+    let monitor = update_config::config_of(service, false).monitor();
+    let mut new = tasks.iter().filter(|task| task.is_ready() && task.meta().created_ns >= service.revision_ns);
+    if progress.converged
+        && let Some(task) = new.find(|task| is_unconfirmed(state, task, monitor))
+    {
+        let error = "its node does not report whether it still runs".to_owned();
+        progress.tasks =
+            vec![TaskProgress { slot: task.slot.max(1), state: task.status().state, error, name: String::new() }];
+        progress.converged = false;
     }
     progress
 }

@@ -231,7 +231,7 @@ impl<'a> Wait<'a> {
     }
 
     /// Asks for the progress until the node answers.
-    async fn poll(&self) -> Result<Progress> {
+    async fn poll(&mut self) -> Result<Progress> {
         let mut unreachable_since = None;
         loop {
             match self.client.services().progress(&self.service.id).await {
@@ -241,6 +241,8 @@ impl<'a> Wait<'a> {
                         let unknown = format!("the result of the change of service {name} is not known");
                         return Err(anyhow::Error::new(error).context(unknown));
                     }
+                    // Tasks may have failed in the meantime, and their nodes have yet to report that.
+                    self.converged_since = None;
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 progress => return Ok(progress?),

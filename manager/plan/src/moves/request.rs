@@ -71,6 +71,8 @@ pub enum MoveError {
     NoPlace { service: String, node: String, reason: String },
     #[error("{}", Hinted::new(format!("a service has begun to use volume {}, too", .0), "move the volumes again"))]
     Grown(String),
+    #[error("{}", Hinted::new(format!("job {} runs with the volume, and would be interrupted", .0), "try again after its end"))]
+    JobRuns(String),
     #[error("volume {0} is not being moved")]
     NotMoving(String),
     #[error("{}", Hinted::new(format!("volume {volume} belongs to node {node} already"), adopt_hint(volume)))]
@@ -221,6 +223,7 @@ pub(super) fn for_group(state: &State, group: &VolumeGroup, mut record: VolumeMo
         if volumes::is_absent(state, volume) {
             return Err(MoveError::NoCopy { volume: name.clone(), node: node_name(state, &volume.node_id) });
         }
+        require_no_job(state, volume)?;
         record.source_node_id.clone_from(&volume.node_id);
         record.volumes.push(name.clone());
     }
@@ -267,6 +270,7 @@ pub(super) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMo
     }
     let check = || {
         for volume in group.volumes.values() {
+            require_no_job(state, volume)?;
             let tied = VolumeGroup::of(state, mounters, volume.clone())?;
             if let Some(added) = tied.volumes.into_keys().find(|name| !record.volumes.contains(name)) {
                 return Err(MoveError::Grown(added));
@@ -275,6 +279,14 @@ pub(super) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMo
         require_place(state, &group, &record.target_node_id)
     };
     check().err()
+}
+
+/// Refuses to interrupt a job such as a migration. One with a schedule does not count, because it might always be running.
+fn require_no_job(state: &State, volume: &Volume) -> Result<(), MoveError> {
+    let running = volumes::users(state, volume).into_iter().filter(|task| task.job && task.in_service());
+    let mut jobs = running.filter_map(|task| state.service(task.service_id()));
+    jobs.find(|job| state.settings(job).schedule.is_none())
+        .map_or(Ok(()), |job| Err(MoveError::JobRuns(job.name().to_owned())))
 }
 
 fn require_place(state: &State, group: &VolumeGroup, target_id: &str) -> Result<(), MoveError> {

@@ -106,8 +106,8 @@ fn take_steps(
         if !is_due(service, &verdicts, step.is_changed && !is_rollback)? {
             continue;
         }
-        let job = jobs::before_step(&batch.state, goal, service.spec(), step.is_changed);
-        if let Some(until) = wait_for_job(job.as_deref(), deployment, times)? {
+        let job = jobs::before_change(&batch.state, goal, service.spec(), deployment.started_at());
+        if let Some(until) = wait_for_job(job.as_deref().filter(|_| step.is_changed), deployment, times)? {
             deadlines.push(until);
             continue;
         }

@@ -3,22 +3,32 @@
 use std::sync::Arc;
 
 use skep_proto::id::StackId;
-use skep_proto::v1::{Service, ServiceSpec, StackObjectKind, Task, TaskState};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Service, ServiceSpec, StackObjectKind, TaskState};
 use skep_state::State;
 
 use super::apply::{Goal, runs_once};
 use super::content;
 use crate::nodes::is_lost;
 
-/// The job for whose run the step of a service waits. `is_changed`: the deployment changes the service.
-pub(super) fn before_step(
+/// The job for whose run the change of a service waits. `started`: when the deployment began.
+pub(super) fn before_change(
     state: &State,
     goal: Goal<'_>,
     wanted: &ServiceSpec,
-    is_changed: bool,
+    started: UnixTime,
 ) -> Option<Arc<Service>> {
-    let own = running(state, goal.stack, &wanted.annotations().name).filter(|_| is_changed);
-    own.or_else(|| former_job(state, goal, wanted))
+    let name = &wanted.annotations().name;
+    let Some(present) = content::service(state, name) else { return former_job(state, goal, wanted) };
+    // A migration also ends when its database restarts. Files often lack that dependency.
+    let has_data = !present.is_job() && present.spec().task().container().exclusive_mounts().next().is_some();
+    let needs_it = |job: &Service| {
+        let listed = goal.content.services.iter().filter(|service| service.name() == job.name());
+        has_data || listed.flat_map(|job| &job.depends_on).any(|dependency| dependency.service == *name)
+    };
+    let members = state.services().filter(|service| service.is_job() && content::stack_of(service) == Some(goal.stack));
+    let mut affected = members.filter(|job| job.id == present.id || job.spec_ns < started.as_ns() && needs_it(job));
+    affected.find_map(|job| running(state, goal.stack, job.name()))
 }
 
 /// A job for whose run the removals wait.
@@ -32,15 +42,18 @@ pub(super) fn running(state: &State, stack: &str, name: &str) -> Option<Arc<Serv
     let job = content::service(state, name).filter(|service| runs_once(service.spec()))?;
     let stack = state.stack(StackId::new(stack)).unwrap_or_default();
     let has_failed = stack.deployments.iter().any(|it| it.failed_service == name && it.ended_ns >= job.spec_ns);
-    let runs = |task: &Arc<Task>| task.in_service() && task.observed() == TaskState::Running && !is_lost(state, task);
-    let is_running = !has_failed && state.tasks_of_service(job.id()).any(runs);
+    let tasks = || state.tasks_of_service(job.id()).filter(|task| job.is_in_run(task));
+    // The task that runs may be on a node that is cut off, while its successor waits.
+    let is_running = !has_failed
+        && tasks().any(|task| task.in_service() && !task.observed().is_terminal())
+        && tasks().any(|task| task.observed() == TaskState::Running);
     is_running.then_some(job)
 }
 
 /// For a job that the stack does not have yet: a job that the revision lacks, and that still runs. It is usually the same migration
 /// under its former name.
 fn former_job(state: &State, goal: Goal<'_>, wanted: &ServiceSpec) -> Option<Arc<Service>> {
-    if goal.is_rollback || !runs_once(wanted) || content::service(state, &wanted.annotations().name).is_some() {
+    if goal.is_rollback || !runs_once(wanted) {
         return None;
     }
     let is_former = |job: &&Arc<Service>| {

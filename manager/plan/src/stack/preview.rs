@@ -1,5 +1,7 @@
 //! The dry run: takes all steps of a deployment on a copy of the state, and describes what differs afterwards.
 
+use std::collections::BTreeSet;
+
 use skep_proto::time::UnixTime;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{NetworkSpec, Service, ServiceSpec, StackAction, StackChange, StackFile, StackObject, TaskState};
@@ -10,6 +12,7 @@ use super::batch::{StepBatch, Stop};
 use super::content::{self, FileVersion};
 use super::document::MAX_OBJECTS;
 use super::{Error, jobs};
+use crate::allocate::is_mesh;
 use crate::orchestrate::{canonical, replaces_tasks, tasks_to_replace};
 use crate::validate;
 
@@ -105,15 +108,8 @@ pub(super) fn run(
             .extend(goal.content.services.iter().filter_map(|service| constraint_note(&after, service.spec())));
     }
     notes.extend_from_slice(&lasting_notes);
-    let is_changed = |name: &str| changes.iter().any(|change| change.kind() == Kind::Service && change.name == name);
-    let steps = goal.content.services.iter();
-    let awaited = steps.filter_map(|it| jobs::before_step(before, goal, it.spec(), is_changed(it.name())));
-    notes.extend(
-        awaited
-            .chain(jobs::before_removals(before, goal))
-            .map(|job| format!("job {0} still runs, and ends first; to interrupt it: skep kill {0}", job.name())),
-    );
-    notes.dedup();
+    notes.extend(awaited_jobs(before, goal, &changes, now));
+    notes.extend(changes.iter().filter_map(port_note));
     Ok(Preview { after, changes, unchanged, removals, notes, lasting_notes })
 }
 
@@ -222,4 +218,33 @@ fn constraint_note(after: &State, wanted: &ServiceSpec) -> Option<String> {
     (service.spec().task().placement().constraints != wanted.task().placement().constraints).then(|| {
         format!("service {} keeps its constraints: the former ones exclude the node of its data", service.name())
     })
+}
+
+/// Names the jobs for whose runs the deployment waits.
+fn awaited_jobs(before: &State, goal: Goal<'_>, changes: &[StackChange], now: UnixTime) -> BTreeSet<String> {
+    let changed = changes.iter().filter(|change| change.kind() == Kind::Service);
+    let awaited = changed.filter_map(|change| jobs::before_change(before, goal, goal.spec_of(&change.name)?, now));
+    let notes = awaited.chain(jobs::before_removals(before, goal)).map(|job| {
+        let (name, slot) = (job.name(), if job.is_global() { "NODE" } else { "1" });
+        format!("job {name} still runs, and ends first; to interrupt it: skep kill {name}.{slot}")
+    });
+    notes.collect()
+}
+
+/// Says that a published port leads to another port of the containers before their update has ended.
+fn port_note(change: &StackChange) -> Option<String> {
+    let (old, new) = (change.before.as_ref()?.endpoint(), change.after.as_ref()?.endpoint());
+    let moved = new
+        .ports
+        .iter()
+        .filter(|port| change.replaces_tasks && is_mesh(port) && port.published_port != 0)
+        .find(|port| {
+            let mut former =
+                old.ports.iter().filter(|it| (it.published_port, it.protocol) == (port.published_port, port.protocol));
+            former.any(|former| former.target_port != port.target_port)
+        })?;
+    let (name, published, target) = (&change.name, moved.published_port, moved.target_port);
+    Some(format!(
+        "service {name}: port {published} leads to {target} at once; requests fail at old tasks that do not listen there"
+    ))
 }

@@ -11,7 +11,7 @@ use skep_proto::v1::{Node, Service, ServiceProgress, ServiceSpec, StackStep, Tas
 use skep_state::State;
 
 use super::RoundTimes;
-use crate::nodes::{first_reports_within, is_silent};
+use crate::nodes::{REPORT_DELAY, first_reports_within, is_silent};
 use crate::orchestrate::update_config::config_of;
 use crate::round::slot_key::SlotKey;
 use crate::{defaults, progress};
@@ -26,8 +26,6 @@ const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 pub(super) const JOB_TIMEOUT: Duration = Duration::from_hours(6);
 /// How long a new task may keep all published ports closed after its readiness timeout: enough for most servers that start slowly.
 const PORTS_TIMEOUT: Duration = Duration::from_mins(1);
-/// How long the states of its tasks may follow the first heartbeat of a node that has returned.
-const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// The most tasks without a node that a verdict names.
 const MAX_NAMED: usize = 5;
 
@@ -275,6 +273,10 @@ impl Judge<'_> {
         }
         let (name, ServiceProgress { running, wanted, .. }) = (self.service.name(), &self.progress);
         let stuck = self.live().find(|task| !task.counts_as_running() || self.service.is_job());
+        if stuck.is_some_and(|task| task.history().restarts >= MAX_FAILURES) {
+            let what = format!("has made no progress for {} s", timeout.as_secs());
+            return Verdict::Failed(self.failure(&what, "its tasks fail again and again"));
+        }
         let details = match stuck {
             Some(task) => {
                 let error = Some(&task.status().error).filter(|error| !error.is_empty());

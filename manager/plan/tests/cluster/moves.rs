@@ -415,3 +415,15 @@ fn a_drain_with_moves_stops_no_task_whose_data_has_arrived_since() {
     }
     assert_eq!((phase(&w), w.ready("late").len()), (MovePhase::Done, 1));
 }
+
+#[test]
+fn a_move_interrupts_no_job() {
+    let mut w = world();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    let mode = Some(service_spec::Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 }));
+    w.start("migrate", ServiceSpec { mode, ..mounting("migrate", &["data"]) });
+    let running = w.ready("migrate");
+    run_until(&mut w, MovePhase::Failed);
+    assert_eq!(start(&mut w, "node1", MoveMode::Copy), Err(MoveError::JobRuns("migrate".into())));
+    assert_eq!(w.ready("migrate"), running);
+}

@@ -3,12 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateState, UpdateStatus};
 
 use super::survey::Survey;
-use crate::nodes::first_reports_within;
+use crate::nodes::{REPORT_DELAY, first_reports_within, is_unconfirmed};
 use crate::round::draft::Draft;
 use crate::validate;
+
+/// How long an update waits for the reports of a node. A node can stay slow for ever.
+const SILENCE_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// How an update ends that has nothing more to replace.
 #[derive(Debug, Clone, Copy)]
@@ -74,11 +78,7 @@ pub(super) fn fail(draft: &mut Draft<'_>, service: &Arc<Service>, config: &Updat
 /// Ends the update when the last new task has run for the monitoring period.
 pub(super) fn end(draft: &mut Draft<'_>, service: &Service, survey: &Survey, config: &UpdateConfig, end: End) {
     let period = if config.failure_action() == FailureAction::Continue { Duration::ZERO } else { config.monitor() };
-    let mut until = survey.last_ready + period;
-    if service.update_status().started_at() < draft.elected_at && !period.is_zero() {
-        // New tasks may have failed while there was no leader.
-        until = until.max(draft.elected_at + first_reports_within(&draft.state));
-    }
+    let until = (survey.last_ready + period).max(reported_at(draft, service, period).unwrap_or_default());
     if until > draft.now {
         return draft.wake_at(until);
     }
@@ -92,6 +92,23 @@ pub(super) fn end(draft: &mut Draft<'_>, service: &Service, survey: &Survey, con
     };
     let (started_ns, completed_ns) = (service.update_status().started_ns, draft.now.as_ns());
     put(draft, service, UpdateStatus { state: state.into(), started_ns, completed_ns, message });
+}
+
+/// By when the nodes have reported the new tasks that failed while there was no leader or no session.
+fn reported_at(draft: &Draft<'_>, service: &Service, period: Duration) -> Option<UnixTime> {
+    if period.is_zero() {
+        return None;
+    }
+    let (state, started) = (&draft.state, service.update_status().started_at());
+    let new =
+        state.tasks_of_service(service.id()).filter(|task| task.is_ready() && task.meta().created_at() >= started);
+    let of_nodes = new.filter_map(|task| {
+        let ready_at = task.meta().updated_at();
+        let changed_at =
+            if is_unconfirmed(state, task, period) { draft.now } else { state.node_of(task)?.meta().updated_at() };
+        (changed_at > ready_at).then(|| (changed_at + REPORT_DELAY).min(ready_at + period + SILENCE_TIMEOUT))
+    });
+    of_nodes.max().max((started < draft.elected_at).then(|| draft.elected_at + first_reports_within(state)))
 }
 
 fn word(rollback: bool) -> &'static str {

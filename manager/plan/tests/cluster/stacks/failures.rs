@@ -226,17 +226,18 @@ fn a_job_runs_again_only_when_its_last_run_has_ended() {
     shop.w.end(&running, TaskState::Complete);
     assert!(shop.finish(2).is_good() && shop.service("renamed").is_some());
 
-    let version = |image| document([service("web", "1"), job("migrate", image)]);
-    let without = DeployStackRequest { prune: true, ..request(document([service("web", "1")])) };
+    let version = |image| document([service("web", image), after(job("migrate", image), "web", Healthy)]);
+    let without = DeployStackRequest { prune: true, ..request(document([service("web", "endless")])) };
     for next in [request(version("2")), rollback(0), without] {
         let mut shop = Shop::new();
         shop.deploy(version("1"));
         shop.send(&request(version("endless"))).unwrap();
-        (0..4).for_each(|_| shop.turn(500));
+        shop.until(500, |shop| !shop.w.ready(&shop.id("migrate")).is_empty());
         let running = shop.w.ready(&shop.id("migrate"));
         assert!(shop.send(&next).unwrap().notes.concat().contains("job migrate still runs"));
         (0..20).for_each(|_| shop.turn(500));
         assert_eq!(shop.w.ready(&shop.id("migrate")), running);
+        assert_eq!(shop.image("web"), "endless", "the job has lost what it depends on");
         shop.w.end(&running[0].id, TaskState::Complete);
         assert!(shop.finish(3).is_good());
     }
@@ -282,8 +283,11 @@ fn the_time_in_which_a_node_cannot_report_is_no_proof_that_a_new_task_works() {
             (worker.connected, worker.answer) = (false, PortAnswer::Refused);
         }
         (0..16).for_each(|_| shop.turn(500));
+        let converged = skep_plan::progress::of(&shop.w.state, &shop.service(name).unwrap()).converged;
+        assert!(loses_leader || !converged, "{name}");
         shop.w.worker(&task.node_id).connected = true;
         shop.turn(500);
+        assert_ne!(shop.service(name).unwrap().update_status().state(), UpdateState::Completed);
         shop.w.failing_images.insert("2".to_owned());
         shop.w.fail(&task.id);
         assert_eq!(shop.finish(2).result(), RolledBack, "{name} {loses_leader}");
