@@ -93,6 +93,10 @@ impl Changes<'_> {
             self.node(old.as_deref(), new.as_deref());
             nodes.extend(new.iter().map(|n| n.id().to_owned()));
         }
+        let stacks = difference.stacks.iter().flat_map(|(old, new)| old.iter().chain(new));
+        nodes.extend(
+            stacks.flat_map(|stack| requests::handovers(stack)).map(|handover| handover.node_id.as_str().into()),
+        );
         nodes.extend(crate::volumes::affected_nodes(self.new, difference));
         for (old, new) in &difference.networks {
             if let (Some(old), Some(new)) = (old, new) {

@@ -1,19 +1,24 @@
 //! The requests by which updates make nodes get images before they have a task with them, and the nodes' answers.
 //!
 //! An update stores the node of each next task in `Service.preparation`. That node finds a request in its assignments, and answers
-//! in its facts. The scheduler then gives it the task.
+//! in its facts. The scheduler then gives it the task. A deployment stores such a request in the step of a service that takes over data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::v1::{
-    ImageAnswer, ImageRequest, Node, Service, SuccessorPlace, Task, TaskState, UpdatePreparation, UpdateState,
+    HandoverPreparation, ImageAnswer, ImageRequest, Node, Service, Stack, SuccessorPlace, Task, TaskState,
+    UpdatePreparation, UpdateState,
 };
 use skep_state::State;
 
 use crate::cluster::wire_version::APPLICATIONS;
 use crate::round::slot_key::{SlotKey, tasks_in};
+
+/// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
+pub(crate) const IMAGE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Whether the program of a node follows requests and keeps copies.
 pub(crate) fn gets_images(node: &Node) -> bool {
@@ -39,12 +44,27 @@ pub(crate) fn of_node(state: &State, node_id: &NodeId) -> Vec<ImageRequest> {
             images: skep_proto::image::all(service.spec().task().container()),
         })
     };
-    state.preparing_services().filter_map(request).collect()
+    let of_stacks =
+        state.stacks().flat_map(|stack| handovers(stack)).filter(|handover| handover.node_id == node_id.as_str());
+    state
+        .preparing_services()
+        .filter_map(request)
+        .chain(of_stacks.filter_map(|handover| handover.request.clone()))
+        .collect()
+}
+
+/// The requests of the deployment that is in progress.
+pub(crate) fn handovers(stack: &Stack) -> impl Iterator<Item = &HandoverPreparation> {
+    stack.deploying().into_iter().flat_map(|_| &stack.work().steps).filter_map(|step| step.preparation.as_ref())
 }
 
 /// The answer of a node to the request of a service's update. An answer to an earlier update does not count.
 pub(crate) fn answer(state: &State, service: &Service, node_id: &NodeId) -> Option<ImageAnswer> {
-    let id = request_id(service, preparation(service)?);
+    answer_to(state, &request_id(service, preparation(service)?), node_id)
+}
+
+/// The answer of a node to the request with this id.
+pub(crate) fn answer_to(state: &State, id: &str, node_id: &NodeId) -> Option<ImageAnswer> {
     let facts = state.node_facts(NodeFactsId::new(node_id.as_str()))?;
     facts.images.iter().find(|answer| answer.request_id == id).cloned()
 }

@@ -208,15 +208,11 @@ impl Goal<'_> {
 
     /// Stops the services whose data a specification takes over. Returns one whose tasks have not stopped yet.
     pub(super) fn free_data(&self, batch: &mut StepBatch, wanted: &ServiceSpec) -> Result<Option<FormerWriter>, Stop> {
-        let is_leaving = |service: &Service| service.removing || self.removals.contains(&service_object(service));
-        let gives_up = |service: &Service, data: &str| {
-            is_leaving(service) || self.spec_of(service.name()).is_some_and(|later| !writes(later, data))
-        };
-        let writers = takeover::former_writers(&batch.state, self.stack, wanted, gives_up);
+        let writers = self.former_writers(&batch.state, wanted);
         for FormerWriter { service, data } in writers.iter().filter(|writer| !writer.service.removing) {
             let mut next = service.as_ref().clone();
             // A migration must not be interrupted.
-            if is_leaving(service) && (self.is_rollback || !runs_once(service.spec())) {
+            if self.is_leaving(service) && (self.is_rollback || !runs_once(service.spec())) {
                 next.removing = true;
             } else if takeover::is_writer(service, data) && takeover::has_to_yield(&batch.state, self.content, service)
             {
@@ -227,6 +223,17 @@ impl Goal<'_> {
             put(batch, next)?;
         }
         Ok(writers.into_iter().next())
+    }
+
+    /// The services whose data a specification takes over.
+    pub(super) fn former_writers(&self, state: &State, wanted: &ServiceSpec) -> Vec<FormerWriter> {
+        takeover::former_writers(state, self.stack, wanted, |service, data| {
+            self.is_leaving(service) || self.spec_of(service.name()).is_some_and(|later| !writes(later, data))
+        })
+    }
+
+    fn is_leaving(&self, service: &Service) -> bool {
+        service.removing || self.removals.contains(&service_object(service))
     }
 
     pub(super) fn spec_of(&self, service: &str) -> Option<&ServiceSpec> {

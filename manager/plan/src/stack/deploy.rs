@@ -7,8 +7,8 @@ use skep_proto::id::ServiceId;
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    DependencyCondition, DeploymentResult, Service, Stack, StackDeployment, StackObject, StackService, StackStep,
-    StackWork,
+    DependencyCondition, DeploymentResult, HandoverPreparation, ImageRequest, Node, Service, ServiceSpec, Stack,
+    StackDeployment, StackObject, StackService, StackStep, StackWork,
 };
 use skep_state::State;
 
@@ -18,6 +18,7 @@ use super::takeover::FormerWriter;
 use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, STALL_TIMEOUT, Verdict, Watch};
 use super::{RoundTimes, content, history, jobs};
 use crate::defaults;
+use crate::images::requests;
 use crate::orchestrate::replaces_tasks;
 use crate::orchestrate::slots::STOP_TIMEOUT;
 
@@ -111,6 +112,14 @@ fn take_steps(
             deadlines.push(until);
             continue;
         }
+        let node =
+            goal.former_writers(&batch.state, service.spec()).iter().find_map(|writer| writer.node(&batch.state));
+        if let Some(node) = node.filter(|node| requests::gets_images(node))
+            && let Some(until) = wait_for_images(&batch.state, step, service.spec(), &node, timeout, times)?
+        {
+            deadlines.push(until);
+            continue;
+        }
         if let Some(writer) = goal.free_data(batch, service.spec())? {
             deadlines.push(wait_for_writer(&batch.state, &step.name, &writer, timeout, since, times.now)?);
             continue;
@@ -158,6 +167,7 @@ fn applied(service: &Service, is_changed: bool, now: UnixTime) -> StackStep {
         service_revision: service.revision,
         is_changed,
         applied_ns: now.as_ns(),
+        preparation: None,
     }
 }
 
@@ -179,6 +189,32 @@ fn wait_for_job(
     }
     history::list(&mut deployment.notes, &format!("{cause}, and is interrupted"));
     Ok(None)
+}
+
+/// Asks a node to get the images of a service that takes over data there. Returns until when the former writer goes on running.
+fn wait_for_images(
+    state: &State,
+    step: &mut StackStep,
+    wanted: &ServiceSpec,
+    node: &Node,
+    timeout: Option<Duration>,
+    times: RoundTimes,
+) -> Result<Option<UnixTime>, Halt> {
+    let stored = step.preparation.take().filter(|stored| stored.node_id == node.id);
+    let requested_ns = stored.map_or(times.now.as_ns(), |stored| stored.requested_ns);
+    let id = format!("{}/{requested_ns}", step.name);
+    let until = UnixTime::from_ns(requested_ns).max(times.elected_at) + timeout.unwrap_or(requests::IMAGE_TIMEOUT);
+    let answer = requests::answer_to(state, &id, node.id());
+    let request = Some(ImageRequest { id, images: skep_proto::image::all(wanted.task().container()) });
+    step.preparation = Some(HandoverPreparation { node_id: node.id.clone(), request, requested_ns });
+    let reason = match answer {
+        Some(answer) if answer.error.is_empty() => return Ok(None),
+        Some(answer) => answer.error,
+        None if until > times.now => return Ok(Some(until)),
+        None => "it did not arrive in time".to_owned(),
+    };
+    let cause = format!("node {} does not get the image of service {}: {reason}", node.name(), step.name);
+    Err(Halt::Failed(DeploymentFailure::because(cause)))
 }
 
 /// Until when a service waits for the tasks of another one, whose data it gets. Fails after that time. `since`: the earliest

@@ -45,6 +45,7 @@ pub(super) fn start(
             service_revision: existing.revision,
             is_changed: preview.changes_service(name) || is_unproven(name),
             applied_ns: 0,
+            preparation: None,
         }
     });
     let work = StackWork { has_objects: false, steps: steps.collect(), removals: preview.removals.clone(), skipped };

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::v1::{Service, ServiceSpec, StackRevision, service_spec::Mode};
+use skep_proto::v1::{Node, Service, ServiceSpec, StackRevision, service_spec::Mode};
 use skep_state::State;
 
 use super::content;
@@ -18,6 +18,14 @@ pub(super) struct FormerWriter {
     pub(super) service: Arc<Service>,
     /// The name of the volume, or the path of the bind mount.
     pub(super) data: String,
+}
+
+impl FormerWriter {
+    /// The node of its only replica, if that serves. The next writer runs there, too.
+    pub(super) fn node(&self, state: &State) -> Option<Arc<Node>> {
+        let serves = !self.service.removing && replicas(self.service.spec()) == Some(1);
+        state.node_of(state.tasks_of_service(self.service.id()).find(|task| serves && task.is_ready())?)
+    }
 }
 
 /// The services of a stack that write to data which `wanted` adds to its service. `gives_up`: the revision takes that data from the

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use skep_common::phrases::DUE_TO_MISSING_IMAGE;
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, TaskId};
@@ -17,15 +16,13 @@ use skep_state::State;
 
 use crate::allocate::{self, Pools, host_ports};
 use crate::cluster::wire_version::has_applications;
+use crate::images::requests::IMAGE_TIMEOUT;
 use crate::images::{self, requests};
 use crate::nodes::node_state;
 use crate::orchestrate::slots::{Slot, create_task};
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 use crate::schedule;
-
-/// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
-const IMAGE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Why nodes do not get the images of an update. The texts continue "update paused".
 #[derive(Debug, Default)]

@@ -295,6 +295,25 @@ fn the_time_in_which_a_node_cannot_report_is_no_proof_that_a_new_task_works() {
 }
 
 #[test]
+fn a_renamed_service_with_a_volume_runs_until_its_node_has_the_next_image() {
+    let db = |name, image| document([with(service(name, image), |spec| container(spec).mounts = vec![volume("data")])]);
+    for arrives in [true, false] {
+        let mut shop = Shop::new();
+        shop.deploy(db("old", "1"));
+        shop.w.set_wire_versions(skep_proto::formats::WIRE, skep_proto::formats::WIRE);
+        let old = shop.tasks("old");
+        shop.w.endless_images.insert("2".to_owned());
+        shop.send(&DeployStackRequest { prune: true, ..request(db("new", "2")) }).unwrap();
+        (0..20).for_each(|_| shop.turn(500));
+        assert_eq!(shop.tasks("old"), old);
+        let image = std::mem::take(&mut shop.w.endless_images);
+        shop.w.missing_images.extend(image.into_iter().filter(|_| !arrives));
+        let ended = shop.finish(2);
+        assert!(ended.is_good() == arrives && (arrives || shop.tasks("old") == old), "{ended:#?}");
+    }
+}
+
+#[test]
 fn the_timeout_ends_a_crash_loop_that_the_restart_policy_allows() {
     let patient = with(service("web", BROKEN), |spec| task(spec).restart.as_mut().unwrap().max_attempts = 1000);
     let mut shop = Shop::new();
