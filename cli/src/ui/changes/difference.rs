@@ -77,7 +77,9 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference
         return;
     }
     if before != after {
-        let (before, after) = (text(before), text(after));
+        let octal =
+            |value: &Value| value.as_u64().filter(|_| path.ends_with(".Mode")).map(|mode| format!("{mode:04o}"));
+        let [before, after] = [before, after].map(|value| octal(value).unwrap_or_else(|| text(value)));
         found.push(Difference {
             path: path.to_owned(),
             before: excerpt(&before, std::slice::from_ref(&after)),

@@ -78,6 +78,9 @@ fn take_steps(
         let service = state.service(ServiceId::new(&step.service_id)).unwrap_or_default();
         verdict::of(state, &service, Watch::of_step(step, timeout, times))
     };
+    for note in jobs::failed_runs(&batch.state, stack, deployment.started_at()) {
+        history::list(&mut deployment.notes, &note);
+    }
     let mut verdicts = BTreeMap::new();
     for step in &mut work.steps {
         notice_changes(&batch.state, step, &mut deployment.notes)?;

@@ -1,10 +1,11 @@
 //! Keeps deployments and rollbacks from interrupting a job that runs: half of a migration can damage a database.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, ServiceSpec, StackObjectKind, TaskState};
+use skep_proto::v1::{Service, ServiceSpec, StackObjectKind, StackRevision, TaskState};
 use skep_state::State;
 
 use super::apply::{Goal, runs_once};
@@ -22,13 +23,40 @@ pub(super) fn before_change(
     let Some(present) = content::service(state, name) else { return former_job(state, goal, wanted) };
     // A migration also ends when its database restarts. Files often lack that dependency.
     let has_data = !present.is_job() && present.spec().task().container().exclusive_mounts().next().is_some();
-    let needs_it = |job: &Service| {
-        let listed = goal.content.services.iter().filter(|service| service.name() == job.name());
-        has_data || listed.flat_map(|job| &job.depends_on).any(|dependency| dependency.service == *name)
-    };
-    let members = state.services().filter(|service| service.is_job() && content::stack_of(service) == Some(goal.stack));
-    let mut affected = members.filter(|job| job.id == present.id || job.spec_ns < started.as_ns() && needs_it(job));
-    affected.find_map(|job| running(state, goal.stack, job.name()))
+    let needs_it = |job: &Service| has_data || dependencies(state, goal, job.name()).contains(name);
+    let mut running = of_stack(state, goal.stack).filter_map(|job| running(state, goal.stack, job.name()));
+    running.find(|job| job.id == present.id || job.spec_ns < started.as_ns() && needs_it(job))
+}
+
+/// The direct and indirect dependencies of a job, by the newest revision that has it.
+fn dependencies(state: &State, goal: Goal<'_>, job: &str) -> BTreeSet<String> {
+    let stack = state.stack(StackId::new(goal.stack)).unwrap_or_default();
+    let stored = stack.deployments.iter().map(|deployment| content::of(state, deployment));
+    let has_job = |revision: &StackRevision| revision.services.iter().any(|it| it.name() == job && !it.is_leftover);
+    let revision = std::iter::once(goal.content.clone()).chain(stored).find(has_job).unwrap_or_default();
+    // Each service of a revision comes after its dependencies.
+    let mut found = BTreeSet::new();
+    for service in revision.services.iter().rev() {
+        if service.name() == job || found.contains(service.name()) {
+            found.extend(service.depends_on.iter().map(|dependency| dependency.service.clone()));
+        }
+    }
+    found
+}
+
+/// Describes the runs that began before a deployment, and have failed during it. Their own deployment has ended, and can't say so.
+pub(super) fn failed_runs(state: &State, stack: &str, started: UnixTime) -> Vec<String> {
+    let earlier = of_stack(state, stack).filter(|job| job.spec_ns < started.as_ns());
+    let notes = earlier.filter_map(|job| {
+        let failed =
+            state.failed_tasks(job.id()).find(|task| job.is_in_run(task) && task.meta().updated_at() > started)?;
+        Some(format!("the earlier run of job {} has failed: {}", job.name(), failed.status().error))
+    });
+    notes.collect()
+}
+
+fn of_stack<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a Arc<Service>> {
+    state.services().filter(move |service| runs_once(service.spec()) && content::stack_of(service) == Some(stack))
 }
 
 /// A job for whose run the removals wait.
@@ -43,10 +71,10 @@ pub(super) fn running(state: &State, stack: &str, name: &str) -> Option<Arc<Serv
     let stack = state.stack(StackId::new(stack)).unwrap_or_default();
     let has_failed = stack.deployments.iter().any(|it| it.failed_service == name && it.ended_ns >= job.spec_ns);
     let tasks = || state.tasks_of_service(job.id()).filter(|task| job.is_in_run(task));
-    // The task that runs may be on a node that is cut off, while its successor waits.
+    // A task that has lost its node has left half of its work to a successor, which may not run yet.
     let is_running = !has_failed
         && tasks().any(|task| task.in_service() && !task.observed().is_terminal())
-        && tasks().any(|task| task.observed() == TaskState::Running);
+        && tasks().any(|task| matches!(task.observed(), TaskState::Running | TaskState::Shutdown));
     is_running.then_some(job)
 }
 
@@ -57,10 +85,8 @@ fn former_job(state: &State, goal: Goal<'_>, wanted: &ServiceSpec) -> Option<Arc
         return None;
     }
     let is_former = |job: &&Arc<Service>| {
-        content::stack_of(job) == Some(goal.stack)
-            && runs_once(job.spec())
-            && goal.spec_of(job.name()).is_none()
+        goal.spec_of(job.name()).is_none()
             && state.tasks_of_service(job.id()).any(|task| task.occupies_node() && !is_lost(state, task))
     };
-    state.services().find(is_former).cloned()
+    of_stack(state, goal.stack).find(is_former).cloned()
 }

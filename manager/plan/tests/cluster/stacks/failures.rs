@@ -226,8 +226,14 @@ fn a_job_runs_again_only_when_its_last_run_has_ended() {
     shop.w.end(&running, TaskState::Complete);
     assert!(shop.finish(2).is_good() && shop.service("renamed").is_some());
 
-    let version = |image| document([service("web", image), after(job("migrate", image), "web", Healthy)]);
-    let without = DeployStackRequest { prune: true, ..request(document([service("web", "endless")])) };
+    let version = |image| {
+        document([
+            after(job("migrate", image), "proxy", Healthy),
+            after(service("proxy", "1"), "web", Healthy),
+            service("web", image),
+        ])
+    };
+    let without = DeployStackRequest { prune: true, ..request(document([service("web", "2")])) };
     for next in [request(version("2")), rollback(0), without] {
         let mut shop = Shop::new();
         shop.deploy(version("1"));
@@ -238,7 +244,11 @@ fn a_job_runs_again_only_when_its_last_run_has_ended() {
         (0..20).for_each(|_| shop.turn(500));
         assert_eq!(shop.w.ready(&shop.id("migrate")), running);
         assert_eq!(shop.image("web"), "endless", "the job has lost what it depends on");
-        shop.w.end(&running[0].id, TaskState::Complete);
+        shop.w.fail(&running[0].id);
+        shop.take_steps();
+        assert!(shop.stack().deployments[0].notes.concat().contains("the earlier run of job migrate has failed"));
+        (0..5).for_each(|_| shop.turn(500));
+        shop.w.ready(&running[0].service_id).iter().for_each(|retry| shop.w.end(&retry.id, TaskState::Complete));
         assert!(shop.finish(3).is_good());
     }
 
