@@ -78,7 +78,7 @@ impl Planner {
         ids: &mut dyn FnMut() -> OwnedTaskId,
     ) -> Plan {
         let mut draft = draft::Draft::new(state, now);
-        draft.elected_at = now - inputs.now.since(inputs.elected_at);
+        draft.inputs = inputs.clone();
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
         allocate::services(&mut draft, &mut self.service_endpoints, &mut pools);

@@ -8,11 +8,13 @@
 //! A node that received a certificate but never connected is removed, because its join was interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
 use skep_common::phrases::NodeProblem;
 use skep_proto::id::OwnedNodeId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState};
 use skep_state::State;
 
@@ -36,6 +38,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_hours(1);
 const ATTACHMENT_TIMEOUT: Duration = Duration::from_hours(24);
 /// How long the states of its tasks may follow the first heartbeat of a node that has returned.
 pub(crate) const REPORT_DELAY: Duration = Duration::from_secs(2);
+/// How often a planner looks for a heartbeat that it waits for. Heartbeats do not change the state.
+pub(crate) const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The resolution of the leader's clock. A timeout has passed when it is exceeded by this much.
 const TICK: Duration = Duration::from_nanos(1);
 /// Time between checks whether the host of a node that never connected has joined as another node.
@@ -317,6 +321,14 @@ pub(crate) fn machine_answers(node: &Node) -> bool {
 /// to be silent.
 pub(crate) fn first_reports_within(state: &State) -> Duration {
     defaults::heartbeat(state).saturating_mul(SLOW_AFTER_HEARTBEATS + 1)
+}
+
+/// The time of the oldest among the last heartbeats of these nodes: they have reported what happened before. Nodes that are known to be
+/// silent or down do not count, so the result lags by a few heartbeats at most.
+pub fn reported_until<'a>(nodes: impl Iterator<Item = &'a Arc<Node>>, inputs: &Inputs, now: UnixTime) -> UnixTime {
+    let reporting = nodes.filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
+    let oldest = reporting.map(|node| inputs.heartbeats.get(node.id()).map_or(inputs.elected_at, |beat| beat.at)).min();
+    now - inputs.now.since(oldest.unwrap_or(inputs.now))
 }
 
 /// Whether a node is slow or disconnected: it keeps its tasks, but does not report their ends.

@@ -51,7 +51,10 @@ async fn advance(control: &Control, led_for: Duration) -> Result<Option<Duration
             return Ok(None);
         }
         let now = UnixTime::from(control.clocks.now());
-        let plan = move || stack::plan(&state, RoundTimes { now, elected_at: now - led_for }, &mut skep_proto::id::new);
+        let reported_until =
+            skep_plan::nodes::reported_until(state.nodes(), &control.liveness.inputs(Instant::now()), now);
+        let times = RoundTimes { now, elected_at: now - led_for, reported_until };
+        let plan = move || stack::plan(&state, times, &mut skep_proto::id::new);
         let StackRound { commands, next_wake, continues } = match tokio::task::spawn_blocking(plan).await {
             Ok(round) => round,
             Err(panic) => {

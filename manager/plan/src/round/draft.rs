@@ -13,6 +13,8 @@ use skep_proto::v1::{
 };
 use skep_state::{PlainRecord, State};
 
+use super::inputs::Inputs;
+
 /// Placeholder for the log index of this round's command, which is not known yet. Greater than all known indexes.
 pub(crate) const PROVISIONAL: u64 = u64::MAX;
 
@@ -42,8 +44,7 @@ pub(crate) struct Draft<'a> {
     /// The state after the decisions so far.
     pub(crate) state: State,
     pub(crate) now: UnixTime,
-    /// When this leader was elected.
-    pub(crate) elected_at: UnixTime,
+    pub(crate) inputs: Inputs,
     changes_cluster: bool,
     networks: BTreeSet<OwnedNetworkId>,
     services: BTreeSet<OwnedServiceId>,
@@ -83,7 +84,7 @@ impl<'a> Draft<'a> {
             base,
             state: base.clone(),
             now,
-            elected_at: UnixTime::EPOCH,
+            inputs: Inputs::default(),
             changes_cluster: false,
             networks: BTreeSet::new(),
             services: BTreeSet::new(),

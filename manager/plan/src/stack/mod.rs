@@ -86,6 +86,8 @@ pub struct RoundTimes {
     pub now: UnixTime,
     /// When this leader was elected. The time before does not count against a service: nodes may have had nobody to report to.
     pub elected_at: UnixTime,
+    /// See [`crate::nodes::reported_until`]. Only the time before counts in favour of a new task.
+    pub reported_until: UnixTime,
 }
 
 /// The next steps of all stacks.

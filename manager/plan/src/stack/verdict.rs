@@ -11,7 +11,7 @@ use skep_proto::v1::{Node, Service, ServiceProgress, ServiceSpec, StackStep, Tas
 use skep_state::State;
 
 use super::RoundTimes;
-use crate::nodes::{REPORT_DELAY, first_reports_within, is_silent};
+use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_silent};
 use crate::orchestrate::update_config::config_of;
 use crate::round::slot_key::SlotKey;
 use crate::{defaults, progress};
@@ -96,7 +96,12 @@ impl Watch {
 
     /// For a service as it is, without a deployment.
     pub(super) fn of_present(now: UnixTime) -> Self {
-        Self { applied: None, is_changed: false, timeout: None, times: RoundTimes { now, elected_at: UnixTime::EPOCH } }
+        Self {
+            applied: None,
+            is_changed: false,
+            timeout: None,
+            times: RoundTimes { now, elected_at: UnixTime::EPOCH, reported_until: now },
+        }
     }
 
     fn since(&self) -> UnixTime {
@@ -185,7 +190,10 @@ impl Judge<'_> {
         let stable_at = monitored.filter(|task| task.counts_as_running()).map(|task| self.stable_at(task)).max();
         // Tasks stay when only their ports change, and their nodes need time to probe the new ones.
         let probed_at = self.has_other_ports().then(|| self.watch.since() + defaults::MONITOR);
-        if let Some(until) = stable_at.max(probed_at).max(self.reported_at()).filter(|at| *at > self.watch.times.now) {
+        let RoundTimes { now, reported_until, .. } = self.watch.times;
+        let unreported = stable_at.max(probed_at).filter(|at| *at > reported_until);
+        let next_look = unreported.map(|at| at.max(now + HEARTBEAT_POLL_INTERVAL));
+        if let Some(until) = next_look.max(self.reported_at()).filter(|at| *at > now) {
             return Some(Verdict::Converging { has_started: true, is_healthy: true, until });
         }
         if let Some(task) = self.live().find(|task| progress::serves_with_error(task)) {

@@ -7,7 +7,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateState, UpdateStatus};
 
 use super::survey::Survey;
-use crate::nodes::{REPORT_DELAY, first_reports_within, is_unconfirmed};
+use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_unconfirmed, reported_until};
 use crate::round::draft::Draft;
 use crate::validate;
 
@@ -82,6 +82,12 @@ pub(super) fn end(draft: &mut Draft<'_>, service: &Service, survey: &Survey, con
     if until > draft.now {
         return draft.wake_at(until);
     }
+    // A node that has just been lost still counts as ready.
+    let ready = draft.state.tasks_of_service(service.id()).filter(|task| task.is_ready());
+    let nodes: Vec<_> = ready.filter_map(|task| draft.state.node_of(task)).collect();
+    if !period.is_zero() && reported_until(nodes.iter(), &draft.inputs, draft.now) < survey.last_ready + period {
+        return draft.wake_at(draft.now + HEARTBEAT_POLL_INTERVAL);
+    }
     let (what, count) = (word(end.rollback), end.without_node);
     let lack = format!("no node is suitable for {count} new {}", if count == 1 { "task" } else { "tasks" });
     let completed = if end.rollback { UpdateState::RollbackCompleted } else { UpdateState::Completed };
@@ -108,7 +114,8 @@ fn reported_at(draft: &Draft<'_>, service: &Service, period: Duration) -> Option
             if is_unconfirmed(state, task, period) { draft.now } else { state.node_of(task)?.meta().updated_at() };
         (changed_at > ready_at).then(|| (changed_at + REPORT_DELAY).min(ready_at + period + SILENCE_TIMEOUT))
     });
-    of_nodes.max().max((started < draft.elected_at).then(|| draft.elected_at + first_reports_within(state)))
+    let elected_at = draft.now - draft.inputs.now.since(draft.inputs.elected_at);
+    of_nodes.max().max((started < elected_at).then(|| elected_at + first_reports_within(state)))
 }
 
 fn word(rollback: bool) -> &'static str {

@@ -289,6 +289,8 @@ fn the_time_in_which_a_node_cannot_report_is_no_proof_that_a_new_task_works() {
             shop.w.now += 60 * SECOND;
             shop.w.elected_ns = shop.w.now;
         } else {
+            // So late that the node still counts as ready at the end of the monitoring period.
+            (0..8).for_each(|_| shop.turn(500));
             let worker = shop.w.worker(&task.node_id);
             (worker.connected, worker.answer) = (false, PortAnswer::Refused);
         }

@@ -109,7 +109,8 @@ impl Shop {
 
     fn plan(&mut self) -> stack::StackRound {
         let [now, elected_at] = [self.w.now, self.w.elected_ns].map(UnixTime::from_ns);
-        stack::plan(&self.w.state, RoundTimes { now, elected_at }, &mut || Self::next_id(&mut self.ids))
+        let reported_until = skep_plan::nodes::reported_until(self.w.state.nodes(), &self.w.inputs(), now);
+        stack::plan(&self.w.state, RoundTimes { now, elected_at, reported_until }, &mut || Self::next_id(&mut self.ids))
     }
 
     /// One round of the leader and the workers. Jobs with the image `endless` never end.
