@@ -5,46 +5,22 @@
 //! dies, clients wait in them for the next process.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File};
-use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::os::unix::net::UnixListener;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::thread;
-use std::time::Duration;
+use std::{fs, io};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{Shutdown, shutdown};
-use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, pidfd_open, pidfd_send_signal, waitpid};
 use skep_net_kernel::ns::{self, Namespace};
 use skep_net_plan::{DNS_ADDRESS, DNS_PORT, NameTable, Scope};
-use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::control::{Connection, ControlRequest, Key, MAX_RESPONSE, Response, Sockets, Work};
+use crate::control::{ControlRequest, Key, MAX_RESPONSE, Response, Sockets, Work};
+use crate::detached::{Detached, Host, RESPONSE_TIMEOUT, program_name};
 use crate::process::{self, NOBODY, Role};
 use crate::proxy;
 
-/// The running program, also after its file was replaced.
-const PROGRAM: &str = "/proc/self/exe";
-/// How long the process may take to start, to answer, and to exit: it may get little processor time.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most listeners that a process may report: more than a node has sandboxes or ports.
 const MAX_LISTENERS: usize = 1 << 17;
-
-/// Where the resolver and the proxy run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Host {
-    /// In a process of its own. The running program must call [`run`](crate::run) for the arguments `COMMAND DIRECTORY`.
-    Process,
-    /// In a thread of the running program, with its privileges. For programs other than `skep`.
-    #[default]
-    Thread,
-}
 
 /// Why the resolver or the proxy does not work.
 #[derive(Debug, thiserror::Error)]
@@ -104,11 +80,7 @@ struct Listener {
 /// A running process, with the state that it has confirmed.
 #[derive(Debug)]
 struct Process {
-    connection: Connection,
-    /// The file name of its socket.
-    name: String,
-    /// `None` for a thread.
-    pidfd: Option<OwnedFd>,
+    child: Detached,
     /// `None`: unknown.
     names: Option<NameTable>,
     /// Namespace and work by id; `None`: an earlier daemon set them.
@@ -197,7 +169,7 @@ impl Client {
     /// Waits until the process has ended. Then call [`Client::restart`].
     pub async fn ended(&self) {
         match &self.current {
-            Some(process) => process.connection.closed().await,
+            Some(process) => process.child.connection.closed().await,
             None => std::future::pending().await,
         }
     }
@@ -223,10 +195,10 @@ impl Client {
         self.listeners.clear();
         for mut process in self.outdated.drain(..).chain(self.current.take()) {
             // A thread can't be killed.
-            if process.pidfd.is_none() && process.close_except(&BTreeMap::new()).await.is_ok() {
+            if process.child.is_thread() && process.close_except(&BTreeMap::new()).await.is_ok() {
                 let _ = process.ask(&ControlRequest::Stop, None).await;
             }
-            process.kill().await;
+            process.child.kill().await;
         }
         match fs::remove_dir_all(&self.directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.directory_error(error)),
@@ -241,28 +213,18 @@ impl Client {
             return Ok(());
         }
         let own = program_name().map_err(Error::Start)?;
-        let directory = File::open(&self.directory).map_err(|error| self.directory_error(error))?;
-        let entries = fs::read_dir(&self.directory).map_err(|error| self.directory_error(error))?;
-        let names: Vec<String> = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
-        for name in names {
-            let path = short_path(&directory, &name);
-            let Ok(stream) = UnixStream::connect(&path).await else {
-                // Its process has ended.
-                let _ = fs::remove_file(&path);
-                continue;
-            };
-            let peer = stream.peer_cred().ok().filter(|peer| peer.uid() == NOBODY);
-            let mut process = Process::new(stream, name, peer.and_then(|peer| Pid::from_raw(peer.pid()?)));
+        for child in Detached::find(&self.directory, NOBODY).await.map_err(|error| self.directory_error(error))? {
+            let mut process = Process::new(child);
             match process.list().await {
                 Ok(listed) => self.listeners.extend(listed.into_iter().map(|found| (found.key.id.clone(), found))),
                 Err(error) => {
                     tracing::warn!(process = self.role.command(), %error, "the process of an earlier daemon is replaced");
-                    process.kill().await;
-                    let _ = fs::remove_file(&path);
+                    process.child.kill().await;
+                    let _ = fs::remove_file(self.directory.join(&process.child.name));
                     continue;
                 }
             }
-            if process.name == own {
+            if process.child.name == own {
                 self.current = Some(process);
             } else {
                 self.outdated.push(process);
@@ -282,9 +244,9 @@ impl Client {
         }
         for mut process in std::mem::take(&mut self.outdated) {
             if process.ask(&ControlRequest::Stop, None).await.is_err() {
-                process.kill().await;
+                process.child.kill().await;
             }
-            let _ = fs::remove_file(self.directory.join(&process.name));
+            let _ = fs::remove_file(self.directory.join(&process.child.name));
             tracing::info!(process = self.role.command(), "the process of the previous program was replaced");
         }
         Ok(())
@@ -305,30 +267,14 @@ impl Client {
     /// Kills the current process, which would otherwise continue with its old work.
     async fn discard_current(&mut self) {
         if let Some(process) = self.current.take() {
-            process.kill().await;
-            let _ = fs::remove_file(self.directory.join(&process.name));
+            process.child.kill().await;
+            let _ = fs::remove_file(self.directory.join(&process.child.name));
         }
     }
 
     fn start(&self) -> io::Result<Process> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let (directory, name) = (File::open(&self.directory)?, program_name()?);
-        let path = short_path(&directory, &name);
-        let _ = fs::remove_file(&path);
-        let listener = UnixListener::bind(&path)?;
-        listener.set_nonblocking(true)?;
-        // The connection waits in the listener until the process accepts it.
-        let stream = std::os::unix::net::UnixStream::connect(&path)?;
-        stream.set_nonblocking(true)?;
-        let stream = UnixStream::from_std(stream)?;
-        let started = self.node.run(|| match self.host {
-            Host::Process => spawn(self.role, &self.directory, listener),
-            Host::Thread => {
-                let serve = move || process::serve_daemons(listener, &directory);
-                thread::Builder::new().name(self.role.command().into()).spawn(serve).map(|_| None)
-            }
-        });
-        Ok(Process::new(stream, name, started.map_err(io::Error::other)??))
+        let (command, name) = (self.role.command(), program_name()?);
+        Detached::start(self.host, command, &self.directory, name, &self.node, process::serve_daemons).map(Process::new)
     }
 
     fn directory_error(&self, source: io::Error) -> Error {
@@ -337,25 +283,22 @@ impl Client {
 }
 
 impl Process {
-    fn new(stream: UnixStream, name: String, pid: Option<Pid>) -> Self {
-        let pidfd = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        if let Some(pid) = pid {
-            // An upgrade without a service manager keeps the daemon's process, so an earlier daemon's process can be a
-            // child, too. If it is none, the call returns at once.
-            let reap = move || rustix::io::retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty())).is_ok();
-            let _ = thread::Builder::new().name("reaper".into()).stack_size(64 << 10).spawn(reap);
-        }
-        Self { connection: Connection(stream), name, pidfd, names: None, listeners: BTreeMap::new() }
+    fn new(child: Detached) -> Self {
+        Self { child, names: None, listeners: BTreeMap::new() }
     }
 
     /// Sends a request. Returns the listeners in the answer.
     async fn ask(&mut self, request: &ControlRequest, sockets: Option<&Sockets>) -> Result<Vec<Listener>, Error> {
-        let connection = &mut self.connection;
+        let connection = &mut self.child.connection;
         let exchange = async {
-            connection.send(request, sockets).await.map_err(Error::Silent)?;
+            connection
+                .send(request, &sockets.map(Sockets::attached).unwrap_or_default())
+                .await
+                .map_err(Error::Silent)?;
             let mut listed = Vec::new();
             loop {
-                match connection.receive(MAX_RESPONSE).await.map_err(Error::Silent)? {
+                let (response, fds) = connection.receive(MAX_RESPONSE).await.map_err(Error::Silent)?;
+                match (response, Sockets::received(fds)) {
                     (Response::Done, _) => return Ok(listed),
                     (Response::Failed(why), _) => return Err(Error::Refused(why)),
                     (Response::Listener(key), Some(sockets)) if listed.len() < MAX_LISTENERS => {
@@ -404,17 +347,6 @@ impl Process {
         }
         Ok(())
     }
-
-    /// Kills the process if it runs, and waits until it has closed its sockets.
-    async fn kill(&self) {
-        let Some(pidfd) = &self.pidfd else { return };
-        if pidfd_send_signal(pidfd, Signal::KILL).is_ok()
-            && let (Ok(pidfd), Ok(limit)) = (pidfd.try_clone(), Timespec::try_from(RESPONSE_TIMEOUT))
-        {
-            let wait = move || poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&limit)).is_ok();
-            let _ = tokio::task::spawn_blocking(wait).await;
-        }
-    }
 }
 
 /// The sockets of a sandbox: the known ones if they are in its namespace, otherwise new ones.
@@ -425,21 +357,4 @@ fn open_in_sandbox(id: &str, namespace: &Namespace, known: Option<Listener>) -> 
     }
     let (udp, tcp) = namespace.listeners(SocketAddr::from((DNS_ADDRESS, DNS_PORT)))?;
     Ok((key, Sockets { udp: Some(udp.into()), tcp: tcp.into() }))
-}
-
-fn spawn(role: Role, directory: &Path, listener: UnixListener) -> io::Result<Option<Pid>> {
-    let mut command = Command::new(PROGRAM);
-    command.arg0("skep").arg(role.command()).arg(directory).env_clear();
-    command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
-    Ok(Some(Pid::from_child(&command.spawn()?)))
-}
-
-/// Identifies the running program. While a process runs it, nobody can change the file or reuse its inode.
-fn program_name() -> io::Result<String> {
-    fs::metadata(PROGRAM).map(|file| format!("{}-{}", file.dev(), file.ino()))
-}
-
-/// A path of a file in `directory` that fits into the address of a socket.
-fn short_path(directory: &File, name: &str) -> PathBuf {
-    format!("/proc/self/fd/{}/{name}", directory.as_raw_fd()).into()
 }

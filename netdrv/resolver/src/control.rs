@@ -1,23 +1,13 @@
-//! The connection between the daemon and a process.
+//! The messages between the daemon and a process.
 //!
-//! A message is one byte, which may carry the sockets of a listener, a length, and a JSON document. A daemon also
-//! talks to the process of another version, so the framing, the responses, and the requests `List`, `Close` and `Stop`
+//! A daemon also talks to the process of another version, so the responses, and the requests `List`, `Close` and `Stop`
 //! must never change. It sends the other requests only to a process of its own program.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recv,
-    recvmsg, sendmsg,
-};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_net_plan::{NameChanges, Scope};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
-use tokio::net::UnixStream;
 
 /// The longest request in bytes: enough for the names of some hundred thousand tasks.
 pub(crate) const MAX_REQUEST: u32 = 256 << 20;
@@ -74,60 +64,15 @@ pub(crate) struct Sockets {
     pub(crate) udp: Option<OwnedFd>,
 }
 
-/// One end of the connection. It is unusable after an error, and after a call was cancelled.
-#[derive(Debug)]
-pub(crate) struct Connection(pub(crate) UnixStream);
-
-impl Connection {
-    pub(crate) async fn send(&mut self, message: &impl Serialize, sockets: Option<&Sockets>) -> io::Result<()> {
-        let document = serde_json::to_vec(message)?;
-        let length = u32::try_from(document.len()).map_err(io::Error::other)?;
-        let fds =
-            sockets.map(|sockets| [&sockets.tcp].into_iter().chain(&sockets.udp).map(AsFd::as_fd).collect::<Vec<_>>());
-        let send_first_byte = || {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            if let Some(fds) = &fds {
-                control.push(SendAncillaryMessage::ScmRights(fds));
-            }
-            sendmsg(&self.0, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL).map_err(io::Error::from)
-        };
-        self.0.async_io(Interest::WRITABLE, send_first_byte).await?;
-        self.0.write_all(&[&length.to_be_bytes()[..], &document[..]].concat()).await
+impl Sockets {
+    /// The descriptors in the order of a message.
+    pub(crate) fn attached(&self) -> Vec<BorrowedFd<'_>> {
+        [&self.tcp].into_iter().chain(&self.udp).map(AsFd::as_fd).collect()
     }
 
-    /// Receives a message of at most `limit` bytes.
-    pub(crate) async fn receive<T: DeserializeOwned>(&mut self, limit: u32) -> io::Result<(T, Option<Sockets>)> {
-        let receive_first_byte = || -> io::Result<Vec<OwnedFd>> {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-            let mut control = RecvAncillaryBuffer::new(&mut space);
-            if recvmsg(&self.0, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            let mut fds = Vec::new();
-            for message in control.drain() {
-                if let RecvAncillaryMessage::ScmRights(received) = message {
-                    fds.extend(received);
-                }
-            }
-            Ok(fds)
-        };
-        let fds = self.0.async_io(Interest::READABLE, receive_first_byte).await?;
-        let length = self.0.read_u32().await?;
-        if length > limit {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message has {length} bytes")));
-        }
-        let mut document = vec![0; length as usize];
-        self.0.read_exact(&mut document).await?;
+    /// The sockets of a message, if it has any.
+    pub(crate) fn received(fds: Vec<OwnedFd>) -> Option<Self> {
         let mut fds = fds.into_iter();
-        let sockets = fds.next().map(|tcp| Sockets { tcp, udp: fds.next() });
-        Ok((serde_json::from_slice(&document)?, sockets))
-    }
-
-    /// Waits until the other end closes the connection or sends data.
-    pub(crate) async fn closed(&self) {
-        let peek = || recv(&self.0, &mut [0_u8; 1], RecvFlags::PEEK).map(drop).map_err(io::Error::from);
-        // An error also means that the connection is closed.
-        let _ = self.0.async_io(Interest::READABLE, peek).await;
+        fds.next().map(|tcp| Self { tcp, udp: fds.next() })
     }
 }

@@ -14,13 +14,15 @@
 
 mod client;
 mod control;
+pub mod detached;
 mod process;
 mod proxy;
 mod reply;
 mod serve;
 mod upstream;
 
-pub use client::{Client, Error, Host};
+pub use client::{Client, Error};
+pub use detached::Host;
 pub use process::{Role, run};
 pub use proxy::PROXY_OWNER;
 pub use reply::{Reply, reply};

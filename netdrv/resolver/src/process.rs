@@ -6,13 +6,10 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener as StdListener;
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::process::{DumpableBehavior, Gid, Resource, Rlimit, Uid};
-use rustix::thread::{CapabilitySet, CapabilitySets};
 use skep_net_plan::{NameTable, Scope};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
@@ -20,17 +17,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::control::{Connection, ControlRequest, Key, MAX_REQUEST, Response, Sockets, Work};
+use crate::control::{ControlRequest, Key, MAX_REQUEST, Response, Sockets, Work};
+use crate::detached::{Connection, detach, drop_privileges, forbid_children, removed};
 use crate::{proxy, serve};
 
 /// The id of the process's user and group.
 pub(crate) const NOBODY: u32 = 65_534;
-/// Connections of daemons that wait to be accepted.
-const BACKLOG: i32 = 16;
 /// How long the process waits for the next listener after the last one. This saves a start for each `docker run`.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
-/// While no daemon is connected, the process checks at this interval that its directory exists.
-const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long DNS clients may delay the exit: longer than the deadline of upstream servers.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -63,44 +57,15 @@ impl Role {
 /// # Errors
 /// The directory or the listener can't be used.
 pub fn run(role: Role, directory: &Path) -> io::Result<()> {
-    // systemd passes the sockets of the API to the daemon without close-on-exec.
-    skep_net_kernel::inherited::close()?;
-    // Signals to the daemon's session must not end this process.
-    let _ = rustix::process::setsid();
-    let _ = rustix::thread::set_name(match role {
+    let listener = detach(match role {
         Role::Resolver => c"skep-resolver",
         Role::Proxy => c"skep-port-proxy",
-    });
-    let listener = StdListener::from(rustix::stdio::stdin().try_clone_to_owned()?);
-    // Otherwise the listener would stay open after `Stop`.
-    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
+    })?;
     let opened = File::open(directory)?;
-    if let Err(error) = drop_privileges(directory) {
+    if let Err(error) = drop_privileges(&listener, directory, NOBODY).and_then(|()| forbid_children()) {
         return runtime()?.block_on(refuse(listener, format!("it can't give up its privileges: {error}")));
     }
-    // From now on, a daemon that connects learns the process id and the user of this process.
-    rustix::net::listen(&listener, BACKLOG)?;
     serve_daemons(listener, &opened)
-}
-
-/// Leaves the process with its sockets only. Its root becomes `directory`, which its user can't search.
-fn drop_privileges(directory: &Path) -> io::Result<()> {
-    // Each listener and each client needs descriptors.
-    let files = rustix::process::getrlimit(Resource::Nofile);
-    rustix::process::setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
-    rustix::process::chroot(directory)?;
-    std::env::set_current_dir("/")?;
-    let (user, group) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
-    rustix::thread::set_thread_groups(&[])?;
-    rustix::thread::set_thread_res_gid(group, group, group)?;
-    rustix::thread::set_thread_res_uid(user, user, user)?;
-    let none = CapabilitySet::empty();
-    rustix::thread::set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
-    rustix::thread::set_no_new_privs(true)?;
-    rustix::process::setrlimit(Resource::Nproc, Rlimit { current: Some(0), maximum: Some(0) })?;
-    // Other processes of this user must not trace it.
-    rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    Ok(())
 }
 
 fn runtime() -> io::Result<tokio::runtime::Runtime> {
@@ -111,7 +76,7 @@ fn runtime() -> io::Result<tokio::runtime::Runtime> {
 async fn refuse(listener: StdListener, why: String) -> io::Result<()> {
     let mut connection = Connection(UnixListener::from_std(listener)?.accept().await?.0);
     connection.receive::<ControlRequest>(MAX_REQUEST).await?;
-    connection.send(&Response::Failed(why), None).await
+    connection.send(&Response::Failed(why), &[]).await
 }
 
 /// Serves one daemon after the other, until the process must exit. The listener must be non-blocking.
@@ -143,13 +108,6 @@ pub(crate) fn serve_daemons(listener: StdListener, directory: &File) -> io::Resu
         }
         Ok(())
     })
-}
-
-/// Waits until the directory was removed.
-async fn removed(directory: &File) {
-    while !directory.metadata().is_ok_and(|found| found.nlink() == 0) {
-        sleep(DIRECTORY_CHECK_INTERVAL).await;
-    }
 }
 
 #[derive(Default)]
@@ -192,7 +150,7 @@ impl Server {
     /// Carries out the requests of one daemon. Returns `Ok` if the process must exit.
     async fn serve_daemon(&mut self, mut connection: Connection) -> io::Result<()> {
         loop {
-            let (request, sockets) = tokio::select! {
+            let (request, fds) = tokio::select! {
                 biased;
                 received = connection.receive::<ControlRequest>(MAX_REQUEST) => received?,
                 () = self.unused() => return Ok(()),
@@ -201,7 +159,9 @@ impl Server {
             match request {
                 ControlRequest::List => {
                     for listener in self.listeners.values() {
-                        connection.send(&Response::Listener(listener.key.clone()), Some(&listener.sockets)).await?;
+                        connection
+                            .send(&Response::Listener(listener.key.clone()), &listener.sockets.attached())
+                            .await?;
                     }
                 }
                 ControlRequest::Names { replace, changes } => self.names.send_modify(|names| {
@@ -211,7 +171,7 @@ impl Server {
                     names.apply(changes);
                 }),
                 ControlRequest::Serve { key, work } => {
-                    if let Err(error) = self.serve(key, work, sockets) {
+                    if let Err(error) = self.serve(key, work, Sockets::received(fds)) {
                         response = Response::Failed(error.to_string());
                     }
                 }
@@ -224,11 +184,11 @@ impl Server {
                 }
                 ControlRequest::Stop => {
                     self.stop.cancel();
-                    let _ = connection.send(&response, None).await;
+                    let _ = connection.send(&response, &[]).await;
                     return Ok(());
                 }
             }
-            connection.send(&response, None).await?;
+            connection.send(&response, &[]).await?;
         }
     }
 
