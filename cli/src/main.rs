@@ -37,6 +37,13 @@ fn main() -> ExitCode {
         }
         return skep_resolver::run(role, directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
+    // The router changes its user before it starts threads.
+    if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
+        && verb == skep_router::COMMAND
+        && std::path::Path::new(directory).is_absolute()
+    {
+        return skep_router::run(directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     // Commands that enter namespaces also need a single-threaded process.
     let arguments: Vec<String> = std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
     if let Some(done) = commands::lab::helper(&arguments) {
@@ -106,8 +113,12 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Node(command) => commands::node::run(client, command).await?,
         Command::Service(command) => commands::service::run(client, *command).await?,
         Command::Status(args) => return commands::status::run(client, args).await,
+        Command::Route(command) => commands::route::run(client, command).await?,
         Command::Stack(command) => commands::stack::run(client, command).await?,
         Command::Migrate(args) => commands::migrate::run(client, *args).await?,
+        Command::Token(command) => commands::access::token::run(client, command).await?,
+        Command::Grant(command) => commands::access::grant::run(client, command).await?,
+        Command::Audit(flags) => commands::access::audit::run(client, flags).await?,
         Command::Task(command) => commands::task::run(client, command).await?,
         Command::Network(command) => commands::network::run(client, command).await?,
         Command::Image(command) => commands::image::run(client, command).await?,

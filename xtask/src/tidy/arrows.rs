@@ -38,6 +38,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-runtime",
             "skep-netdrv",
             "skep-net-plan",
+            "skep-router",
         ],
     ),
     ("skep-nftables", &[]),
@@ -45,6 +46,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-net-kernel", &["skep-nftables"]),
     ("skep-tunnel", &["skep-net-kernel"]),
     ("skep-resolver", &["skep-net-plan", "skep-net-kernel"]),
+    ("skep-router", &["skep-net-kernel", "skep-resolver"]),
     ("skep-netdrv", &["skep-net-plan", "skep-net-kernel", "skep-resolver", "skep-tunnel"]),
     ("skep-net-testkit", &["skep-net-kernel"]),
     ("skep-doctor", &["skep-net-kernel"]),
@@ -76,6 +78,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-state",
             "skep-plan",
             "skep-worker",
+            "skep-router",
             "skep-backup",
             "skep-engine",
             "skep-image",
@@ -85,7 +88,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-net-plan",
         ],
     ),
-    // The runtime for `skep shim`, which is the supervisor of one container; the tunnel and the resolver for their
+    // The runtime for `skep shim`, which is the supervisor of one container; the tunnel, the resolver and the router for their
     // processes; the builder for `.dockerignore` files.
     ("skep-compose", &["skep-model"]),
     (
@@ -102,6 +105,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-build",
             "skep-runtime",
             "skep-resolver",
+            "skep-router",
             "skep-tunnel",
             "skep-proto",
         ],

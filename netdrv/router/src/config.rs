@@ -1,0 +1,117 @@
+//! The desired state of a router, as plain data. The worker builds it from its assignments; managers have validated it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::SocketAddr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use serde_with::{As, DisplayFromStr};
+
+/// All that a router needs to serve requests.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouterConfig {
+    /// Version of this value. [`RouterStatus::applied`] contains it when it is in force.
+    pub generation: u64,
+    /// The services that the router may connect to, by name.
+    pub sites: BTreeMap<String, Site>,
+    /// Certificates by host name: `shop.example.com`, or `*.example.com` for names without one of their own.
+    pub certificates: BTreeMap<String, KeyPair>,
+    /// Open ACME challenges by host name. The router answers each with HTTP-01 and with TLS-ALPN-01.
+    pub challenges: BTreeMap<String, Challenge>,
+    /// Clients whose `X-Forwarded-*` headers and PROXY protocol headers are accepted.
+    #[serde(with = "As::<Vec<DisplayFromStr>>")]
+    pub trusted_proxies: Vec<IpNet>,
+    /// Whether each request is logged.
+    pub access_log: bool,
+}
+
+/// A service behind the router.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Site {
+    /// The addresses that lead to it. A service that only authenticates requests for others has none.
+    pub routes: Vec<HostPath>,
+    /// Host names that redirect to the host of the first route, with the same path and query.
+    pub redirects: Vec<String>,
+    /// Its ready tasks, by task id.
+    pub tasks: BTreeMap<String, SocketAddr>,
+    /// Whether the route's prefix is removed from the path.
+    pub strip_prefix: bool,
+    /// Whether requests without TLS are served instead of redirected.
+    pub plain_http: bool,
+    /// Whether all requests reach the tasks as HTTP/2 without TLS. Otherwise only gRPC does.
+    pub h2c: bool,
+    /// Whether a cookie keeps a client with one task.
+    pub sticky: bool,
+    /// Whether responses are compressed.
+    pub compress: bool,
+    /// The largest body of a request, in bytes; `None`: no limit.
+    pub max_body: Option<u64>,
+    /// The clients that may send requests; `None`: all.
+    #[serde(with = "As::<Option<Vec<DisplayFromStr>>>")]
+    pub allow_from: Option<Vec<IpNet>>,
+    /// The bcrypt hashes of passwords by user; `None`: no basic authentication. Without users, nobody is admitted.
+    pub basic_auth: Option<BTreeMap<String, Confidential>>,
+    /// The service that decides about each request.
+    pub forward_auth: Option<ForwardAuth>,
+}
+
+/// A host name with a path prefix.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPath {
+    /// In lower case, without a final dot. `*.example.com` matches one more label, unless a route has the name itself.
+    pub host: String,
+    /// Empty, or segments of unreserved characters, each after a slash: `/api/v1`.
+    pub prefix: String,
+}
+
+/// Authentication by another service: 2xx admits the request, and any other response goes to the client.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardAuth {
+    /// A key of [`RouterConfig::sites`]. If it is missing or has no task, nobody is admitted.
+    pub site: String,
+    /// Path and query of the request to that service.
+    pub path: String,
+    /// Headers of its response that the task gets, in lower case. Those of the client are removed.
+    pub headers: Vec<String>,
+}
+
+/// A certificate with its key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyPair {
+    /// PEM with the chain, the server's certificate first, and the private key.
+    pub pem: Confidential,
+}
+
+/// An ACME challenge (RFC 8555, RFC 8737).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Challenge {
+    /// The last segment of the path that the CA requests.
+    pub token: String,
+    /// The body of the response. Its SHA-256 digest is part of the certificate for TLS-ALPN-01.
+    pub key_authorization: String,
+}
+
+/// Text that `Debug` does not show.
+#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Confidential(pub String);
+
+impl fmt::Debug for Confidential {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("..")
+    }
+}
+
+/// What the routers of a node do, including those that were replaced and still finish their connections.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouterStatus {
+    /// The generation in force: tasks that it does not have get no new requests, and their idle connections are closed.
+    pub applied: u64,
+    /// Ids of tasks that this generation does not have, and that still answer a request. WebSockets and streams of server-sent
+    /// events don't count: they end only when their task stops.
+    pub busy: BTreeSet<String>,
+    /// Why no router serves, in one sentence for users; `None`: one serves, or none is wanted.
+    pub problem: Option<String>,
+}

@@ -1,0 +1,8 @@
+//! All decisions about a request, as pure functions: is it valid, where does it go, and what does the task receive?
+
+pub(crate) mod decide;
+pub(crate) mod framing;
+pub(crate) mod headers;
+mod path;
+pub(crate) mod rejection;
+pub(crate) mod routes;

@@ -1,0 +1,88 @@
+//! Basic authentication, and authentication by another service.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use futures::FutureExt;
+use http::header::{AUTHORIZATION, HOST};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, Request, Response};
+use http_body_util::{BodyExt, Limited};
+use tokio::time::timeout;
+
+use super::passwords::Passwords;
+use super::reply::Payload;
+use super::state::Routing;
+use crate::config::{Confidential, ForwardAuth};
+use crate::limits::{Limits, MAX_BUFFER};
+use crate::rules::headers::{FORWARDED_HOST, are_twins, remove_hop_by_hop, remove_if, value};
+use crate::rules::rejection::Rejection;
+use crate::tasks::{Delivery, Upload, deliver};
+
+/// Checks the password. The task gets the name of the user instead of it.
+pub(super) async fn basic(
+    passwords: &Passwords,
+    users: &BTreeMap<String, Confidential>,
+    headers: &mut HeaderMap,
+    client: IpAddr,
+) -> Result<(), Rejection> {
+    let (user, password) = credentials(headers).ok_or(Rejection::Password)?;
+    passwords.check(users, &user, &password, client).await?;
+    headers.remove(AUTHORIZATION);
+    headers.insert("x-forwarded-user", value(user));
+    Ok(())
+}
+
+fn credentials(headers: &HeaderMap) -> Option<(String, Vec<u8>)> {
+    let (scheme, encoded) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let decoded = BASE64_STANDARD.decode(encoded.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    let mut parts = decoded.splitn(2, |byte| *byte == b':');
+    Some((str::from_utf8(parts.next()?).ok()?.to_owned(), parts.next()?.to_vec()))
+}
+
+/// Asks the service of `auth` about a request for `target`. Returns its response if it does not admit the request.
+pub(super) async fn forward(
+    routing: &Routing,
+    limits: &Limits,
+    thread: usize,
+    auth: &ForwardAuth,
+    request: &mut Parts,
+    target: &str,
+) -> Result<Option<Response<Payload>>, Rejection> {
+    let index = routing.routes.position(&auth.site).ok_or(Rejection::NoTask)?;
+    let is_replaced = |name: &str| auth.headers.iter().any(|replaced| are_twins(name, replaced));
+    let mut question = Request::get(&auth.path).body(Upload::empty()).map_err(|_| Rejection::TaskFailed)?;
+    let headers = question.headers_mut();
+    headers.clone_from(&request.headers);
+    // The service needs the client's credentials, also if it replaces them.
+    remove_if(headers, |name| {
+        name.starts_with("x-original-") || (is_replaced(name) && !matches!(name, "authorization" | "cookie"))
+    });
+    // A trusted proxy may have passed on its client's values of these.
+    headers.insert(&FORWARDED_HOST, request.headers.get(HOST).ok_or(Rejection::Host)?.clone());
+    headers.insert("x-forwarded-method", value(request.method.as_str()));
+    headers.insert("x-forwarded-uri", value(target));
+    let is_http2 = routing.routes.sites[index].1.h2c;
+    let how = Delivery { balancer: &routing.balancers[index], limits, thread, is_http2, preferred: None };
+    let (mut response, mut lease) =
+        timeout(limits.client_stall, deliver(how, question)).await.map_err(|_| Rejection::SlowTask)??;
+    remove_hop_by_hop(response.headers_mut());
+    if response.status().is_informational() {
+        return Err(Rejection::TaskFailed);
+    }
+    if !response.status().is_success() {
+        return Ok(Some(response.map(|body| Payload::of_task(body, lease, Some(limits.task_stall), None))));
+    }
+    remove_if(&mut request.headers, is_replaced);
+    for name in auth.headers.iter().filter_map(|name| HeaderName::try_from(name).ok()) {
+        for line in response.headers().get_all(&name) {
+            request.headers.append(&name, line.clone());
+        }
+    }
+    // The connection is used again if the body has arrived with the head. The request does not wait for it.
+    if let Some(Ok(_)) = Limited::new(response.into_body(), MAX_BUFFER).collect().now_or_never() {
+        lease.complete();
+    }
+    Ok(None)
+}

@@ -1,0 +1,188 @@
+//! One connection of a client: the PROXY header, the TLS handshake, HTTP, and a WebSocket after it.
+
+use std::io;
+use std::net::{IpAddr, TcpStream};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::task::Poll;
+
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
+use tokio::time::{sleep, timeout};
+
+use super::activity::Liveness;
+use super::batch::BatchedStream;
+use super::quota::Share;
+use super::request::{Visitor, answer};
+use super::state::ServerState;
+use super::stream::{ClientSocket, Duplex, ObservedStream};
+use super::tls;
+use crate::limits::{MAX_BUFFER, MAX_CANCELLED, MAX_HEAD, MAX_STREAMS};
+use crate::rules::framing::Framing;
+use crate::rules::headers::Sender;
+
+/// The bytes that an HTTP/2 client may send ahead on one stream: 10 MB/s at a round trip of 50 ms.
+const STREAM_WINDOW: u32 = 512 << 10;
+/// The buffer for each direction of a WebSocket. Most are idle, and their messages are small.
+const WEBSOCKET_BUFFER: usize = 4096;
+
+/// A connection on its way to the thread that serves it.
+pub(super) struct Accepted {
+    pub(super) stream: TcpStream,
+    pub(super) peer: IpAddr,
+    pub(super) has_tls: bool,
+    pub(super) thread: usize,
+    pub(super) share: Share,
+}
+
+/// Serves a connection until it ends. An error concerns only its client.
+///
+/// Each phase is boxed, so that an open connection holds only the memory of its current one.
+pub(super) async fn serve(state: Arc<ServerState>, accepted: Accepted) -> io::Result<()> {
+    let Accepted { stream, peer, has_tls, thread, share: _share } = accepted;
+    let (stream, sender, is_http2) =
+        Box::pin(timeout(state.limits.head, greet(&state, stream, peer, has_tls))).await??;
+    let (activity, websocket) = Default::default();
+    let visitor = Arc::new(Visitor { state, sender, thread, activity, websocket });
+    if is_http2 {
+        serve_http2(&visitor, stream).await;
+        return Ok(());
+    }
+    let Some(mut stream) = serve_http1(&visitor, stream).await else { return Ok(()) };
+    let websocket = visitor.websocket.lock().take();
+    match websocket {
+        Some(task) => Box::pin(relay(stream, task)).await,
+        None => timeout(visitor.state.limits.client_stall, stream.shutdown()).await?,
+    }
+}
+
+/// Reads all that precedes HTTP. Also returns whether the client speaks HTTP/2.
+async fn greet(
+    state: &ServerState,
+    stream: TcpStream,
+    peer: IpAddr,
+    has_tls: bool,
+) -> io::Result<(Box<dyn Duplex>, Sender, bool)> {
+    let mut socket = ClientSocket::new(stream)?;
+    let proxied = if state.trusts(peer) { socket.proxied_client().await? } else { None };
+    let sender = Sender::new(proxied.unwrap_or(peer), has_tls);
+    if !has_tls {
+        let is_http2 = socket.starts_with(b"PRI * HTTP/2").await?;
+        return Ok((Box::new(socket), sender, is_http2));
+    }
+    let mut stream = Box::new(state.tls.accept(socket).await?);
+    match stream.get_ref().1.alpn_protocol() {
+        // The handshake was the whole answer to the challenge.
+        Some(tls::ACME) => stream.shutdown().await.and(Err(io::ErrorKind::ConnectionAborted.into())),
+        Some(tls::HTTP2) => Ok((stream, sender, true)),
+        _ => Ok((stream, sender, false)),
+    }
+}
+
+/// Returns the stream after the last response, unless the client is too slow.
+///
+/// hyper keeps 16 kB of buffers for a connection. Among many connections, an idle one therefore waits without hyper.
+async fn serve_http1(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
+    visitor.activity.lock().framing = Some(Framing::default());
+    let mut stream = ObservedStream { stream, activity: visitor.activity.clone(), first_byte: None };
+    loop {
+        tokio::select! {
+            biased;
+            byte = stream.stream.read_u8() => match byte {
+                Ok(byte) => stream.first_byte = Some(byte),
+                Err(_) => break,
+            },
+            liveness = check(visitor) => match liveness {
+                Liveness::Keep => continue,
+                Liveness::Finish | Liveness::Cut => break,
+            },
+        }
+        if Box::pin(serve_requests(visitor, &mut stream)).await?.is_break() {
+            break;
+        }
+    }
+    Some(stream.stream)
+}
+
+/// Serves HTTP/1 requests. `Continue`: the connection is idle. `None`: the client is too slow.
+async fn serve_requests(visitor: &Arc<Visitor>, stream: &mut ObservedStream) -> Option<ControlFlow<()>> {
+    let mut connection = http1::Builder::new()
+        .header_read_timeout(None)
+        .max_header_size(MAX_HEAD as usize)
+        .max_buf_size(MAX_BUFFER)
+        .serve_connection(TokioIo::new(stream), service_fn(|request| answer(visitor.clone(), request)));
+    loop {
+        let is_crowded = visitor.state.connections.used() > visitor.state.limits.buffered;
+        let progress = std::future::poll_fn(|context| match connection.poll_without_shutdown(context) {
+            Poll::Pending if is_crowded && visitor.activity.lock().is_between_requests() => {
+                Poll::Ready(ControlFlow::Continue(()))
+            }
+            polled => polled.map(|_| ControlFlow::Break(())),
+        });
+        tokio::select! {
+            biased;
+            flow = progress => {
+                if !connection.into_parts().read_buf.is_empty() {
+                    // If a WebSocket was accepted, the client has sent these bytes before it had the 101.
+                    visitor.websocket.lock().take();
+                }
+                return Some(flow);
+            }
+            liveness = check(visitor) => match liveness {
+                Liveness::Keep => {}
+                Liveness::Finish => std::pin::Pin::new(&mut connection).graceful_shutdown(),
+                Liveness::Cut => return None,
+            },
+        }
+    }
+}
+
+/// The library limits CONTINUATION frames, and streams that are reset before the router has seen them.
+async fn serve_http2(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) {
+    let stream = BatchedStream::new(stream);
+    let mut connection = Box::pin(
+        http2::Builder::new(TokioExecutor::new())
+            .max_concurrent_streams(MAX_STREAMS)
+            .max_header_list_size(MAX_HEAD)
+            .max_send_buf_size(MAX_BUFFER)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(2 * STREAM_WINDOW)
+            .serve_connection(TokioIo::new(stream.clone()), service_fn(|request| answer(visitor.clone(), request))),
+    );
+    loop {
+        let ended =
+            std::future::poll_fn(|context| match (connection.as_mut().poll(context), stream.poll_send(context)) {
+                (Poll::Ready(_), _) | (_, Poll::Ready(Err(_))) => Poll::Ready(()),
+                _ if visitor.activity.lock().cancelled >= MAX_CANCELLED => Poll::Ready(()),
+                _ => Poll::Pending,
+            });
+        tokio::select! {
+            biased;
+            () = ended => return,
+            liveness = check(visitor) => match liveness {
+                Liveness::Keep if !visitor.state.is_retired() => {}
+                Liveness::Keep | Liveness::Finish => connection.as_mut().graceful_shutdown(),
+                Liveness::Cut => return,
+            },
+        }
+    }
+}
+
+/// Waits for the next check of the connection's timeouts.
+async fn check(visitor: &Visitor) -> Liveness {
+    let ServerState { limits, connections, .. } = &*visitor.state;
+    let interval = limits.head / 4;
+    // A client that keeps its connection busy must not postpone the check by using up the task's budget.
+    tokio::task::coop::unconstrained(sleep(interval)).await;
+    visitor.activity.lock().check(interval, limits, visitor.state.is_retired() || connections.is_scarce())
+}
+
+/// Copies the bytes of a WebSocket. It has no timeout: TCP keepalive finds a dead end.
+async fn relay(mut client: Box<dyn Duplex>, task: Upgraded) -> io::Result<()> {
+    copy_bidirectional_with_sizes(&mut client, &mut TokioIo::new(task), WEBSOCKET_BUFFER, WEBSOCKET_BUFFER)
+        .await
+        .map(drop)
+}

@@ -1,0 +1,209 @@
+//! One request: carries out the decision about it, and prepares the response.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use http::header::{CONNECTION, CONTENT_LENGTH, LOCATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE, VARY};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
+use hyper::body::{Body, Incoming};
+use hyper::upgrade::Upgraded;
+use parking_lot::Mutex;
+
+use super::activity::Activity;
+use super::authenticate;
+use super::compress::{self, Compressor};
+use super::reply::{OpenRequest, Payload, ReplyBody, page, rejection_page};
+use super::state::{Routing, ServerState};
+use crate::rules::decide::{Decision, Passage, decide, is_grpc};
+use crate::rules::framing::Framing;
+use crate::rules::headers::{self, Provenance, Sender, has_item, media_type, value};
+use crate::rules::rejection::Rejection;
+use crate::tasks::{Delivery, Lease, Upload, deliver};
+
+/// What the requests of one connection share.
+pub(super) struct Visitor {
+    pub(super) state: Arc<ServerState>,
+    pub(super) sender: Sender,
+    pub(super) thread: usize,
+    pub(super) activity: Arc<Mutex<Activity>>,
+    /// The connection to the task that has accepted a WebSocket.
+    pub(super) websocket: Mutex<Option<Upgraded>>,
+}
+
+/// Answers a request. The future is boxed, because an idle connection would keep the space for it.
+pub(super) fn answer(
+    visitor: Arc<Visitor>,
+    request: Request<Incoming>,
+) -> BoxFuture<'static, Result<Response<ReplyBody>, Infallible>> {
+    let mut open = OpenRequest::new(&visitor.activity);
+    Box::pin(async move {
+        let (is_http1, is_head) = (request.version() < Version::HTTP_2, request.method() == Method::HEAD);
+        let wants_upgrade = request.headers().contains_key(UPGRADE);
+        let result = visitor.respond(request, &mut open).await;
+        // After a refused upgrade, a proxy in front may believe that it has a tunnel.
+        let closes =
+            wants_upgrade || visitor.state.is_retired() || result.as_ref().is_err_and(|rejection| rejection.closes());
+        let mut response = result.unwrap_or_else(rejection_page);
+        *response.version_mut() = Version::HTTP_11;
+        if is_http1 && closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        if is_head && let Payload::Page(text) = response.body_mut() {
+            let length = std::mem::take(text).len();
+            response.headers_mut().insert(CONTENT_LENGTH, length.into());
+        }
+        if let Some(line) = &mut open.line {
+            line.status = response.status().as_u16();
+        }
+        Ok(response.map(|payload| ReplyBody::new(payload, open)))
+    })
+}
+
+impl Visitor {
+    async fn respond(
+        &self,
+        request: Request<Incoming>,
+        open: &mut OpenRequest,
+    ) -> Result<Response<Payload>, Rejection> {
+        let ((mut head, body), routing) = (request.into_parts(), self.state.routing.read().clone());
+        let from = Provenance::of(&self.sender, &head.headers, &routing.routes.trusted_proxies);
+        open.line = self.state.log.begin(&head, from.client);
+        if self.framing(|framing| framing.refuses(open.number)) {
+            return Err(Rejection::Framing);
+        }
+        // A client that ignores GOAWAY must not keep the passwords and subnets of a replaced router in force.
+        let is_outdated = self.state.retired.get().is_some_and(|time| time.elapsed() > self.state.limits.client_stall);
+        if is_outdated && head.version == Version::HTTP_2 {
+            return Err(Rejection::NoTask);
+        }
+        let passage = match decide(&routing.routes, &self.sender, from, &mut head, body.size_hint().exact())? {
+            Decision::Pass(passage) => passage,
+            Decision::Challenge(text) => return Ok(page(StatusCode::OK, text.to_owned())),
+            Decision::Redirect(location) => {
+                let mut response = page(StatusCode::PERMANENT_REDIRECT, String::new());
+                response.headers_mut().insert(LOCATION, value(location));
+                return Ok(response);
+            }
+        };
+        if passage.is_websocket && !self.framing(|framing| framing.ends_with(open.number)) {
+            return Err(Rejection::Upgrade);
+        }
+        let (name, site) = &routing.routes.sites[passage.site];
+        if let Some(line) = &mut open.line {
+            line.service = Some(name.clone());
+        }
+        open.share = Some(self.state.requests.take(Some(from.client)).ok_or(Rejection::Overloaded)?);
+        if let Some(users) = &site.basic_auth {
+            Box::pin(authenticate::basic(&self.state.passwords, users, &mut head.headers, from.client)).await?;
+        }
+        if let Some(auth) = &site.forward_auth
+            && let Some(denial) = Box::pin(authenticate::forward(
+                &routing,
+                &self.state.limits,
+                self.thread,
+                auth,
+                &mut head,
+                passage.target.as_str(),
+            ))
+            .await?
+        {
+            return Ok(denial);
+        }
+        self.pass(routing, &passage, from, head, body, open).await
+    }
+
+    /// Passes an admitted request to a task.
+    async fn pass(
+        &self,
+        routing: Arc<Routing>,
+        passage: &Passage,
+        from: Provenance,
+        mut head: Parts,
+        body: Incoming,
+        open: &mut OpenRequest,
+    ) -> Result<Response<Payload>, Rejection> {
+        let (limits, balancer) = (&self.state.limits, routing.balancers[passage.site].clone());
+        let crate::config::Site { sticky, compress, h2c, max_body, .. } = routing.routes.sites[passage.site].1;
+        // A long request must not keep a replaced configuration in memory.
+        drop(routing);
+        let preferred = sticky.then(|| headers::cookie(&head.headers, &balancer.cookie)).flatten().map(Vec::from);
+        let accepts_gzip = compress && compress::is_accepted(&head.headers);
+        if passage.is_websocket {
+            set_upgrade(&mut head.headers);
+        }
+        // A gRPC stream may be silent for any time.
+        let upload =
+            Upload::new(body, head.version, max_body, (!passage.is_grpc).then_some(limits.client_stall)).await?;
+        let is_http2 = (h2c || passage.is_grpc) && !passage.is_websocket;
+        let how =
+            Delivery { balancer: &balancer, limits, thread: self.thread, is_http2, preferred: preferred.as_deref() };
+        let (mut response, lease) = deliver(how, Request::from_parts(head, upload)).await?;
+        if let Some(line) = &mut open.line {
+            line.task = Some(lease.task.id.clone());
+        }
+        if sticky && preferred.as_deref() != Some(lease.task.tag.as_bytes()) {
+            let secure = if from.is_https { "; Secure" } else { "" };
+            let cookie = format!("{}={}; Path=/; HttpOnly; SameSite=Lax{secure}", balancer.cookie, lease.task.tag);
+            response.headers_mut().append(SET_COOKIE, value(cookie));
+        }
+        match response.status() {
+            StatusCode::SWITCHING_PROTOCOLS if passage.is_websocket => {
+                Box::pin(self.switch(response, open.number)).await
+            }
+            StatusCode::SWITCHING_PROTOCOLS => Err(Rejection::TaskFailed),
+            _ => Ok(self.prepare(response, lease, compress, accepts_gzip)),
+        }
+    }
+
+    /// Turns the response of a task into that for the client.
+    fn prepare(
+        &self,
+        mut response: Response<Incoming>,
+        mut lease: Lease,
+        compresses: bool,
+        accepts_gzip: bool,
+    ) -> Response<Payload> {
+        let (is_compressible, headers) = (compresses && compress::is_useful(&response), response.headers_mut());
+        if headers.contains_key(TRANSFER_ENCODING) {
+            headers.remove(CONTENT_LENGTH);
+        }
+        headers::remove_hop_by_hop(headers);
+        let has_events = media_type(headers).eq_ignore_ascii_case("text/event-stream");
+        if has_events {
+            lease.stop_counting();
+        }
+        let stall = (!has_events && !is_grpc(headers)).then_some(self.state.limits.task_stall);
+        if is_compressible && !has_item(headers, &VARY, "accept-encoding") {
+            headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
+        }
+        let share = (is_compressible && accepts_gzip).then(|| self.state.compressors.take(None)).flatten();
+        let compressor = share.map(|share| Compressor::new(headers, share));
+        response.map(|body| Payload::of_task(body, lease, stall, compressor))
+    }
+
+    /// Takes the connection of a task that has accepted a WebSocket.
+    async fn switch(&self, mut response: Response<Incoming>, request: u64) -> Result<Response<Payload>, Rejection> {
+        if !has_item(response.headers(), &UPGRADE, "websocket") {
+            return Err(Rejection::TaskFailed);
+        }
+        let task = hyper::upgrade::on(&mut response).await.map_err(|_| Rejection::TaskFailed)?;
+        if !self.framing(|framing| framing.ends_with(request)) {
+            return Err(Rejection::Upgrade);
+        }
+        *self.websocket.lock() = Some(task);
+        headers::remove_hop_by_hop(response.headers_mut());
+        set_upgrade(response.headers_mut());
+        Ok(response.map(|_| Payload::Page(bytes::Bytes::new())))
+    }
+
+    fn framing(&self, question: impl FnOnce(&Framing) -> bool) -> bool {
+        self.activity.lock().framing.as_ref().is_some_and(question)
+    }
+}
+
+fn set_upgrade(headers: &mut HeaderMap) {
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+}

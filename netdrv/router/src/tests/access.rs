@@ -1,0 +1,143 @@
+//! The protections of routes, and TLS.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, HandshakeKind, RootCertStore};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use super::rig::{ManualTask, Rig, config, get, has, head, mirror, site};
+use crate::{Challenge, Confidential, ForwardAuth, KeyPair, Site};
+
+fn login(credentials: &str) -> String {
+    format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(credentials))
+}
+
+#[tokio::test]
+async fn no_spelling_of_a_protected_path_reaches_the_open_route() -> Result<()> {
+    let task = [mirror("web").await?.0];
+    let closed = Site { allow_from: Some(vec!["10.0.0.0/8".parse()?]), ..site("a/admin", &task) };
+    let allowed = Site { allow_from: Some(vec!["127.0.0.0/8".parse()?]), ..site("a/near", &task) };
+    let rig = Rig::new(config([site("a", &task), closed, allowed, site("a/admin/public", &task)]))?;
+    for (paths, status) in [
+        ("admin admin/ /admin ./admin public/../admin x/%2e%2e/admin %61dmin admin/public/.. admin#x", "403"),
+        (r"ADMIN admin;x admin%2Fx %2Fadmin \admin x/..;/admin x/..%2Fadmin x\..\admin %2561dmin", "400"),
+        ("admin. admin%20 ;/admin admin%3F admin%2Fpublic admin/public/..%2Fx admin%2F..%2Fx", "400"),
+        ("administrator x/admin a%2Fb admin/public/a%2Fb near", "200"),
+    ] {
+        for path in paths.split(' ') {
+            assert_eq!(&rig.ask(get(&format!("a/{path}"), "")).await?[9..12], status, "{path}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn passwords_are_checked_and_guessing_delays_no_other_request() -> Result<()> {
+    let task = [mirror("web").await?.0];
+    let users = |hash: String| {
+        let users = [("slow".into(), Confidential(hash.replace("$04$", "$13$"))), ("ann".into(), Confidential(hash))];
+        config([
+            Site { basic_auth: Some(users.into()), ..site("a", &task) },
+            Site { basic_auth: Some([].into()), ..site("b", &task) },
+        ])
+    };
+    let rig = Rig::new(users(bcrypt::hash("old", 4).map_err(anyhow::Error::msg)?))?;
+    has(&rig.ask(get("a", &login("ann:old"))).await?, "x-forwarded-user: ann|!authorization");
+    rig.server.configure(users(bcrypt::hash("n:ew", 4).map_err(anyhow::Error::msg)?), &[]);
+    has(&rig.ask(get("a", &login("ann:n:ew"))).await?, "web: ");
+    for (host, headers) in
+        [("a", String::new()), ("a", login("ann:old")), ("a", login("bob:n:ew")), ("b", login("ann:n:ew"))]
+    {
+        has(&rig.ask(get(host, &headers)).await?, "1.1 401|www-authenticate: Basic");
+    }
+    // These checks would take minutes.
+    let _guesses = futures::future::try_join_all((0..300).map(|_| rig.send(get("a", &login("slow:x"))))).await?;
+    has(&rig.ask(get("a", &login("ann:n:ew"))).await?, "web: ");
+    Ok(())
+}
+
+#[tokio::test]
+async fn another_service_admits_requests_and_only_it_names_the_user() -> Result<()> {
+    let (task, guard) = ([mirror("web").await?.0], ManualTask::new().await?);
+    let headers = vec!["remote-user".into(), "remote-groups".into()];
+    let forward_auth = Some(ForwardAuth { site: "1".into(), path: "/verify?x".into(), headers });
+    let guarded = Site { forward_auth, strip_prefix: true, ..site("a/app", &task) };
+    let rig = Rig::new(config([guarded.clone(), site("guard", &[guard.address])]))?;
+    let forged =
+        "Remote_User: evil\r\nRemote-Groups: evil\r\nX-Forwarded-Uri: evil\r\nCookie: c\r\nContent-Length: 4\r\n";
+    let request = head("POST", "a/app/x/../y?q", forged) + "body";
+    for (verdict, expected) in [
+        ("204 OK\r\nRemote-User: ann\r\nOther: evil", "web: POST /y?q |remote-user: ann|body|!evil"),
+        ("302 Found\r\nLocation: /login", "1.1 302|location: /login"),
+        ("nonsense", "1.1 502"),
+    ] {
+        let mut client = rig.send(&request).await?;
+        let mut asked = guard.accept().await?;
+        has(&asked.message().await?, "GET /verify?x |uri: /app/y?q|method: POST|-host: a|cookie: c|!evil|!body");
+        asked.send(format!("HTTP/1.1 {verdict}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")).await?;
+        has(&client.message().await?, expected);
+    }
+    rig.server.configure(config([guarded]), &[]);
+    has(&rig.ask(&request).await?, "1.1 503");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_name_in_the_handshake_chooses_the_certificate_and_the_host_the_route() -> Result<()> {
+    let (task, mut roots) = ([mirror("web").await?.0], RootCertStore::empty());
+    let mut routes = config([site("a.test", &task), Site { allow_from: Some(vec![]), ..site("closed", &task) }]);
+    let mut all = routes.clone();
+    for name in ["a.test", "*.a.test"] {
+        let (key, mut params) = (rcgen::KeyPair::generate()?, rcgen::CertificateParams::new([name.to_owned()])?);
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        let certificate = params.self_signed(&key)?;
+        all.certificates.insert(name.into(), KeyPair { pem: Confidential(certificate.pem() + &key.serialize_pem()) });
+        roots.add(certificate.into())?;
+    }
+    let rig = Rig::new(all)?;
+    routes.certificates.insert("a.test".into(), KeyPair::default());
+    assert_eq!(rig.server.configure(routes, &["*.a.test".into()]), ["a.test"]);
+    for version in [&TLS12, &TLS13] {
+        let client = ClientConfig::builder_with_protocol_versions(&[version]).with_root_certificates(roots.clone());
+        let connector = TlsConnector::from(Arc::new(client.with_no_client_auth()));
+        for (name, host, expected, kind) in [
+            ("a.test", "closed", "1.1 403", HandshakeKind::Full),
+            ("a.test", "unknown", "1.1 404", HandshakeKind::Resumed),
+            ("x.a.test", "a.test", "proto: https", HandshakeKind::Full),
+        ] {
+            let (mut stream, mut answer) =
+                (connector.connect(name.try_into()?, TcpStream::connect(rig.https).await?).await?, String::new());
+            stream.write_all(get(host, "Connection: close\r\n").as_bytes()).await?;
+            stream.read_to_string(&mut answer).await?;
+            has(&answer, expected);
+            assert_eq!(stream.get_ref().1.handshake_kind(), Some(kind));
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_a_ca_gets_the_certificate_of_a_challenge() -> Result<()> {
+    let mut config = config([]);
+    config.challenges.insert("a.test".into(), Challenge { token: "t".into(), key_authorization: "t.key".into() });
+    let (rig, proof) = (Rig::new(config)?, ring::digest::digest(&ring::digest::SHA256, b"t.key"));
+    for (protocol, expected) in [("acme-tls/1", proof.as_ref()), ("h2", b"unknown.invalid")] {
+        // TLS 1.2 sends the certificate unencrypted.
+        let client = ClientConfig::builder_with_protocol_versions(&[&TLS12]);
+        let mut client = client.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        client.alpn_protocols = vec![protocol.into()];
+        let (mut hello, mut answer) = (Vec::new(), Vec::new());
+        rustls::ClientConnection::new(client.into(), "a.test".try_into()?)?.write_tls(&mut hello)?;
+        let mut stream = TcpStream::connect(rig.https).await?;
+        stream.write_all(&hello).await?;
+        stream.shutdown().await?;
+        stream.read_to_end(&mut answer).await?;
+        answer.windows(expected.len()).find(|part| *part == expected).context(protocol)?;
+    }
+    Ok(())
+}
