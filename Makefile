@@ -115,6 +115,8 @@ screenshot: build ## record the terminal session of the README (root)
 	scripts/screenshot.py target/skep docs/images/session.svg
 
 bench: setup-test dist compile-tests ## measure beside Docker Swarm, for docs/benchmarks.md (root)
+	@$(SCRIPT)/setup.sh bench
+	"$(CARGO)" build --locked --release -p skep-router --example standalone
 	unshare --mount "$(TESTED)/peer-bench" $(PART)
 	@rmdir /run/skep-lab /var/lib/skep-lab 2>/dev/null || true
 

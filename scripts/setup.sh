@@ -5,6 +5,7 @@
 #   setup.sh build              a C compiler, two C libraries and Rust; RUSTUP=no leaves Rust to you
 #   setup.sh test               packages, target/test-kernel and target/test-clients
 #   setup.sh programs           the larger clients of `make test-programs`
+#   setup.sh bench              load generators, and the proxies that the router is compared with
 #   setup.sh release            tools for packages, and a compiler for the other architecture
 #   setup.sh packages NAME...   these Debian packages
 #   setup.sh run TOOL ARG...    runs a tool of crates.io; compiles it into target/tools if it is not on the PATH
@@ -12,6 +13,7 @@
 . "$(dirname "$0")/common.sh"
 
 python_sdk=7.1.0
+traefik=3.7.1
 
 setup_build() {
     packages ca-certificates curl gcc libc6-dev libseccomp-dev libzstd-dev make pkg-config
@@ -59,11 +61,18 @@ setup_test() {
 }
 
 setup_programs() {
-    ansible=12.3.0 for_python=4.15.0 for_node=10.28.0 buildx=0.34.1 traefik=3.7.1
+    ansible=12.3.0 for_python=4.15.0 for_node=10.28.0 buildx=0.34.1
     client ansible "$ansible" from_pypi "ansible==$ansible" "docker==$python_sdk" jsondiff pyyaml
     client testcontainers-python "$for_python" from_pypi "testcontainers==$for_python"
     client testcontainers-node "$for_node" from_npm "testcontainers@$for_node"
     client current-buildx "$buildx" from_conda docker-buildx "$buildx" .
+    client traefik "$traefik" from_conda traefik "$traefik" bin
+}
+
+setup_bench() {
+    packages nghttp2-client wrk
+    caddy=2.11.2
+    client caddy "$caddy" from_conda caddy "$caddy" bin
     client traefik "$traefik" from_conda traefik "$traefik" bin
 }
 
@@ -235,7 +244,7 @@ unpack() {
 }
 
 case ${1:-} in
-    build | test | programs | release) "setup_$1" ;;
+    build | test | programs | bench | release) "setup_$1" ;;
     packages | run) "$@" ;;
-    *) fail "usage: scripts/setup.sh build | test | programs | release | packages NAME... | run TOOL ARG..." ;;
+    *) fail "usage: scripts/setup.sh build | test | programs | bench | release | packages NAME... | run TOOL ARG..." ;;
 esac

@@ -11,6 +11,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program that prints what it measures")]
 
 mod images;
+mod router;
 mod throughput;
 mod volumes;
 
@@ -87,11 +88,15 @@ fn main() -> Result<()> {
         "start it with `make bench`: it mounts file systems, which belong into a mount namespace of their own"
     );
     match arguments.get(1).map(String::as_str) {
-        None => compare().and_then(|()| images::compare()).and_then(|()| volumes::measure()),
+        None => compare()
+            .and_then(|()| images::compare())
+            .and_then(|()| volumes::measure())
+            .and_then(|()| router::compare()),
+        Some("router") => router::compare(),
         Some("volumes") => volumes::measure(),
         Some("networks") => throughput::compare(),
         Some("images") => images::compare(),
-        Some(other) => bail!("there is no part {other:?}; the parts are networks, images and volumes"),
+        Some(other) => bail!("there is no part {other:?}; the parts are networks, images, volumes and router"),
     }
 }
 
