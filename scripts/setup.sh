@@ -33,7 +33,7 @@ setup_build() {
 }
 
 setup_test() {
-    set -- busybox-static bzip2 docker-registry e2fsprogs git iproute2 nftables openssh-client openssl procps strace tcpdump xz-utils
+    set -- busybox-static bzip2 curl docker-registry e2fsprogs git iproute2 nftables openssh-client openssl procps strace tcpdump xz-utils
     # Installing Debian's Docker package would remove another installed one.
     has dockerd || set -- "$@" docker.io
     has pip3 || set -- "$@" python3-pip
@@ -50,6 +50,7 @@ setup_test() {
     client nginx debian with_libraries nginx
     client redis debian with_libraries redis-server redis-tools
     client restic debian from_debian restic
+    client pebble debian from_debian pebble
     client secilc debian from_debian secilc libsepol2
     client apparmor debian from_debian apparmor
     client openssh debian from_debian openssh-server libwrap0

@@ -54,8 +54,17 @@ pub(crate) struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// The node's address, from the flags, the environment or the current context.
+    /// The node's address, with the user's token.
     pub(crate) fn address(self) -> Result<NodeAddress> {
+        let address = self.bare_address()?;
+        Ok(match user_config::token()? {
+            Some(token) => address.with_token(token),
+            None => address,
+        })
+    }
+
+    /// The node's address, from the flags, the environment or the current context.
+    fn bare_address(self) -> Result<NodeAddress> {
         let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let host =
             self.host.or_else(|| if self.context.is_some() { None } else { commands::context::host_of_environment() });
@@ -89,8 +98,19 @@ pub(crate) enum Command {
     /// Deploy Compose files as stacks
     #[command(subcommand)]
     Stack(commands::stack::Command),
+    /// Show host names, and manage their certificates
+    #[command(subcommand)]
+    Route(commands::route::Command),
     /// Show what is not healthy in the cluster, or one object's state
     Status(commands::status::Args),
+    /// Manage tokens for colleagues and pipelines
+    #[command(subcommand)]
+    Token(commands::access::token::Command),
+    /// Let the tokens of a stack use shared networks, ports and names
+    #[command(subcommand)]
+    Grant(commands::access::grant::Command),
+    /// Show who has changed what, and what was refused
+    Audit(commands::access::audit::AuditFlags),
     /// Show the tasks of the swarm
     #[command(subcommand)]
     Task(commands::task::Command),

@@ -6,6 +6,8 @@ use anyhow::{Context, Result};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use skep_common::Hinted;
+use skep_common::token::{PREFIX, TokenText};
 
 /// The member with the name of the current context.
 const CURRENT_CONTEXT: &str = "currentContext";
@@ -70,4 +72,30 @@ pub(crate) fn write(path: &Path, content: &[u8]) -> Result<()> {
     let made = path.parent().map_or(Ok(()), std::fs::create_dir_all);
     made.and_then(|()| skep_common::file::replace_durably(path, content))
         .with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// The user's token: `SKEP_TOKEN`, or else the one that the `docker` command sends.
+pub(crate) fn token() -> Result<Option<TokenText>> {
+    #[derive(serde::Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct WithHeaders {
+        http_headers: std::collections::BTreeMap<String, String>,
+    }
+
+    // An empty value is an error too: the command would otherwise run with all rights of the socket.
+    if let Some(text) = std::env::var_os("SKEP_TOKEN") {
+        let invalid = || {
+            Hinted::new(
+                "SKEP_TOKEN is empty, or is not a token",
+                format!("a token begins with {PREFIX}; \"skep token create\" makes one"),
+            )
+        };
+        return text.to_str().and_then(TokenText::parse).map(Some).with_context(invalid);
+    }
+    let file = UserConfig::read().ok().and_then(|file| serde_json::from_value::<WithHeaders>(file.config).ok());
+    let header = file
+        .into_iter()
+        .flat_map(|file| file.http_headers)
+        .find(|(name, _)| name.eq_ignore_ascii_case("authorization"));
+    Ok(header.and_then(|(_, value)| TokenText::parse(value.split_once(' ')?.1)))
 }

@@ -35,7 +35,7 @@ impl Node {
         let path = dir.path().join("s");
         let listener = UnixListener::bind(&path).unwrap();
         let (api, fake) = api_fake::api(&[Mount::Node, Mount::Swarm, Mount::Events]);
-        tokio::spawn(serve(api, listener, |_| String::new()));
+        tokio::spawn(serve(api, listener, |_, _| skep_api::ClientOrigin::User(String::new())));
         Self { host: format!("unix://{}", path.display()), dir, fake }
     }
 

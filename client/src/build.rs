@@ -44,6 +44,8 @@ pub struct BuildOptions<'a> {
     /// Reuses the steps of the image that has the first name in the swarm, on whichever manager it was built.
     #[serde(rename = "swarmcache")]
     pub swarm_cache: bool,
+    /// The stack for which the image is built. The tokens of other stacks can't use it.
+    pub stack: &'a str,
     /// Pulls base images even if the node has them.
     pub pull: bool,
     /// The network of `RUN` commands.

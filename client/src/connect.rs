@@ -9,6 +9,7 @@ use std::task::{self, Poll};
 use std::time::Duration;
 
 use http::Uri;
+use skep_common::token::{SERVER_NAME, TokenText};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::{ChildStdin, Command};
@@ -70,6 +71,9 @@ pub enum ConnectError {
     /// The key belongs to another certificate.
     #[error("the client certificate does not match its key")]
     KeyMismatch(#[source] rustls::Error),
+    /// The server has not proved that it is a manager of the token's swarm.
+    #[error("it is not a manager of the swarm that has made this token, so the token was not sent")]
+    OtherSwarm(#[source] io::Error),
     /// The program `ssh` does not start.
     #[error("ssh can't be run")]
     Ssh(#[source] io::Error),
@@ -97,16 +101,20 @@ impl Certificates {
         Self { authority, certificate, key }
     }
 
-    fn connector(&self) -> Result<TlsConnector, ConnectError> {
+    /// `has_token`: the client needs no certificate of its own.
+    fn connector(&self, has_token: bool) -> Result<TlsConnector, ConnectError> {
         let mut roots = RootCertStore::empty();
         for certificate in read_certificates(&self.authority)? {
             roots.add(certificate).map_err(|error| ConnectError::Authority(self.authority.clone(), error))?;
         }
+        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+        if has_token && !self.certificate.exists() {
+            return Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into());
+        }
         let chain = read_certificates(&self.certificate)?;
         let key =
             PrivateKeyDer::from_pem_file(&self.key).map_err(|error| ConnectError::Key(self.key.clone(), error))?;
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
         let config = builder.with_root_certificates(roots).with_client_auth_cert(chain, key);
         Ok(TlsConnector::from(Arc::new(config.map_err(ConnectError::KeyMismatch)?)))
     }
@@ -122,6 +130,8 @@ enum Transport {
     Unix(PathBuf),
     Tcp(String),
     Tls(String, Certificates),
+    /// TLS with the root certificate that the token names.
+    Pinned(String, TokenText),
     /// The arguments of `ssh`, and the text that the remote command reads first from its standard input.
     Ssh(Vec<String>, Secret),
 }
@@ -140,6 +150,8 @@ impl std::fmt::Debug for Secret {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddress {
     transport: Transport,
+    /// Sent with each request.
+    pub(crate) token: Option<TokenText>,
     /// The address as the user wrote it.
     host: String,
 }
@@ -162,13 +174,27 @@ impl NodeAddress {
             Some(("ssh", _)) => Transport::Ssh(ssh_arguments(host)?, Secret::default()),
             _ => return Err(AddressError::Scheme(host.to_owned())),
         };
-        Ok(Self { transport, host: host.to_owned() })
+        Ok(Self { transport, token: None, host: host.to_owned() })
+    }
+
+    /// The same node, to which requests are sent with a token. TCP then always has TLS.
+    #[must_use]
+    pub fn with_token(self, token: TokenText) -> Self {
+        let transport = match self.transport {
+            Transport::Tcp(authority) if self.host.contains(&authority) => Transport::Pinned(authority, token.clone()),
+            // The user has given no port.
+            Transport::Tcp(authority) => {
+                Transport::Pinned(format!("{}:2376", authority.trim_end_matches(":2375")), token.clone())
+            }
+            other => other,
+        };
+        Self { transport, token: Some(token), host: self.host }
     }
 
     /// The address of a node that `ssh` reaches with these arguments. The command there reads `first` before the connection starts.
     /// `host` is for messages.
     pub fn through_ssh(arguments: Vec<String>, first: Secret, host: String) -> Self {
-        Self { transport: Transport::Ssh(arguments, first), host }
+        Self { transport: Transport::Ssh(arguments, first), token: None, host }
     }
 
     /// The address as the user wrote it.
@@ -191,7 +217,21 @@ impl NodeAddress {
                 let name = authority.rsplit_once(':').map_or(authority.as_str(), |(name, _)| name);
                 let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
                 let stream = TcpStream::connect(authority).await?;
-                Box::new(certificates.connector()?.connect(name, stream).await?)
+                Box::new(certificates.connector(self.token.is_some())?.connect(name, stream).await?)
+            }
+            Transport::Pinned(authority, token) => {
+                let (connector, stream) = (
+                    crate::pinned_root::connector(token).map_err(io::Error::other)?,
+                    TcpStream::connect(authority).await?,
+                );
+                let refused = |error: io::Error| {
+                    if error.kind() == io::ErrorKind::InvalidData {
+                        ConnectError::OtherSwarm(error)
+                    } else {
+                        error.into()
+                    }
+                };
+                Box::new(connector.connect(ServerName::try_from(SERVER_NAME)?, stream).await.map_err(refused)?)
             }
             Transport::Ssh(arguments, first) => {
                 let mut command = Command::new("ssh");

@@ -8,9 +8,11 @@ mod connect;
 mod error;
 mod filters;
 mod logs;
+mod pinned_root;
 mod request;
 mod response;
 
+pub mod access;
 pub mod backups;
 pub mod build;
 pub mod containers;
@@ -19,6 +21,7 @@ pub mod images;
 pub mod networks;
 pub mod nodes;
 pub mod program;
+pub mod routes;
 pub mod secrets;
 pub mod services;
 pub mod stacks;
@@ -64,6 +67,11 @@ impl Client {
     /// The calls for the backups of a volume. A manager passes them on to `node`, if one is given.
     pub fn backups<'a>(&'a self, volume: &'a str, node: Option<&'a str>) -> backups::Backups<'a> {
         backups::Backups { client: self, volume, node }
+    }
+
+    /// The calls for tokens, grants and the audit log.
+    pub fn access(&self) -> access::AccessCalls<'_> {
+        access::AccessCalls(self)
     }
 
     /// The calls for builds.
@@ -119,6 +127,11 @@ impl Client {
     /// The calls for stacks.
     pub fn stacks(&self) -> stacks::Stacks<'_> {
         stacks::Stacks(self)
+    }
+
+    /// The host names of services.
+    pub fn routes(&self) -> routes::Routes<'_> {
+        routes::Routes(self)
     }
 
     /// The calls for the swarm.

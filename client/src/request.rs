@@ -44,6 +44,9 @@ pub struct Request<'a> {
 impl<'a> Request<'a> {
     pub(crate) fn new(client: &'a Client, method: Method, path: String) -> Self {
         let mut head = http::Request::builder().method(method).header(header::HOST, "skep");
+        if let Some(token) = &client.address.token {
+            head = head.header(header::AUTHORIZATION, format!("Bearer {}", token.reveal()));
+        }
         if let Some(credentials) = &client.credentials {
             head = head.header(REGISTRY_AUTH, &credentials.0);
         }

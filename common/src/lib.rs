@@ -18,6 +18,7 @@ mod subnet;
 pub mod template;
 pub mod text;
 pub mod timer;
+pub mod token;
 pub mod units;
 
 pub use hint::{Hinted, error_chain, inline_hints, shortened};

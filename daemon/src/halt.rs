@@ -35,10 +35,12 @@ pub fn run(options: &Options) -> Result<usize> {
     tokio.block_on(async {
         let runtime = Runtime::new(node::runtime_config(&config)?)?;
         let ids = runtime.list().await?;
+        let router_stopped = skep_router::stop(&config.router_places()).await;
         let ended = join_all(ids.iter().map(|id| end(&runtime, id))).await;
         let removed = netdrv::Driver::teardown(&node::network_config(&config)?).await;
         let ended: Vec<bool> = ended.into_iter().collect::<Result<_>>()?;
         removed.context("the networks of this node could not be removed; a restart of the machine removes them")?;
+        router_stopped?;
         Ok(ended.into_iter().filter(|was_running| *was_running).count())
     })
 }

@@ -173,6 +173,11 @@ fn name_of(object: &object::Kind) -> String {
         object::Kind::StackRevision(record) => record.id.clone(),
         object::Kind::Volume(record) => record.id.clone(),
         object::Kind::ImageName(record) => record.id.clone(),
+        object::Kind::Routing(record) => record.id.clone(),
+        object::Kind::HostCertificate(record) => record.id.clone(),
+        object::Kind::AccessToken(record) => record.id.clone(),
+        object::Kind::StackGrants(record) => record.id.clone(),
+        object::Kind::AuditEntry(record) => record.id.clone(),
         object::Kind::NodeFacts(record) => record.id.clone(),
         object::Kind::ServiceFailures(record) => record.id.clone(),
     }

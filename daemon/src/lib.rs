@@ -42,7 +42,7 @@ use facilities::{ClusterFacility, InfoFacility, LogsFacility};
 use host::docker_paths::DockerPaths;
 use node::Node;
 use program::ProgramFile;
-use skep_api::{Api, EventHub, Images, Swarm, UsageHistory, routes};
+use skep_api::{Api, ClientOrigin, EventHub, Gate, Images, Swarm, UsageHistory, routes};
 
 /// Version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -115,20 +115,25 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let images =
         Images::new(engine.clone(), Arc::clone(node.registries()), Arc::clone(&cluster) as _, Arc::clone(&events));
     let usage = UsageHistory::default();
+    let gate = Gate::new(&swarm, Arc::clone(&cluster) as _);
     let routes = routes::node(info)
+        .merge(routes::access(&swarm, &gate))
         .merge(routes::events(Arc::clone(&events), stop.clone()))
         .merge(routes::program(Arc::clone(&program) as _))
         .merge(routes::swarm(&swarm, Arc::new(LogsFacility(Arc::clone(&node))), Arc::new(images.clone())))
         .merge(routes::engine(&swarm, &images, &backups, usage.clone()));
     let local_api = Api::new(routes, stop.clone());
-    let api = local_api.forwarding(engine.clone(), cluster, node.config().api.list_all_containers);
+    let api =
+        local_api.forwarding(engine.clone(), cluster, node.config().api.list_all_containers).guarded(gate.clone());
     // Clients can connect at once. Their requests wait until this is cancelled.
     let loaded = stop.child_token();
     let mut kept = listeners::api_socket::KeptSockets::take();
     for path in &sockets {
         servers.spawn(when_loaded(
             loaded.clone(),
-            skep_api::serve(api.clone(), kept.listen(path)?, listeners::caller::local_user),
+            skep_api::serve(api.clone(), kept.listen(path)?, |stream, _| {
+                ClientOrigin::User(listeners::caller::local_user(stream))
+            }),
         ));
     }
     let docker_paths = node.config().docker_paths.as_deref();
@@ -137,14 +142,17 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     // The socket files are new, unless systemd has kept the sockets.
     engine.containers().renew_socket_mounts(&sockets).await;
     for address in &node.config().api.tcp {
-        let listener = listeners::tls_listener::TlsListener::bind(*address, &node.config().api.tls).await?;
-        servers.spawn(when_loaded(
-            loaded.clone(),
-            skep_api::serve(api.clone(), listener, listeners::caller::certificate_name),
-        ));
+        let listener =
+            listeners::tls_listener::TlsListener::bind(*address, &node.config().api.tls, Arc::downgrade(&node)).await?;
+        servers
+            .spawn(when_loaded(loaded.clone(), skep_api::serve(api.clone(), listener, listeners::caller::tls_client)));
     }
     // Managers forward only requests about this node, so their connections need no user name and no forwarding.
-    servers.spawn(skep_api::serve(local_api, managers, |_| String::new()));
+    servers.spawn(skep_api::serve(local_api, managers, |_, ()| ClientOrigin::User(String::new())));
+    servers.spawn(skep_api::serve(api, listeners::tasks::TaskListener(Arc::clone(&node)), |_, task| {
+        ClientOrigin::Task(task)
+    }));
+    servers.spawn(stop.clone().run_until_cancelled_owned(gate.clone().run()));
     servers.spawn(stop.clone().run_until_cancelled_owned(usage.record(engine.clone())));
     servers.spawn(skep_api::follow_cluster(swarm, events));
     let cleaner = image_cleaner::run(node.config().images, Arc::clone(node.images()), images);
@@ -174,6 +182,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let _ = sd_notify::notify(false, &[sd_notify::NotifyState::Stopping]);
     tracing::info!("stopping; containers keep running");
     let orderly = async {
+        gate.flush().await;
         backups.shutdown().await;
         node.shutdown().await;
         stop.cancel();

@@ -7,6 +7,7 @@
 
 pub mod backup;
 pub mod ca;
+mod certificates;
 pub mod clocks;
 pub mod control;
 pub mod dispatch;
@@ -36,6 +37,7 @@ use skep_proto::v1::control_server::ControlServer;
 use skep_proto::v1::dispatcher_server::DispatcherServer;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::peers_server::PeersServer;
+use skep_proto::v1::task_api_server::TaskApiServer;
 use skep_proto::v1::{Action, AnnounceLeaderRequest, JoinRaftRequest, LeaveRaftRequest};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -496,8 +498,10 @@ impl Manager {
         let raft_check = move |request| raft_check.call(request).map(raft_auth::keep_proof);
         let (mut node_check, sessions) = (caller_check(Callers::Nodes), Arc::clone(&self.dispatcher));
         let node_check = move |request| sessions.admit(node_check.call(request)?);
+        let tasks = TaskApiServer::new(self.control.clone()).max_decoding_message_size(control::task_api::BUFFER);
         Routes::new(InterceptedService::new(control, caller_check(Callers::Managers)))
             .add_service(InterceptedService::new(dispatcher, node_check))
+            .add_service(InterceptedService::new(tasks, caller_check(Callers::Nodes)))
             .add_service(InterceptedService::new(peers, caller_check(Callers::Managers)))
             .add_service(InterceptedService::new(raft, raft_check))
             .add_service(InterceptedService::new(ca, caller_check(Callers::Any)))

@@ -100,6 +100,12 @@ impl Driver {
         self.inner.status.clone()
     }
 
+    /// Where the namespace of a network's balancer is pinned. `None`: it does not exist yet.
+    #[must_use]
+    pub fn balancer(&self, network_id: &str) -> Option<PathBuf> {
+        self.inner.pins.balancer(network_id).ok().filter(|path| crate::Namespace::open(path).is_ok())
+    }
+
     /// A new probe of the paths to other nodes. It sends packets only while its owner makes rounds.
     #[must_use]
     pub fn peer_probe(&self) -> PeerProbe {

@@ -9,7 +9,9 @@
 /// for disconnected nodes, and templates with more than single placeholders.
 ///
 /// Version 3 adds stacks, volumes, names of images, the facts of nodes and the failures of services.
-pub const WIRE: u32 = 3;
+///
+/// Version 4 adds host names with their certificates, tokens, and the audit log.
+pub const WIRE: u32 = 4;
 
 /// Version of the files in a node's data directory. A program refuses a directory with a newer version.
 pub const DISK: u32 = 1;

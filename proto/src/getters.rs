@@ -9,20 +9,21 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use crate::id::{
-    ConfigId, ImageNameId, NetworkId, NodeFactsId, NodeId, SecretId, ServiceFailuresId, ServiceId, StackId,
-    StackRevisionId, TaskId, VolumeId,
+    AccessTokenId, AuditEntryId, ConfigId, HostCertificateId, ImageNameId, NetworkId, NodeFactsId, NodeId, RoutingId,
+    SecretId, ServiceFailuresId, ServiceId, StackGrantsId, StackId, StackRevisionId, TaskId, VolumeId,
 };
 use crate::time::{UnixTime, duration};
 use crate::v1::{
-    Annotations, AuthorizeImageRequest, CertificateIssuer, Cluster, ClusterSpec, Config, ConfigReference, ConfigSpec,
-    ContainerSpec, Driver, Endpoint, EndpointSpec, ImageHolder, ImageName, Ipam, JobRuns, JoinRaftRequest,
-    LeaveRaftRequest, LocateImageRequest, LogFailure, LogLine, Meta, Network, NetworkAttachmentConfig, NetworkChange,
-    NetworkSpec, Node, NodeAttachment, NodeBeat, NodeChange, NodeDescription, NodeFacts, NodeSpec, NodeStatus,
-    Placement, Platform, ProbeNodeRequest, RemovedNode, ReportImageRequest, Resources, RestartHistory, RestartPolicy,
-    RootCa, RootRotation, Secret, SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceFailures, ServiceSpec,
-    Stack, StackDeployment, StackFile, StackNetwork, StackRevision, StackService, StackWork, SwarmAttachment, Task,
-    TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus, VirtualIp, Volume,
-    VolumeMove,
+    AccessToken, AcmeSettings, Annotations, AuditEntry, AuthorizeImageRequest, CertificateIssuer, Cluster, ClusterSpec,
+    Config, ConfigReference, ConfigSpec, ContainerSpec, Driver, Endpoint, EndpointSpec, HostCertificate, ImageHolder,
+    ImageName, Ipam, JobRuns, JoinRaftRequest, LeaveRaftRequest, LocateImageRequest, LogFailure, LogLine, Meta,
+    Network, NetworkAttachmentConfig, NetworkChange, NetworkSpec, Node, NodeAttachment, NodeBeat, NodeChange,
+    NodeDescription, NodeFacts, NodeSpec, NodeStatus, OrderHistory, Placement, Platform, ProbeNodeRequest, RemovedNode,
+    ReportImageRequest, Resources, RestartHistory, RestartPolicy, Rights, RootCa, RootRotation, RouterSettings,
+    Routing, RoutingSettings, Secret, SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceFailures,
+    ServiceSpec, Stack, StackDeployment, StackFile, StackGrants, StackNetwork, StackRevision, StackService, StackWork,
+    SwarmAttachment, Task, TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus,
+    VirtualIp, Volume, VolumeMove,
 };
 
 macro_rules! getters {
@@ -62,6 +63,12 @@ getters! {
     Volume { meta: Meta }
     ImageName { meta: Meta }
     NodeFacts { meta: Meta }
+    Routing { meta: Meta, settings: RoutingSettings }
+    RoutingSettings { acme: AcmeSettings, router: RouterSettings }
+    HostCertificate { meta: Meta, history: OrderHistory }
+    AccessToken { meta: Meta, rights: Rights }
+    StackGrants { meta: Meta }
+    AuditEntry { meta: Meta }
     ServiceFailures { meta: Meta }
 }
 
@@ -95,6 +102,11 @@ ids! {
     StackRevision { id: StackRevisionId }
     Volume { id: VolumeId, node_id: NodeId }
     ImageName { id: ImageNameId }
+    Routing { id: RoutingId }
+    HostCertificate { id: HostCertificateId }
+    AccessToken { id: AccessTokenId }
+    StackGrants { id: StackGrantsId }
+    AuditEntry { id: AuditEntryId }
     NodeFacts { id: NodeFactsId }
     ServiceFailures { id: ServiceFailuresId }
     NodeBeat { node_id: NodeId }

@@ -16,8 +16,8 @@ use ref_cast::{RefCastCustom, ref_cast_custom};
 use sha2::{Digest as _, Sha256};
 
 use crate::v1::{
-    Config, ImageName, Network, Node, NodeFacts, ObjectKind, ObjectRef, Secret, Service, ServiceFailures, Stack,
-    StackRevision, Task, Volume,
+    AccessToken, AuditEntry, Config, HostCertificate, ImageName, Network, Node, NodeFacts, ObjectKind, ObjectRef,
+    Routing, Secret, Service, ServiceFailures, Stack, StackGrants, StackRevision, Task, Volume,
 };
 
 /// The id of an object of type `T`. Like `str`, it is used by reference; [`OwnedId`] is the owned form.
@@ -67,6 +67,11 @@ aliases! {
     StackRevision: StackRevisionId, OwnedStackRevisionId;
     Volume: VolumeId, OwnedVolumeId;
     ImageName: ImageNameId, OwnedImageNameId;
+    Routing: RoutingId, OwnedRoutingId;
+    HostCertificate: HostCertificateId, OwnedHostCertificateId;
+    AccessToken: AccessTokenId, OwnedAccessTokenId;
+    StackGrants: StackGrantsId, OwnedStackGrantsId;
+    AuditEntry: AuditEntryId, OwnedAuditEntryId;
     NodeFacts: NodeFactsId, OwnedNodeFactsId;
     ServiceFailures: ServiceFailuresId, OwnedServiceFailuresId;
 }

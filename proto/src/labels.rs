@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use skep_common::labels::{DISCONNECTED_TIMEOUT, DRAIN, DrainOrder, Labels, Period, VERSION_OF};
+use skep_common::labels::{DISCONNECTED_TIMEOUT, DRAIN, DrainOrder, HttpSettings, Labels, Period, ROUTER, VERSION_OF};
 
 use crate::time;
-use crate::v1::{Annotations, Cluster, ClusterSpec, NodeSpec};
+use crate::v1::{Annotations, Cluster, ClusterSpec, NodeSpec, ServiceSpec};
 
 impl Cluster {
     /// Whether all managers store the order of a drain and the timeout for disconnected nodes as fields.
@@ -17,7 +17,24 @@ impl Cluster {
     }
 }
 
+impl ServiceSpec {
+    /// The value of [`Task::http_port`](crate::v1::Task) for tasks of this specification.
+    pub fn task_http_port(&self) -> Option<u32> {
+        HttpSettings::port(&self.annotations().labels).map(u32::from)
+    }
+
+    /// How routers treat the requests of the service. `None`: they don't connect to it.
+    pub fn http(&self) -> Option<HttpSettings> {
+        HttpSettings::read(&self.annotations().labels)
+    }
+}
+
 impl NodeSpec {
+    /// Whether the node is to run a router. `None`: the settings of the swarm decide.
+    pub fn wants_router(&self) -> Option<bool> {
+        ROUTER.read(&self.annotations().labels)
+    }
+
     /// Whether a drain stops tasks after their successors run.
     pub fn drains_start_first(&self) -> bool {
         self.drain_start_first || DRAIN.read(&self.annotations().labels) == Some(DrainOrder::StartFirst)

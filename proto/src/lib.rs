@@ -25,12 +25,19 @@ pub use certificate::DEFAULT_CERTIFICATE_LIFETIME;
 pub use namespace::NamespaceMode;
 pub use placeholder::placeholder;
 pub use port::{PublishedPort, set_host_ips, set_sources};
+pub use stack::STACK_LABEL;
 
 /// gRPC metadata key of a temporary error: the object is in use by objects that are being removed.
 pub const DRAINING: &str = "skep-draining";
 
 /// gRPC metadata key of a change: who made it, `NAME@NODE`.
 pub const AUTHOR: &str = "skep-author";
+
+/// Metadata key of a call whose caller has limited rights: the encoded [`v1::Rights`].
+pub const RIGHTS: &str = "skep-rights-bin";
+
+/// Metadata key with the id of the task whose socket has accepted a connection.
+pub const CALLING_TASK: &str = "skep-task";
 
 /// Id of the network `host`, on which tasks use the network of their node. The state has no object for it.
 pub const HOST_NETWORK: &str = "4077f8cc7eaf4d6ff01945412cb92c82218ea823c17090d92e9a8dcfb72d4f44";

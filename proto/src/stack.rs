@@ -3,17 +3,17 @@
 use crate::v1::{Annotations, DeploymentResult, Stack, StackDeployment, StackObject, StackObjectKind, StackService};
 
 /// The label of all objects of a stack, with the stack's name. `docker stack` uses the same one.
-const NAMESPACE: &str = "com.docker.stack.namespace";
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 impl Annotations {
     /// The name of the stack to which the object belongs.
     pub fn stack(&self) -> Option<&str> {
-        self.labels.get(NAMESPACE).map(String::as_str)
+        self.labels.get(STACK_LABEL).map(String::as_str)
     }
 
     /// Makes the object a part of a stack.
     pub fn set_stack(&mut self, stack: &str) {
-        self.labels.insert(NAMESPACE.to_owned(), stack.to_owned());
+        self.labels.insert(STACK_LABEL.to_owned(), stack.to_owned());
     }
 }
 

@@ -19,6 +19,11 @@ impl ObjectKind {
             Self::ImageName => "image name",
             Self::NodeFacts => "report of a node",
             Self::ServiceFailures => "list of failures",
+            Self::Routing => "settings of routes",
+            Self::HostCertificate => "certificate",
+            Self::AccessToken => "token",
+            Self::StackGrants => "list of grants",
+            Self::AuditEntry => "entry of the audit log",
         }
     }
 }

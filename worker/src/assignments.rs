@@ -11,8 +11,8 @@ use skep_common::labels::TaskSettings;
 use skep_proto::id::{ConfigId, NetworkId, OwnedNetworkId, OwnedTaskId, SecretId, ServiceId, TaskId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
-    Assignment, AssignmentChange, AssignmentKind, Config, NetworkAssignment, NetworkChange, NodeAssignment, Secret,
-    ServiceAssignment, Task, TaskAssignment,
+    Assignment, AssignmentChange, AssignmentKind, Config, NetworkAssignment, NetworkChange, NodeAssignment,
+    RouterSettings, Secret, ServiceAssignment, Task, TaskAssignment,
 };
 
 /// Identifies an item.
@@ -226,6 +226,11 @@ impl Assignments {
         if let Kind::Node(node) = self.get(AssignmentKind::Node, "")? { Some(node) } else { None }
     }
 
+    /// `None`: this node runs no router.
+    pub(crate) fn router(&self) -> Option<&RouterSettings> {
+        self.node()?.router.as_ref()
+    }
+
     pub(crate) fn task(&self, id: &TaskId) -> Option<&TaskAssignment> {
         if let Kind::Task(task) = self.get(AssignmentKind::Task, id.as_str())? { Some(task) } else { None }
     }
@@ -294,6 +299,8 @@ fn key(item: &Assignment) -> Option<Key> {
         Kind::Config(config) => Key::new(AssignmentKind::Config, &config.id),
         Kind::Peer(peer) => Key::new(AssignmentKind::Peer, &peer.node_id),
         Kind::Endpoint(endpoint) => Key::new(AssignmentKind::Endpoint, &endpoint.task_id),
+        Kind::Site(site) => Key::new(AssignmentKind::Site, &site.service_id),
+        Kind::Host(host) => Key::new(AssignmentKind::Host, &host.host),
     })
 }
 

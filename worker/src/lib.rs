@@ -17,7 +17,9 @@ pub mod network_config;
 mod network_loop;
 mod peers;
 mod ports;
+mod router;
 mod session;
+mod sockets;
 mod state;
 mod statuses;
 mod stored_assignments;
@@ -50,10 +52,11 @@ use assignments::Assignments;
 use facts::{FaultSource, Monitor};
 use images::Images;
 use moves::Moves;
-use network_loop::{RemoteNodes, acknowledge, configure_network};
+use network_loop::{RemoteNodes, configure_network};
 use peers::introductions::{self, PeerSources};
 use peers::reachability;
 use peers::removed_nodes::RemovedNodes;
+use router::RouterLoop;
 use skep_registry::Registries;
 use state::{ManagerSession, WorkerState};
 use statuses::Statuses;
@@ -115,6 +118,8 @@ pub struct Config {
     pub registries: Arc<Registries>,
     /// The additional permissions that services can get on this node.
     pub allowed: Vec<Permission>,
+    /// Where the router of host names runs.
+    pub router: skep_router::Places,
 }
 
 /// The worker of a node. Clones refer to the same worker.
@@ -186,7 +191,13 @@ impl Worker {
             underlay: config.underlay,
             gateway: config.gateway,
         };
-        let acknowledge = acknowledge(network.driver().clone(), config.node_id.clone(), applied_sender);
+        let router = RouterLoop {
+            node_id: config.node_id.clone(),
+            engine: worker.0.engine.clone(),
+            facts: worker.0.facts.clone(),
+            assigned: assigned.subscribe(),
+            applied: applied_sender,
+        };
         let (others, lost) = (watch::Sender::default(), watch::Sender::default());
         let nodes = reachability::watch(worker.0.link.connected.subscribe(), others.subscribe(), lost.clone());
         let (peers, sources) = (watch::Sender::default(), worker.0.peer_sources.subscribe());
@@ -211,7 +222,7 @@ impl Worker {
             Box::pin(configure_network),
             Box::pin(introduce),
             Box::pin(nodes),
-            Box::pin(acknowledge),
+            Box::pin(router.run(config.router)),
             Box::pin(save_changes),
         ];
         for job in background {
@@ -223,18 +234,20 @@ impl Worker {
         let copies = images::requests::keep_copies(Arc::clone(&worker.0.images), assigned.subscribe());
         tasks.spawn(stop.clone().run_until_cancelled_owned(copies));
         session::start(Arc::clone(&worker.0), config.node_id, monitor);
-        tasks.spawn(worker.clone().supervise(config.allowed));
+        let sockets = sockets::TaskSockets::new(&config.run_dir, connector, worker.connected());
+        tasks.spawn(worker.clone().supervise(config.allowed, sockets));
         worker
     }
 
-    async fn supervise(self, allowed: Vec<Permission>) {
+    async fn supervise(self, allowed: Vec<Permission>, mut sockets: sockets::TaskSockets) {
         let mut assigned = self.0.assigned.subscribe();
         let adopted = &self.0.adopted;
         let mut reported = BTreeSet::new();
         let mut translator = Translator::new(self.0.description.clone(), allowed);
         loop {
             let current = Arc::clone(&assigned.borrow_and_update());
-            let containers = translator.containers(&current);
+            let mut containers = translator.containers(&current);
+            sockets.provide(&mut containers, &self.0.engine).await;
             self.0.engine.volumes().set_claims(volumes::claims(&current, &containers));
             self.0.containers.reconcile(&containers);
             attachments::report(&current, &self.0.statuses, &self.0.engine, &mut reported);

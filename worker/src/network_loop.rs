@@ -1,13 +1,11 @@
-//! Passes the swarm's network configuration to the engine, and reports which generation the kernel has. The worker starts both
-//! loops.
+//! Passes the swarm's network configuration to the engine. The worker starts this loop.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_engine::{NodeNetwork, listeners};
-use skep_netdrv::Driver;
-use skep_proto::id::{OwnedNodeId, OwnedTaskId};
+use skep_proto::id::OwnedTaskId;
 use tokio::sync::watch;
 
 use crate::assignments::Assignments;
@@ -72,21 +70,6 @@ pub(crate) async fn configure_network(
             changed = sandboxes.changed() => if changed.is_err() { return },
             changed = nodes.lost.changed() => if changed.is_err() { return },
             changed = nodes.sources.changed() => if changed.is_err() { return },
-        }
-    }
-}
-
-/// Publishes the generation that the network driver has applied.
-pub(crate) async fn acknowledge(driver: Driver, node_id: OwnedNodeId, applied: watch::Sender<u64>) {
-    let mut status = driver.status();
-    loop {
-        let generation = {
-            let status = status.borrow_and_update();
-            if status.swarm.as_deref() == Some(node_id.as_str()) { status.applied } else { 0 }
-        };
-        applied.send_if_modified(|before| std::mem::replace(before, generation) != generation);
-        if status.changed().await.is_err() {
-            return;
         }
     }
 }

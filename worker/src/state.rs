@@ -30,7 +30,7 @@ pub(crate) struct WorkerState {
     pub(crate) peer_sources: PeerSources,
     /// Whether the containers of an earlier daemon were adopted.
     pub(crate) adopted: AtomicBool,
-    /// The generation that the network driver has applied.
+    /// The generation that the network driver and the router have applied.
     pub(crate) applied: watch::Receiver<u64>,
     pub(crate) statuses: Arc<Statuses>,
     pub(crate) facts: Facts,

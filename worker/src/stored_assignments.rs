@@ -1,4 +1,4 @@
-//! Stores the assignments on disk, so that a restarted daemon can continue without a manager. Secrets and
+//! Stores the assignments on disk, so that a restarted daemon can continue without a manager. Secrets, routes and
 //! credentials for registries are not stored.
 
 use std::path::{Path, PathBuf};
@@ -71,7 +71,7 @@ pub(crate) async fn save_changes(file: Arc<Mutex<Option<PathBuf>>>, mut assigned
 
 pub(crate) fn save_assignments(file: &Path, assignments: &Assignments) -> std::io::Result<()> {
     let mut change = assignments.to_change();
-    change.put.retain(|item| !matches!(item.kind, Some(Kind::Secret(_))));
+    change.put.retain(|item| !matches!(item.kind, Some(Kind::Secret(_) | Kind::Site(_) | Kind::Host(_))));
     for item in &mut change.put {
         // They have credentials, and are carried out only when a manager has confirmed them.
         if let Some(Kind::Node(node)) = &mut item.kind {

@@ -33,6 +33,9 @@ pub(crate) struct Args {
     /// The Dockerfile that a Compose file contains.
     #[arg(skip)]
     dockerfile_text: Option<String>,
+    /// Stack to which the image belongs; tokens of other stacks can't use it
+    #[arg(long)]
+    stack: Option<String>,
     #[command(flatten)]
     offer: session::SessionArgs,
     #[command(flatten)]
@@ -68,12 +71,13 @@ pub(crate) struct Args {
 
 impl Args {
     /// The flags that build the image of a service in a Compose file.
-    pub(crate) fn of_service(build: &skep_compose::Build) -> Self {
+    pub(crate) fn of_service(stack: &str, build: &skep_compose::Build) -> Self {
         let build = build.clone();
         Self {
             image: ImageArgs { build_args: build.args, labels: build.labels, target: build.target },
             tags: [build.image].into_iter().chain(build.tags).collect(),
             file: build.dockerfile,
+            stack: Some(stack.to_owned()),
             dockerfile_text: build.dockerfile_text,
             offer: session::SessionArgs::of_service(build.secrets, build.ssh),
             cache: CacheArgs { cache_from: Vec::new(), no_cache: build.no_cache, from_swarm: true },
@@ -153,6 +157,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<String> {
         no_cache: args.cache.no_cache,
         cache_from: &args.cache.cache_from,
         swarm_cache: args.cache.from_swarm,
+        stack: args.stack.as_deref().unwrap_or_default(),
         pull: args.pull,
         network: &args.network,
         hosts: &args.hosts,

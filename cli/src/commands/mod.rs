@@ -1,5 +1,6 @@
 //! One module for each noun of the command line. A command uses the client, `ui` and `flags`, and never another command.
 
+pub(crate) mod access;
 pub(crate) mod container;
 pub(crate) mod context;
 pub(crate) mod daemon;
@@ -9,6 +10,7 @@ pub(crate) mod lab;
 pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;
+pub(crate) mod route;
 pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod stack;

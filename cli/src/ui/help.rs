@@ -5,9 +5,10 @@ use clap::Command;
 use crate::ui::output;
 
 /// The commands of `skep --help`, the most used first.
-pub(crate) const GROUPS: [(&str, &str); 5] = [
+pub(crate) const GROUPS: [(&str, &str); 6] = [
     ("Common commands", "status stack service node ps logs exec run images build"),
-    ("Cluster", "swarm task network volume secret config top stats events inspect"),
+    ("Cluster", "swarm task route network volume secret config top stats events inspect"),
+    ("Access", "token grant audit"),
     ("Images", "image pull push login logout tag rmi history save load import search"),
     (
         "Containers",
@@ -24,6 +25,15 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("skep stack deploy -c compose.yml shop", "Create or update the stack shop"),
     ("skep stack deploy -c compose.yml --plan shop", "Only show what would change"),
     ("skep stack diff -c compose.yml shop", "Compare a file with what runs"),
+    ("skep token create ci --role deploy --stack shop", "Let a pipeline deploy one stack"),
+    ("skep token create ann --role view --logs", "Let a colleague see all stacks and their logs"),
+    ("skep token ls", "List the tokens and their rights"),
+    ("skep token revoke ci", "End a token and its open streams"),
+    ("skep token whoami", "Show the rights of SKEP_TOKEN"),
+    ("skep grant add shop --network proxy --port 25", "Let the tokens of shop use a network and a port"),
+    ("skep grant rm shop --port 25", "Take a grant back"),
+    ("skep grant ls", "List the grants of all stacks"),
+    ("skep audit --stack shop --since 24h", "Show who has changed a stack in the last day"),
     ("skep stack ls", "List the stacks and their last results"),
     ("skep stack history shop", "Show who deployed what, and how it ended"),
     ("skep stack wait shop", "Exit with the result of the deployment in progress"),

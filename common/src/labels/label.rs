@@ -138,7 +138,7 @@ pub struct Definition {
 
 impl Definition {
     /// Whether this is the name of the label, or of its form for one port.
-    pub(super) fn matches(&self, name: &str) -> bool {
+    pub fn matches(&self, name: &str) -> bool {
         name == self.name || self.per_port && port_suffix(self.name, name).is_some()
     }
 }

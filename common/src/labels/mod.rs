@@ -15,21 +15,25 @@
 mod backup;
 mod callers;
 mod check;
+mod http;
 mod label;
 pub mod ports;
 #[cfg(test)]
 mod reference;
 mod schedule;
 mod settings;
+mod socket;
 mod table;
 mod value;
 
 pub use backup::BackupPlan;
 pub use callers::{Callers, Names, of_attachment};
 pub use check::{Error, check, limits_access, without_copies};
+pub use http::{FieldName, HostName, HttpAddress, HttpSettings, LOCAL_DOMAINS, Verifier};
 pub use label::{Definition, InvalidLabel, Label, Labels, Object};
 pub use schedule::{Cron, Schedule, Timetable, Zone};
 pub use settings::{ContainerSettings, ServiceSettings, TaskSettings};
+pub use socket::{SOCKET_PATH, SocketRights};
 pub use table::*;
 pub use value::{
     CpuSet, Device, DrainOrder, Invalid, Missed, Namespace, Overlap, Period, ReadinessTimeout, Rebalance, Size, Value,

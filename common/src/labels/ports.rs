@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::label::port_suffix;
 use super::value::expected;
-use super::{ALLOW_FROM, ALLOW_ON, Invalid, InvalidLabel, Labels, Value};
+use super::{ALLOW_FROM, ALLOW_ON, HTTP, Invalid, InvalidLabel, Labels, Value};
 
 /// Maximum number of addresses of a port: each of them needs an entry in the kernel of every node.
 const MAX_ADDRESSES: usize = 32;
@@ -115,7 +115,7 @@ pub fn addresses(labels: &Labels, ports: &[Port<'_>]) -> Result<Vec<Addresses>, 
 /// A label has an invalid value, or applies to no port.
 pub fn clients(labels: &Labels, ports: &[Port<'_>]) -> Result<Vec<Subnets>, InvalidLabel> {
     let names = |port: &Port<'_>| [format!("{ALLOW_FROM}.{}", port.published), ALLOW_FROM.to_string()];
-    values(ALLOW_FROM.name, labels, &ports.iter().map(names).collect::<Vec<_>>(), false)
+    values(ALLOW_FROM.name, labels, &ports.iter().map(names).collect::<Vec<_>>(), HTTP.text(labels).is_some())
 }
 
 /// The value of a label for each port. `names`: the forms of the label for each port, the most specific one first.

@@ -1,11 +1,12 @@
 //! The typed settings that the labels of a service and of its containers stand for.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    CPU_SHARES, CPUSET_CPUS, Callers, CpuSet, DEVICES, Device, GROUPS, IPC, InvalidLabel, Labels, Namespace, PID,
-    PRIVILEGED, READINESS_TIMEOUT, REBALANCE, Rebalance, SHM_SIZE, Schedule, Size,
+    CPU_SHARES, CPUSET_CPUS, Callers, CpuSet, DEVICES, Device, GROUPS, HttpSettings, IPC, InvalidLabel, Labels,
+    Namespace, PID, PRIVILEGED, READINESS_TIMEOUT, REBALANCE, Rebalance, SHM_SIZE, Schedule, Size,
 };
 
 /// The settings of a service that managers apply.
@@ -17,6 +18,8 @@ pub struct ServiceSettings {
     pub rebalance: Rebalance,
     /// The groups of callers that the service is in.
     pub groups: BTreeSet<String>,
+    /// How routers treat its requests; `None`: they don't connect to it.
+    pub http: Option<Arc<HttpSettings>>,
 }
 
 impl ServiceSettings {
@@ -26,6 +29,7 @@ impl ServiceSettings {
             schedule: Schedule::read(labels),
             rebalance: REBALANCE.read(labels),
             groups: GROUPS.read(labels).unwrap_or_default().0,
+            http: HttpSettings::read(labels).map(Arc::new),
         }
     }
 }

@@ -1,12 +1,13 @@
 //! The table of all labels. The text of a label is its documentation here and in `docs/reference/labels.md`.
 
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU16, NonZeroUsize};
 use std::time::Duration;
 
 use super::ports::{Addresses, Subnets};
+use super::socket::SocketRights;
 use super::{
-    CpuSet, Cron, Definition, Device, DrainOrder, Label, Missed, Names, Namespace, Object, Overlap, Period,
-    ReadinessTimeout, Rebalance, Size, Value, Zone,
+    CpuSet, Cron, Definition, Device, DrainOrder, FieldName, HostName, HttpAddress, Label, Missed, Names, Namespace,
+    Object, Overlap, Period, ReadinessTimeout, Rebalance, Size, Value, Verifier, Zone,
 };
 
 /// Defines a [`Label`] for each row, and [`ALL`].
@@ -72,13 +73,51 @@ table! {
     DENY_CALLERS: Option<Names> = "skep.deny-callers", on [Service, Container];
     /// The groups that the service or container is in, for `skep.allow-callers` and `skep.deny-callers`.
     GROUPS: Option<Names> = "skep.groups", on [Service, Container];
-    /// Only clients in these subnets may use the published ports. `skep.allow-from.8080` applies to the published port 8080
-    /// only.
+    /// Only clients in these subnets may use the published ports and the host names. `skep.allow-from.8080` applies to the
+    /// published port 8080 only.
     ALLOW_FROM: Option<Subnets> = "skep.allow-from", on [Service, Container], per_port true;
     /// The ports are published on these addresses of the nodes only. `skep.allow-on.5432` applies to the published port 5432,
     /// `skep.allow-on.5432/udp` to that port of one protocol, and `skep.allow-on.target-80` to the port for container port 80
     /// if the cluster chooses its number. The most specific label decides. Flag: `--publish 127.0.0.1:5432:5432`.
     ALLOW_ON: Option<Addresses> = "skep.allow-on", on [Service], per_port true;
+
+    /// The host names, each with an optional path prefix, at which all nodes serve the service with HTTPS.
+    HTTP: Option<Vec<HttpAddress>> = "skep.http", on [Service];
+    /// The port on which the containers serve HTTP. It may be left out if the image exposes one TCP port. A change replaces the tasks.
+    HTTP_PORT: Option<NonZeroU16> = "skep.http.port", on [Service];
+    /// Host names that redirect to the first name of `skep.http`.
+    HTTP_REDIRECT: Option<Vec<HostName>> = "skep.http.redirect", on [Service], needs HTTP;
+    /// Whether the path prefix is removed before a request reaches a task.
+    HTTP_STRIP_PREFIX: bool = "skep.http.strip-prefix", on [Service], default false, needs HTTP;
+    /// With `false`, the names are served with plain HTTP and get no certificate.
+    HTTP_TLS: bool = "skep.http.tls", on [Service], default true, needs HTTP;
+    /// The full name of a secret with a certificate chain and its key in PEM format. Without it, the managers get certificates.
+    HTTP_CERTIFICATE: Option<String> = "skep.http.certificate", on [Service], needs HTTP;
+    /// Whether all requests reach the tasks as HTTP/2 without TLS. Requests of gRPC always do.
+    HTTP_H2C: bool = "skep.http.h2c", on [Service], default false, needs HTTP;
+    /// Whether a cookie keeps each client with one task.
+    HTTP_STICKY: bool = "skep.http.sticky", on [Service], default false, needs HTTP;
+    /// Whether responses are compressed for clients that accept it.
+    HTTP_COMPRESS: bool = "skep.http.compress", on [Service], default false, needs HTTP;
+    /// The largest body of a request. A larger one gets 413.
+    HTTP_MAX_BODY: Option<Size> = "skep.http.max-body", on [Service], needs HTTP;
+    /// The full name of a secret with the users that may send requests, as `htpasswd -B` writes them.
+    HTTP_BASIC_AUTH: Option<String> = "skep.http.basic-auth", on [Service], needs HTTP;
+    /// The full name of a service that decides about each request, and the path at which it does. That service needs `skep.http` or
+    /// `skep.http.port`.
+    HTTP_FORWARD_AUTH: Option<Verifier> = "skep.http.forward-auth", on [Service], needs HTTP;
+    /// The headers of that service's response that the task gets with the request.
+    HTTP_FORWARD_AUTH_HEADERS: Option<Vec<FieldName>> = "skep.http.forward-auth.headers", on [Service], needs HTTP_FORWARD_AUTH;
+    /// How long open requests delay the stop signal of a task; ten minutes at most.
+    HTTP_DRAIN_TIMEOUT: Period = "skep.http.drain-timeout", on [Service], default Period(Duration::from_secs(30)), needs HTTP;
+    /// Whether the node serves host names, and gets their private keys. Without this label, `skep route settings --nodes` decides.
+    ROUTER: Option<bool> = "skep.router", on [Node];
+
+    /// The containers get a socket of the API at `/var/run/docker.sock`, with this role and these further rights. A manager answers,
+    /// also on a worker.
+    SOCKET: Option<SocketRights> = "skep.socket", on [Service, ServiceContainer];
+    /// The stacks to which that socket is limited. Without this label, it is for all stacks.
+    SOCKET_STACKS: Option<Names> = "skep.socket.stacks", on [Service, ServiceContainer], needs SOCKET;
 
     /// Whether the containers are privileged. The node's setting `allow-services` has to include `privileged`.
     PRIVILEGED: bool = "skep.privileged", on [ServiceContainer], default false;

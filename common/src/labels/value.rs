@@ -1,7 +1,7 @@
 //! The types of the values of labels.
 
 use std::fmt::{self, Display, Formatter};
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU16, NonZeroUsize};
 use std::time::Duration;
 
 use jiff::SignedDuration;
@@ -96,6 +96,7 @@ values! {
     bool: "true or false", |text| text.parse().ok();
     u64: "a number", |text| text.parse().ok();
     NonZeroUsize: "a number from 1 on", |text| text.parse().ok();
+    NonZeroU16: "a port from 1 to 65535", |text| text.parse().ok();
     Size: "a size, such as 256m", |text| units::size(text)?.try_into().ok().map(Size);
     CpuSet: "numbers and ranges, such as 0-3,5", |text| units::cpu_set(text).map(|_| CpuSet(text.to_owned()));
     Vec<Device>: "paths or CDI names, such as /dev/fuse,/dev/net/tun:/dev/net/tun:rw,nvidia.com/gpu=all",

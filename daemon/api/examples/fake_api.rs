@@ -18,6 +18,6 @@ async fn main() -> anyhow::Result<()> {
     let (api, _) = api_fake::api(&[Mount::Node, Mount::Swarm, Mount::Events]);
     let _ = std::fs::remove_file(&path);
     let listener = UnixListener::bind(&path).with_context(|| format!("can't listen on {path}"))?;
-    serve(api, listener, |_| String::new()).await;
+    serve(api, listener, |_, _| skep_api::ClientOrigin::User(String::new())).await;
     Ok(())
 }

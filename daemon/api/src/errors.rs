@@ -6,6 +6,7 @@ use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use skep_model::ErrorBody;
+use skep_plan::access::Denial;
 use tonic::{Code, Status};
 
 /// A failed request.
@@ -67,7 +68,17 @@ impl IntoResponse for ApiError {
         if self.status == StatusCode::NOT_MODIFIED {
             return self.status.into_response();
         }
-        (self.status, Json(ErrorBody { message: self.message })).into_response()
+        // The extension is for the audit log.
+        (self.status, axum::Extension(self.clone()), Json(ErrorBody { message: self.message })).into_response()
+    }
+}
+
+impl From<Denial> for ApiError {
+    fn from(denial: Denial) -> Self {
+        match denial {
+            Denial::Forbidden(_) => Self::new(StatusCode::FORBIDDEN, denial),
+            Denial::Hidden(_) => Self::not_found(denial),
+        }
     }
 }
 

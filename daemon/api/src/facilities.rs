@@ -11,9 +11,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::Stream;
 use futures::future::BoxFuture;
+use skep_common::token::TokenText;
 use skep_image::Digest;
 pub use skep_model::import::{ObjectKind, Refused};
 pub use skep_model::swarm::Restored;
+use skep_plan::access::Permit;
+use skep_plan::access::tokens::{Credential, Principal};
 use skep_proto::id::{NetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{
     self, Availability, ClusterEvent, ClusterSpec, LogBatch, LogOptions, NetworkAssignment, PortConfig, Resources,
@@ -193,6 +196,27 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Unlocks a locked manager.
     fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>>;
+}
+
+/// This manager's copy of the swarm's state, for the checks of tokens.
+pub trait Authority: Send + Sync + 'static {
+    /// Returns when the copy has all acknowledged changes, revocations included. Fails on workers, and without a quorum.
+    fn confirm(&self) -> BoxFuture<'_, Result<(), ApiError>>;
+
+    /// The caller with this credential. `None`: it is not valid, or this node is not a manager.
+    fn authenticate(&self, credential: &Credential) -> Option<Principal>;
+
+    /// Applies rights to the copy. `None` on workers.
+    fn permit(&self, rights: &v1::Rights) -> Option<Permit>;
+
+    /// Whether this node is a manager of a swarm that has an audit log.
+    fn has_audit_log(&self) -> bool;
+
+    /// A random token for this swarm.
+    ///
+    /// # Errors
+    /// This node is not a manager.
+    fn new_token(&self) -> Result<TokenText, ApiError>;
 }
 
 /// The containers and images of the swarm's other nodes.
@@ -378,6 +402,9 @@ pub trait TaskLogs: Send + Sync + 'static {
 pub trait ImageResolver: Send + Sync + 'static {
     /// The digest of an image name. `auth`: the client's header `X-Registry-Auth`; may be empty.
     fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>>;
+
+    /// Fails unless the image's registry shows it to a client with these credentials.
+    fn confirm<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<(), ApiError>>;
 
     /// The digest that an image name has on the managers. Asks no registry.
     fn known_digest<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<String>, ApiError>>;

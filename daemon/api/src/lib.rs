@@ -5,6 +5,7 @@
 //! the cluster's messages. The daemon mounts [`routes`] in an [`Api`], and passes it to [`serve`].
 #![forbid(unsafe_code)]
 
+mod access;
 mod build;
 mod buildkit;
 mod containers;
@@ -27,10 +28,12 @@ mod system;
 mod tasks;
 mod volumes;
 
+pub use access::gate::Gate;
 pub use errors::ApiError;
 pub use events::cluster::follow_cluster;
 pub use events::hub::{Event, EventHub, EventKind, Scope};
 pub use images::{Images, distribution as image_distribution};
+pub use protocol::caller::ClientOrigin;
 pub use protocol::clock::human_duration;
 pub use protocol::negotiate::{ApiVersion, MAX_VERSION, MIN_VERSION};
 pub use serve::{Api, serve};

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use skep_common::Hinted;
 use skep_common::labels;
 use skep_engine::{Engine, Error};
+use skep_plan::access::{Denial, Permit};
 use skep_proto::id::NetworkId;
 use skep_proto::v1;
 
@@ -59,13 +60,14 @@ async fn of_swarm(swarm: &Swarm) -> Result<Vec<v1::Network>, ApiError> {
 /// All networks that this node knows.
 async fn all(swarm: &Swarm, engine: &Engine) -> Result<Vec<Value>, ApiError> {
     let mut networks: Vec<Value> = local(swarm).await.iter().map(LocalNetwork::out).collect();
-    networks.extend(engine.networks().list().iter().map(|network| bridge_out(network)));
+    networks
+        .extend(engine.networks().list().iter().filter(|_| swarm.caller.sees_all()).map(|network| bridge_out(network)));
     networks.extend(of_swarm(swarm).await?.iter().map(network_out));
     Ok(networks)
 }
 
 pub(crate) async fn list(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     State(containers): State<Containers>,
     params: Params,
 ) -> Result<Json<Vec<Value>>, ApiError> {
@@ -111,7 +113,7 @@ fn text<'a>(network: &'a Value, field: &str) -> &'a str {
 }
 
 pub(crate) async fn inspect(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     State(containers): State<Containers>,
     Path(reference): Path,
     params: Params,
@@ -130,13 +132,13 @@ pub(crate) async fn inspect(
         let seen = matches!(scope, "" | "local") || network.name == "host";
         if seen && (network.name == reference || network.id() == reference) {
             let mut out = network.out();
-            out["Containers"] = on_network(&containers.list().await, &network.id());
+            out["Containers"] = on_network(&visible(&swarm, &containers).await, &network.id());
             return Ok(Json(out));
         }
     }
     if let Some(network) = bridge(&containers.engine, &reference).filter(|_| matches!(scope, "" | "local")) {
         let mut out = bridge_out(&network);
-        out["Containers"] = on_network(&containers.list().await, &network.id);
+        out["Containers"] = on_network(&visible(&swarm, &containers).await, &network.id);
         return Ok(Json(out));
     }
     let control = match swarm.cluster.control() {
@@ -145,12 +147,21 @@ pub(crate) async fn inspect(
     };
     let network = control.get_network(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     let mut out = network_out(&network);
-    out["Containers"] = on_network(&containers.list().await, &network.id);
+    out["Containers"] = on_network(&visible(&swarm, &containers).await, &network.id);
     out["Peers"] = peers(&swarm, network.id()).await?;
     if params.flag("verbose") {
         out["Services"] = services(&swarm, network.id()).await?;
     }
     Ok(Json(out))
+}
+
+/// The containers of this node that the caller sees.
+async fn visible(swarm: &Swarm, containers: &Containers) -> Vec<Container> {
+    let mut all = containers.list().await;
+    if let Some(ids) = swarm.caller.permit().filter(|permit| !permit.sees(None)).map(Permit::container_ids) {
+        all.retain(|container| ids.contains(&container.record.id));
+    }
+    all
 }
 
 /// The running containers on a network. A stopped container has released its address.
@@ -260,7 +271,7 @@ fn bridge(engine: &Engine, reference: &str) -> Option<Arc<v1::LocalNetwork>> {
 }
 
 pub(crate) async fn create(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     State(engine): State<Engine>,
     JsonBody(body): JsonBody<NetworkCreateRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
@@ -273,7 +284,11 @@ pub(crate) async fn create(
     if !["", "default"].contains(&ipam) {
         return Err(ApiError::not_found(format!("plugin {ipam:?} not found: Skep allocates addresses itself")));
     }
+    swarm.caller.note_object(&body.name, None);
     if let Some(network) = bridge_in(&body)? {
+        if swarm.caller.permit().is_some() {
+            return Err(Denial::reserved("a network of one node", "use --driver overlay").into());
+        }
         labels::check(labels::Object::Network, &network.labels, &[]).map_err(ApiError::bad_request)?;
         check_name(&network.name, of_swarm(&swarm).await?.iter().map(v1::Network::name))?;
         let ignored: Vec<&str> = ignored_options(&network).map(String::as_str).collect();
@@ -281,7 +296,9 @@ pub(crate) async fn create(
         let id = &engine.networks().create(network).await?.id;
         return Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warning": warning }))));
     }
-    let spec = request_in(body)?;
+    let mut spec = request_in(body)?;
+    swarm.adopt(&mut spec.annotations);
+    swarm.caller.permit().map_or(Ok(()), |permit| permit.check_network(&spec))?;
     let name = spec.annotations.as_ref().map(|a| a.name.clone()).unwrap_or_default();
     let (predefined, bridges) = (local(&swarm).await, engine.networks().list());
     check_name(&name, predefined.iter().map(|n| n.name.as_str()).chain(bridges.iter().map(|n| n.name.as_str())))?;
@@ -314,7 +331,7 @@ async fn check_ambiguous(swarm: &Swarm, engine: &Engine, reference: &str) -> Res
 }
 
 pub(crate) async fn remove(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     State(engine): State<Engine>,
     Path(reference): Path,
 ) -> Result<StatusCode, ApiError> {
@@ -355,7 +372,7 @@ async fn in_use(swarm: &Swarm) -> Result<BTreeSet<String>, ApiError> {
 }
 
 pub(crate) async fn prune(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     State(engine): State<Engine>,
     State(events): State<Arc<EventHub>>,
     params: Params,

@@ -1,7 +1,6 @@
 //! `/nodes`.
 
 use axum::Json;
-use axum::extract::State;
 use bollard_stubs::models::NodeSpec;
 use http::StatusCode;
 use serde_json::Value;
@@ -17,7 +16,7 @@ use crate::volumes::moves::outlook;
 
 const FILTERS: [&str; 6] = ["id", "label", "node.label", "membership", "name", "role"];
 
-pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("role", &["manager", "worker"])?;
     filters.known("membership", &["accepted", "pending"])?;
@@ -38,12 +37,12 @@ fn matches_filters(node: &v1::Node, filters: &Filters) -> bool {
         && filters.labels("node.label", &spec.annotations.unwrap_or_default().labels)
 }
 
-pub(crate) async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(swarm: Swarm, Path(reference): Path) -> Result<Json<Value>, ApiError> {
     Ok(Json(convert::node::node_out(&swarm.get_node(reference).await?)))
 }
 
 pub(crate) async fn update(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     Path(reference): Path,
     params: Params,
     JsonBody(body): JsonBody<NodeSpec>,
@@ -65,7 +64,7 @@ pub(crate) async fn update(
     responses((status = 200, description = "What keeps tasks on the node.", body = DrainOutlook)),
 ))]
 pub(crate) async fn forecast_drain(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     Path(reference): Path,
     params: Params,
 ) -> Result<SortedJson<DrainOutlook>, ApiError> {
@@ -85,7 +84,7 @@ pub(crate) async fn forecast_drain(
     )),
 ))]
 pub(crate) async fn drain(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     Path(reference): Path,
     params: Params,
 ) -> Result<SortedJson<Vec<NeededMove>>, ApiError> {
@@ -110,7 +109,7 @@ pub(crate) async fn drain(
     delete, path = "/nodes/{id}/drain-order", operation_id = "NodeResetDrainOrder",
     responses((status = 200, description = "The availability of the node is unchanged.")),
 ))]
-pub(crate) async fn reset_drain_order(State(swarm): State<Swarm>, Path(reference): Path) -> Result<(), ApiError> {
+pub(crate) async fn reset_drain_order(swarm: Swarm, Path(reference): Path) -> Result<(), ApiError> {
     change(&swarm, reference, |spec, cluster| spec.set_drain_start_first(false, cluster)).await
 }
 
@@ -131,11 +130,7 @@ async fn change(
     Ok(())
 }
 
-pub(crate) async fn remove(
-    State(swarm): State<Swarm>,
-    Path(reference): Path,
-    params: Params,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove(swarm: Swarm, Path(reference): Path, params: Params) -> Result<StatusCode, ApiError> {
     let request = v1::RemoveNodeRequest { reference, force: params.flag("force") };
     swarm.control().await?.remove_node(swarm.call(request)).await?;
     Ok(StatusCode::OK)

@@ -1,7 +1,6 @@
 //! `/secrets` and `/configs`, which have the same requests. Responses never contain the data of a secret.
 
 use axum::Json;
-use axum::extract::{Extension, State};
 use bollard_stubs::models;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -11,7 +10,6 @@ use skep_proto::v1;
 use super::convert::secret as convert;
 use super::{ApiError, Swarm};
 use crate::protocol::body::JsonBody;
-use crate::protocol::caller::Caller;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 
@@ -38,7 +36,7 @@ macro_rules! resource_routes {
             use super::*;
 
             pub(crate) async fn list(
-                State(swarm): State<Swarm>,
+                swarm: Swarm,
                 params: Params,
             ) -> Result<Json<Vec<Value>>, ApiError> {
                 let filters = params.filters(&FILTERS)?;
@@ -51,17 +49,19 @@ macro_rules! resource_routes {
             }
 
             pub(crate) async fn create(
-                State(swarm): State<Swarm>,
+                swarm: Swarm,
                 JsonBody(body): JsonBody<$model>,
             ) -> Result<(StatusCode, Json<Value>), ApiError> {
                 let control = swarm.control().await?;
-                let request = v1::$create_request { spec: Some($spec_in(body)?), id: skep_proto::id::new() };
+                let mut spec = $spec_in(body)?;
+                swarm.adopt(&mut spec.annotations);
+                let request = v1::$create_request { spec: Some(spec), id: skep_proto::id::new() };
                 let created = control.$create(swarm.call(request)).await?.into_inner();
                 Ok((StatusCode::CREATED, Json(json!({ "ID": created.id }))))
             }
 
             pub(crate) async fn inspect(
-                State(swarm): State<Swarm>,
+                swarm: Swarm,
                 Path(reference): Path,
             ) -> Result<Json<Value>, ApiError> {
                 let found = swarm.control().await?.$get(swarm.call(v1::GetRequest { reference })).await?.into_inner();
@@ -69,8 +69,7 @@ macro_rules! resource_routes {
             }
 
             pub(crate) async fn update(
-                State(swarm): State<Swarm>,
-                Extension(caller): Extension<Caller>,
+                swarm: Swarm,
                 Path(reference): Path,
                 params: Params,
                 JsonBody(body): JsonBody<$model>,
@@ -79,13 +78,13 @@ macro_rules! resource_routes {
                 let (version, spec) = (params.number("version")?, Some($spec_in(body)?));
                 // Services that use the object change as well.
                 let request = v1::$update_request { reference, version, spec };
-                let request = swarm.call_by(&caller, request).await;
+                let request = swarm.authored_call(request).await;
                 control.$update(request).await?;
                 Ok(StatusCode::OK)
             }
 
             pub(crate) async fn remove(
-                State(swarm): State<Swarm>,
+                swarm: Swarm,
                 Path(reference): Path,
             ) -> Result<StatusCode, ApiError> {
                 let (control, request) = (swarm.control().await?, v1::GetRequest { reference });

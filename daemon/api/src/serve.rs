@@ -23,7 +23,9 @@ use tracing::Instrument;
 
 use super::facilities::OtherNodes;
 use super::forward;
-use crate::protocol::caller::Caller;
+use crate::access::connection::{Closable, ConnectionHandle};
+use crate::access::gate::Gate;
+use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::json::UnknownFields;
 use crate::protocol::negotiate;
 use crate::protocol::request_line::{Escaping, MAX_BUFFERED};
@@ -41,6 +43,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Api {
     router: Router,
     table: Arc<[Route]>,
+    /// `None`: only administrators are served.
+    gate: Option<Gate>,
     ending: CancellationToken,
 }
 
@@ -50,37 +54,47 @@ impl Api {
         let Routes { router, table } = routes.merge(routes::unsupported());
         let router =
             router.method_not_allowed_fallback(unsupported::page_not_found).fallback(unsupported::page_not_found);
-        Self { router, table: table.into(), ending }
+        Self { router, table: table.into(), gate: None, ending }
+    }
+
+    /// The same API, which checks tokens and keeps the audit log.
+    #[must_use]
+    pub fn guarded(self, gate: Gate) -> Self {
+        Self { gate: Some(gate), ..self }
     }
 
     /// The same API, in which a manager passes requests about the containers and volumes of other nodes on to these nodes.
     /// `list_all_containers`: lists have the containers of all nodes unless the client asks for another scope.
     #[must_use]
     pub fn forwarding(&self, engine: Engine, nodes: Arc<dyn OtherNodes>, list_all_containers: bool) -> Self {
-        let Self { router, table, ending } = self.clone();
+        let Self { router, table, gate, ending } = self.clone();
         let router = forward::router(router, Arc::clone(&table), engine, nodes, list_all_containers, ending.clone());
-        Self { router, table, ending }
+        Self { router, table, gate, ending }
     }
 }
 
 /// Serves the API on a listener (unix socket or TCP, with or without TLS) until `api`'s token is cancelled. Returns when the
-/// running requests have finished, after ten seconds at most. `user`: the name of the user at the other end of a connection.
-pub async fn serve<L>(api: Api, mut listener: L, user: impl Fn(&L::Io) -> String)
+/// running requests have finished, after ten seconds at most. `origin`: who is at the other end of a connection.
+pub async fn serve<L>(api: Api, mut listener: L, origin: impl Fn(&L::Io, L::Addr) -> ClientOrigin)
 where
     L: Listener,
     L::Addr: std::fmt::Debug,
 {
-    let ending = api.ending.clone();
+    let (ending, gate) = (api.ending.clone(), api.gate.clone());
     // Version negotiation changes the path, so it comes before routing.
     let service = TowerToHyperService::new(Router::new().fallback(negotiated).with_state(api));
     let connections = TaskTracker::new();
     loop {
-        let (stream, _) = tokio::select! {
+        let (stream, address) = tokio::select! {
             accepted = listener.accept() => accepted,
             () = ending.cancelled() => break,
         };
-        let caller = Caller(user(&stream));
-        connections.spawn(connection(stream, caller, service.clone(), ending.clone()));
+        let client = origin(&stream, address);
+        let (stream, handle) = Closable::new(stream, client);
+        if let Some(gate) = &gate {
+            gate.accept(&handle);
+        }
+        connections.spawn(connection(stream, handle, service.clone(), ending.clone()));
     }
     drop(listener);
     connections.close();
@@ -95,12 +109,12 @@ where
 /// Serves one connection. After cancellation, only the running request is finished.
 async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    caller: Caller,
+    handle: ConnectionHandle,
     service: TowerToHyperService<Router>,
     ending: CancellationToken,
 ) {
     let service = hyper::service::service_fn(move |mut request: hyper::Request<Incoming>| {
-        request.extensions_mut().insert(caller.clone());
+        request.extensions_mut().insert(handle.clone());
         hyper::service::Service::call(&service, request.map(Body::new))
     });
     let mut http = http1::Builder::new();
@@ -128,7 +142,7 @@ async fn negotiated(State(api): State<Api>, request: Request) -> Response {
         http.route = target.as_ref().map(|target| target.route.path),
     );
     let (started, uri) = (Instant::now(), request.uri().clone());
-    let response = answer(api.router, split, request).instrument(span.clone()).await;
+    let response = answer(api, split, target.clone(), request).instrument(span.clone()).await;
     span.in_scope(|| {
         tracing::debug!(
             http.path = uri.path(),
@@ -142,7 +156,12 @@ async fn negotiated(State(api): State<Api>, request: Request) -> Response {
 }
 
 /// `split`: the version of the request, and its URI without it.
-async fn answer(router: Router, split: Result<(ApiVersion, Uri), ApiError>, mut request: Request) -> Response {
+async fn answer(
+    api: Api,
+    split: Result<(ApiVersion, Uri), ApiError>,
+    target: Option<Target>,
+    mut request: Request,
+) -> Response {
     let wants_upgrade = request.headers().contains_key(header::UPGRADE);
     let ignored = UnknownFields::default();
     let mut response = match split {
@@ -150,7 +169,7 @@ async fn answer(router: Router, split: Result<(ApiVersion, Uri), ApiError>, mut 
             *request.uri_mut() = stripped;
             request.extensions_mut().insert(version);
             request.extensions_mut().insert(ignored.clone());
-            router.oneshot(request).await.into_response()
+            authorised(api, target, request).await.into_response()
         }
         Err(error) => error.into_response(),
     };
@@ -161,4 +180,20 @@ async fn answer(router: Router, split: Result<(ApiVersion, Uri), ApiError>, mut 
     negotiate::announce(response.headers_mut());
     ignored.announce(response.headers_mut());
     response
+}
+
+/// Passes a request to its handler, if its caller may send it.
+async fn authorised(
+    Api { router, gate, .. }: Api,
+    target: Option<Target>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let connection = request.extensions_mut().remove::<ConnectionHandle>();
+    let connection = connection.ok_or_else(|| ApiError::internal("the request has no connection"))?;
+    if let Some(gate) = gate {
+        return Ok(Box::pin(gate.answer(router, &connection, target, request)).await);
+    }
+    let name = connection.origin.administrator().ok_or_else(skep_plan::access::Denial::administration)?;
+    request.extensions_mut().insert(Caller::administrator(name));
+    Ok(router.oneshot(request).await.into_response())
 }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::extract::State;
 use skep_model::task::Task;
 use skep_plan::orchestrate::update;
 use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
@@ -19,7 +18,7 @@ const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "l
 /// The label with the name of a service's stack.
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<SortedJson<Vec<Task>>, ApiError> {
+pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<SortedJson<Vec<Task>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("desired-state", &["running", "shutdown", "accepted", "ready", "remove"])?;
     let control = swarm.control().await?;
@@ -145,6 +144,9 @@ async fn services(
     }
     let mut ids = BTreeSet::new();
     for reference in filters.get("service") {
+        if let Some(permit) = swarm.caller.permit().filter(|_| !skep_proto::id::is_id(reference)) {
+            permit.resolve(v1::ObjectKind::Service, reference, skep_plan::access::Right::View)?;
+        }
         let found = control.get_service(swarm.call(v1::GetRequest { reference: reference.clone() })).await;
         match found {
             Ok(service) => ids.insert(service.into_inner().id.into()),
@@ -174,7 +176,7 @@ async fn services_by_id(swarm: &Swarm) -> Result<BTreeMap<OwnedServiceId, v1::Se
     Ok(swarm.list_services().await?.into_iter().filter_map(|v| v.service).map(|s| (s.id().to_owned(), s)).collect())
 }
 
-pub(crate) async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<SortedJson<Task>, ApiError> {
+pub(crate) async fn inspect(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<Task>, ApiError> {
     let view = swarm.get_task(reference).await?;
     Ok(SortedJson(convert::task::task_out(&view, &networks::by_id(&swarm).await?)))
 }

@@ -190,7 +190,7 @@ pub struct Dns {
 pub struct Api {
     /// Paths of unix sockets.
     pub sockets: Vec<PathBuf>,
-    /// TCP addresses. Clients need a certificate.
+    /// TCP addresses. Clients need a token or a certificate.
     pub tcp: Vec<SocketAddr>,
     /// On a manager, lists of containers have those of all nodes unless the client asks for another scope.
     pub list_all_containers: bool,
@@ -220,6 +220,9 @@ pub struct Log {
     pub level: String,
 }
 
+/// The default place of the files in [`Tls`].
+pub(crate) const TLS_DIRECTORY: &str = "/etc/skep/tls";
+
 /// The certificate files of the Engine API over TCP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tls {
@@ -232,6 +235,15 @@ pub struct Tls {
 }
 
 impl Config {
+    /// Where the router of host names runs, and writes its log.
+    pub(crate) fn router_places(&self) -> skep_router::Places {
+        skep_router::Places {
+            directory: self.run_dir.join("router"),
+            access_log: self.data_dir.join("router/access.log"),
+            host: skep_worker::netdrv::ResolverHost::Process,
+        }
+    }
+
     /// The changed settings that a running daemon can't apply, by their names in the settings file.
     pub(crate) fn changes_that_need_restart(&self, other: &Self) -> Vec<&'static str> {
         // The default of `docker-paths` depends on these directories.
@@ -348,9 +360,9 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
             list_all_containers: file.list_all_containers.unwrap_or_default(),
             tcp: tcp.iter().map(|host| tcp_address(host)).collect::<Result<_, _>>()?,
             tls: Tls {
-                ca_cert: file.tls_ca_cert.unwrap_or_else(|| "/etc/skep/tls/ca.pem".into()),
-                cert: file.tls_cert.unwrap_or_else(|| "/etc/skep/tls/server-cert.pem".into()),
-                key: file.tls_key.unwrap_or_else(|| "/etc/skep/tls/server-key.pem".into()),
+                ca_cert: file.tls_ca_cert.unwrap_or_else(|| Path::new(TLS_DIRECTORY).join("ca.pem")),
+                cert: file.tls_cert.unwrap_or_else(|| Path::new(TLS_DIRECTORY).join("server-cert.pem")),
+                key: file.tls_key.unwrap_or_else(|| Path::new(TLS_DIRECTORY).join("server-key.pem")),
             },
         },
         swarm: SwarmAddresses {

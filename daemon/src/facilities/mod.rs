@@ -1,5 +1,6 @@
 //! The API's facility traits, implemented by this node. Each file translates; none decides.
 
+mod authority;
 mod cluster;
 mod engines;
 mod events;

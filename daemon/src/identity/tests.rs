@@ -371,7 +371,7 @@ async fn inactive_connections_do_not_block_the_engine_api() {
     identity.save(&files).unwrap();
     let [ca_cert, cert, key] = ["ca.crt", "node.crt", "node.key"].map(|name| files.join(name));
     let address = SocketAddr::from(([127, 0, 0, 1], 0));
-    let mut api = TlsListener::bind(address, &Tls { ca_cert, cert, key }).await.unwrap();
+    let mut api = TlsListener::bind(address, &Tls { ca_cert, cert, key }, std::sync::Weak::new()).await.unwrap();
     let address = api.local_addr().unwrap();
     let mut silent = Vec::new();
     for _ in 0..300 {

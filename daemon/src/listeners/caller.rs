@@ -1,6 +1,7 @@
-//! Finds out who uses the Engine API, for the history of services.
+//! Finds out who uses the Engine API.
 
 use rustix::fs::Uid;
+use skep_api::ClientOrigin;
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
 
@@ -11,11 +12,16 @@ pub(crate) fn local_user(connection: &UnixStream) -> String {
     user_name(&accounts, Uid::from_raw(credentials.uid()))
 }
 
-/// The common name in the client's certificate.
-pub(crate) fn certificate_name(connection: &TlsStream<TcpStream>) -> String {
+/// The client of the TLS port. The handshake has verified its certificate, if it has one.
+pub(crate) fn tls_client(connection: &TlsStream<TcpStream>, address: std::net::SocketAddr) -> ClientOrigin {
     let (_, session) = connection.get_ref();
-    let certificate = session.peer_certificates().and_then(<[_]>::first);
-    certificate.and_then(|certificate| skep_manager::ca::certificate::common_name(certificate)).unwrap_or_default()
+    match session.peer_certificates().and_then(<[_]>::first) {
+        Some(certificate) => ClientOrigin::Certificate(
+            skep_manager::ca::certificate::common_name(certificate).unwrap_or_default(),
+            address.ip(),
+        ),
+        None => ClientOrigin::Anonymous(address.ip()),
+    }
 }
 
 /// The name of a user in the format of `/etc/passwd`: `name:password:id:…`.

@@ -2,4 +2,6 @@
 
 pub(crate) mod api_socket;
 pub(crate) mod caller;
+mod server_certificate;
+pub(crate) mod tasks;
 pub(crate) mod tls_listener;

@@ -1,8 +1,7 @@
-//! Serves the Engine API over TCP with TLS. Clients need a certificate, because a client of this API has root access to the
-//! machine.
+//! Serves the Engine API over TCP with TLS. A client needs a token, or a certificate of the CA in the settings.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use anyhow::{Context, Result};
 use axum::serve::Listener;
@@ -13,11 +12,13 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::Tls;
+use super::server_certificate::ServerCertificates;
+use crate::config::{TLS_DIRECTORY, Tls};
 use crate::identity::accept::{ACCEPT_QUEUE, Accepted, accept};
+use crate::node::Node;
 use crate::pem;
 
-/// Accepts connections of clients with a valid certificate.
+/// Accepts connections of clients with a valid certificate, or without one.
 pub(crate) struct TlsListener {
     address: SocketAddr,
     accepted: mpsc::Receiver<Accepted>,
@@ -25,26 +26,14 @@ pub(crate) struct TlsListener {
 }
 
 impl TlsListener {
-    pub(crate) async fn bind(address: SocketAddr, tls: &Tls) -> Result<Self> {
-        let config = Arc::new(server_config(tls)?);
+    pub(crate) async fn bind(address: SocketAddr, tls: &Tls, node: Weak<Node>) -> Result<Self> {
+        let config = Arc::new(server_config(tls, node)?);
         let listener = TcpListener::bind(address).await.with_context(|| format!("can't listen on tcp://{address}"))?;
         let address = listener.local_addr()?;
         let (sender, accepted) = mpsc::channel(ACCEPT_QUEUE);
         let accept_loop = AbortOnDropHandle::new(tokio::spawn(accept(listener, move || Arc::clone(&config), sender)));
         Ok(Self { address, accepted, _accept_loop: accept_loop })
     }
-}
-
-fn server_config(tls: &Tls) -> Result<ServerConfig> {
-    let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(Arc::new(pem::authorities(&tls.ca_cert)?), Arc::clone(&provider))
-            .build()?;
-    let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let config = builder
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(pem::certificates(&tls.cert)?, pem::key(&tls.key)?);
-    config.context("the certificate of the Engine API does not match its private key")
 }
 
 impl Listener for TlsListener {
@@ -62,4 +51,25 @@ impl Listener for TlsListener {
     fn local_addr(&self) -> std::io::Result<SocketAddr> {
         Ok(self.address)
     }
+}
+
+fn server_config(tls: &Tls, node: Weak<Node>) -> Result<ServerConfig> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    // The files at the default place are optional. Any other path is an error if it is wrong.
+    let is_given = |path: &std::path::Path| path.exists() || !path.starts_with(TLS_DIRECTORY);
+    let verifier = if is_given(&tls.ca_cert) {
+        WebPkiClientVerifier::builder_with_provider(Arc::new(pem::authorities(&tls.ca_cert)?), Arc::clone(&provider))
+            .allow_unauthenticated()
+            .build()?
+    } else {
+        WebPkiClientVerifier::no_client_auth()
+    };
+    let of_user = if is_given(&tls.cert) || is_given(&tls.key) {
+        let key = rustls::sign::CertifiedKey::from_der(pem::certificates(&tls.cert)?, pem::key(&tls.key)?, &provider);
+        Some(key.context("the certificate of the Engine API does not match its private key")?)
+    } else {
+        None
+    };
+    let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    Ok(builder.with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(ServerCertificates::new(node, of_user))))
 }

@@ -81,6 +81,7 @@ impl Dependencies {
             managers,
             registries: Arc::clone(&self.registries),
             allowed: config.allow_services.clone(),
+            router: config.router_places(),
         })
     }
 }

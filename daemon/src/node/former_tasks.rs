@@ -49,8 +49,11 @@ impl FormerTasks {
 impl Node {
     /// Removes containers and networks of a former swarm that an earlier daemon did not remove.
     pub(super) async fn remove_leftovers(&self) {
-        let engine = self.engine.clone();
+        let (engine, router) = (self.engine.clone(), self.config.router_places());
         let stop = async move |released: CancellationToken| {
+            if let Err(error) = skep_router::stop(&router).await {
+                tracing::warn!(%error, "the router of the previous swarm can't be stopped");
+            }
             released.run_until_cancelled(skep_worker::remove_leftovers(&engine)).await;
         };
         self.former_tasks.spawn(stop).await;

@@ -85,6 +85,9 @@ impl Lab {
         }
         fs::create_dir_all(layout.node_data_dir(node))?;
         let log = File::options().create(true).append(true).open(layout.log(node))?;
+        // The flag for the lab's socket would replace the TCP addresses in the setting `hosts`.
+        let settings = fs::read_to_string(&config)?;
+        let hosts = settings.lines().filter(|line| line.starts_with("hosts")).flat_map(|line| line.split('"'));
         let mut child = init.daemon_command(&self.record.exe, &self.program(node).to_string_lossy());
         child
             .arg("daemon")
@@ -92,6 +95,7 @@ impl Lab {
             .args(["--data-dir".as_ref(), layout.node_data_dir(node).as_os_str()])
             .args(["--run-dir".as_ref(), layout.node_run_dir(node).as_os_str()])
             .args(["--host", &format!("unix://{}", layout.socket(node).display())])
+            .args(hosts.filter(|host| host.starts_with("tcp://")).flat_map(|host| ["--host", host]))
             .args(["--advertise-addr", &self.address(node)?])
             .args(["--cgroup-parent", &layout.node_cgroup(node)])
             .env_remove("NOTIFY_SOCKET")

@@ -8,6 +8,7 @@
 //! [`assignment`] computes what each node receives, [`validate`] checks requests of clients, and [`untrusted`] the messages of nodes.
 #![forbid(unsafe_code)]
 
+pub mod access;
 mod allocate;
 pub mod assignment;
 pub mod cluster;
@@ -23,6 +24,7 @@ pub mod progress;
 pub mod rebalance;
 mod retire;
 mod round;
+pub mod routing;
 mod schedule;
 pub mod stack;
 pub mod untrusted;

@@ -197,6 +197,31 @@ impl RootCa {
         self.sign_params(&params, &public_key)
     }
 
+    /// Creates a key and a certificate with which a manager serves the Engine API under these names and addresses. It is no
+    /// certificate of a node. Returns the certificate in PEM, and the key.
+    ///
+    /// # Errors
+    /// A name is invalid, or the root CA can't sign.
+    pub fn sign_for_api(
+        &self,
+        names: Vec<String>,
+        lifetime: Duration,
+        now: SystemTime,
+    ) -> Result<(String, PrivateKeyDer<'static>), Error> {
+        let sign = |e: rcgen::Error| Error::Sign(e.to_string());
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(sign)?;
+        let mut params = CertificateParams::new(names).map_err(sign)?;
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, skep_common::token::SERVER_NAME);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.serial_number = Some(serial()?);
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        set_validity(&mut params, now, lifetime);
+        Ok((self.sign_params(&params, &key)?, PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
+    }
+
     /// Signs a certificate for a public key. Returns PEM.
     pub(super) fn sign_params(&self, params: &CertificateParams, key: &impl PublicKeyData) -> Result<String, Error> {
         let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, self.key()?);
@@ -274,7 +299,7 @@ pub(super) fn serial() -> Result<SerialNumber, Error> {
 }
 
 /// Sets the validity. Times before 1970 are replaced by 1970.
-fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
+pub(crate) fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(BACKDATE);

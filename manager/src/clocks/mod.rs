@@ -72,7 +72,7 @@ pub struct Clocks(Arc<Mutex<ClockReadings>>);
 
 impl Clocks {
     /// The time of the swarm: that of this machine, unless a majority has another one.
-    pub(crate) fn now(&self) -> SystemTime {
+    pub fn now(&self) -> SystemTime {
         match self.verdict() {
             Verdict::Wrong(offset) => shifted(offset),
             Verdict::Right | Verdict::Disputed(_) => SystemTime::now(),

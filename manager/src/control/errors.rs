@@ -4,6 +4,8 @@
 
 use skep_common::phrases::OUT_OF_SEQUENCE;
 use skep_common::{Hinted, error_chain};
+use skep_plan::access::Denial;
+use skep_plan::access::tokens::AccessError;
 use skep_plan::validate;
 use skep_proto::v1::{Meta, ObjectKind, RefusalReason};
 use skep_state::FindError;
@@ -78,6 +80,9 @@ pub(crate) fn invalid(error: validate::Error) -> Status {
 
 /// Converts the refusal of a request for a stack.
 pub(super) fn stack(error: skep_plan::stack::Error) -> Status {
+    if let skep_plan::stack::Error::Denied(denial) = error {
+        return denied(denial);
+    }
     let is_missing = matches!(error, skep_plan::stack::Error::NotFound(_));
     let code = if is_missing { Code::NotFound } else { Code::FailedPrecondition };
     let mut status = Status::new(code, skep_common::shortened(&error.to_string(), MAX_REFUSAL));
@@ -127,6 +132,35 @@ pub(super) fn versioned(kind: ObjectKind, reference: &str, meta: Option<&Meta>, 
     let kind = kind.word();
     let text = format!("{OUT_OF_SEQUENCE}: {kind} {reference} has version {current}, not {given}");
     Err(Status::aborted(Hinted::new(text, "read it again and repeat the change")))
+}
+
+/// Metadata key that tells the refusal of a client from that of the manager which has forwarded its call.
+const DENIAL_KEY: &str = "skep-denial";
+
+/// Converts the refusal of a client with limited rights.
+pub(super) fn denied(denial: Denial) -> Status {
+    let code = match denial {
+        Denial::Forbidden(_) => Code::PermissionDenied,
+        Denial::Hidden(_) => Code::NotFound,
+    };
+    let mut status = Status::new(code, skep_common::shortened(&denial.to_string(), MAX_REFUSAL));
+    status.metadata_mut().insert(DENIAL_KEY, tonic::metadata::MetadataValue::from_static("1"));
+    status
+}
+
+/// Whether this is an error of [`denied`].
+pub(super) fn is_denial(status: &Status) -> bool {
+    status.metadata().contains_key(DENIAL_KEY)
+}
+
+/// Converts the refusal of a change of tokens or grants.
+pub(super) fn access(error: AccessError) -> Status {
+    let code = match error {
+        AccessError::Invalid(_) => Code::InvalidArgument,
+        AccessError::Exists(_) => Code::AlreadyExists,
+        AccessError::NotFound(_) => Code::NotFound,
+    };
+    Status::new(code, skep_common::shortened(&error.to_string(), MAX_REFUSAL))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! nothing. Calls that only read the state are answered by the manager that receives them. A read barrier ensures that the
 //! state contains everything that was acknowledged before the call.
 
+mod access;
 mod cluster;
 mod errors;
 mod events;
@@ -15,9 +16,11 @@ mod moves;
 mod networks;
 mod nodes;
 mod route;
+mod routes;
 mod secrets;
 mod services;
 mod stacks;
+pub(crate) mod task_api;
 mod tasks;
 mod volumes;
 
@@ -25,6 +28,7 @@ pub(crate) use errors::{invalid, is_leaderless, leaderless, raft as raft_error, 
 pub(crate) use nodes::removal as node_removal;
 pub use route::InProcess;
 pub(crate) use route::{MAX_MESSAGE_BYTES, is_connection_lost};
+pub use task_api::TaskConnection;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -69,6 +73,11 @@ pub struct Control {
     creating_network: Arc<tokio::sync::Mutex<()>>,
     /// Held while the leader stores a revision of a stack. Two requests would store their parts under the same ids.
     storing_revision: Arc<tokio::sync::Mutex<()>>,
+    /// Held from the check of a limited caller's command until it is applied. Two stacks could otherwise both claim a free name.
+    checking_rights: Arc<tokio::sync::Mutex<()>>,
+    /// Held while tokens are created or revoked: the log does not check their names and parents.
+    changing_tokens: Arc<tokio::sync::Mutex<()>>,
+    task_connections: Arc<task_api::TaskConnections>,
     pub(crate) last_successor: Arc<LastSuccessor>,
     /// Cancelled when the manager stops. Ends event streams.
     pub(crate) stop: CancellationToken,
@@ -100,6 +109,9 @@ impl Control {
             leader,
             creating_network: Arc::default(),
             storing_revision: Arc::default(),
+            checking_rights: Arc::default(),
+            changing_tokens: Arc::default(),
+            task_connections: Arc::default(),
             last_successor: Arc::default(),
             stop,
         }
@@ -145,7 +157,7 @@ impl Control {
     }
 
     /// A state that contains everything that was acknowledged before this call.
-    async fn current(&self) -> Result<View, Status> {
+    pub async fn current(&self) -> Result<View, Status> {
         self.raft.read_barrier(CALL_DEADLINE).await.map_err(|error| match error {
             raft::Error::NotLeader { leader: None } => self.leaderless(None),
             error => errors::raft(error),
@@ -178,7 +190,7 @@ impl Control {
 
     /// Starts an attempt of a call that changes the state. `id` is the same for all attempts.
     async fn begin(&self, id: String) -> Result<Call, Status> {
-        Ok(Call { id, author: String::new(), view: self.current().await? })
+        Ok(Call { id, author: String::new(), rights: None, view: self.current().await? })
     }
 
     /// Proposes the actions that `plan` computes from the newest state, and returns its answer. Repeats this if an object was
@@ -206,6 +218,7 @@ impl Control {
 
     /// Proposes actions that succeed or fail together. The state stores the answer for later attempts of the call.
     async fn change<T: Message>(&self, call: &Call, actions: Vec<Action>, answer: T) -> Result<T, Status> {
+        let _checked = self.check_rights(call, &actions).await?;
         let api_call = ApiCall { id: call.id.clone(), answer: answer.encode_to_vec().into() };
         let command = Command { at_ns: now().as_ns(), actions, call: Some(api_call), ..Command::default() };
         let reply = store::propose_command(&self.raft, &command, CALL_DEADLINE).await;
@@ -221,6 +234,8 @@ pub(crate) struct Call {
     id: String,
     /// Who made the call: `NAME@NODE`. Empty: not known.
     author: String,
+    /// The limits of the caller. `None`: it has none.
+    rights: Option<skep_proto::v1::Rights>,
     /// The state when the attempt started.
     view: View,
 }
@@ -262,7 +277,9 @@ macro_rules! control_calls {
                     request: Request<skep_proto::v1::$a_request>,
                 ) -> Result<Response<skep_proto::v1::$a_response>, Status> {
                     route::authorise(self, &request)?;
-                    $a_module::$a_handler(self, request.into_inner()).await.map(Response::new)
+                    let rights = route::rights(&request)?;
+                    let answer = $a_module::$a_handler(self, request.into_inner()).await?;
+                    self.visible(rights.as_ref(), answer).map(Response::new)
                 }
             )*
 
@@ -273,12 +290,13 @@ macro_rules! control_calls {
                     request: Request<skep_proto::v1::$l_request>,
                 ) -> Result<Response<skep_proto::v1::$l_response>, Status> {
                     route::authorise(self, &request)?;
-                    let (message, route) = route::CallMetadata::of(request);
+                    let (message, route) = route::CallMetadata::of(request)?;
                     let mut router = route::Router::new(self, &route);
                     loop {
                         let answer = match router.next().await? {
                             route::Target::Here => {
                                 let answer = $l_module::$l_handler(self, message.clone()).await;
+                                let answer = answer.and_then(|answer| self.visible(route.rights.as_ref(), answer));
                                 router.check_own(answer).await
                             }
                             route::Target::Leader(mut client) => {
@@ -301,15 +319,15 @@ macro_rules! control_calls {
                     route::authorise(self, &request)?;
                     self.require_no_successor()?;
                     #[allow(unused_mut, reason = "only messages that create an object have an id")]
-                    let (mut message, mut route) = route::CallMetadata::of(request);
+                    let (mut message, mut route) = route::CallMetadata::of(request)?;
                     $(route.set_object_id(&mut message.$id);)?
                     let mut router = route::Router::new(self, &route);
                     loop {
                         let answer = match router.next().await? {
                             route::Target::Here => {
                                 let handled = async {
-                                    let author = route.author.clone();
-                                    let call = Call { author, ..self.begin(route.call.clone()).await? };
+                                    let (author, rights) = (route.author.clone(), route.rights.clone());
+                                    let call = Call { author, rights, ..self.begin(route.call.clone()).await? };
                                     match call.answered() {
                                         Some(answer) => answer,
                                         None => $module::$handler(self, &call, message.clone()).await,
@@ -364,12 +382,19 @@ control_calls! {
         list_configs(ListConfigsRequest) -> ListConfigsResponse = secrets::list_configs;
         get_stack(GetRequest) -> StackView = stacks::get;
         list_stacks(ListStacksRequest) -> ListStacksResponse = stacks::list;
+        list_routes(Empty) -> ListRoutesResponse = routes::list;
+        get_routing(Empty) -> RoutingView = routes::get_settings;
+        list_tokens(Empty) -> AccessTokens = access::list_tokens;
+        list_grants(Empty) -> ListGrantsResponse = access::list_grants;
+        list_audit(Empty) -> AuditEntries = access::list_audit;
         get_image_name(GetRequest) -> ImageName = images::get_name;
     }
     leader {
         // Only the leader knows which managers are reachable.
         list_nodes(ListNodesRequest) -> ListNodesResponse = nodes::list;
         get_node(GetRequest) -> Node = nodes::get;
+        // Entries have ids, so a repetition changes nothing.
+        append_audit(AuditEntries) -> Empty = access::append_audit;
     }
     changes {
         update_cluster(UpdateClusterRequest) -> Cluster = cluster::update;
@@ -394,6 +419,11 @@ control_calls! {
         remove_config(GetRequest) -> Empty = secrets::remove_config;
         deploy_stack(DeployStackRequest) -> DeployStackResponse = stacks::deploy;
         remove_stack(GetRequest) -> RemoveStackResponse = stacks::remove;
+        update_routing(UpdateRoutingRequest) -> Empty = routes::update_settings;
+        renew_host_certificate(GetRequest) -> Empty = routes::renew;
+        create_token(AccessToken) -> Empty = access::create_token;
+        revoke_token(GetRequest) -> Empty = access::revoke_token;
+        change_grants(ChangeGrantsRequest) -> Empty = access::change_grants;
         change_image_names(ChangeImageNamesRequest) -> Empty = images::change_names;
     }
 }

@@ -5,8 +5,11 @@
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use skep_proto::AUTHOR;
+use prost::Message as _;
+use skep_proto::v1::Rights;
 use skep_proto::v1::control_client::ControlClient;
+use skep_proto::{AUTHOR, RIGHTS};
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
@@ -42,6 +45,13 @@ pub(super) fn authorise<T>(control: &Control, request: &Request<T>) -> Result<()
     control.require_current_manager(request).map(|_| ())
 }
 
+/// The limits of the client for which a call is made.
+pub(super) fn rights<T>(request: &Request<T>) -> Result<Option<Rights>, Status> {
+    let Some(value) = request.metadata().get_bin(RIGHTS) else { return Ok(None) };
+    let rights = value.to_bytes().ok().and_then(|bytes| Rights::decode(bytes).ok());
+    rights.map(Some).ok_or_else(|| Status::invalid_argument("the rights of the caller can't be read"))
+}
+
 /// The metadata of a call between managers.
 pub(super) struct CallMetadata {
     /// The number of times that the call was forwarded.
@@ -50,16 +60,19 @@ pub(super) struct CallMetadata {
     pub(super) call: String,
     /// Who made the call; empty: not known.
     pub(super) author: String,
+    /// The limits of the caller. `None`: it has none.
+    pub(super) rights: Option<Rights>,
 }
 
 impl CallMetadata {
     /// Splits a request into its message and its metadata.
-    pub(super) fn of<T>(request: Request<T>) -> (T, Self) {
+    pub(super) fn of<T>(request: Request<T>) -> Result<(T, Self), Status> {
+        let rights = rights(&request)?;
         let text = |key| request.metadata().get(key).and_then(|v| v.to_str().ok());
         let hops = text(HOPS_KEY).and_then(|v| v.parse().ok()).unwrap_or(0);
         let call = text(CALL_KEY).map_or_else(skep_proto::id::new, str::to_owned);
         let author = text(AUTHOR).unwrap_or_default().to_owned();
-        (request.into_inner(), Self { hops, call, author })
+        Ok((request.into_inner(), Self { hops, call, author, rights }))
     }
 
     /// Gives a new object and the call the same id. Managers of an earlier version send only the object's id.
@@ -79,6 +92,9 @@ impl CallMetadata {
         }
         if let Ok(author) = self.author.parse() {
             request.metadata_mut().insert(AUTHOR, author);
+        }
+        if let Some(rights) = &self.rights {
+            request.metadata_mut().insert_bin(RIGHTS, MetadataValue::from_bytes(&rights.encode_to_vec()));
         }
         request.set_timeout(ATTEMPT_DEADLINE);
         request
@@ -159,6 +175,7 @@ impl<'a> Router<'a> {
         // The swarm has demoted or removed this manager: that is no error of the client.
         if let Err(status) = &answer
             && status.code() == Code::PermissionDenied
+            && !errors::is_denial(status)
         {
             return Some(Err(Status::unavailable(status.message())));
         }

@@ -34,6 +34,9 @@ macro_rules! handlers {
             request: $create_request,
         ) -> Result<$object, Status> {
             let spec = request.spec.ok_or_else(|| Status::invalid_argument("a spec is missing"))?;
+            if let Some(permit) = call.permit() {
+                permit.check_file(ObjectKind::$object, spec.annotations()).map_err(errors::denied)?;
+            }
             let spec = $validate(&call.view.state, spec).map_err(errors::invalid)?;
             let answer = $object { id: request.id, ..$object::default() };
             let object = $object { spec: Some(spec), ..answer.clone() };

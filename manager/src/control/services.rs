@@ -160,7 +160,10 @@ pub(super) async fn get(control: &Control, request: GetRequest) -> Result<Servic
 /// The progress of a service towards its specification.
 pub(super) async fn progress(control: &Control, request: GetRequest) -> Result<ServiceProgress, Status> {
     let view = control.current().await?;
-    Ok(skep_plan::progress::of(&view.state, find(&view.state, &request.reference)?.as_ref()))
+    let service = find(&view.state, &request.reference)?;
+    let mut progress = skep_plan::progress::of(&view.state, &service);
+    skep_plan::routing::report::add_to_progress(&view.state, &service, control.clocks.now().into(), &mut progress);
+    Ok(progress)
 }
 
 /// All services, with the numbers of their tasks.

@@ -18,6 +18,7 @@ pub(super) async fn deploy(
     call: &Call,
     request: DeployStackRequest,
 ) -> Result<DeployStackResponse, Status> {
+    let request = DeployStackRequest { rights: call.rights.clone(), ..request };
     let storing = if request.dry_run { None } else { Some(control.storing_revision.lock().await) };
     let mut attempts = 1;
     loop {

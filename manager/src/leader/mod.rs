@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::control::{Control, now};
 use crate::nodes::silent_nodes::{self, SilentNodes};
 use crate::peers::remove_member;
-use crate::store;
+use crate::{certificates, store};
 
 /// Changes that are applied within this time are handled together by the demotion loop.
 const DEBOUNCE: Duration = Duration::from_millis(2);
@@ -79,7 +79,7 @@ async fn lead(control: &Control) {
         tokio::time::sleep(CONFIRM_RETRY_DELAY).await;
     }
     control.liveness.reset(Instant::now());
-    tokio::join!(plan_loop(control), demotion_loop(control));
+    tokio::join!(plan_loop(control), demotion_loop(control), certificates::run(control));
 }
 
 /// Removes managers from the Raft group that were demoted or whose join has failed. Not part of the plan loop, because a removal
@@ -218,12 +218,13 @@ async fn plan_once(
     planner: &mut Planner,
     reasons: &mut BTreeMap<OwnedTaskId, Reason>,
 ) -> Result<Duration, store::Error> {
+    // In this order, the state has all that a node has reported before its acknowledgement.
+    let inputs = control.liveness.inputs(Instant::now());
     let view = control.store.view();
     let state = &view.state;
     tracing::Span::current().record("generation", view.index);
     let now = UnixTime::from(control.clocks.now());
     control.liveness.retain(state.node_count(), |id| state.node(id).is_some());
-    let inputs = control.liveness.inputs(Instant::now());
     let plan = {
         let (view, mut planner) = (view.clone(), std::mem::take(planner));
         // The first plan of a big cluster takes long, and would block the other tasks of this thread.

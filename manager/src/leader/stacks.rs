@@ -46,14 +46,21 @@ impl StackRounds {
 /// `led_for`: the time since the election.
 async fn advance(control: &Control, led_for: Duration) -> Result<Option<Duration>, store::Error> {
     for _ in 0..MAX_ROUNDS {
+        // In this order, the state has all that a node has reported before its acknowledgement.
+        let inputs = control.liveness.inputs(Instant::now());
         let state = control.store.view().state;
         if state.stacks().next().is_none() && state.stack_revisions().next().is_none() {
             return Ok(None);
         }
         let now = UnixTime::from(control.clocks.now());
-        let reported_until =
-            skep_plan::nodes::reported_until(state.nodes(), &control.liveness.inputs(Instant::now()), now);
-        let times = RoundTimes { now, elected_at: now - led_for, reported_until };
+        let reported_until = skep_plan::nodes::reported_until(state.nodes(), &inputs, now);
+        let applied = skep_plan::routing::acknowledgements(&state, &inputs).map(|(_, index)| index).min();
+        let times = RoundTimes {
+            now,
+            elected_at: now - led_for,
+            reported_until,
+            applied_by_routers: applied.unwrap_or(u64::MAX),
+        };
         let plan = move || stack::plan(&state, times, &mut skep_proto::id::new);
         let StackRound { commands, next_wake, continues } = match tokio::task::spawn_blocking(plan).await {
             Ok(round) => round,

@@ -101,6 +101,7 @@ fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<Nod
             && old.message == new.message
             && old.error == new.error
             && old.container == new.container
+            && old.http_port == new.http_port
             && old.unready == new.unready;
         (!same && !task.observed().is_terminal() && new.state >= old.state).then(|| {
             Action::new(TaskChange {

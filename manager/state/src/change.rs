@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::v1::{
-    Availability, Cluster, ClusterEvent, Config, EventAction, ImageName, Network, Node, NodeFacts, NodeState,
-    ObjectKind, Secret, Service, ServiceFailures, Stack, StackRevision, Task, UpdateState, Volume, service_spec,
+    AccessToken, AuditEntry, Availability, Cluster, ClusterEvent, Config, EventAction, HostCertificate, ImageName,
+    Network, Node, NodeFacts, NodeState, ObjectKind, Routing, Secret, Service, ServiceFailures, Stack, StackGrants,
+    StackRevision, Task, UpdateState, Volume, service_spec,
 };
 
 /// An object of any kind, shared with the tables.
@@ -23,11 +24,27 @@ pub enum Value {
     StackRevision(Arc<StackRevision>),
     Volume(Arc<Volume>),
     ImageName(Arc<ImageName>),
+    Routing(Arc<Routing>),
+    HostCertificate(Arc<HostCertificate>),
+    AccessToken(Arc<AccessToken>),
+    StackGrants(Arc<StackGrants>),
+    AuditEntry(Arc<AuditEntry>),
     NodeFacts(Arc<NodeFacts>),
     ServiceFailures(Arc<ServiceFailures>),
 }
 
 impl Value {
+    /// The stack of an object that has events. It decides who sees them, also after the removal of the object.
+    fn stack(&self) -> Option<&str> {
+        match self {
+            Self::Service(service) => service.spec().annotations().stack(),
+            Self::Network(network) => network.spec().annotations().stack(),
+            Self::Secret(secret) => secret.spec().annotations().stack(),
+            Self::Config(config) => config.spec().annotations().stack(),
+            _ => None,
+        }
+    }
+
     /// Whether the object is being removed. Clients no longer see it, while its last tasks end.
     fn is_removing(&self) -> bool {
         match self {
@@ -83,6 +100,11 @@ impl Change {
             | Value::StackRevision(_)
             | Value::Volume(_)
             | Value::ImageName(_)
+            | Value::Routing(_)
+            | Value::HostCertificate(_)
+            | Value::AccessToken(_)
+            | Value::StackGrants(_)
+            | Value::AuditEntry(_)
             | Value::NodeFacts(_)
             | Value::ServiceFailures(_) => return None,
             Value::Node(node) => node.description().hostname.as_str(),
@@ -92,13 +114,14 @@ impl Change {
             Value::Secret(secret) => secret.name(),
             Value::Config(config) => config.name(),
         };
-        let attributes = match (&self.old, &self.new) {
+        let mut attributes = match (&self.old, &self.new) {
             (Some(Value::Node(old)), Some(Value::Node(new))) => differences(node_properties(old), node_properties(new)),
             (Some(Value::Service(old)), Some(Value::Service(new))) => {
                 differences(service_properties(old), service_properties(new))
             }
             _ => BTreeMap::new(),
         };
+        attributes.extend(shown.stack().map(|stack| (skep_proto::STACK_LABEL.to_owned(), stack.to_owned())));
         Some(ClusterEvent {
             at_ns: 0,
             index: 0,

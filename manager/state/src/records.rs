@@ -6,7 +6,10 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use skep_proto::id::{Id, NodeId, OwnedNodeId, OwnedVolumeId, Stored, VolumeId};
-use skep_proto::v1::{ImageName, Meta, NodeFacts, ObjectKind, ServiceFailures, Stack, StackRevision, Volume, object};
+use skep_proto::v1::{
+    AccessToken, AuditEntry, HostCertificate, ImageName, Meta, NodeFacts, ObjectKind, Routing, ServiceFailures, Stack,
+    StackGrants, StackRevision, Volume, object,
+};
 
 use crate::change::Value;
 use crate::tables::{State, Table};
@@ -109,6 +112,11 @@ records! {
     ImageName: image_name, image_names, "a normalised name with its tag";
     NodeFacts: node_facts, all_node_facts, "a node's id";
     ServiceFailures: service_failures, all_service_failures, "a service's name";
+    Routing: routing, all_routing, "the key `default`";
+    HostCertificate: host_certificate, host_certificates, "a host name";
+    AccessToken: access_token, access_tokens, "the digest of its text";
+    StackGrants: stack_grants, all_stack_grants, "a stack's name";
+    AuditEntry: audit_entry, audit_entries, "an id";
 }
 
 impl State {

@@ -42,6 +42,8 @@ pub struct Difference {
     pub cluster: bool,
     /// A secret or a config differs.
     pub files: bool,
+    /// The settings of routes or a certificate of a host name differ.
+    pub routing: bool,
 }
 
 impl State {
@@ -60,6 +62,8 @@ impl State {
             service_failures: pairs(&old.records.all_service_failures, &self.records.all_service_failures),
             cluster: old.cluster != self.cluster || old.index.ingress != self.index.ingress,
             files: differ(&old.secrets, &self.secrets) || differ(&old.configs, &self.configs),
+            routing: differ(&old.records.all_routing, &self.records.all_routing)
+                || differ(&old.records.host_certificates, &self.records.host_certificates),
         }
     }
 }

@@ -141,6 +141,11 @@ impl State {
             Some(object::Kind::StackRevision(record)) => drop(self.insert_record(Arc::new(record))),
             Some(object::Kind::Volume(record)) => drop(self.insert_record(Arc::new(record))),
             Some(object::Kind::ImageName(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::Routing(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::HostCertificate(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::AccessToken(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::StackGrants(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::AuditEntry(record)) => drop(self.insert_record(Arc::new(record))),
             Some(object::Kind::NodeFacts(record)) => drop(self.insert_record(Arc::new(record))),
             Some(object::Kind::ServiceFailures(record)) => drop(self.insert_record(Arc::new(record))),
         }

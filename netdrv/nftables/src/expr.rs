@@ -45,6 +45,8 @@ pub enum Meta {
     OifName = 7,
     /// Hardware type of the incoming link, 2 bytes in host byte order; 1 = Ethernet.
     IifType = 8,
+    /// The user who owns the socket of a packet, 4 bytes in host byte order.
+    SocketUser = 10,
     /// Network protocol, 1 byte: 2 is IPv4, 10 IPv6.
     NfProto = 15,
     /// Transport protocol, 1 byte.

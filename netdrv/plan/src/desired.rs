@@ -42,6 +42,17 @@ pub struct Desired {
     pub sources: Sources,
     /// Which containers may connect to the containers of this node, by sandbox id. Without an entry, all may.
     pub callers: BTreeMap<String, Callers>,
+    /// What the routers of host names may connect to; `None` = the swarm has no routes.
+    pub router: Option<RouterAccess>,
+}
+
+/// The connections from the routers of host names to tasks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RouterAccess {
+    /// The user id of the router's process.
+    pub user: u32,
+    /// The addresses of all routed tasks on the ingress network.
+    pub tasks: BTreeSet<Ipv4Addr>,
 }
 
 /// Which containers may connect to a container on its overlay networks. Does not apply to published ports.
@@ -92,6 +103,7 @@ impl Default for Desired {
             proxies: BTreeMap::new(),
             sources: Sources::new(),
             callers: BTreeMap::new(),
+            router: None,
         }
     }
 }

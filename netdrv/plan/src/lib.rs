@@ -23,8 +23,8 @@ pub use build::{
 };
 pub use desired::{
     Attachment, BoundPort, Bridge, BridgeLink, Callers, Desired, Direct, Endpoint, HostPort, Ipv6, IpvlanMode,
-    MacvlanMode, Naming, Network, NodePort, Overlay, Peer, Protocol, PublishedPort, Reached, Routing, Sandbox, Service,
-    ServiceNetwork, Sharing, SourceAddress, Sources, Underlay, Upstream,
+    MacvlanMode, Naming, Network, NodePort, Overlay, Peer, Protocol, PublishedPort, Reached, RouterAccess, Routing,
+    Sandbox, Service, ServiceNetwork, Sharing, SourceAddress, Sources, Underlay, Upstream,
 };
 pub use diff::{Op, Phase, Step, VirtualServiceChange, diff};
 pub use flush::{CalledAddress, Flush, flushes};

@@ -354,6 +354,7 @@ impl Cluster {
                 .map(|t| (t.id.clone(), sandbox(t).into()))
                 .collect(),
             callers: self.callers.clone(),
+            router: None,
             ..Desired::default()
         }
     }

@@ -10,6 +10,7 @@ mod lab;
 mod machines;
 mod messages;
 mod network;
+mod routes;
 mod services;
 mod survival;
 mod trust;

@@ -104,6 +104,9 @@ pub trait Facilities: Send + Sync + 'static {
     /// Runs a command and returns its exit code. If it is 0, the changes of the file system are moved to `changes`.
     fn run<'a>(&'a self, command: Execution, changes: &'a Path, printer: Printer) -> BoxFuture<'a, io::Result<i32>>;
 
+    /// Fails if the build's client may not read this image. Called before any other use of its name.
+    fn admit_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<()>>;
+
     /// The id of an image that the node lists under this name, although its store does not have the name.
     fn listed_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<String>>;
 

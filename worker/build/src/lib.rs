@@ -92,6 +92,20 @@ pub struct CacheOptions {
     /// Use the steps of the image that has the first name in the swarm, and add cache metadata for the next build. So the same files
     /// give the same image on each manager.
     pub from_swarm: bool,
+    /// Builds share results and cache mounts only within a partition. Empty: that of the node's administrators.
+    pub partition: String,
+}
+
+impl CacheOptions {
+    /// The key of a step in the partition.
+    pub(crate) fn key(&self, key: skep_image::Digest) -> skep_image::Digest {
+        if self.partition.is_empty() { key } else { skep_image::Digest::of(self.name(key.as_str()).as_bytes()) }
+    }
+
+    /// The id of a cache mount in the partition.
+    pub(crate) fn name(&self, id: &str) -> String {
+        if self.partition.is_empty() { id.to_owned() } else { format!("{}\0{id}", self.partition) }
+    }
 }
 
 /// Resource limits of a command; `None` and empty = no limit.

@@ -255,7 +255,7 @@ async fn cache(context: &Context, mount: &Mount, id: &str, files: Option<Files>)
     };
     let (private, alone) = (mount.sharing == Sharing::Private, mount.sharing == Sharing::Locked);
     loop {
-        let (workspace, id) = (context.workspace.clone(), id.to_owned());
+        let (workspace, id) = (context.workspace.clone(), context.options.cache.name(id));
         let opened = blocking(move || {
             let opened = workspace.cache_mount(&id, private, alone, access);
             opened.map_err(StepError::from)

@@ -312,6 +312,7 @@ impl Context {
 
     /// Finds an image in the swarm or on the node, or pulls it.
     async fn image(&self, name: &str, platform: &str) -> Result<(Image, Snapshot), Error> {
+        self.facilities.admit_image(name).await.map_err(StepError::from)?;
         // No registry has an image under its id, such as the result of another build.
         let is_id = name.starts_with("sha256:");
         // This node may have an older image with the name, and so may a registry.

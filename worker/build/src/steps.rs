@@ -65,6 +65,7 @@ impl Context {
         };
         let work = self.execute(number, run, mounted, command, &state.files);
         let key = key?;
+        let key = self.options.cache.key(key);
         let (entry, cached) = self.cached(stage, key.clone(), shown.clone(), work).await?;
         state.advance(key, shown, entry);
         Ok(cached)
@@ -142,6 +143,7 @@ impl Context {
             })
         };
         let work = async { work.await.map_err(Error::from) };
+        let key = self.options.cache.key(key);
         let (mut entry, cached) = self.cached(stage, key.clone(), shown.clone(), work).await?;
         if link {
             entry.snapshot = self.rebase(entry.snapshot, state.files.clone()).await?;
@@ -246,6 +248,7 @@ impl Context {
         });
         let work = async { work.await.map_err(Error::from) };
         let key = key.finish();
+        let key = self.options.cache.key(key);
         let (entry, cached) = self.cached(stage, key.clone(), shown.clone(), work).await?;
         state.advance(key, shown, entry);
         Ok(cached)

@@ -48,6 +48,7 @@ pub(crate) enum FaultSource {
     Network,
     Overlay,
     Backups,
+    Router,
 }
 
 impl Facts {

@@ -1,6 +1,7 @@
 //! Groups assignments by network and service, and finds the groups that a change affects. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
@@ -44,6 +45,8 @@ pub(super) struct Groups {
     items: Items,
     networks: BTreeMap<OwnedNetworkId, NetworkGroup>,
     services: BTreeMap<OwnedServiceId, ServiceGroup>,
+    /// The addresses of the tasks that routers connect to.
+    pub(super) routed: BTreeMap<OwnedTaskId, Ipv4Addr>,
 }
 
 impl Groups {
@@ -107,6 +110,11 @@ impl Groups {
             Some(Kind::Endpoint(endpoint)) => {
                 let endpoints = &mut self.services.entry(endpoint.service_id().to_owned()).or_default().endpoints;
                 let id = TaskId::new(id);
+                match endpoint.http_port.and_then(|_| endpoint.address.parse().ok()) {
+                    Some(address) if present => drop(self.routed.insert(id.to_owned(), address)),
+                    Some(_) => drop(self.routed.remove(id)),
+                    None => {}
+                }
                 let networks = endpoints.entry(id.to_owned()).or_default();
                 set(networks, network, item, present);
                 if networks.is_empty() {
@@ -114,7 +122,8 @@ impl Groups {
                 }
                 changed.services.insert(endpoint.service_id().to_owned());
             }
-            Some(Kind::Node(_) | Kind::Task(_) | Kind::Secret(_) | Kind::Config(_)) | None => {}
+            Some(Kind::Node(_) | Kind::Task(_) | Kind::Secret(_) | Kind::Config(_) | Kind::Site(_) | Kind::Host(_))
+            | None => {}
         }
     }
 }

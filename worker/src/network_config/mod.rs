@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use skep_common::labels;
 use skep_net_plan::{
     Attachment, BoundPort, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Naming, Network, NodePort, Overlay,
-    Peer, Protocol, PublishedPort, Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
+    Peer, Protocol, PublishedPort, RouterAccess, Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
 };
 use skep_proto::id::{OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
 use skep_proto::v1::assignment::Kind;
@@ -99,6 +99,10 @@ impl ConfigBuilder {
             bound_ports: bound_ports(assignments, sandboxes),
             sources: self.sources(assignments, sandboxes),
             callers: self.callers(assignments, sandboxes),
+            router: (assignments.router().is_some() || !self.groups.routed.is_empty()).then(|| RouterAccess {
+                user: skep_router::USER,
+                tasks: self.groups.routed.values().copied().collect(),
+            }),
         };
         self.chosen.values().flatten().for_each(|at| desired.choose_ipv6(at.network.as_str(), at.ipv4, at.ipv6));
         if let Some(node) = assignments.node()

@@ -111,6 +111,7 @@ fn translate(
         invalid,
         restart: restart(assigned),
         ready_at: readiness::targets(assignments, task, &assigned.bound_ports),
+        routed_at: readiness::routed_at(assignments, task),
         ready_within: assignments.settings(task).and_then(|settings| settings.readiness_timeout),
         was_started: known >= TaskState::Starting && !known.is_terminal(),
     }

@@ -12,13 +12,8 @@ use crate::assignments::Assignments;
 pub(crate) fn targets(assignments: &Assignments, task: &Task, bound_ports: &[PortConfig]) -> Vec<SocketAddr> {
     let service: Vec<_> =
         assignments.service(task.service_id()).into_iter().flat_map(|service| service.all_ports()).collect();
-    let ingress = task.networks.iter().find_map(|attached| {
-        let network = assignments.network(attached.network_id()).filter(|network| network.ingress)?;
-        Some(shown(network.ipv6.as_ref(), &network.subnet, &attached.address))
-    });
-    let ingress = ingress.and_then(|addresses| Some(addresses.first()?.addr()));
     let service = &service;
-    let meshed = ingress.into_iter().flat_map(|address| {
+    let meshed = ingress_address(assignments, task).into_iter().flat_map(|address| {
         service.iter().copied().filter(|port| port.mode() == PublishMode::Ingress).map(move |port| (address, port))
     });
     // For host-mode ports, only the network driver knows the container's address. A server with published ports listens
@@ -29,6 +24,20 @@ pub(crate) fn targets(assignments: &Assignments, task: &Task, bound_ports: &[Por
 
 fn tcp_target(port: &PortConfig) -> Option<u16> {
     (port.protocol() == Protocol::Tcp).then(|| u16::try_from(port.target_port).ok())?
+}
+
+/// The address to which routers connect. Port 0: the one that the image exposes.
+pub(crate) fn routed_at(assignments: &Assignments, task: &Task) -> Option<SocketAddr> {
+    // After a restart of the daemon, the image may be gone.
+    let port = task.http_port.map(|port| if port == 0 { task.status().http_port } else { port })?;
+    Some(SocketAddr::new(ingress_address(assignments, task)?, port.try_into().ok()?))
+}
+
+fn ingress_address(assignments: &Assignments, task: &Task) -> Option<IpAddr> {
+    task.networks.iter().find_map(|attached| {
+        let network = assignments.network(attached.network_id()).filter(|network| network.ingress)?;
+        Some(shown(network.ipv6.as_ref(), &network.subnet, &attached.address).first()?.addr())
+    })
 }
 
 #[cfg(test)]

@@ -111,6 +111,8 @@ fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
             backup_ns: volume.backup.good.map_or(0, UnixTime::as_ns) / MINUTE_NS * MINUTE_NS,
             backup_failed: volume.backup.has_failed,
             created_ns: record.created_ns,
+            stack: record.labels.get(skep_proto::STACK_LABEL).map(|stack| format!("{stack:.64}")).unwrap_or_default(),
+            is_plain: record.options.is_empty(),
         };
         // The entry of the map has a few bytes of its own.
         bytes += record.name.len() + facts.encoded_len() + 8;

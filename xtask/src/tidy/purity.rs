@@ -7,8 +7,20 @@ use crate::world::World;
 const PURE: &[&str] = &["skep-state", "skep-plan", "skep-lifecycle", "skep-nftables", "skep-net-plan"];
 
 /// Libraries of data structures, encodings and calendars.
-const MAY_USE: &[&str] =
-    &["croner", "fnv", "imbl", "ipnet", "jiff", "prost", "prost-types", "serde", "serde_json", "thiserror", "zstd"];
+const MAY_USE: &[&str] = &[
+    "croner",
+    "fnv",
+    "imbl",
+    "ipnet",
+    "jiff",
+    "prost",
+    "prost-types",
+    "serde",
+    "serde_json",
+    "thiserror",
+    "x509-parser",
+    "zstd",
+];
 
 /// Words that pure code must not contain, and what they give access to.
 const IMPURE_WORDS: &[(&str, &str)] = &[

@@ -116,7 +116,7 @@ impl DocumentFlags {
         let Converted { mut document, builds, .. } = self.source.read(&self.stack)?;
         for build in &builds {
             line(format!("Building {}", build.image))?;
-            let id = builder::run(client, builder::Args::of_service(build)).await?;
+            let id = builder::run(client, builder::Args::of_service(&self.stack, build)).await?;
             for service in document.services.iter_mut().filter(|service| service.spec.image() == build.image) {
                 // Several services may build different images under one name.
                 if service.built_image.is_empty() || service.spec.name.as_ref() == Some(&build.service) {
@@ -231,7 +231,8 @@ async fn follow(client: &Client, stack: &str, answer: &DeployAnswer, detach: boo
         DeployDecision::Unchanged => {
             let problems = &answer.problems;
             ensure!(problems.is_empty(), watch::with_problems(stack, &format!("stack {stack} is unchanged"), problems));
-            return line(format!("Stack {stack} is unchanged: it has revision {revision}"));
+            line(format!("Stack {stack} is unchanged: it has revision {revision}"))?;
+            return watch::print_urls(client, stack).await;
         }
         DeployDecision::InProgress => line(format!("Revision {revision} of stack {stack} is already being deployed"))?,
         DeployDecision::Started => line(format!("Deploying revision {revision} of stack {stack}"))?,

@@ -69,6 +69,11 @@ pub(super) fn with_problems(stack: &str, state: &str, problems: &[String]) -> an
     Hinted::new(message, format!("\"skep status {stack}\" shows whether that is still so")).into()
 }
 
+/// Prints the addresses of a stack that works. The result stands, also if the node does not tell them.
+pub(super) async fn print_urls(client: &Client, stack: &str) -> Result<()> {
+    client.stacks().get(stack).await.unwrap_or_default().urls.iter().try_for_each(output::line)
+}
+
 /// The critical conditions of a stack, such as a full disk under its database. Empty also if the node does not tell them.
 async fn critical_conditions(client: &Client, stack: &str) -> Vec<String> {
     let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
@@ -132,7 +137,8 @@ impl<'a> DeploymentWatcher<'a> {
                 // The result may be old, and does not depend on what has happened since.
                 critical_conditions(self.client, stack).await.iter().for_each(|text| output::warning(text));
                 let deployed = Tone::Good.paint("deployed");
-                return self.print(&format!("Revision {revision} of stack {stack} is {deployed}{restores}"));
+                self.print(&format!("Revision {revision} of stack {stack} is {deployed}{restores}"))?;
+                return print_urls(self.client, stack).await;
             }
             DeploymentResult::Deployed => {
                 return Err(with_problems(stack, &format!("{subject} is deployed"), &own.problems));

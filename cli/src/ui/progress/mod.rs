@@ -224,7 +224,7 @@ impl<'a> Wait<'a> {
             let step =
                 if progress.converged { self.converged(&progress).await } else { self.converging(&progress).await };
             if step?.is_break() {
-                return Ok(());
+                return progress.urls.iter().try_for_each(|url| print(self.bars, self.display.note(url)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

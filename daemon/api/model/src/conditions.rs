@@ -122,6 +122,8 @@ pub enum ConditionKind {
     Moving,
     MoveFailed,
     BackupFailed,
+    NoCertificate,
+    RouterError,
     /// A kind of a later version.
     #[serde(untagged)]
     Other(String),

@@ -5,12 +5,14 @@
 //! so that a client can read the answers of an older daemon.
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod build;
 pub mod conditions;
 pub mod container;
 pub mod import;
 pub mod moves;
 pub mod program;
+pub mod routes;
 pub mod service;
 mod spec;
 pub mod stack;

@@ -113,6 +113,9 @@ pub struct Progress {
     pub tasks: Vec<TaskProgress>,
     /// At most 20 tasks for which no node is suitable. Empty until all other tasks match the spec.
     pub unplaced: Vec<UnplacedTask>,
+    /// The first ten addresses at which the service answers, once it has converged.
+    #[serde(rename = "URLs", skip_serializing_if = "Vec::is_empty")]
+    pub urls: Vec<String>,
 }
 
 /// A task that can't run as specified, because no node is suitable.

@@ -249,6 +249,9 @@ pub struct StackDetails {
     pub revisions: Vec<RevisionDetails>,
     /// The services that the deployment in progress changes. Not in a list.
     pub progress: Vec<StackProgress>,
+    /// The first ten addresses of each service. Not in a list.
+    #[serde(rename = "URLs", skip_serializing_if = "Vec::is_empty")]
+    pub urls: Vec<String>,
 }
 
 /// A revision of a stack, and how its deployment has ended.

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::client::BuildClient;
 use super::download::download;
 use super::git;
+use super::owner::BuildOwner;
 use crate::buildkit::active::ActiveBuilds;
 use crate::facilities::Upload;
 use crate::protocol::pipe;
@@ -57,11 +58,13 @@ pub(crate) struct Builder {
     pub(crate) active: ActiveBuilds,
     /// Cancelled when the daemon stops; closes the connections of BuildKit clients.
     pub(crate) ending: CancellationToken,
+    /// For whom this clone builds.
+    pub(super) owner: BuildOwner,
 }
 
 impl Builder {
     pub(crate) fn new(images: Images, ending: CancellationToken) -> Self {
-        Self { images, active: ActiveBuilds::default(), ending }
+        Self { images, active: ActiveBuilds::default(), ending, owner: BuildOwner::default() }
     }
 
     /// Creates a directory for the files of a build.
@@ -112,11 +115,13 @@ impl Builder {
     ) -> Result<Built, skep_build::Error> {
         let BuildContext { workspace, directory, .. } = received;
         let (images, limits) = (self.images.clone(), step_limits(&options.limits));
-        let facilities = Arc::new(Sandbox { images, client, workspace: Arc::clone(&workspace), limits });
+        let facilities =
+            Arc::new(Sandbox { owner: self.owner.clone(), images, client, workspace: Arc::clone(&workspace), limits });
         let built = skep_build::build(plan, options, directory, workspace, facilities, progress).await?;
         let name = built.names.first().unwrap_or(&built.id);
         self.images.emit("tag", &built.id, name).await;
-        let published = self.images.publish_names(&built.id, &built.names, ImageNaming::Made).await;
+        let published =
+            self.images.publish_names_for(&self.owner.stack, &built.id, &built.names, ImageNaming::Made).await;
         published.map_err(|error| skep_build::Error::Invalid(error.message))?;
         Ok(built)
     }
@@ -184,7 +189,7 @@ pub(crate) async fn fetch_files(
         return Ok((directory, true));
     }
     let path = directory.join(SINGLE_FILE);
-    download(url, &path).await.map_err(ApiError::bad_request)?;
+    download(url, &path, None).await.map_err(ApiError::bad_request)?;
     let workspace = Arc::clone(workspace);
     spawn_blocking(move || {
         let file = std::fs::File::open(&path).map_err(ApiError::internal)?;
@@ -207,6 +212,7 @@ async fn checkout(
 
 /// The node's facilities for builds.
 struct Sandbox {
+    owner: BuildOwner,
     images: Images,
     client: Arc<dyn BuildClient>,
     workspace: Arc<Workspace>,
@@ -255,6 +261,12 @@ impl Facilities for Sandbox {
         })
     }
 
+    fn admit_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(
+            async move { self.owner.admit_image(&self.images, &*self.client, name).await.map_err(io::Error::other) },
+        )
+    }
+
     fn listed_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move { self.images.engine.containers().image_of_task(name).await.map(|image| image.id) })
     }
@@ -296,11 +308,14 @@ impl Facilities for Sandbox {
     }
 
     fn download<'a>(&'a self, url: &'a str, to: &'a Path) -> BoxFuture<'a, io::Result<Option<String>>> {
-        Box::pin(download(url, to))
+        Box::pin(download(url, to, self.owner.permit.as_ref()))
     }
 
     fn checkout<'a>(&'a self, repository: &'a Repository, to: &'a Path) -> BoxFuture<'a, io::Result<String>> {
-        Box::pin(checkout(&self.workspace, repository, &*self.client, to))
+        Box::pin(async move {
+            self.owner.admit_repository().map_err(io::Error::other)?;
+            checkout(&self.workspace, repository, &*self.client, to).await
+        })
     }
 
     fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, io::Result<Option<Vec<u8>>>> {

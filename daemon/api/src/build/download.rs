@@ -5,9 +5,14 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use reqwest::{Client, Method, Url, header, redirect};
+use skep_plan::access::Permit;
 use skep_registry::redirect::Redirects;
 use tokio::io::AsyncWriteExt;
 
+use crate::access::admission;
+
+/// The most redirects of a download, as in browsers.
+const MAX_REDIRECTS: usize = 20;
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT: Duration = Duration::from_secs(10);
 /// Timeout for each read.
@@ -17,9 +22,13 @@ const MAX_FILE: u64 = 64 << 30;
 
 /// A client for servers that a build names. Use it with [`Redirects`].
 pub(super) fn client() -> io::Result<Client> {
+    finish(Client::builder())
+}
+
+fn finish(builder: reqwest::ClientBuilder) -> io::Result<Client> {
     // Another part of the process may have installed a crypto provider already.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let client = Client::builder()
+    let client = builder
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT)
         .read_timeout(READ)
@@ -28,16 +37,18 @@ pub(super) fn client() -> io::Result<Client> {
 }
 
 /// Downloads a file to a new path, and sets its modification time from the response. Returns the file name from the
-/// server, if any.
-pub(super) async fn download(url: &str, to: &Path) -> io::Result<Option<String>> {
+/// server, if any. `permit`: the limits of the client that has named the address.
+pub(super) async fn download(url: &str, to: &Path, permit: Option<&Permit>) -> io::Result<Option<String>> {
     let wrong = |error: &dyn std::error::Error| {
         io::Error::other(format!("{url} can't be downloaded: {}", skep_common::error_chain(error)))
     };
     let server = Url::parse(url).map_err(|error| wrong(&error))?;
-    let client = client()?;
-    let redirects = Redirects { client: &client, server: &server, allow_downgrade: true };
-    let mut response =
-        redirects.send(&Method::GET, server.clone(), |request, _| request).await.map_err(|error| wrong(&error))?;
+    let mut response = if let Some(permit) = permit {
+        get_outside(permit, server).await.map_err(|error| wrong(&error))?
+    } else {
+        let redirects = Redirects { client: &client()?, server: &server, allow_downgrade: true };
+        redirects.send(&Method::GET, server.clone(), |request, _| request).await.map_err(|error| wrong(&error))?
+    };
     if !response.status().is_success() {
         return Err(io::Error::other(format!("{url} can't be downloaded: the server answers {}", response.status())));
     }
@@ -70,6 +81,23 @@ fn file_name(header: &str) -> Option<String> {
     let value = header.split(';').find_map(|part| part.trim().strip_prefix("filename="))?;
     let name = value.trim_matches('"').rsplit('/').next()?;
     (!name.is_empty() && name != "." && name != "..").then(|| name.to_owned())
+}
+
+/// Gets a URL unless it or a redirect leads to a node. It connects to the checked addresses, because a name may change its own.
+async fn get_outside(permit: &Permit, mut url: Url) -> io::Result<reqwest::Response> {
+    for _ in 0..MAX_REDIRECTS {
+        let host = url.host_str().unwrap_or_default();
+        let addresses = admission::addresses(host).await?;
+        admission::require_outside(permit, host, &addresses).map_err(io::Error::other)?;
+        let client = finish(Client::builder().resolve_to_addrs(host, &addresses))?;
+        let response = client.get(url.clone()).send().await.map_err(io::Error::other)?;
+        let location = response.headers().get(header::LOCATION).and_then(|value| url.join(value.to_str().ok()?).ok());
+        match location.filter(|_| response.status().is_redirection()) {
+            Some(next) => url = next,
+            None => return Ok(response),
+        }
+    }
+    Err(io::Error::other("too many redirects"))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ pub(crate) mod client;
 mod download;
 mod git;
 pub(super) mod options;
+mod owner;
 mod transcript;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::buildkit::query;
 use super::images::SharedBody;
 use super::{ApiError, EventKind};
+use crate::protocol::caller::Caller;
 use crate::protocol::clock;
 use crate::protocol::params::Params;
 use crate::protocol::stream::{error_line, json_stream};
@@ -110,19 +112,31 @@ impl Progress for OutputSender {
 }
 
 pub(crate) async fn build(
-    State(builder): State<Builder>,
+    State(mut builder): State<Builder>,
+    axum::Extension(caller): axum::Extension<Caller>,
     params: Params,
     request: Request,
 ) -> Result<Response, ApiError> {
     // A request without a session has its build context in the body, as for the classic builder.
     let has_session = !params.text("session").is_empty() || params.text("buildid").starts_with(query::UPLOAD_PREFIX);
     if params.text("version") == "2" && has_session {
+        if caller.permit().is_some() {
+            return Err(skep_plan::access::Denial::reserved(
+                "a build with BuildKit",
+                "use skep build, or set DOCKER_BUILDKIT=0",
+            )
+            .into());
+        }
         return query::build(builder, &params, request).await;
     }
-    let options = options::read(&params)?;
+    let mut options = options::read(&params)?;
     let dockerfile = params.get("dockerfile").filter(|name| !name.is_empty()).unwrap_or("Dockerfile").to_owned();
-    let client = client(&builder, &params, request.headers()).await?;
+    let client = client(&builder, &caller, &params, request.headers()).await?;
     let body = SharedBody::new(request);
+    builder.owner = match owner::BuildOwner::admit(&caller, &params, &mut options) {
+        Ok(owner) => owner,
+        Err(error) => return body.drain_on_error(Err(error)).await,
+    };
     let received = match params.text("remote") {
         "" => builder.receive(body.upload(), dockerfile).await,
         address => builder.fetch(address, dockerfile, &*client).await,
@@ -171,10 +185,15 @@ pub(crate) async fn build(
 }
 
 /// The build's client: over its BuildKit session if it has one, else the credentials in the request.
-async fn client(builder: &Builder, params: &Params, headers: &HeaderMap) -> Result<Arc<dyn BuildClient>, ApiError> {
+async fn client(
+    builder: &Builder,
+    caller: &Caller,
+    params: &Params,
+    headers: &HeaderMap,
+) -> Result<Arc<dyn BuildClient>, ApiError> {
     let session = params.text("session");
     if !session.is_empty() {
-        return builder.active.client(session).await;
+        return builder.active.client(&caller.own_id(session)).await;
     }
     let header = headers.get("x-registry-config").and_then(|value| value.to_str().ok()).unwrap_or_default();
     let logins = Credentials::all_from_header(header).map_err(ApiError::bad_request)?;

@@ -31,6 +31,7 @@ use hyper_util::service::TowerToHyperService;
 use crate::ApiError;
 use crate::build::builder::Builder;
 use crate::protocol::body;
+use crate::protocol::caller::Caller;
 use crate::protocol::stream::upgraded;
 use active::MAX_ACTIVE;
 use session::{MAX_MESSAGE, SESSION_HEADER};
@@ -74,9 +75,13 @@ async fn log(request: Request, next: Next) -> Response {
     response
 }
 
-pub(crate) async fn open_session(State(builder): State<Builder>, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn open_session(
+    State(builder): State<Builder>,
+    axum::Extension(caller): axum::Extension<Caller>,
+    request: Request,
+) -> Result<Response, ApiError> {
     let id = request.headers().get(SESSION_HEADER).and_then(|id| id.to_str().ok());
-    let id = id.filter(|id| !id.is_empty()).map(str::to_owned);
+    let id = id.filter(|id| !id.is_empty()).map(|id| caller.own_id(id));
     let id = id.ok_or_else(|| ApiError::bad_request("the header X-Docker-Expose-Session-Uuid is missing"))?;
     if builder.active.maps().sessions.len() >= MAX_ACTIVE {
         return Err(ApiError::unavailable(format!("{MAX_ACTIVE} build sessions are open; wait until one has ended")));

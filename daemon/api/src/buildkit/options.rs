@@ -50,6 +50,7 @@ pub(super) fn read(attributes: &HashMap<String, String>, names: &str) -> Result<
             labels: with("label:"),
             names: names.collect::<Result<_, _>>()?,
             cache: CacheOptions {
+                partition: String::new(),
                 off: stages.as_ref().is_some_and(Vec::is_empty),
                 off_for: stages.unwrap_or_default(),
                 from: cache_from(attributes),

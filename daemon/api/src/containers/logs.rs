@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::facilities::{BoxStream, TaskLogs};
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path, RESERVED};
+use crate::swarm::state::NodeSwarm;
 use crate::{ApiError, ApiVersion, Swarm};
 
 /// Since this version, multiplexed and raw logs have different media types.
@@ -71,13 +72,13 @@ pub(crate) struct TaskLogRequest {
 
 impl<S: Send + Sync> FromRequestParts<S> for TaskLogRequest
 where
-    Swarm: FromRef<S>,
+    NodeSwarm: FromRef<S>,
     Arc<dyn TaskLogs>: FromRef<S>,
 {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
-        let (State(swarm), State(logs), Extension(version), params) = parts.extract_with_state(state).await?;
+        let (swarm, State(logs), Extension(version), params) = parts.extract_with_state(state).await?;
         Ok(Self { swarm, logs, version, params })
     }
 }

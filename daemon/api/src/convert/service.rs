@@ -215,6 +215,7 @@ pub fn progress_out(progress: &v1::ServiceProgress) -> Progress {
         monitor: progress.monitor_ns,
         // Revisions are shown starting at 1.
         revision: progress.revision + 1,
+        urls: progress.urls.clone(),
         next_run: (progress.next_run_ns != 0).then(|| rfc3339(progress.next_run_ns)),
         tasks: progress.tasks.iter().map(task).collect(),
         unplaced: progress.unplaced.iter().map(unplaced).collect(),

@@ -70,6 +70,11 @@ fn from_cluster(event: ClusterEvent) -> Event {
         | ObjectKind::StackRevision
         | ObjectKind::Volume
         | ObjectKind::ImageName
+        | ObjectKind::Routing
+        | ObjectKind::HostCertificate
+        | ObjectKind::AccessToken
+        | ObjectKind::StackGrants
+        | ObjectKind::AuditEntry
         | ObjectKind::NodeFacts
         | ObjectKind::ServiceFailures => EventKind::Swarm,
         ObjectKind::Node => EventKind::Node,

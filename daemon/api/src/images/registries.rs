@@ -8,8 +8,10 @@ use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
 use skep_registry::{Credentials, Update};
 
+use crate::access::admission;
 use crate::facilities::BoxStream;
 use crate::protocol::body::JsonBody;
+use crate::protocol::caller::Caller;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::stream::{error_line, json_stream};
 use crate::{ApiError, Images};
@@ -85,10 +87,14 @@ fn message(update: &Update) -> Value {
 /// `GET /distribution/{name}/json`: the digest of an image name. Clients use it to pin a service's image.
 pub(crate) async fn distribution(
     State(images): State<Images>,
+    axum::Extension(caller): axum::Extension<Caller>,
     Path(name): Path,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
     let name = name.strip_suffix("/json").ok_or_else(|| ApiError::not_found("page not found"))?;
+    if let Some(permit) = caller.permit() {
+        admission::image_of_any_stack(permit, &images, name, auth(&headers)).await?;
+    }
     let (found, _) = images.distribution(name, &credentials(&headers)?).await?;
     let descriptor = &found.descriptor;
     Ok(Json(json!({

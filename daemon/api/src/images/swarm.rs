@@ -23,8 +23,19 @@ impl Images {
         names: &[String],
         naming: ImageNaming,
     ) -> Result<(), ApiError> {
+        self.publish_names_for("", image, names, naming).await
+    }
+
+    /// Like [`Self::publish_names`], for an image that was built for a stack.
+    pub(crate) async fn publish_names_for(
+        &self,
+        stack: &str,
+        image: &str,
+        names: &[String],
+        naming: ImageNaming,
+    ) -> Result<(), ApiError> {
         let Some(first) = names.first() else { return Ok(()) };
-        let changes = changes(&self.describe(image).await?, names, naming);
+        let changes = changes(&NamedImage { stack: stack.to_owned(), ..self.describe(image).await? }, names, naming);
         self.nodes.change_image_names(changes).await.map_err(|error| {
             let message = format!(
                 "image {first} is stored on this node, but the swarm may still use an older image with this name: {}",

@@ -221,6 +221,13 @@ impl Images {
 }
 
 impl ImageResolver for Images {
+    fn confirm<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move {
+            let credentials = Credentials::from_header(auth).map_err(ApiError::bad_request)?;
+            Ok(self.registries.distribution(&parse(name)?, &credentials).await.map(drop)?)
+        })
+    }
+
     fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>> {
         Box::pin(async move {
             let credentials = Credentials::from_header(auth).map_err(ApiError::bad_request)?;

@@ -1,5 +1,87 @@
 //! Who has sent a request.
 
-/// The user at the other end of a connection. Empty: not known.
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use skep_plan::access::tokens::{Credential, Principal};
+use skep_plan::access::{Permit, is_unlimited};
+use skep_proto::id::OwnedTaskId;
+
+/// The other end of a connection. It decides about the requests that have no token.
 #[derive(Clone, Debug)]
-pub(crate) struct Caller(pub(crate) String);
+pub enum ClientOrigin {
+    /// A user of the node's own socket, who may do everything. Empty: the name is not known.
+    User(String),
+    /// The name in a valid client certificate, whose holder may do everything.
+    Certificate(String, IpAddr),
+    /// A client of the TLS port that may do nothing.
+    Anonymous(IpAddr),
+    /// The socket of a task, with the rights of its labels.
+    Task(OwnedTaskId),
+}
+
+impl ClientOrigin {
+    /// The name of a client that may do everything.
+    pub(crate) fn administrator(&self) -> Option<&str> {
+        match self {
+            Self::User(name) | Self::Certificate(name, _) => Some(name),
+            Self::Anonymous(_) | Self::Task(_) => None,
+        }
+    }
+
+    /// Where the client is, for the audit log and for the limit of attempts.
+    pub(crate) fn source(&self) -> String {
+        match self {
+            Self::User(name) => format!("socket ({name})"),
+            Self::Certificate(_, address) | Self::Anonymous(address) => address.to_canonical().to_string(),
+            Self::Task(id) => format!("task {id}"),
+        }
+    }
+}
+
+/// The authenticated sender of a request.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    /// A user, `token:NAME` or `service:NAME`. Empty: not known.
+    pub(crate) name: String,
+    /// `None`: the connection alone has authorised it.
+    pub(crate) proof: Option<Arc<(Credential, Principal)>>,
+    /// The name and the stack of the request's object, for the audit log.
+    object: Arc<Mutex<(String, String)>>,
+}
+
+impl Caller {
+    pub(crate) fn administrator(name: &str) -> Self {
+        Self { name: name.to_owned(), proof: None, object: Arc::default() }
+    }
+
+    pub(crate) fn proven(credential: Credential, principal: Principal) -> Self {
+        Self { name: principal.name.clone(), proof: Some(Arc::new((credential, principal))), object: Arc::default() }
+    }
+
+    /// The limits of the caller, in the state at the start of the request. `None`: it has none.
+    pub(crate) fn permit(&self) -> Option<&Permit> {
+        self.proof.as_deref().map(|(_, principal)| &principal.permit).filter(|permit| !is_unlimited(permit.rights()))
+    }
+
+    /// Whether the caller sees all stacks, and what belongs to none.
+    pub(crate) fn sees_all(&self) -> bool {
+        self.permit().is_none_or(|permit| permit.sees(None))
+    }
+
+    /// Keeps the ids that a limited caller chooses, such as those of build sessions, apart from those of others.
+    pub(crate) fn own_id(&self, id: &str) -> String {
+        if self.permit().is_some() { format!("{} {id}", self.name) } else { id.to_owned() }
+    }
+
+    /// Names the object of the request.
+    pub(crate) fn note_object(&self, name: &str, stack: Option<&str>) {
+        *self.object.lock() = (name.to_owned(), stack.unwrap_or_default().to_owned());
+    }
+
+    /// The name and the stack of the request's object.
+    pub(crate) fn object(&self) -> (String, String) {
+        self.object.lock().clone()
+    }
+}

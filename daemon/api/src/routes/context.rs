@@ -7,15 +7,17 @@ use skep_backup::Backups;
 use skep_engine::Engine;
 use tokio_util::sync::CancellationToken;
 
+use crate::Gate;
 use crate::build::builder::Builder;
 use crate::containers::Containers;
 use crate::facilities::{ImageResolver, NodeInfo, TaskLogs};
-use crate::{EventHub, Images, Swarm, UsageHistory};
+use crate::swarm::state::NodeSwarm;
+use crate::{EventHub, Images, UsageHistory};
 
 /// The state of the routes that need no container engine.
 #[derive(Clone)]
 pub(super) struct SwarmContext {
-    pub(super) swarm: Swarm,
+    pub(super) swarm: NodeSwarm,
     pub(super) logs: Arc<dyn TaskLogs>,
     pub(super) resolver: Arc<dyn ImageResolver>,
 }
@@ -23,16 +25,23 @@ pub(super) struct SwarmContext {
 /// The state of the routes that need the container engine.
 #[derive(Clone)]
 pub(super) struct EngineContext {
-    pub(super) swarm: Swarm,
+    pub(super) swarm: NodeSwarm,
     pub(super) containers: Containers,
     pub(super) builder: Builder,
     pub(super) backups: Backups,
     pub(super) usage: UsageHistory,
 }
 
+/// The state of the routes for tokens, grants and the audit log.
+#[derive(Clone)]
+pub(super) struct AccessContext {
+    pub(super) swarm: NodeSwarm,
+    pub(super) gate: Gate,
+}
+
 /// Lets handlers extract these parts of a context.
 macro_rules! parts {
-    ($context:ty { $($part:ty => $($field:ident).+,)+ }) => {$(
+    ($context:ty { $($part:ty => $($field:tt).+,)+ }) => {$(
         impl FromRef<$context> for $part {
             fn from_ref(context: &$context) -> Self {
                 Self::clone(&context.$($field).+)
@@ -42,15 +51,15 @@ macro_rules! parts {
 }
 
 parts!(SwarmContext {
-    Swarm => swarm,
+    NodeSwarm => swarm,
     Arc<dyn TaskLogs> => logs,
     Arc<dyn ImageResolver> => resolver,
 });
 
 parts!(EngineContext {
-    Swarm => swarm,
-    Arc<dyn NodeInfo> => swarm.node,
-    CancellationToken => swarm.ending,
+    NodeSwarm => swarm,
+    Arc<dyn NodeInfo> => swarm.0.node,
+    CancellationToken => swarm.0.ending,
     Containers => containers,
     Engine => containers.engine,
     Builder => builder,
@@ -58,4 +67,9 @@ parts!(EngineContext {
     Arc<EventHub> => builder.images.events,
     Backups => backups,
     UsageHistory => usage,
+});
+
+parts!(AccessContext {
+    NodeSwarm => swarm,
+    Gate => gate,
 });

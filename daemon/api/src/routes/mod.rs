@@ -19,8 +19,9 @@ use tokio_util::sync::CancellationToken;
 use crate::build::builder::Builder;
 use crate::containers::Containers;
 use crate::facilities::{ImageResolver, NodeInfo, TaskLogs};
-use crate::{EventHub, Images, Program, Swarm, UsageHistory};
-use context::{EngineContext, SwarmContext};
+use crate::swarm::state::NodeSwarm;
+use crate::{EventHub, Gate, Images, Program, Swarm, UsageHistory};
+use context::{AccessContext, EngineContext, SwarmContext};
 use route::{Route, Row};
 
 /// Routes whose handlers have their state.
@@ -62,13 +63,18 @@ pub fn program(program: Arc<dyn Program>) -> Routes {
 
 /// `/info`, the node's membership, and the swarm's objects except networks. These routes need no container engine.
 pub fn swarm(swarm: &Swarm, logs: Arc<dyn TaskLogs>, resolver: Arc<dyn ImageResolver>) -> Routes {
-    Routes::mount(table::swarm(), SwarmContext { swarm: swarm.clone(), logs, resolver })
+    Routes::mount(table::swarm(), SwarmContext { swarm: NodeSwarm(swarm.clone()), logs, resolver })
+}
+
+/// Tokens, grants and the audit log.
+pub fn access(swarm: &Swarm, gate: &Gate) -> Routes {
+    Routes::mount(table::access(), AccessContext { swarm: NodeSwarm(swarm.clone()), gate: gate.clone() })
 }
 
 /// The routes that need the container engine: images, builds, containers, networks and volumes.
 pub fn engine(swarm: &Swarm, images: &Images, backups: &Backups, usage: UsageHistory) -> Routes {
     let context = EngineContext {
-        swarm: swarm.clone(),
+        swarm: NodeSwarm(swarm.clone()),
         containers: Containers { engine: images.engine.clone(), cluster: Arc::clone(&swarm.cluster) },
         builder: Builder::new(images.clone(), swarm.ending.clone()),
         backups: backups.clone(),

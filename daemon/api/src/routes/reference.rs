@@ -6,9 +6,10 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use skep_model::ErrorBody;
+use skep_plan::access::Right;
 use utoipa::OpenApi;
 
-use super::route::{Access, Forwarding, Merged, Route};
+use super::route::{Forwarding, Merged, On, Route};
 use super::table;
 use super::target::{PathPattern, pattern};
 use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm, system, volumes};
@@ -17,6 +18,13 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
 #[derive(OpenApi)]
 #[openapi(
     paths(
+        crate::access::handlers::whoami,
+        crate::access::handlers::list_tokens,
+        crate::access::handlers::create_token,
+        crate::access::handlers::revoke_token,
+        crate::access::handlers::list_grants,
+        crate::access::handlers::change_grants,
+        crate::access::handlers::audit,
         containers::port_forward::connect,
         nodes::forecast_drain,
         nodes::drain,
@@ -37,6 +45,11 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         swarm::backup::follow,
         swarm::conditions::list,
         swarm::conditions::failures,
+        services::host_names::list,
+        services::host_names::local_ca,
+        services::host_names::settings,
+        services::host_names::update_settings,
+        services::host_names::renew,
         swarm::import::import,
         system::program::facts,
         system::program::replace,
@@ -59,12 +72,14 @@ fn method(route: &Route) -> String {
 }
 
 fn access(route: &Route) -> &'static str {
-    match route.access {
-        Access::Read => "read",
-        Access::Logs => "logs",
-        Access::ExecAndFiles => "exec and files",
-        Access::Change => "change",
-        Access::Administration => "administration",
+    match route.access.needs() {
+        (_, On::Machine) => "admin, all stacks",
+        (Right::View, On::AllStacks) => "view, all stacks",
+        (Right::View, _) => "view",
+        (Right::Logs, _) => "logs",
+        (Right::Exec, _) => "exec",
+        (Right::Deploy, _) => "deploy",
+        (Right::Admin, _) => "admin",
     }
 }
 
@@ -133,15 +148,8 @@ fn page() -> String {
 Each node serves the [Docker Engine API](https://docs.docker.com/reference/api/engine/), versions {MIN_VERSION} to {MAX_VERSION}, and some routes of
 its own. A path may begin with a version, such as `/v{MAX_VERSION}`. An error has the body `{{\"message\": \"…\"}}`.
 
-**Access** says what a route lets its caller do. Skep has no roles: each client of the API can use all routes.
-
-| access | the caller can |
-|---|---|
-| read | read descriptions and counters of objects |
-| logs | read the output of containers |
-| exec and files | reach into a container, an image or a volume: its processes, ports and files |
-| change | create, change or remove objects |
-| administration | read the swarm's keys and tokens, or change its members, its settings or the program of a node |
+**Access** is the role or right that a [token](../guides/access.md) needs, for the stack of the object unless it says *all stacks*. Lists
+have only the objects of the token's stacks. A client of the node's socket, or with a client certificate, needs no token.
 
 **Answered by** says where a manager sends a request. A container or volume of another node can be named `NODE/NAME`. A worker
 answers only for itself.

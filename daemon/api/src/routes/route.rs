@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::handler::Handler;
 use axum::routing::{self, MethodRouter};
 use http::Method;
+use skep_plan::access::Right;
 
 /// A route without its handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,15 +52,70 @@ impl Verb {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     /// Reads descriptions and counters of objects.
-    Read,
+    Read(On),
     /// Reads the output of containers.
-    Logs,
+    Logs(On),
     /// Reaches into a container, an image or a volume: its processes, ports and files.
-    ExecAndFiles,
+    ExecAndFiles(On),
     /// Creates, changes or removes objects.
-    Change,
+    Change(On),
     /// Reads the swarm's keys and tokens, or changes its members, its settings or the program of a node.
     Administration,
+    /// Manages tokens, or reads the audit log.
+    Delegation,
+}
+
+impl Access {
+    /// The right that a caller needs, and for what.
+    pub(crate) fn needs(self) -> (Right, On) {
+        match self {
+            Self::Administration
+            | Self::Read(On::Machine)
+            | Self::Logs(On::Machine)
+            | Self::ExecAndFiles(On::Machine)
+            | Self::Change(On::Machine) => (Right::Admin, On::Machine),
+            Self::Read(on) => (Right::View, on),
+            Self::Logs(on) => (Right::Logs, on),
+            Self::ExecAndFiles(on) => (Right::Exec, on),
+            Self::Change(on) => (Right::Deploy, on),
+            Self::Delegation => (Right::Admin, On::Swarm),
+        }
+    }
+}
+
+/// What a route is about. It decides how a request is kept within the caller's stacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum On {
+    /// Nothing that belongs to a stack.
+    Nothing,
+    /// Objects of the swarm that the path does not name. The managers filter the answer, and check the change.
+    Swarm,
+    /// The same, and a manager answers also without a quorum.
+    Health,
+    /// The stack in the path.
+    Stack,
+    /// The service in the path.
+    Service,
+    /// The task in the path.
+    Task,
+    /// The secret in the path.
+    Secret,
+    /// The config in the path.
+    Config,
+    /// The network in the path.
+    Network,
+    /// The container in the path.
+    Container,
+    /// The process in the path, which the caller has created.
+    Process,
+    /// Containers, volumes or events of nodes. The answer is filtered.
+    Listed,
+    /// Images. The handler checks each name.
+    Image,
+    /// Objects whose stack is not known. The right is needed for all stacks.
+    AllStacks,
+    /// The node itself. Only an administrator of the whole swarm may use the route.
+    Machine,
 }
 
 /// Which node answers a request that a manager has received.

@@ -97,7 +97,7 @@ fn only_output_and_files_of_containers_pass_unchecked() {
     for route in table::all() {
         if let Some((Reply::Bytes, _)) = route.forwarding.expected() {
             assert!(matches!(route.forwarding, Forwarding::Container(..) | Forwarding::Exec(..)), "{route:?}");
-            assert!(matches!(route.access, Access::Logs | Access::ExecAndFiles), "{route:?}");
+            assert!(matches!(route.access, Access::Logs(_) | Access::ExecAndFiles(_)), "{route:?}");
         }
     }
 }

@@ -1,11 +1,12 @@
 //! `/services`.
 
+pub(crate) mod host_names;
 pub(crate) mod image;
 pub(crate) mod names;
 
 use std::sync::Arc;
 
-use axum::extract::{Extension, State};
+use axum::extract::State;
 use axum::response::Response;
 use bollard_stubs::models::ServiceSpec;
 use http::{HeaderMap, StatusCode};
@@ -17,8 +18,8 @@ use skep_proto::v1;
 
 use super::facilities::ImageResolver;
 use super::{ApiError, Swarm, convert, networks};
+use crate::access::admission;
 use crate::protocol::body::{JsonBody, OptionalJson, SortedJson};
-use crate::protocol::caller::Caller;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::warning::with_warning;
@@ -26,7 +27,7 @@ use crate::services::image::{self as service_image, NameLookup};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
-pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<SortedJson<Vec<Service>>, ApiError> {
+pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<SortedJson<Vec<Service>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let counts = params.flag("status");
@@ -77,6 +78,7 @@ pub(crate) async fn check_ports(
     }
     let survey = swarm.cluster.survey_ports(new).await;
     if let Some((port, owner)) = survey.owner {
+        let owner = if swarm.caller.permit().is_some() { "a program of a node" } else { &owner };
         let text = format!("port '{port}' is already in use by {owner}");
         return Err(ApiError::bad_request(Hinted::new(text, "publish another port")));
     }
@@ -86,14 +88,15 @@ pub(crate) async fn check_ports(
 }
 
 pub(crate) async fn create(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     State(resolver): State<Arc<dyn ImageResolver>>,
-    Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     JsonBody(body): JsonBody<ServiceSpec>,
 ) -> Result<Response, ApiError> {
     let control = swarm.control().await?;
     let (id, mut spec) = (skep_proto::id::new(), convert::service::spec_in(body)?);
+    swarm.adopt(&mut spec.annotations);
+    admission::service(&swarm, &*resolver, &mut spec, &headers).await?;
     let port_warning = check_ports(&swarm, &spec, None).await?;
     // In a header, because the `docker` command has its own warning about the image.
     let warning = service_image::resolve(&swarm, &*resolver, &mut spec, None, NameLookup::default(), &headers).await?;
@@ -102,14 +105,14 @@ pub(crate) async fn create(
         annotations.name = names::from_id(&id);
     }
     let request = v1::CreateServiceRequest { spec: Some(spec), id };
-    let mut response = control.create_service(swarm.call_by(&caller, request).await).await?.into_inner();
+    let mut response = control.create_service(swarm.authored_call(request).await).await?.into_inner();
     response.warnings.extend(port_warning);
     let created = Created { id: response.id, warnings: (!response.warnings.is_empty()).then_some(response.warnings) };
     Ok(with_warning((StatusCode::CREATED, SortedJson(created)), warning.as_deref()))
 }
 
 pub(crate) async fn inspect(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     Path(reference): Path,
     params: Params,
 ) -> Result<SortedJson<Service>, ApiError> {
@@ -125,10 +128,7 @@ pub(crate) async fn inspect(
     get, path = "/services/{id}/progress", operation_id = "ServiceProgress",
     responses((status = 200, description = "The progress.", body = Progress)),
 ))]
-pub(crate) async fn progress(
-    State(swarm): State<Swarm>,
-    Path(reference): Path,
-) -> Result<SortedJson<Progress>, ApiError> {
+pub(crate) async fn progress(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<Progress>, ApiError> {
     let control = swarm.control().await?;
     let progress = control.get_service_progress(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     Ok(SortedJson(convert::service::progress_out(&progress)))
@@ -139,10 +139,7 @@ pub(crate) async fn progress(
     get, path = "/services/{id}/history", operation_id = "ServiceHistory",
     responses((status = 200, description = "The revisions, the newest first.", body = Vec<Revision>)),
 ))]
-pub(crate) async fn history(
-    State(swarm): State<Swarm>,
-    Path(reference): Path,
-) -> Result<SortedJson<Vec<Revision>>, ApiError> {
+pub(crate) async fn history(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<Vec<Revision>>, ApiError> {
     let service = swarm.get_service(reference).await?;
     let mut revisions = convert::service::history_out(&service);
     service_image::add_ids(&swarm, &mut revisions).await?;
@@ -154,7 +151,7 @@ pub(crate) async fn history(
     get, path = "/services/{id}/runs", operation_id = "ServiceRuns",
     responses((status = 200, description = "The schedule and the runs.", body = JobRuns)),
 ))]
-pub(crate) async fn runs(State(swarm): State<Swarm>, Path(reference): Path) -> Result<SortedJson<JobRuns>, ApiError> {
+pub(crate) async fn runs(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<JobRuns>, ApiError> {
     let service = swarm.get_service(reference).await?;
     Ok(SortedJson(convert::job_runs::out(&service)))
 }
@@ -166,7 +163,7 @@ pub(crate) async fn runs(State(swarm): State<Swarm>, Path(reference): Path) -> R
     responses((status = 200, description = "The moves.", body = Rebalance)),
 ))]
 pub(crate) async fn rebalance(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     Path(reference): Path,
     params: Params,
 ) -> Result<SortedJson<Rebalance>, ApiError> {
@@ -182,10 +179,7 @@ pub(crate) async fn rebalance(
     params(RebalanceQuery),
     responses((status = 200, description = "The moves of each service.", body = Vec<ServiceMoves>)),
 ))]
-pub(crate) async fn rebalance_all(
-    State(swarm): State<Swarm>,
-    params: Params,
-) -> Result<SortedJson<Vec<ServiceMoves>>, ApiError> {
+pub(crate) async fn rebalance_all(swarm: Swarm, params: Params) -> Result<SortedJson<Vec<ServiceMoves>>, ApiError> {
     let RebalanceQuery { dry_run } = params.read()?;
     let answer = match swarm.control().await?.rebalance_all(swarm.call(v1::RebalanceAllRequest { dry_run })).await {
         Err(status) if status.code() == tonic::Code::Unimplemented => {
@@ -208,9 +202,8 @@ fn move_out(task: v1::TaskMove) -> TaskMove {
 }
 
 pub(crate) async fn update(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     State(resolver): State<Arc<dyn ImageResolver>>,
-    Extension(caller): Extension<Caller>,
     Path(reference): Path,
     params: Params,
     headers: HeaderMap,
@@ -234,6 +227,7 @@ pub(crate) async fn update(
     let (mut warning, mut port_warning) = (None, None);
     if let Some(spec) = &mut spec {
         let current = swarm.get_service(reference.clone()).await?;
+        admission::service(&swarm, &*resolver, spec, &headers).await?;
         port_warning = check_ports(&swarm, spec, current.spec.as_ref()).await?;
         let before = match params.text("registryAuthFrom") {
             "previous-spec" => current.previous_spec.as_ref().or(current.spec.as_ref()),
@@ -244,14 +238,14 @@ pub(crate) async fn update(
         warning = service_image::resolve(&swarm, &*resolver, spec, before, lookup, &headers).await?;
     }
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
-    let mut response = control.update_service(swarm.call_by(&caller, request).await).await?.into_inner();
+    let mut response = control.update_service(swarm.authored_call(request).await).await?.into_inner();
     response.warnings.extend(port_warning);
     let warnings = (!response.warnings.is_empty()).then_some(response.warnings);
     // The revision is an extension. Revisions are shown starting at 1.
     Ok(with_warning(SortedJson(Updated { warnings, revision: response.revision + 1 }), warning.as_deref()))
 }
 
-pub(crate) async fn remove(State(swarm): State<Swarm>, Path(reference): Path) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<StatusCode, ApiError> {
     swarm.control().await?.remove_service(swarm.call(v1::GetRequest { reference })).await?;
     Ok(StatusCode::OK)
 }

@@ -6,7 +6,7 @@ mod convert;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use axum::extract::{Extension, State};
+use axum::extract::State;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue};
 use skep_common::Hinted;
@@ -16,9 +16,9 @@ use skep_model::stack::{
 use skep_proto::v1;
 use tonic::{Code, Request, Status};
 
+use crate::access::admission;
 use crate::facilities::ImageResolver;
 use crate::protocol::body::{JsonBody, LargeJson, SortedJson};
-use crate::protocol::caller::Caller;
 use crate::protocol::params::Path;
 use crate::{ApiError, Swarm, services};
 
@@ -32,7 +32,7 @@ const PARALLEL_LOOKUPS: usize = 16;
     get, path = "/stacks", operation_id = "StackList",
     responses((status = 200, description = "The stacks by name, each with its newest revision.", body = Vec<StackDetails>)),
 ))]
-pub(crate) async fn list(State(swarm): State<Swarm>) -> Result<SortedJson<Vec<StackDetails>>, ApiError> {
+pub(crate) async fn list(swarm: Swarm) -> Result<SortedJson<Vec<StackDetails>>, ApiError> {
     let stacks = swarm.control().await?.list_stacks(swarm.call(v1::ListStacksRequest {})).await?.into_inner().stacks;
     Ok(SortedJson(stacks.into_iter().map(convert::stack_out).collect()))
 }
@@ -44,10 +44,7 @@ pub(crate) async fn list(State(swarm): State<Swarm>) -> Result<SortedJson<Vec<St
     get, path = "/stacks/{name}", operation_id = "StackInspect",
     responses((status = 200, description = "The stack.", body = StackDetails)),
 ))]
-pub(crate) async fn inspect(
-    State(swarm): State<Swarm>,
-    Path(reference): Path,
-) -> Result<SortedJson<StackDetails>, ApiError> {
+pub(crate) async fn inspect(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<StackDetails>, ApiError> {
     let stack = swarm.control().await?.get_stack(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     Ok(SortedJson(convert::stack_out(stack)))
 }
@@ -61,9 +58,8 @@ pub(crate) async fn inspect(
     responses((status = 200, description = "The plan, and the number of the revision.", body = DeployAnswer)),
 ))]
 pub(crate) async fn deploy(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     State(resolver): State<Arc<dyn ImageResolver>>,
-    Extension(caller): Extension<Caller>,
     Path(name): Path,
     LargeJson(body): LargeJson<DeployRequest>,
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
@@ -72,7 +68,7 @@ pub(crate) async fn deploy(
     let existing: BTreeMap<String, v1::ServiceSpec> =
         existing.map(|spec| (spec.annotations().name.clone(), spec)).collect();
     let lookups = std::mem::take(&mut document.services).into_iter();
-    let lookups: Vec<_> = lookups.map(|service| complete(&swarm, &*resolver, &existing, service)).collect();
+    let lookups: Vec<_> = lookups.map(|service| complete(&swarm, &*resolver, &name, &existing, service)).collect();
     let completed: Vec<_> = stream::iter(lookups).buffered(PARALLEL_LOOKUPS).try_collect().await?;
     let (services, warnings): (Vec<v1::StackService>, Vec<Vec<String>>) = completed.into_iter().unzip();
     let mut notes = [std::mem::take(&mut document.notes), warnings.concat()].concat();
@@ -84,7 +80,7 @@ pub(crate) async fn deploy(
         document: Some(convert::document_in(document, services)?),
         ..convert::request_in(name, options)
     };
-    let mut answer = send(&swarm, &caller, request).await?;
+    let mut answer = send(&swarm, request).await?;
     notes.append(&mut answer.notes);
     // Only for services that change, so that an unchanged stack needs no further request to a registry.
     let changed = answer.changes.iter().filter(|change| change.kind == StackObjectKind::Service);
@@ -99,6 +95,7 @@ pub(crate) async fn deploy(
 async fn complete(
     swarm: &Swarm,
     resolver: &dyn ImageResolver,
+    stack: &str,
     existing: &BTreeMap<String, v1::ServiceSpec>,
     DocumentService { spec, depends_on, keep_image, built_image, never_pull, registry_auth }: DocumentService,
 ) -> Result<(v1::StackService, Vec<String>), ApiError> {
@@ -113,6 +110,10 @@ async fn complete(
         let auth = HeaderValue::from_str(&registry_auth);
         headers.insert("x-registry-auth", auth.map_err(|_| named(ApiError::bad_request("invalid credentials")))?);
     }
+    if swarm.caller.permit().is_some() {
+        spec.annotations.get_or_insert_default().set_stack(stack);
+    }
+    admission::service(swarm, resolver, &mut spec, &headers).await.map_err(named)?;
     let of_ports = services::check_ports(swarm, &spec, before).await.map_err(named)?;
     let lookup = services::image::NameLookup { again: !keep_image, never_pull, built_image: &built_image };
     let of_image = services::image::resolve(swarm, resolver, &mut spec, before, lookup, &headers).await;
@@ -129,8 +130,7 @@ async fn complete(
     responses((status = 200, description = "The plan, and the number of the revision.", body = DeployAnswer)),
 ))]
 pub(crate) async fn rollback(
-    State(swarm): State<Swarm>,
-    Extension(caller): Extension<Caller>,
+    swarm: Swarm,
     Path(name): Path,
     JsonBody(RollbackRequest { to, confirmed, options }): JsonBody<RollbackRequest>,
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
@@ -138,12 +138,15 @@ pub(crate) async fn rollback(
         return Err(ApiError::bad_request("there is no revision 0: revisions start at 1"));
     }
     let request = v1::DeployStackRequest { restores: to.unwrap_or(0), confirmed, ..convert::request_in(name, options) };
-    send(&swarm, &caller, request).await.map(SortedJson)
+    send(&swarm, request).await.map(SortedJson)
 }
 
-async fn send(swarm: &Swarm, caller: &Caller, request: v1::DeployStackRequest) -> Result<DeployAnswer, ApiError> {
+async fn send(swarm: &Swarm, request: v1::DeployStackRequest) -> Result<DeployAnswer, ApiError> {
     let control = swarm.control().await?;
-    let (metadata, extensions, request) = swarm.call_by(caller, request).await.into_parts();
+    if request.dry_run {
+        swarm.caller.note_object(&format!("{} (plan)", request.name), Some(&request.name));
+    }
+    let (metadata, extensions, request) = swarm.authored_call(request).await.into_parts();
     let call = || control.deploy_stack(Request::from_parts(metadata.clone(), extensions.clone(), request.clone()));
     // A stack or a subnet may still be in use by what was just removed.
     Ok(convert::answer_out(swarm.retry_while_draining(call).await.map_err(of_leader)?.into_inner()))
@@ -154,10 +157,7 @@ async fn send(swarm: &Swarm, caller: &Caller, request: v1::DeployStackRequest) -
     delete, path = "/stacks/{name}", operation_id = "StackRemove",
     responses((status = 200, description = "The objects that are removed, and those that stay.", body = StackRemoval)),
 ))]
-pub(crate) async fn remove(
-    State(swarm): State<Swarm>,
-    Path(reference): Path,
-) -> Result<SortedJson<StackRemoval>, ApiError> {
+pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<StackRemoval>, ApiError> {
     let answer = swarm.control().await?.remove_stack(swarm.call(v1::GetRequest { reference })).await;
     let v1::RemoveStackResponse { changes, problems } = answer.map_err(of_leader)?.into_inner();
     Ok(SortedJson(StackRemoval { changes: changes.into_iter().map(convert::change_out).collect(), problems }))

@@ -4,15 +4,14 @@
 //! A caller needs the same access as for a container with root's rights. `POST` also for reading, so that a proxy that passes only
 //! requests that read does not give the keys away.
 
-use axum::extract::{Request, State};
-use axum::{Extension, Json};
+use axum::Json;
+use axum::extract::Request;
 use http::{StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use skep_model::swarm::RestoreQuery;
 
 use crate::facilities::{Addresses, NodeChoices, Restore, Restored};
 use crate::protocol::body;
-use crate::protocol::caller::Caller;
 use crate::protocol::params::Params;
 use crate::{ApiError, Swarm, convert, swarm};
 
@@ -24,13 +23,10 @@ const MAX_BACKUP: usize = 256 << 20;
     post, path = "/swarm/backup", operation_id = "SwarmBackup",
     responses((status = 200, description = "The backup, which is not encrypted.", content_type = "application/octet-stream")),
 ))]
-pub(crate) async fn backup(
-    State(swarm): State<Swarm>,
-    Extension(Caller(user)): Extension<Caller>,
-) -> Result<([(header::HeaderName, &'static str); 1], Vec<u8>), ApiError> {
+pub(crate) async fn backup(swarm: Swarm) -> Result<([(header::HeaderName, &'static str); 1], Vec<u8>), ApiError> {
     // Only a manager has the state.
     swarm.control().await?;
-    let backup = swarm.cluster.backup(user).await?;
+    let backup = swarm.cluster.backup(swarm.caller.name.clone()).await?;
     if backup.len() > MAX_BACKUP {
         return Err(ApiError::unsupported(format!("the swarm's state is larger than {} MiB", MAX_BACKUP >> 20)));
     }
@@ -44,11 +40,7 @@ pub(crate) async fn backup(
     request_body(content_type = "application/octet-stream", description = "The backup, at most 256 MiB."),
     responses((status = 200, description = "The swarm is restored.", body = Restored)),
 ))]
-pub(crate) async fn restore(
-    State(swarm): State<Swarm>,
-    params: Params,
-    request: Request,
-) -> Result<Json<Restored>, ApiError> {
+pub(crate) async fn restore(swarm: Swarm, params: Params, request: Request) -> Result<Json<Restored>, ApiError> {
     if let Err(refused) = swarm::refuse_member(&swarm).await {
         body::discard(request.into_body()).await;
         return Err(refused);
@@ -78,6 +70,6 @@ pub(crate) async fn restore(
     post, path = "/swarm/follow", operation_id = "SwarmFollow",
     responses((status = 200, description = "The manager stops.")),
 ))]
-pub(crate) async fn follow(State(swarm): State<Swarm>) -> Result<(), ApiError> {
+pub(crate) async fn follow(swarm: Swarm) -> Result<(), ApiError> {
     swarm.cluster.follow_successor()
 }

@@ -1,7 +1,6 @@
 //! `/conditions`, and the failures of services. The managers derive both; this module only converts them.
 
 use axum::Json;
-use axum::extract::State;
 use skep_model::conditions::{
     Condition, ConditionObject, HealthQuery, HealthReport, ObjectState, Severity, SubjectKind, SwarmTotals, TaskFailure,
 };
@@ -17,10 +16,19 @@ use crate::{ApiError, Swarm};
     params(HealthQuery),
     responses((status = 200, description = "The conditions, also if the swarm is not healthy.", body = HealthReport)),
 ))]
-pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<HealthReport>, ApiError> {
+pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Json<HealthReport>, ApiError> {
     let HealthQuery { name } = params.read()?;
-    let request = v1::HealthRequest { reference: name };
-    let report = swarm.control().await?.get_health(swarm.call(request)).await?.into_inner();
+    let request = v1::HealthRequest { reference: name.clone() };
+    let report = match swarm.control().await?.get_health(swarm.call(request)).await {
+        // The same for objects that are missing and for those of other stacks.
+        Err(status)
+            if swarm.caller.permit().is_some()
+                && matches!(status.code(), tonic::Code::NotFound | tonic::Code::InvalidArgument) =>
+        {
+            return Err(ApiError::not_found(format!("no node, service, stack or volume is called {name}")));
+        }
+        report => report?.into_inner(),
+    };
     let v1::SwarmTotals { nodes, managers, services, running_tasks } = report.totals.unwrap_or_default();
     let selected = report.selected.into_iter().map(|v1::ObjectState { subject, state, tasks }| ObjectState {
         object: object_out(subject),
@@ -43,10 +51,7 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<J
     get, path = "/services/{id}/failures", operation_id = "ServiceFailures",
     responses((status = 200, description = "At most ten failures, the newest first.", body = Vec<TaskFailure>)),
 ))]
-pub(crate) async fn failures(
-    State(swarm): State<Swarm>,
-    Path(reference): Path,
-) -> Result<Json<Vec<TaskFailure>>, ApiError> {
+pub(crate) async fn failures(swarm: Swarm, Path(reference): Path) -> Result<Json<Vec<TaskFailure>>, ApiError> {
     let request = v1::GetRequest { reference };
     let list = swarm.control().await?.get_service_failures(swarm.call(request)).await?.into_inner();
     Ok(Json(list.failures.into_iter().map(failure_out).collect()))

@@ -59,7 +59,7 @@ pub enum Reason {
     responses((status = 200, description = "The swarm is created.", body = Imported)),
 ))]
 pub(crate) async fn import(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     State(images): State<Images>,
     request: Request,
 ) -> Result<SortedJson<Imported>, ApiError> {

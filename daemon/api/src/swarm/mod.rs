@@ -9,7 +9,6 @@ pub mod unlock_key;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State;
 use axum::response::Response;
 use bollard_stubs::models::SwarmSpec;
 use http::StatusCode;
@@ -23,15 +22,12 @@ use crate::protocol::body::JsonBody;
 use crate::protocol::params::Params;
 use crate::protocol::warning::with_warning;
 
-pub(crate) async fn inspect(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(swarm: Swarm) -> Result<Json<Value>, ApiError> {
     let cluster = swarm.get_cluster().await?;
     Ok(Json(convert::cluster::cluster_out(&cluster, true)))
 }
 
-pub(crate) async fn init(
-    State(swarm): State<Swarm>,
-    JsonBody(body): JsonBody<InitRequest>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn init(swarm: Swarm, JsonBody(body): JsonBody<InitRequest>) -> Result<Response, ApiError> {
     let force_new_cluster = body.force_new_cluster.unwrap_or(false);
     if !force_new_cluster {
         refuse_member(&swarm).await?;
@@ -64,10 +60,7 @@ fn new_ca(mut spec: SwarmSpec) -> SwarmSpec {
     spec
 }
 
-pub(crate) async fn join(
-    State(swarm): State<Swarm>,
-    JsonBody(body): JsonBody<JoinRequest>,
-) -> Result<Response, ApiError> {
+pub(crate) async fn join(swarm: Swarm, JsonBody(body): JsonBody<JoinRequest>) -> Result<Response, ApiError> {
     refuse_member(&swarm).await?;
     let request = Join {
         addresses: addresses(body.listen_addr, body.advertise_addr, body.data_path_addr)?,
@@ -88,7 +81,7 @@ pub(crate) async fn join(
     Ok(with_warning(StatusCode::OK, swarm.node.address_warning().as_deref()))
 }
 
-pub(crate) async fn leave(State(swarm): State<Swarm>, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn leave(swarm: Swarm, params: Params) -> Result<StatusCode, ApiError> {
     if swarm.node.facts().await.swarm.state == SwarmState::Inactive {
         return Err(ApiError::unavailable("This node is not part of a swarm"));
     }
@@ -97,7 +90,7 @@ pub(crate) async fn leave(State(swarm): State<Swarm>, params: Params) -> Result<
 }
 
 pub(crate) async fn update(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     params: Params,
     JsonBody(mut body): JsonBody<SwarmSpec>,
 ) -> Result<StatusCode, ApiError> {
@@ -121,10 +114,7 @@ pub(crate) async fn update(
     request_body = SwarmSettings,
     responses((status = 200, description = "The settings are stored.")),
 ))]
-pub(crate) async fn settings(
-    State(swarm): State<Swarm>,
-    JsonBody(body): JsonBody<SwarmSettings>,
-) -> Result<(), ApiError> {
+pub(crate) async fn settings(swarm: Swarm, JsonBody(body): JsonBody<SwarmSettings>) -> Result<(), ApiError> {
     let cluster = swarm.get_cluster().await?;
     let mut spec = cluster.spec().clone();
     if let Some(timeout_ns) = body.disconnected_timeout {
@@ -136,15 +126,12 @@ pub(crate) async fn settings(
     Ok(())
 }
 
-pub(crate) async fn unlock_key(State(swarm): State<Swarm>) -> Result<Json<UnlockKey>, ApiError> {
+pub(crate) async fn unlock_key(swarm: Swarm) -> Result<Json<UnlockKey>, ApiError> {
     let cluster = swarm.get_cluster().await?;
     Ok(Json(convert::cluster::unlock_key_out(&cluster)))
 }
 
-pub(crate) async fn unlock(
-    State(swarm): State<Swarm>,
-    JsonBody(body): JsonBody<UnlockKey>,
-) -> Result<StatusCode, ApiError> {
+pub(crate) async fn unlock(swarm: Swarm, JsonBody(body): JsonBody<UnlockKey>) -> Result<StatusCode, ApiError> {
     swarm.cluster.unlock(body.unlock_key).await?;
     swarm.follower.catch_up().await;
     Ok(StatusCode::OK)

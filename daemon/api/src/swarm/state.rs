@@ -3,11 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::{FromRef, FromRequestParts};
 use futures::future::BoxFuture;
+use http::request::Parts;
+use prost::Message as _;
 use skep_proto::{AUTHOR, DRAINING, v1};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use crate::ApiError;
@@ -28,6 +32,25 @@ pub struct Swarm {
     /// State of the subscription to the swarm's events.
     pub(crate) follower: Follower,
     pub(crate) ending: CancellationToken,
+    /// For whom the calls are made.
+    pub(crate) caller: Caller,
+}
+
+/// The [`Swarm`] with the node's own rights. A handler extracts `Swarm` instead, whose calls have the rights of its client.
+#[derive(Clone)]
+pub(crate) struct NodeSwarm(pub(crate) Swarm);
+
+impl<S: Send + Sync> FromRequestParts<S> for Swarm
+where
+    NodeSwarm: FromRef<S>,
+{
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let caller =
+            parts.extensions.get().cloned().ok_or_else(|| ApiError::internal("the request was not authenticated"))?;
+        Ok(Self { caller, ..NodeSwarm::from_ref(state).0 })
+    }
 }
 
 impl Swarm {
@@ -38,7 +61,7 @@ impl Swarm {
 
     /// `ending` is cancelled when the daemon stops; it ends streams and retries.
     pub fn new(node: Arc<dyn NodeInfo>, cluster: Arc<dyn Cluster>, ending: CancellationToken) -> Self {
-        Self { node, cluster, follower: Follower::default(), ending }
+        Self { node, cluster, follower: Follower::default(), ending, caller: Caller::administrator("") }
     }
 
     /// The cluster's API; an error if this node is not a manager.
@@ -80,24 +103,38 @@ impl Swarm {
         Ok(self.control().await?.list_tasks(self.call(request)).await?.into_inner().tasks)
     }
 
-    /// Creates a gRPC request that is marked as coming from this node.
+    /// Creates a gRPC request that is marked as coming from this node, with the limits of the caller.
     pub(crate) fn call<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         self.cluster.mark(request.extensions_mut());
+        if let Some(permit) = self.caller.permit() {
+            request
+                .metadata_mut()
+                .insert_bin(skep_proto::RIGHTS, MetadataValue::from_bytes(&permit.rights().encode_to_vec()));
+        }
         request
     }
 
     /// Like [`Self::call`], for a change whose author is recorded.
-    pub(crate) async fn call_by<T>(&self, caller: &Caller, message: T) -> Request<T> {
+    pub(crate) async fn authored_call<T>(&self, message: T) -> Request<T> {
         let mut request = self.call(message);
-        if !caller.0.is_empty() {
-            let author = format!("{}@{}", caller.0, self.node.facts().await.hostname);
+        if !self.caller.name.is_empty() {
+            let author = format!("{}@{}", self.caller.name, self.node.facts().await.hostname);
             // Metadata has printable ASCII characters only.
             if let Ok(author) = author.escape_default().to_string().parse() {
                 request.metadata_mut().insert(AUTHOR, author);
             }
         }
         request
+    }
+
+    /// Names the object in a request's body for the audit log. For a limited caller, it joins the stack with which its name begins.
+    pub(crate) fn adopt(&self, annotations: &mut Option<v1::Annotations>) {
+        let Some(annotations) = annotations else { return };
+        if let Some(permit) = self.caller.permit() {
+            permit.assign_stack(annotations);
+        }
+        self.caller.note_object(&annotations.name, annotations.stack());
     }
 
     /// Repeats a call while it is refused because tasks are still stopping. Clients often remove a service, and immediately

@@ -1,7 +1,6 @@
 //! `/info`: describes the node and its swarm.
 
 use axum::Json;
-use axum::extract::State;
 use serde_json::{Value, json};
 use skep_proto::ONE_CPU;
 use skep_proto::v1;
@@ -10,11 +9,12 @@ use crate::facilities::{Counts, NodeFacts, SwarmFacts, SwarmState};
 use crate::protocol::clock;
 use crate::{ApiError, Swarm, convert};
 
-pub(crate) async fn info(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn info(swarm: Swarm) -> Result<Json<Value>, ApiError> {
     let facts = swarm.node.facts().await;
     let Counts { containers, running, images } = swarm.node.counts().await?;
     let membership = membership(&swarm, &facts.swarm).await;
-    let warnings = swarm.node.warnings().await;
+    // They may name any object of the node.
+    let warnings = if swarm.caller.sees_all() { swarm.node.warnings().await } else { Vec::new() };
     let mut info = json!({
         "Containers": containers, "ContainersRunning": running, "ContainersPaused": 0,
         "ContainersStopped": containers - running, "Images": images, "Swarm": membership, "Warnings": warnings,

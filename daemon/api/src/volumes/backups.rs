@@ -153,7 +153,7 @@ pub(crate) async fn list(job: Job) -> Result<SortedJson<Vec<Snapshot>>, ApiError
     request_body = BackupRequest,
     responses((status = 200, description = "Lines of JSON, each with one message.", body = BackupMessage<RestoredVolume>)),
 ))]
-pub(crate) async fn restore(State(swarm): State<Swarm>, job: Job) -> Result<Response, ApiError> {
+pub(crate) async fn restore(swarm: Swarm, job: Job) -> Result<Response, ApiError> {
     let plan = plan(&job)?;
     let is_unclaimed = super::swarm::is_unclaimed(&swarm, &job.engine, &job.volume).await;
     let BackupRequest { secrets, snapshot, from, force, .. } = job.request;

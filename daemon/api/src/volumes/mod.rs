@@ -141,7 +141,7 @@ pub(crate) async fn inspect(
 
 pub(crate) async fn remove(
     State(engine): State<Engine>,
-    State(cluster): State<Swarm>,
+    cluster: Swarm,
     Path(name): Path,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
@@ -176,7 +176,7 @@ const ANONYMOUS_ONLY_SINCE: ApiVersion = ApiVersion(1, 42);
 /// has left goes only with the filter `all`.
 pub(crate) async fn prune(
     State(engine): State<Engine>,
-    State(cluster): State<Swarm>,
+    cluster: Swarm,
     State(backups): State<Backups>,
     State(events): State<Arc<EventHub>>,
     Extension(version): Extension<ApiVersion>,

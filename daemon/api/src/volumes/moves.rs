@@ -1,6 +1,5 @@
 //! `/swarm/moves`: moves of volumes between nodes, by the name of a volume.
 
-use axum::extract::State;
 use skep_model::moves::{
     DrainOutlook, MoveRequest, MoveStage, MoveStatus, NeededMove, ServiceShortfall, UnmovableTask,
 };
@@ -17,7 +16,7 @@ use crate::{ApiError, Swarm};
     responses((status = 200, description = "The move. The managers carry it out.", body = MoveStatus)),
 ))]
 pub(crate) async fn start(
-    State(swarm): State<Swarm>,
+    swarm: Swarm,
     Path(volume): Path,
     JsonBody(MoveRequest { node, adopt, force }): JsonBody<MoveRequest>,
 ) -> Result<SortedJson<MoveStatus>, ApiError> {
@@ -30,10 +29,7 @@ pub(crate) async fn start(
     get, path = "/swarm/moves/{name}", operation_id = "VolumeMoveInspect",
     responses((status = 200, description = "The move.", body = MoveStatus)),
 ))]
-pub(crate) async fn inspect(
-    State(swarm): State<Swarm>,
-    Path(reference): Path,
-) -> Result<SortedJson<MoveStatus>, ApiError> {
+pub(crate) async fn inspect(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<MoveStatus>, ApiError> {
     let request = swarm.call(v1::GetRequest { reference });
     Ok(SortedJson(status(swarm.control().await?.get_volume_move(request).await?.into_inner())))
 }
@@ -43,10 +39,7 @@ pub(crate) async fn inspect(
     delete, path = "/swarm/moves/{name}", operation_id = "VolumeMoveCancel",
     responses((status = 200, description = "The move. Its volumes stay on their node.", body = MoveStatus)),
 ))]
-pub(crate) async fn cancel(
-    State(swarm): State<Swarm>,
-    Path(reference): Path,
-) -> Result<SortedJson<MoveStatus>, ApiError> {
+pub(crate) async fn cancel(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<MoveStatus>, ApiError> {
     let request = swarm.call(v1::GetRequest { reference });
     Ok(SortedJson(status(swarm.control().await?.cancel_volume_move(request).await?.into_inner())))
 }

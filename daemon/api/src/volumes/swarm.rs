@@ -1,6 +1,5 @@
 //! `/swarm/volumes`: the volumes of all nodes as the managers know them, and what that means for requests to one node.
 
-use axum::extract::State;
 use skep_engine::{Engine, VolumeClaims};
 use skep_model::volume::{SwarmVolume, VolumeState};
 use skep_proto::v1;
@@ -16,7 +15,7 @@ use crate::{ApiError, Swarm};
     get, path = "/swarm/volumes", operation_id = "SwarmVolumes",
     responses((status = 200, description = "One element for each volume on each node.", body = Vec<SwarmVolume>)),
 ))]
-pub(crate) async fn list(State(swarm): State<Swarm>) -> Result<SortedJson<Vec<SwarmVolume>>, ApiError> {
+pub(crate) async fn list(swarm: Swarm) -> Result<SortedJson<Vec<SwarmVolume>>, ApiError> {
     let listed = swarm.control().await?.list_volumes(swarm.call(v1::Empty {})).await?.into_inner();
     let own = swarm.node.facts().await.swarm.node_id;
     Ok(SortedJson(listed.volumes.into_iter().map(|view| volume_out(view, own.as_str())).collect()))

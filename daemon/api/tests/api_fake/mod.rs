@@ -3,6 +3,7 @@
 #![allow(dead_code, reason = "each user of this module needs another part of it")]
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod access;
 mod membership;
 mod networks;
 mod node_info;
@@ -229,6 +230,17 @@ control! {
     list_services(ListServicesRequest) -> ListServicesResponse;
     get_service_progress(GetRequest) -> ServiceProgress;
     get_service_failures(GetRequest) -> ServiceFailures;
+    list_routes(Empty) -> ListRoutesResponse;
+    get_routing(Empty) -> RoutingView;
+    update_routing(UpdateRoutingRequest) -> Empty;
+    renew_host_certificate(GetRequest) -> Empty;
+    create_token(AccessToken) -> Empty;
+    list_tokens(Empty) -> AccessTokens;
+    revoke_token(GetRequest) -> Empty;
+    list_grants(Empty) -> ListGrantsResponse;
+    change_grants(ChangeGrantsRequest) -> Empty;
+    append_audit(AuditEntries) -> Empty;
+    list_audit(Empty) -> AuditEntries;
     get_health(HealthRequest) -> HealthReport;
     get_task(GetRequest) -> TaskView;
     list_tasks(ListTasksRequest) -> ListTasksResponse;

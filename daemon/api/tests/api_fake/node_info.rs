@@ -52,6 +52,10 @@ impl NodeInfo for Fake {
 }
 
 impl ImageResolver for Fake {
+    fn confirm<'a>(&'a self, _: &'a str, _: &'a str) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn digest<'a>(&'a self, _: &'a str, _: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>> {
         Box::pin(async { Err(ApiError::internal("this node reaches no registry")) })
     }

@@ -32,6 +32,22 @@ impl Fake {
         Ok(v1::HealthReport { current: true, ..v1::HealthReport::default() })
     }
 
+    pub(super) fn list_routes(&self, _: v1::Empty) -> Result<v1::ListRoutesResponse, Status> {
+        Ok(v1::ListRoutesResponse::default())
+    }
+
+    pub(super) fn get_routing(&self, _: v1::Empty) -> Result<v1::RoutingView, Status> {
+        Ok(v1::RoutingView::default())
+    }
+
+    pub(super) fn update_routing(&self, _: v1::UpdateRoutingRequest) -> Result<v1::Empty, Status> {
+        Ok(v1::Empty::default())
+    }
+
+    pub(super) fn renew_host_certificate(&self, _: v1::GetRequest) -> Result<v1::Empty, Status> {
+        Ok(v1::Empty::default())
+    }
+
     pub(super) fn get_service_failures(&self, request: v1::GetRequest) -> Result<v1::ServiceFailures, Status> {
         self.get_service(request).map(|_| v1::ServiceFailures::default())
     }

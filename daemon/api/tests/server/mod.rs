@@ -44,7 +44,7 @@ impl Server {
         let path = dir.path().join("api.sock");
         let listener = UnixListener::bind(&path).unwrap();
         let (api, fake) = api_fake::api(mounts);
-        let serving = tokio::spawn(serve(api, listener, |_| "ann".to_owned()));
+        let serving = tokio::spawn(serve(api, listener, |_, _| skep_api::ClientOrigin::User("ann".to_owned())));
         Self { path, fake, serving, _dir: dir }
     }
 

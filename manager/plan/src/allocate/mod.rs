@@ -14,7 +14,7 @@ use std::sync::Arc;
 use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId, ServiceId};
 use skep_proto::v1::{
     Endpoint, NetworkAttachmentConfig, NetworkConfig, Node, NodeAttachment, NodeChange, PortConfig, PublishMode,
-    ResolutionMode, Service, Task, TaskChange, TaskNetwork, TaskSpec, TaskState, TaskStatus, VirtualIp,
+    ResolutionMode, Service, ServiceSpec, Task, TaskChange, TaskNetwork, TaskSpec, TaskState, TaskStatus, VirtualIp,
 };
 use skep_proto::{HOST_NETWORK, PublishedPort};
 use skep_state::subnet::{format_address, parse_address};
@@ -33,6 +33,11 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30_000..=32_767;
 /// Whether a port is published on all nodes, through the routing mesh.
 pub(crate) fn is_mesh(port: &PortConfig) -> bool {
     port.mode() == PublishMode::Ingress
+}
+
+/// Whether the tasks of a service are on the ingress network: for the routing mesh, or for routers.
+pub(crate) fn uses_ingress(spec: &ServiceSpec) -> bool {
+    spec.endpoint().ports.iter().any(is_mesh) || spec.task_http_port().is_some()
 }
 
 /// The configuration of a network whose addresses are chosen by each node. `None`: managers allocate the addresses.
@@ -59,7 +64,7 @@ pub(crate) fn networks_of(state: &State, service: &Service, spec: &TaskSpec) -> 
             networks.push(network.clone());
         }
     }
-    if ports(service).iter().any(is_mesh)
+    if uses_ingress(service.spec())
         && let Some(ingress) = state.ingress()
         && networks.iter().all(|n| n.target != ingress.id)
     {
@@ -101,7 +106,10 @@ fn endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Endpo
     };
     let mut virtual_ips = Vec::with_capacity(wanted.len());
     for network in wanted {
-        let address = if dnsrr || config_of(state, network.target()).is_some() {
+        // Routers choose the task themselves, and the ingress network is small.
+        let is_for_routers =
+            state.ingress().is_some_and(|it| it.id == network.target) && !ports(service).iter().any(is_mesh);
+        let address = if dnsrr || is_for_routers || config_of(state, network.target()).is_some() {
             String::new()
         } else {
             match held(network.target()).or_else(|| pools.take(state, network.target()).map(format_address)) {

@@ -2,15 +2,17 @@
 //! depends on the number of changed objects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use prost::bytes::Bytes;
 use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId};
 use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, Task, assignment::Kind};
 use skep_state::{Difference, State};
 
-use super::network;
+use super::{AssignmentSet, all_routes, network};
 use crate::images::{copies, requests};
 use crate::nodes::is_unreachable;
+use crate::routing;
 
 /// The changes of assignments between two states.
 #[derive(Debug, Default)]
@@ -23,6 +25,8 @@ pub struct Delta {
     keepers: BTreeSet<OwnedNodeId>,
     /// The assignments of all nodes may have changed.
     all_nodes: bool,
+    /// The assignments of routers, if they may have changed, or which nodes get them.
+    pub(super) routes: Option<Arc<AssignmentSet>>,
 }
 
 impl Delta {
@@ -33,11 +37,18 @@ impl Delta {
         let nodes = changes.collect(&difference);
         let appeared = difference.networks.iter().any(|(old, new)| old.is_none() || new.is_none());
         let networks = changes.networks.into_iter().filter(|(id, _)| new.network(id).is_some());
+        let runs_router =
+            |state, node: &Option<Arc<Node>>| node.as_ref().is_some_and(|it| routing::runs_router(state, it));
+        let has_other_routers = difference.nodes.iter().any(|(a, b)| runs_router(old, a) != runs_router(new, b));
         Self {
+            routes: (has_other_routers || routing::assignments::may_differ(&difference)).then(|| all_routes(new)),
             networks: networks.map(|(id, items)| encode(id, items)).collect(),
             nodes,
             keepers: copies::affected(old, new, &difference).into_iter().map(NodeId::to_owned).collect(),
-            all_nodes: difference.cluster || difference.files || appeared,
+            all_nodes: difference.cluster
+                || difference.files
+                || appeared
+                || routing::settings::stored(old) != routing::settings::stored(new),
         }
     }
 

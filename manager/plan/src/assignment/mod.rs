@@ -1,5 +1,5 @@
 //! Computes what managers send to each node: its tasks with their secrets and configs, their networks and the ingress network,
-//! and the services on these networks. A node receives nothing else.
+//! and the services on these networks. A node with a router also receives all routes with their keys. It receives nothing else.
 //!
 //! [`NodeAssignments`] has the assignments that only one node receives. The content of a network (nodes, services and
 //! endpoints) is the same for all nodes on it, so a [`Delta`] encodes its changes once for all sessions. Called by the
@@ -21,8 +21,8 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::cluster::rotation;
-use crate::defaults;
 use crate::images::{copies, requests};
+use crate::{defaults, routing};
 
 pub use delta::Delta;
 pub use network::{encoded as encoded_network, items as network_items};
@@ -33,18 +33,26 @@ pub type AssignmentSet = BTreeMap<(AssignmentKind, String), Arc<Assignment>>;
 
 /// The assignments of a node's own tasks and of itself. Empty for an unknown node.
 pub fn for_node(state: &State, node_id: &NodeId) -> AssignmentSet {
-    state.node(node_id).map(|node| own(state, &node, copies::of_node(state, node_id)).1).unwrap_or_default()
+    state
+        .node(node_id)
+        .map(|node| own(state, &node, copies::of_node(state, node_id), !for_router(state, node_id, None).is_empty()).1)
+        .unwrap_or_default()
 }
 
 /// The ids of the networks that a node receives: the ingress network and those of its tasks. A network is included when the
 /// node has an address on it.
 pub fn networks_of(state: &State, node_id: &NodeId) -> BTreeSet<OwnedNetworkId> {
-    state.node(node_id).map(|node| own(state, &node, Vec::new()).0).unwrap_or_default()
+    state.node(node_id).map(|node| own(state, &node, Vec::new(), false).0).unwrap_or_default()
 }
 
 /// The networks that a node receives, and the assignments that only this node receives. `image_copies` is an argument because
 /// it takes long to compute and rarely changes.
-fn own(state: &State, node: &Node, image_copies: Vec<String>) -> (BTreeSet<OwnedNetworkId>, AssignmentSet) {
+fn own(
+    state: &State,
+    node: &Node,
+    image_copies: Vec<String>,
+    has_routes: bool,
+) -> (BTreeSet<OwnedNetworkId>, AssignmentSet) {
     let mut set = AssignmentSet::new();
     let outdated = state.cluster().filter(|cluster| rotation::is_outdated(cluster, node));
     let itself = NodeAssignment {
@@ -55,6 +63,7 @@ fn own(state: &State, node: &Node, image_copies: Vec<String>) -> (BTreeSet<Owned
         renew_certificate: outdated.map_or(0, |cluster| cluster.ca_version),
         image_requests: requests::of_node(state, node.id()),
         image_copies,
+        router: has_routes.then(|| routing::settings::stored(state).settings().router().clone()),
     };
     put(&mut set, AssignmentKind::Node, &node.id, Kind::Node(itself));
     let mut wanted: BTreeSet<OwnedNetworkId> = state.ingress().iter().map(|n| n.id().to_owned()).collect();
@@ -72,6 +81,21 @@ fn own(state: &State, node: &Node, image_copies: Vec<String>) -> (BTreeSet<Owned
     let attached = |network: &NetworkId| node.attachments.iter().any(|a| a.network_id() == network);
     wanted.retain(|network| attached(network) && state.network(network).is_some());
     (wanted, set)
+}
+
+/// The routes that a node receives: all or none. `known`: those of this state, if the caller has them.
+fn for_router(state: &State, node_id: &NodeId, known: Option<&Arc<AssignmentSet>>) -> Arc<AssignmentSet> {
+    match state.node(node_id).is_some_and(|node| routing::runs_router(state, &node)) {
+        true => known.cloned().unwrap_or_else(|| all_routes(state)),
+        false => Arc::default(),
+    }
+}
+
+fn all_routes(state: &State) -> Arc<AssignmentSet> {
+    let (mut set, (sites, hosts)) = (AssignmentSet::new(), routing::assignments::all(state));
+    sites.into_iter().for_each(|site| put(&mut set, AssignmentKind::Site, &site.service_id.clone(), Kind::Site(site)));
+    hosts.into_iter().for_each(|host| put(&mut set, AssignmentKind::Host, &host.host.clone(), Kind::Host(host)));
+    Arc::new(set)
 }
 
 /// The assignments to put and to remove, so that a node with the assignments `held` gets to `next`.

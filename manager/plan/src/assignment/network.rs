@@ -127,6 +127,7 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
     let attached = task.networks.iter().find(|n| n.network_id() == network_id).filter(|_| task.occupies_node())?;
     let ready = task.is_ready() && !state.node_of(task).is_some_and(|node| is_unreachable(&node));
     debug_assert!(!ready || task.drain_version == 0, "task {} drains, and would still get traffic", task.id);
+    let is_ingress = state.ingress().is_some_and(|ingress| ingress.id() == network_id);
     Some(Kind::Endpoint(ServiceEndpoint {
         task_id: task.id.clone(),
         service_id: task.service_id.clone(),
@@ -136,6 +137,10 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
         address: attached.address.clone(),
         ipv6_address: attached.ipv6_address.clone(),
         ready,
+        http_port: task
+            .http_port
+            .filter(|_| is_ingress)
+            .map(|port| if port == 0 { task.status().http_port } else { port }),
         hostname: hostname(state, task).unwrap_or_default(),
     }))
 }

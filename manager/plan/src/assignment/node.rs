@@ -8,7 +8,7 @@ use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId, OwnedNodeId};
 use skep_proto::v1::{AssignmentChange, AssignmentKey, AssignmentKind};
 use skep_state::State;
 
-use super::{AssignmentSet, Delta, diff, own};
+use super::{AssignmentSet, Delta, diff, for_router, own};
 use crate::images::copies;
 
 /// The assignments that a node has when it has processed all messages of its session.
@@ -21,6 +21,8 @@ pub struct NodeAssignments {
     set: AssignmentSet,
     /// The images of which the node keeps a copy.
     image_copies: Vec<String>,
+    /// The assignments of its router. Sessions share them.
+    routes: Arc<AssignmentSet>,
 }
 
 impl NodeAssignments {
@@ -31,6 +33,7 @@ impl NodeAssignments {
             networks: BTreeSet::new(),
             set: AssignmentSet::new(),
             image_copies: Vec::new(),
+            routes: Arc::default(),
         }
     }
 
@@ -38,10 +41,11 @@ impl NodeAssignments {
     /// [`super::encoded_network`]. The caller sets the generation.
     pub fn complete(&mut self, state: &State, mut encoded: impl FnMut(&NetworkId) -> Vec<Bytes>) -> AssignmentChange {
         self.image_copies = copies::of_node(state, &self.node_id);
+        self.routes = for_router(state, &self.node_id, None);
         (self.networks, self.set) = self.own(state);
         AssignmentChange {
             complete: true,
-            put: self.set.values().map(|item| item.as_ref().clone()).collect(),
+            put: self.set.values().chain(self.routes.values()).map(|item| item.as_ref().clone()).collect(),
             networks: self.networks.iter().flat_map(|id| encoded(id)).collect(),
             ..AssignmentChange::default()
         }
@@ -59,13 +63,20 @@ impl NodeAssignments {
         if delta.affects_copies(&self.node_id) {
             self.image_copies = copies::of_node(state, &self.node_id);
         }
-        if delta.affects(&self.node_id) {
+        let had_no_routes = self.routes.is_empty();
+        if let Some(all) = &delta.routes {
+            let routes = for_router(state, &self.node_id, Some(all));
+            let (put, remove) = diff(&self.routes, &routes);
+            (change.put, change.remove) = (put.into_iter().map(Arc::unwrap_or_clone).collect(), remove);
+            self.routes = routes;
+        }
+        if delta.affects(&self.node_id) || had_no_routes != self.routes.is_empty() {
             let (networks, set) = self.own(state);
             let (put, remove) = diff(&self.set, &set);
-            change.put = put.into_iter().map(Arc::unwrap_or_clone).collect();
+            change.put.extend(put.into_iter().map(Arc::unwrap_or_clone));
             let network =
                 |id: &OwnedNetworkId| AssignmentKey { kind: AssignmentKind::Network.into(), id: id.to_string() };
-            change.remove = self.networks.difference(&networks).map(network).chain(remove).collect();
+            change.remove.extend(self.networks.difference(&networks).map(network).chain(remove));
             joined.extend(networks.difference(&self.networks).cloned());
             self.networks.retain(|id| networks.contains(id));
             self.set = set;
@@ -81,6 +92,9 @@ impl NodeAssignments {
     }
 
     fn own(&self, state: &State) -> (BTreeSet<OwnedNetworkId>, AssignmentSet) {
-        state.node(&self.node_id).map(|node| own(state, &node, self.image_copies.clone())).unwrap_or_default()
+        state
+            .node(&self.node_id)
+            .map(|node| own(state, &node, self.image_copies.clone(), !self.routes.is_empty()))
+            .unwrap_or_default()
     }
 }

@@ -33,6 +33,14 @@ pub fn has_applications(state: &State) -> bool {
     state.cluster().is_some_and(|cluster| cluster.wire_version >= APPLICATIONS)
 }
 
+/// The version that adds host names with their certificates, tokens, and the audit log.
+pub const ROUTES_AND_TOKENS: u32 = 4;
+
+/// Whether all managers know the objects of [`ROUTES_AND_TOKENS`]. Workers may still be older.
+pub fn has_routes_and_tokens(state: &State) -> bool {
+    state.cluster().is_some_and(|cluster| cluster.wire_version >= ROUTES_AND_TOKENS)
+}
+
 /// The host names of the nodes that do not know a version. Empty if only the version of the cluster has not risen yet. `None`: the
 /// fields of this version may be used.
 pub(crate) fn older_nodes(state: &State, version: u32) -> Option<Vec<String>> {

@@ -7,6 +7,7 @@
 pub mod failures;
 mod finding;
 mod nodes;
+mod routes;
 mod select;
 mod services;
 mod stacks;
@@ -122,6 +123,7 @@ fn derive(state: &State, observed: &Observations) -> Findings {
     let volumes = volumes::derive(state, observed.now, &nodes, &mut findings);
     services::derive(state, observed.now, &nodes, &volumes, &mut findings);
     stacks::derive(state, observed.now, &mut findings);
+    routes::derive(state, observed.now, &mut findings);
     findings
 }
 

@@ -250,6 +250,13 @@ fn add_fault(
             let found = finding(node, ConditionKind::CertificateExpires, &predicate).critical_if(is_urgent);
             (found.hint(on(node, "journalctl -u skep")), None)
         }
+        Fault::Router(router) => {
+            let predicate = format!("does not serve the host names of services: {}", router.error);
+            (
+                finding(node, ConditionKind::RouterError, &predicate).critical().hint(on(node, "journalctl -u skep")),
+                None,
+            )
+        }
         Fault::Network(network) => {
             let predicate = format!("can't configure its networks: {}{effect}", network.error);
             (

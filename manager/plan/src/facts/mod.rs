@@ -75,5 +75,6 @@ pub(crate) fn subject(fault: &NodeFault) -> Option<(u8, &str)> {
         Kind::Network(_) => (4, ""),
         Kind::Overlay(_) => (5, ""),
         Kind::Backup(backup) => (6, backup.volume.as_str()),
+        Kind::Router(_) => (7, ""),
     })
 }

@@ -48,7 +48,10 @@ fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &
     let has_digest = old.is_some_and(|old| old.digest == image.digest);
     let applies = match naming {
         ImageNaming::Made | ImageNaming::Registry => {
-            !has_digest || old.is_some_and(|old| old.in_registry != in_registry)
+            !has_digest
+                || old.is_some_and(|old| {
+                    old.in_registry != in_registry || old.stack.is_empty() && !image.stack.is_empty()
+                })
         }
         // No user has asked for this change, so it never replaces a build.
         ImageNaming::Found => old.is_none_or(|old| old.in_registry && in_registry && !has_digest),

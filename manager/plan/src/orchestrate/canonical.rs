@@ -16,7 +16,7 @@ use skep_proto::v1::{
     ServiceSpec, TaskSpec, UpdateConfig, service_spec::Mode,
 };
 
-use crate::allocate::{host_ports, is_mesh};
+use crate::allocate::{host_ports, is_mesh, uses_ingress};
 use crate::defaults;
 
 /// The mode of a secret or config whose reference has none.
@@ -47,7 +47,8 @@ pub fn replaces_tasks(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let (old_ports, new_ports) = (&old.endpoint().ports, &new.endpoint().ports);
     let of_hosts: Vec<PortConfig> = old_ports.iter().filter(|port| !is_mesh(port)).cloned().collect();
     needs_new_task(old.task(), new.task())
-        || old_ports.iter().any(is_mesh) != new_ports.iter().any(is_mesh)
+        || uses_ingress(old) != uses_ingress(new)
+        || old.task_http_port() != new.task_http_port()
         || !host_ports::match_spec(&of_hosts, new_ports.iter().filter(|port| !is_mesh(port)))
 }
 

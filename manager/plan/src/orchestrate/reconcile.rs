@@ -12,7 +12,7 @@ use crate::facts::is_stuck;
 use crate::nodes::{is_lost, is_tied, node_state};
 use crate::orchestrate::slots::{self, Ids, Slot, SlotState, Slots, create_task};
 use crate::orchestrate::{restart, update, update_config};
-use crate::retire::drain::stop;
+use crate::retire::drain::{self, stop};
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 
@@ -124,7 +124,7 @@ fn is_held(task: &Task) -> bool {
 
 /// Whether the successors of these tasks have to wait. They start after the last one has ended, or after a timeout.
 pub(crate) fn awaits_end(draft: &mut Draft<'_>, view: &State, service: &Service, stopping: &[&Arc<Task>]) -> bool {
-    let timeout = slots::STOP_TIMEOUT + defaults::stop_grace(service);
+    let timeout = slots::STOP_TIMEOUT + defaults::stop_grace(service) + drain::requests_timeout(view, service);
     for task in stopping.iter().filter(|t| !is_lost(view, t) && !is_stuck(view, service, t)) {
         let since = if task.drain_version == 0 { draft.now } else { task.drained_at() };
         if draft.now < since + timeout {

@@ -199,6 +199,7 @@ pub(crate) fn create_task(
         status: Some(status),
         desired_state: if slot.stops_first { TaskState::Ready } else { TaskState::Running }.into(),
         host_ports,
+        http_port: service.spec().task_http_port(),
         not_before_ns: not_before.map_or(0, UnixTime::as_ns),
         job: service.is_job(),
         run: service.runs().number,

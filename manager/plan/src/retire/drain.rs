@@ -1,15 +1,18 @@
 //! Stops tasks without losing requests: the task is told to stop after the balancers of all nodes have removed it, or after a
-//! timeout. All other modules stop tasks with [`stop`].
+//! timeout, and after routers have completed its open requests. All other modules stop tasks with [`stop`].
 
-use std::collections::BTreeMap;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::id::NetworkId;
-use skep_proto::v1::{NodeState, Task, TaskChange, TaskState};
+use skep_proto::id::{NetworkId, NodeFactsId};
+use skep_proto::v1::{NodeState, Service, Task, TaskChange, TaskState};
+use skep_state::State;
 
 use crate::nodes::{is_lost, node_state};
 use crate::round::draft::{Draft, Reason};
 use crate::round::inputs::Inputs;
+use crate::routing::routers;
 
 /// How long to wait for acknowledgements of the balancers.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +40,7 @@ pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
 pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
     let view = draft.state.clone();
     let mut acknowledged: BTreeMap<&NetworkId, u64> = BTreeMap::new();
+    let busy = OnceCell::new();
     for task in view.waiting_tasks() {
         if task.drain_version == 0 || task.desired_state() > TaskState::Running {
             continue;
@@ -50,7 +54,15 @@ pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
             });
             generations.min().unwrap_or(u64::MAX) >= task.drain_version
         };
-        if drained {
+        let busy_until = || {
+            let busy = busy.get_or_init(|| busy_tasks(&view));
+            let service = view.service(task.service_id()).filter(|_| busy.contains(&task.id))?;
+            Some(task.drained_at() + requests_timeout(&view, &service))
+        };
+        let is_routed = !idle && task.http_port.is_some();
+        if let Some(until) = is_routed.then(busy_until).flatten().filter(|until| draft.now < *until) {
+            draft.wake_at(until);
+        } else if drained {
             let change = TaskChange {
                 id: task.id.clone(),
                 desired_state: Some(TaskState::Shutdown.into()),
@@ -64,11 +76,22 @@ pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
 }
 
 /// The generation that the balancers of all ready nodes on a network have acknowledged.
-fn acknowledged_by_all(state: &skep_state::State, network_id: &NetworkId, inputs: &Inputs) -> u64 {
+fn acknowledged_by_all(state: &State, network_id: &NetworkId, inputs: &Inputs) -> u64 {
     state
         .nodes()
         .filter(|n| node_state(n) == NodeState::Ready && n.attachments.iter().any(|a| a.network_id() == network_id))
         .map(|n| inputs.heartbeats.get(n.id()).map_or(0, |heartbeat| heartbeat.acknowledged))
         .min()
         .unwrap_or(u64::MAX)
+}
+
+/// How long the open requests of routers may delay the stop of a service's task.
+pub(crate) fn requests_timeout(state: &State, service: &Service) -> Duration {
+    state.settings(service).http.as_ref().map(|http| http.drain_timeout).unwrap_or_default()
+}
+
+/// The ids of the draining tasks that still answer a request. A node has these stored before it acknowledges the drain.
+fn busy_tasks(state: &State) -> BTreeSet<String> {
+    let facts = routers(state).filter_map(|node| state.node_facts(NodeFactsId::new(&node.id)));
+    facts.flat_map(|facts| facts.busy_task_ids.clone()).collect()
 }

@@ -63,7 +63,7 @@ pub(crate) struct Draft<'a> {
 }
 
 /// The order of removals: an object is removed after those that refer to it.
-const REMOVAL_ORDER: [ObjectKind; 12] = [
+const REMOVAL_ORDER: [ObjectKind; 14] = [
     ObjectKind::Task,
     ObjectKind::Service,
     ObjectKind::Network,
@@ -73,6 +73,8 @@ const REMOVAL_ORDER: [ObjectKind; 12] = [
     ObjectKind::Stack,
     ObjectKind::Volume,
     ObjectKind::ImageName,
+    ObjectKind::Routing,
+    ObjectKind::HostCertificate,
     ObjectKind::NodeFacts,
     ObjectKind::ServiceFailures,
     ObjectKind::Node,

@@ -8,15 +8,16 @@ use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::network::is_encrypted;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    Annotations, MountType, Network, NetworkSpec, PortConfig, Service, ServiceSpec, StackFile, StackObject,
+    Annotations, MountType, Network, NetworkSpec, PortConfig, Rights, Service, ServiceSpec, StackFile, StackObject,
     StackRevision, UpdateState,
 };
 use skep_state::State;
 
-use super::Error;
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::content::{self, FileVersion};
 use super::takeover::{self, FormerWriter, writes};
+use super::{Error, routes};
+use crate::access::{Denial, Permit};
 use crate::allocate::is_mesh;
 use crate::orchestrate::{replaces_tasks, same_meaning};
 use crate::{progress, validate, volumes};
@@ -31,6 +32,8 @@ pub(super) struct Goal<'a> {
     /// The objects that it removes.
     pub(super) removals: &'a [StackObject],
     pub(super) author: &'a str,
+    /// The limits of the author. They are checked at each step, because a name may mean another object by then.
+    pub(super) rights: Option<&'a Rights>,
     pub(super) is_rollback: bool,
 }
 
@@ -39,6 +42,7 @@ impl Goal<'_> {
     pub(super) fn put_objects(&self, batch: &mut StepBatch, ids: &mut dyn FnMut() -> String) -> Result<(), Stop> {
         for wanted in &self.content.networks {
             let object = content::network_object(wanted);
+            self.authorise(&batch.state, |permit| permit.check_network(wanted.spec()))?;
             if let Some(existing) = content::network(&batch.state, &object.name) {
                 self.check_owner(&object, existing.spec().annotations())?;
                 check_protection(&object, existing.spec(), wanted.spec())?;
@@ -78,6 +82,10 @@ impl Goal<'_> {
         };
         let users: Vec<Arc<Service>> = batch.state.services().filter(is_outdated).cloned().collect();
         for user in users {
+            self.authorise(&batch.state, |permit| {
+                permit.check_owner(user.spec().annotations())?;
+                permit.check_service(user.spec())
+            })?;
             let mut spec = user.spec().clone();
             for (_, version) in versions_mut(&mut spec).into_iter().filter(|(used, _)| used == file) {
                 id.clone_into(version);
@@ -98,6 +106,12 @@ impl Goal<'_> {
         let object = StackObject::new(Kind::Service, &wanted.annotations().name);
         let old = content::service(&batch.state, &object.name);
         let mut spec = wanted.clone();
+        // A rollback may return to the revision of an administrator.
+        if let Some(rights) = self.rights {
+            Permit::new(&batch.state, rights).complete(&mut spec);
+        }
+        // Before the look-up too, so that its errors tell nothing about other stacks.
+        self.authorise(&batch.state, |permit| permit.check_service(&spec))?;
         self.resolve(&batch.state, &mut spec).map_err(|why| invalid(&object, why))?;
         if let Some(old) = &old {
             self.check_owner(&object, old.spec().annotations())?;
@@ -108,7 +122,9 @@ impl Goal<'_> {
             }
         }
         self.free_ports(batch, wanted)?;
-        let spec = validate::service(&batch.state, spec, old.as_deref()).map_err(|why| invalid(&object, why))?;
+        let spec = validate::service(&self.after_handovers(&batch.state, wanted), spec, old.as_deref())
+            .map_err(|why| invalid(&object, why))?;
+        self.authorise(&batch.state, |permit| permit.check_service(&spec))?;
         let next = match &old {
             None => {
                 let has_run = self.is_rollback && runs_once(&spec);
@@ -137,7 +153,7 @@ impl Goal<'_> {
             let mut forced = spec.into_inner();
             let task = forced.task.get_or_insert_default();
             task.force_update = task.force_update.wrapping_add(1);
-            spec = validate::service(&batch.state, forced, Some(old))?;
+            spec = validate::service(&self.after_handovers(&batch.state, &forced), forced, Some(old))?;
         }
         if same_meaning(old.spec(), &spec) {
             return Ok((has_stopped && is_paused).then(|| Service { update_status: None, ..old.clone() }));
@@ -152,6 +168,16 @@ impl Goal<'_> {
             // The default for rollbacks would stop the tasks first, also those that their updates start first.
             spec.update(old, self.author)
         }))
+    }
+
+    /// The state against which a specification is validated. See [`routes::after_handovers`].
+    fn after_handovers(&self, state: &State, wanted: &ServiceSpec) -> State {
+        if wanted.task_http_port().is_none() {
+            return state.clone();
+        }
+        routes::after_handovers(state, self.stack, |service| {
+            (!self.is_leaving(service)).then(|| self.spec_of(service.name()).unwrap_or(service.spec()))
+        })
     }
 
     /// Replaces names by ids. Validation would also take a missing name for the prefix of an id.
@@ -240,6 +266,10 @@ impl Goal<'_> {
         self.content.services.iter().find(|other| other.name() == service).map(|found| found.spec())
     }
 
+    fn authorise(&self, state: &State, check: impl FnOnce(&Permit) -> Result<(), Denial>) -> Result<(), Error> {
+        Ok(self.rights.map_or(Ok(()), |rights| check(&Permit::new(state, rights)))?)
+    }
+
     /// Refuses to change an object of another stack, or of none.
     fn check_owner(&self, object: &StackObject, existing: &Annotations) -> Result<(), Error> {
         let owner = match existing.stack() {
@@ -284,7 +314,10 @@ pub(super) fn remove(batch: &mut StepBatch, stack: &str, object: &StackObject) -
         kind @ (Kind::Secret | Kind::Config) => {
             let found = FileVersion::current(&batch.state, kind, &object.name);
             let Some(version) = found.filter(|version| is_own(&version.annotations)) else { return Ok(None) };
-            let uses = |spec: &ServiceSpec| content::files_of(spec).iter().any(|(used, _)| used == object);
+            let uses = |spec: &ServiceSpec| {
+                let is_routed = || spec.http().is_some_and(|http| http.secrets().any(|name| name == object.name));
+                content::files_of(spec).iter().any(|(used, _)| used == object) || kind == Kind::Secret && is_routed()
+            };
             if let Some(text) = stays(&batch.state, &uses) {
                 return Ok(Some(text));
             }

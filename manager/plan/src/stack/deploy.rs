@@ -14,6 +14,7 @@ use skep_state::State;
 
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
+use super::routes::{self, RouteVerdict};
 use super::takeover::FormerWriter;
 use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, STALL_TIMEOUT, Verdict, Watch};
 use super::{RoundTimes, content, history, jobs};
@@ -72,7 +73,15 @@ fn take_steps(
         return Err(Halt::Failed(DeploymentFailure::because("the content of the revision is missing".to_owned())));
     }
     let (author, is_rollback) = (deployment.author.clone(), deployment.restores != 0);
-    let goal = Goal { stack, content: &content, removals: &work.removals, author: &author, is_rollback };
+    let rights = deployment.rights.clone();
+    let goal = Goal {
+        stack,
+        rights: rights.as_ref(),
+        content: &content,
+        removals: &work.removals,
+        author: &author,
+        is_rollback,
+    };
     let timeout = Some(duration(deployment.timeout_ns)).filter(|timeout| !timeout.is_zero());
     let judge = |state: &State, step: &StackStep| {
         let service = state.service(ServiceId::new(&step.service_id)).unwrap_or_default();
@@ -149,6 +158,13 @@ fn take_steps(
     }
     if let Some(until) = removal_deadline(&batch.state, stack, &work.removals, times).filter(|at| *at > times.now) {
         return Err(Halt::Waits(Some(until)));
+    }
+    let changed_at = UnixTime::from_ns(work.steps.iter().map(|step| step.applied_ns).max().unwrap_or_default());
+    match routes::verdict(&batch.state, stack, changed_at, times) {
+        RouteVerdict::Pending(until) => return Err(Halt::Waits(Some(until))),
+        RouteVerdict::Settled(problems) => {
+            problems.iter().for_each(|text| history::list(&mut deployment.problems, text))
+        }
     }
     for verdict in verdicts.values() {
         match verdict {
@@ -353,6 +369,8 @@ fn fail(state: &State, stack: &mut Stack, failure: DeploymentFailure, now: UnixT
         started_ns: now.as_ns(),
         restores,
         undoes: failed.number,
+        // Otherwise a failure would restore what its author may not deploy.
+        rights: failed.rights.clone(),
         ..StackDeployment::default()
     };
     if let Err(error) = history::roll_back(state, stack, rollback, ids)

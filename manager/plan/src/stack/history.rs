@@ -150,6 +150,7 @@ pub(super) fn roll_back(
         leftovers.filter(|object| !defined.contains(object) && !is_pruned(object)).collect();
     let content = content::without(whole, &skipped);
     let goal = Goal {
+        rights: deployment.rights.as_ref(),
         stack: &stack.id,
         content: &content,
         removals: &removals,

@@ -17,6 +17,7 @@ mod jobs;
 mod preview;
 mod removal;
 mod request;
+mod routes;
 mod takeover;
 mod verdict;
 mod view;
@@ -55,6 +56,9 @@ pub enum Error {
     /// The request can't be carried out.
     #[error("{0}")]
     Refused(Hinted),
+    /// The author of the deployment lacks a right.
+    #[error(transparent)]
+    Denied(#[from] crate::access::Denial),
     /// No object has the label of the stack.
     #[error("{}", Hinted::new(format!("there is no stack {_0}"), "\"skep stack ls\" lists the stacks"))]
     NotFound(String),
@@ -88,6 +92,8 @@ pub struct RoundTimes {
     pub elected_at: UnixTime,
     /// See [`crate::nodes::reported_until`]. Only the time before counts in favour of a new task.
     pub reported_until: UnixTime,
+    /// The log index that the routers of all ready nodes have applied.
+    pub applied_by_routers: u64,
 }
 
 /// The next steps of all stacks.

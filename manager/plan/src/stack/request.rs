@@ -15,6 +15,7 @@ use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::preview::{self, Preview};
 use super::verdict::{self, Verdict, Watch};
 use super::{Error, content, document, history, takeover};
+use crate::access::{Permit, Right};
 
 /// Maximum length of the name of a stack, which is a part of the names of its services.
 const MAX_NAME: usize = 63;
@@ -45,6 +46,10 @@ pub fn prepare(
     ids: &mut dyn FnMut() -> String,
 ) -> Result<Prepared, Error> {
     super::check_upgraded(state)?;
+    if let Some(permit) = request.rights.as_ref().map(|rights| Permit::new(state, rights)) {
+        permit.require(Right::Deploy, &request.name)?;
+        request.document.iter().try_for_each(|document| permit.check_document(&request.name, document))?;
+    }
     let mut stack = stored(state, &request.name)?;
     let newest = history::next_number(&stack) - 1;
     if let Some(expected) = request.expected_revision.filter(|expected| *expected != newest) {
@@ -57,6 +62,7 @@ pub fn prepare(
         started_ns: now.as_ns(),
         keeps_failure: request.keeps_failure,
         timeout_ns: request.timeout_ns,
+        rights: request.rights.clone(),
         ..StackDeployment::default()
     };
     let (mut staged, mut answer) = match &request.document {
@@ -139,7 +145,14 @@ fn deploy(
     let members = content::members(state, &stack.id);
     let mut others: Vec<StackObject> = members.iter().filter(|object| !defined.contains(object)).cloned().collect();
     let removals = if request.prune { others.as_slice() } else { &[] };
-    let goal = Goal { stack: &stack.id, content: &given, removals, author: &deployment.author, is_rollback: false };
+    let goal = Goal {
+        rights: deployment.rights.as_ref(),
+        stack: &stack.id,
+        content: &given,
+        removals,
+        author: &deployment.author,
+        is_rollback: false,
+    };
     let mut preview = preview::run(&with_versions, goal, now, ids)?;
     let risks_data = check_places(state, &given, &mut preview)?;
     others.retain(|object| !preview.removals.contains(object));

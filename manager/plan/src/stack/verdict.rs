@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::{UnixTime, duration};
-use skep_proto::v1::{Node, Service, ServiceProgress, ServiceSpec, StackStep, Task, TaskState};
+use skep_proto::v1::{Node, Protocol, Service, ServiceProgress, ServiceSpec, StackStep, Task, TaskState};
 use skep_state::State;
 
 use super::RoundTimes;
@@ -100,7 +100,7 @@ impl Watch {
             applied: None,
             is_changed: false,
             timeout: None,
-            times: RoundTimes { now, elected_at: UnixTime::EPOCH, reported_until: now },
+            times: RoundTimes { now, elected_at: UnixTime::EPOCH, reported_until: now, applied_by_routers: u64::MAX },
         }
     }
 
@@ -251,7 +251,8 @@ impl Judge<'_> {
     /// Whether the deployment has changed the ports of the containers at which requests arrive.
     fn has_other_ports(&self) -> bool {
         let targets = |spec: &ServiceSpec| -> BTreeSet<_> {
-            spec.endpoint().ports.iter().map(|port| (port.target_port, port.protocol)).collect()
+            let routed = spec.task_http_port().map(|port| (port, Protocol::Tcp.into()));
+            spec.endpoint().ports.iter().map(|port| (port.target_port, port.protocol)).chain(routed).collect()
         };
         let previous = self.service.previous_spec.as_ref().filter(|_| self.watch.is_changed);
         previous.is_some_and(|previous| targets(previous) != targets(self.service.spec()))

@@ -8,7 +8,7 @@ use skep_proto::v1::{Stack, StackDeployment, StackFailureLog, StackProgress, Sta
 use skep_state::State;
 
 use super::{Error, content, jobs};
-use crate::progress;
+use crate::{progress, routing};
 
 /// All stacks by name, each with its newest revision.
 pub fn list(state: &State) -> Vec<StackView> {
@@ -29,7 +29,10 @@ pub fn list(state: &State) -> Vec<StackView> {
 /// There is no such stack.
 pub fn view(state: &State, name: &str) -> Result<StackView, Error> {
     let services = content::members(state, name).iter().filter(|object| object.kind() == Kind::Service).count() as u64;
-    let view = StackView { name: name.to_owned(), services, ..StackView::default() };
+    let own = state.services().filter(|service| !service.removing && content::stack_of(service) == Some(name));
+    let mut urls: Vec<String> = own.flat_map(|service| routing::report::urls(state, service)).collect();
+    urls.sort();
+    let view = StackView { name: name.to_owned(), services, urls, ..StackView::default() };
     match state.stack(StackId::new(name)) {
         None if services == 0 => Err(Error::NotFound(name.to_owned())),
         None => Ok(view),

@@ -1,14 +1,15 @@
 //! Validates the facts of a node. What is wrong is left out or cut, and never refused: facts travel with heartbeats.
 
 use skep_common::text;
-use skep_proto::id::NodeId;
+use skep_proto::id::{NodeId, TaskId};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
     BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, ImageAnswer, MemoryFault, MoveFacts, MoveReport,
-    NetworkFault, NodeFacts, NodeFault, OverlayFault,
+    NetworkFault, NodeFacts, NodeFault, OverlayFault, RouterFault,
 };
 
 use super::{MAX_NAME_CHARS, Reporter};
+use crate::cluster::wire_version::has_routes_and_tokens;
 use crate::facts::subject;
 use crate::moves::{MAX_MOVES, MAX_VOLUMES};
 
@@ -20,13 +21,19 @@ const MAX_FAULT_CHARS: usize = 500;
 const MAX_IMAGE_ANSWERS: usize = 1000;
 /// The most characters of the id of such a request.
 const MAX_REQUEST_ID: usize = 100;
+/// The most draining tasks for which a router waits.
+const MAX_BUSY_TASKS: usize = 1000;
 /// The most nodes in each list of a fault of the overlay network.
 const MAX_SILENT_NODES: usize = 32;
 
 /// The facts, as those of the sender.
 pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
-    let NodeFacts { id: _, meta: _, faults, volumes, moves, images } = facts;
+    let NodeFacts { id: _, meta: _, faults, volumes, moves, images, mut busy_task_ids } = facts;
+    // A lie delays the stop of a task by its drain timeout at most.
+    busy_task_ids.truncate(MAX_BUSY_TASKS);
+    busy_task_ids.retain(|id| source.state.task(TaskId::new(id)).is_some_and(|task| task.http_port.is_some()));
     NodeFacts {
+        busy_task_ids,
         id: source.node_id.to_string(),
         meta: None,
         faults: checked_faults(faults, source),
@@ -89,6 +96,9 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
             Kind::Certificate(CertificateFault { expires_ns: expires_ns.max(0) })
         }
         Kind::Network(NetworkFault { error }) => Kind::Network(NetworkFault { error: message(error) }),
+        Kind::Router(RouterFault { error }) => {
+            has_routes_and_tokens(source.state).then(|| Kind::Router(RouterFault { error: message(error) }))?
+        }
         Kind::Overlay(OverlayFault { node_ids, encrypted_node_ids, isolated }) => {
             let (node_ids, encrypted_node_ids) =
                 (other_nodes(node_ids, source), other_nodes(encrypted_node_ids, source));

@@ -197,7 +197,7 @@ fn last_lines(output: &str) -> String {
 
 /// `None`: only managers give a task this state.
 fn task_status(status: TaskStatus, task: &Task, now: UnixTime) -> Option<TaskStatus> {
-    let TaskStatus { at_ns, state, message, error, container, unready, lost, unhealthy } = status;
+    let TaskStatus { at_ns, state, message, error, container, unready, lost, unhealthy, http_port } = status;
     let known = TaskState::try_from(state).ok()?;
     let container = container.map(|ContainerStatus { container_id: _, pid, exit_code, oom_killed }| ContainerStatus {
         container_id: id::task_container_id(task.id()),
@@ -215,6 +215,7 @@ fn task_status(status: TaskStatus, task: &Task, now: UnixTime) -> Option<TaskSta
         unready,
         lost,
         unhealthy,
+        http_port: if task.http_port.is_some() && u16::try_from(http_port).is_ok() { http_port } else { 0 },
     })
 }
 

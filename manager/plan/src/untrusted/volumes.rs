@@ -28,10 +28,22 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
     let kept = kept.map(|(name, at_ns)| (name, past(at_ns, now))).collect();
     let count = present.len();
     let checked = present.into_iter().take(MAX_VOLUMES).filter_map(|(name, facts)| {
-        let VolumeFacts { size_bytes, changed_ns, shared, backup_labels, backup_ns, backup_failed, created_ns } = facts;
+        let VolumeFacts {
+            size_bytes,
+            changed_ns,
+            shared,
+            backup_labels,
+            backup_ns,
+            backup_failed,
+            created_ns,
+            stack,
+            is_plain,
+        } = facts;
         // The next node of the volume gets these labels. Their commands run only in containers that have the volume.
         let backup_labels = BackupPlan::labels(&backup_labels);
-        let size = name.len() + backup_labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+        let size = name.len()
+            + stack.len()
+            + backup_labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
         let facts = VolumeFacts {
             size_bytes: size_bytes.map(|size| size.min(MAX_SIZE)),
             changed_ns: past(changed_ns, now),
@@ -40,6 +52,8 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
             backup_ns: past(backup_ns, now),
             backup_failed,
             created_ns: past(created_ns, now),
+            stack,
+            is_plain,
         };
         (is_name(&name) && fits(size)).then_some((name, facts))
     });

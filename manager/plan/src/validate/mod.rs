@@ -11,7 +11,9 @@ mod labels;
 mod limits;
 mod network;
 mod ports;
+mod routes;
 mod service;
+mod socket;
 mod valid;
 mod warnings;
 
@@ -312,6 +314,9 @@ macro_rules! secrets_and_configs {
                 if spec.data.is_empty() {
                     spec.data = stored.data.clone();
                 }
+                if ObjectKind::$kind == ObjectKind::Secret {
+                    routes::check_secret(state, &name, Some(&spec.data))?;
+                }
                 Ok(spec)
             }
 
@@ -331,6 +336,9 @@ macro_rules! secrets_and_configs {
                 // Running tasks have already received it.
                 let users = users(state, TaskState::Running, |spec| uses(spec, object.id()));
                 let name = object.name();
+                if ObjectKind::$kind == ObjectKind::Secret {
+                    routes::check_secret(state, name, None)?;
+                }
                 let services = if users.len() == 1 { "service" } else { "services" };
                 check_unused(&users, |user| user.name.clone(), |users| {
                     format!("{} '{name}' is in use by the following {services}: {users}", $word)

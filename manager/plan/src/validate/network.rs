@@ -12,7 +12,7 @@ use skep_state::subnet::{parse_address, parse_subnet, subnets_of};
 use skep_state::{Owner, State};
 
 use super::{Error, MAX_NAME, User, annotations, check_name, check_unused, check_upgraded, invalid, labels, users};
-use crate::allocate::{self, is_mesh};
+use crate::allocate;
 
 /// Names of networks that exist on each node.
 const RESERVED: [&str; 5] = ["bridge", "default", "docker_gwbridge", "host", "none"];
@@ -361,7 +361,7 @@ fn user(state: &State, service_id: &ServiceId) -> String {
 pub fn network_removal(state: &State, network: &Network) -> Result<(), Error> {
     let mut users = users(state, TaskState::Complete, |task| task.networks.iter().any(|n| n.target == network.id));
     if network.spec().ingress {
-        let publishes = |s: &&Arc<Service>| !s.removing && s.spec().endpoint().ports.iter().any(is_mesh);
+        let publishes = |s: &&Arc<Service>| !s.removing && allocate::uses_ingress(s.spec());
         users.extend(state.services().filter(publishes).map(|s| User::of(state, s)));
     }
     users.extend(state.services().filter(|s| s.removing && has_address(s, network.id())).map(|s| User::of(state, s)));

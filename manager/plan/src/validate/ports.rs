@@ -124,7 +124,11 @@ fn check_conflict(ports: &[PortConfig], other: &Service) -> Result<(), Error> {
             let kind = if is_mesh(other_port) { "an ingress port" } else { "a host-published port" };
             let (port, name, id) = (port.published_port, other.name(), &other.id);
             let why = format!("port '{port}' is already in use by service '{name}' ({id}) as {kind}");
-            return Err(Error::InUse(Hinted::new(why, "publish another port").into()));
+            let hint = match port {
+                80 | 443 => "publish another port, or give both services host names with the label skep.http",
+                _ => "publish another port",
+            };
+            return Err(Error::InUse(Hinted::new(why, hint).into()));
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use skep_state::State;
 
 use super::{
     Error, MAX_SERVICE_NAME, Valid, annotations, check_name, container, invalid, is_duration, labels, limits, network,
-    ports,
+    ports, routes,
 };
 use crate::constraint::Constraint;
 use crate::defaults::TASKS_PER_NODE;
@@ -28,6 +28,7 @@ const MAX_SPEC_SIZE: usize = 300 * 1024;
 pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> Result<Valid<ServiceSpec>, Error> {
     let name = annotations(spec.annotations.as_ref())?.name.clone();
     labels::check_service(&spec, old)?;
+    super::socket::apply(state, &mut spec, old)?;
     check_name("Name", &name, MAX_SERVICE_NAME, "-_")?;
     if spec.encoded_len() > MAX_SPEC_SIZE {
         let why = format!(
@@ -75,6 +76,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     let on_host = spec.task().networks.iter().any(|n| is_host(&n.target));
     container::check_node_parameters(spec.task().container(), on_host)?;
     labels::check_callers(&spec, on_host)?;
+    routes::check(state, &spec, old, on_host)?;
     let (labels, old_ports) =
         (spec.annotations().labels.clone(), old.map(|old| old.spec().endpoint().ports.as_slice()));
     let new_ports = spec.endpoint.as_mut().map(|endpoint| endpoint.ports.as_mut_slice()).unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Creates and replaces objects. Checks their versions, names and references.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_common::phrases::OUT_OF_SEQUENCE;
@@ -44,6 +45,11 @@ impl State {
             Some(object::Kind::NodeFacts(record)) if self.node(NodeId::new(&record.id)).is_none() => {
                 Err(not_found(ObjectKind::Node, &record.id))
             }
+            Some(object::Kind::Routing(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::HostCertificate(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::AccessToken(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::StackGrants(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::AuditEntry(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::NodeFacts(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::ServiceFailures(record)) => self.put_record(now, record, record.meta()),
             None => Err(invalid(ObjectKind::Cluster, "", "this version does not know the kind of the object")),
@@ -99,6 +105,7 @@ impl State {
             self.check_ports(service)?;
             if old.as_ref().is_none_or(|old| old.spec() != spec) {
                 self.check_references(service.id(), task)?;
+                self.check_routes(service, old.as_deref())?;
             }
             if let Some(node_id) = spec.attached_node().filter(|_| old.is_none()) {
                 self.check_attachment(service.id(), node_id)?;
@@ -131,6 +138,29 @@ impl State {
                 let (number, name) = (port.number, self.services.get(other).map_or("", |s| s.name()));
                 let text = format!("port {number} is already in use by service '{name}' ({other}) as an ingress port");
                 return Err(in_use(ObjectKind::Service, &service.id, Hinted::new(text, "publish another port")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses the second of two requests that were validated at the same time, and claim the same address. A rollback is never
+    /// refused, and within a stack an address may be on its way to another service.
+    fn check_routes(&self, service: &Service, old: Option<&Service>) -> Result<(), Refusal> {
+        let Some(http) = service.spec().http() else { return Ok(()) };
+        let mut wanted: BTreeSet<_> = http.addresses().collect();
+        let earlier = old.into_iter().flat_map(|old| old.spec.iter().chain(&old.previous_spec));
+        for held in earlier.filter_map(|spec| spec.http()) {
+            wanted = &wanted - &held.addresses().collect();
+        }
+        let stack = service.spec().annotations().stack();
+        let is_rival =
+            |other: &&Arc<Service>| !other.removing && (stack.is_none() || other.spec().annotations().stack() != stack);
+        for other in self.services().filter(is_rival) {
+            let settings = self.settings(other);
+            if let Some(address) = settings.http.iter().flat_map(|http| http.addresses()).find(|it| wanted.contains(it))
+            {
+                let text = format!("{address} already leads to service {}", other.name());
+                return Err(in_use(ObjectKind::Service, &service.id, Hinted::new(text, "choose another name or path")));
             }
         }
         Ok(())

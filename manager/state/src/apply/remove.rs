@@ -25,6 +25,11 @@ impl State {
             | ObjectKind::StackRevision
             | ObjectKind::Volume
             | ObjectKind::ImageName
+            | ObjectKind::Routing
+            | ObjectKind::HostCertificate
+            | ObjectKind::AccessToken
+            | ObjectKind::StackGrants
+            | ObjectKind::AuditEntry
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => self.record(kind, id),
         };
@@ -51,6 +56,11 @@ impl State {
             | ObjectKind::StackRevision
             | ObjectKind::Volume
             | ObjectKind::ImageName
+            | ObjectKind::Routing
+            | ObjectKind::HostCertificate
+            | ObjectKind::AccessToken
+            | ObjectKind::StackGrants
+            | ObjectKind::AuditEntry
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => self.remove_record(kind, id),
         }
@@ -65,6 +75,11 @@ impl State {
             | ObjectKind::StackRevision
             | ObjectKind::Volume
             | ObjectKind::ImageName
+            | ObjectKind::Routing
+            | ObjectKind::HostCertificate
+            | ObjectKind::AccessToken
+            | ObjectKind::StackGrants
+            | ObjectKind::AuditEntry
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => Ok(()),
             ObjectKind::Node => match self.tasks_of_node(NodeId::new(id)).next() {

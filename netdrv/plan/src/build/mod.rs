@@ -9,6 +9,7 @@ mod bridge;
 mod host;
 mod ipvs;
 mod planner;
+mod router;
 mod sandbox;
 mod substitute;
 

@@ -15,7 +15,8 @@ use imbl::ordmap::DiffItem;
 use skep_nftables::Family;
 
 use super::{
-    Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ipvs, sandbox, substitute,
+    Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ipvs, router, sandbox,
+    substitute,
 };
 use crate::desired::{
     Attachment, BoundPort, Bridge, Callers, Desired, Network, NodePort, Overlay, Protocol, PublishedPort, Sandbox,
@@ -78,12 +79,16 @@ struct AttachedSandbox {
     lease: Option<Ipv4Addr>,
     bound_ports: Vec<BoundPort>,
     callers: Option<Callers>,
+    /// The addresses from which routers connect to it.
+    routers: Option<BTreeSet<Ipv4Addr>>,
 }
 
 impl AttachedSandbox {
     fn is_same(&self, other: &Self) -> bool {
         let sandbox = Arc::ptr_eq(&self.sandbox, &other.sandbox) || self.sandbox == other.sandbox;
-        sandbox && (self.lease, &self.bound_ports, &self.callers) == (other.lease, &other.bound_ports, &other.callers)
+        sandbox
+            && self.routers == other.routers
+            && (self.lease, &self.bound_ports, &self.callers) == (other.lease, &other.bound_ports, &other.callers)
     }
 
     /// The node's ports that are forwarded to this sandbox, each with the port in the container.
@@ -204,6 +209,12 @@ impl State {
         self.write_networks();
         self.write_sandboxes(changed_sandboxes);
         self.write_host();
+        if last.router != desired.router {
+            for network in Arc::clone(&self.topology).networks.values().filter(|network| network.ingress) {
+                let id = NamespaceId::Balancer(network.id.clone());
+                self.edit(&id, |balancer| router::confine(network, balancer, desired.router.as_ref()));
+            }
+        }
         for (id, namespace) in std::mem::take(&mut self.namespaces.edited) {
             if self.namespaces.planned.get(&id).is_none_or(|planned| **planned != namespace) {
                 self.namespaces.planned.insert(id, PlannedNamespace::new(Arc::new(namespace)));
@@ -326,7 +337,8 @@ impl State {
         let attached = |id: &String, lease: Option<Ipv4Addr>| {
             let sandbox = desired.attachments.get(id)?.clone();
             let bound_ports = desired.bound_ports.get(id).cloned().unwrap_or_default();
-            Some(AttachedSandbox { sandbox, lease, bound_ports, callers: desired.callers.get(id).cloned() })
+            let routers = router::sources(desired, &sandbox);
+            Some(AttachedSandbox { sandbox, lease, bound_ports, routers, callers: desired.callers.get(id).cloned() })
         };
         let open: BTreeMap<_, _> =
             facts.sandboxes.iter().map(|(id, lease)| (id.clone(), attached(id, *lease))).collect();
@@ -530,10 +542,13 @@ impl State {
             let reply_from_ingress = self.reply_from_ingress.has(&id);
             let attached = self.sandboxes.get(&id).and_then(Option::as_ref);
             let namespace = attached.map(|attached| {
-                let AttachedSandbox { sandbox, lease, callers, .. } = attached;
+                let AttachedSandbox { sandbox, lease, callers, routers, .. } = attached;
                 let mut namespace = sandbox::namespace(&self.topology, sandbox, *lease, reply_from_ingress);
                 let host_ports = attached.published_ports().next().is_some();
                 substitute::in_sandbox(&self.topology, sandbox, host_ports, &mut namespace);
+                if let Some(routers) = routers {
+                    router::shield(&self.topology, sandbox, &mut namespace, routers);
+                }
                 if let Some(callers) = callers {
                     sandbox::limit_callers(&self.topology, sandbox, &mut namespace, callers);
                 }

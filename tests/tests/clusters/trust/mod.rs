@@ -1,5 +1,6 @@
 //! Certificates, rights of nodes, and hostile input.
 
+pub(crate) mod access;
 pub(crate) mod assignments;
 pub(crate) mod autolock;
 pub(crate) mod certificates;

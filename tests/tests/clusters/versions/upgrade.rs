@@ -11,6 +11,8 @@ use skep_lab::{Lab, Plan, Stage};
 use skep_tests::lookups::Lookups;
 use skep_tests::{Cluster, Load, eventually, program};
 
+use crate::routes::{self, Visitor};
+
 const NODES: usize = 3;
 
 /// The programs of a test.
@@ -126,5 +128,29 @@ fn an_upgrade_loses_no_request_and_stops_at_a_node_that_does_not_come_back() -> 
     ensure!(failed.is_empty(), "{} of {sent} requests failed: {}", failed.len(), failed.join("; "));
     ensure!(cluster.wait_for_tasks("n1", "web", NODES)? == tasks, "tasks were replaced");
     ensure!(containers(lab) == processes, "containers were restarted");
+    cluster.down()
+}
+
+#[test]
+#[ignore = "takes minutes: `cargo nextest run -p skep-tests --run-ignored only no_https_request`"]
+fn no_https_request_fails_through_updates_a_drain_killed_daemons_and_an_upgrade() -> Result<()> {
+    let programs = Programs::new()?;
+    let cluster = cluster(&programs)?;
+    let (visitor, run) = (Visitor::new(&cluster)?, |line| routes::skep(&cluster, "n1", line));
+    run("service create --name shop --replicas 3 --update-monitor 1s --label skep.http=shop.test whoami")?;
+    visitor.trust(&run("route ca")?)?;
+    visitor.under_load("shop.test", 100_000, || {
+        run("service update --force shop")?;
+        run("service update --force --update-order start-first shop")?;
+        run("node drain --wait n3")?;
+        let leader = eventually("a leader", || cluster.leader("n1"))?;
+        for node in [if leader == "n2" { "n1" } else { "n2" }, &leader] {
+            cluster.lab.kill_daemon(node)?;
+            eventually("a leader", || cluster.leader(if node == "n3" { "n1" } else { "n3" }))?;
+            cluster.lab.restart_daemon(node)?;
+            eventually("the swarm is healthy", || run("status"))?;
+        }
+        cluster.upgrade(&programs.path("new"), &[]).map(drop)
+    })?;
     cluster.down()
 }

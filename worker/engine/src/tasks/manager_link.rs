@@ -10,7 +10,7 @@ use std::time::Duration;
 use backon::BackoffBuilder as _;
 use skep_lifecycle::{Command, Container, Desired, Facts, Failure, Goal, Lifecycle, Sandbox};
 use skep_proto::id::OwnedTaskId;
-use skep_proto::v1::TaskStatus;
+use skep_proto::v1::{LocalContainer, TaskStatus};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -152,7 +152,7 @@ impl ManagerLink {
     }
 
     /// Reports the task's status. A task that has ended releases its exclusive resources first.
-    pub(crate) fn report(&mut self, lifecycle: &Lifecycle, is_paused: bool) {
+    pub(crate) fn report(&mut self, lifecycle: &Lifecycle, record: &LocalContainer, is_paused: bool) {
         let (task, command, state) = (self.task().container, lifecycle.next(), lifecycle.task_state());
         if command == Command::Forget || (command == Command::Rest && state.is_terminal()) {
             debug_assert!(
@@ -172,7 +172,8 @@ impl ManagerLink {
             "the states of a task only move forward, but {state:?} follows {:?}",
             self.status
         );
-        let next = is_needed.then(|| status(&task.container.id, state, &lifecycle.facts, is_paused));
+        let http_port = task.http_address(record).map(|address| address.port());
+        let next = is_needed.then(|| status(&task.container.id, state, &lifecycle.facts, is_paused, http_port));
         if let Some(next) =
             next.as_ref().filter(|next| self.status.as_ref().is_none_or(|last| last.state != next.state))
         {

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use skep_lifecycle::{Desired, Exclusive, Goal, Lifecycle, Owner, Policy};
 pub use skep_proto::id::task_container_id;
 use skep_proto::id::{OwnedTaskId, TaskId};
-use skep_proto::v1::{ContainerSpec, LocalContainer, TaskStatus};
+use skep_proto::v1::{ContainerSpec, LocalContainer, Protocol, TaskStatus};
 use skep_runtime::InjectedFile;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -57,6 +57,8 @@ pub struct TaskContainer {
     pub restart: Policy,
     /// Addresses, in its own namespace, that have to accept connections before it receives traffic.
     pub ready_at: Vec<SocketAddr>,
+    /// Where routers connect to it, which has to accept connections too. Port 0: the one that its image exposes.
+    pub routed_at: Option<SocketAddr>,
     /// The timeout for `ready_at`; `None`: the task receives traffic at once.
     pub ready_within: Option<Duration>,
     /// The managers know that its process was started.
@@ -64,6 +66,17 @@ pub struct TaskContainer {
 }
 
 impl TaskContainer {
+    /// [`Self::routed_at`] with its port. `None` also if that needs the image, and `record` does not expose exactly one TCP port.
+    fn http_address(&self, record: &LocalContainer) -> Option<SocketAddr> {
+        let mut address = self.routed_at?;
+        if address.port() == 0 {
+            let mut exposed = record.exposed_ports.iter().filter(|port| port.protocol() == Protocol::Tcp);
+            let only = exposed.next().filter(|_| exposed.next().is_none())?;
+            address.set_port(only.target_port.try_into().ok()?);
+        }
+        Some(address)
+    }
+
     /// A container of which only the task's id is known.
     pub fn unknown(task_id: &TaskId) -> Self {
         Self {
@@ -74,6 +87,7 @@ impl TaskContainer {
             invalid: None,
             restart: Policy::default(),
             ready_at: Vec::new(),
+            routed_at: None,
             ready_within: None,
             was_started: false,
         }

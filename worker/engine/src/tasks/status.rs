@@ -10,7 +10,13 @@ use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
 /// Maximum length of a reported error in characters. Managers refuse statuses over 8 KiB.
 const MAX_ERROR: usize = 1024;
 
-pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts, is_paused: bool) -> TaskStatus {
+pub(super) fn status(
+    container_id: &str,
+    state: TaskState,
+    facts: &Facts,
+    is_paused: bool,
+    http_port: Option<u16>,
+) -> TaskStatus {
     let (exit, process) = (facts.exit(), facts.process);
     let (code, oom_killed) = exit.map_or((0, false), |exit| (exit.code, exit.oom_killed));
     let error = match (&facts.failure, state, exit.and_then(|exit| exit.error.as_deref())) {
@@ -25,7 +31,9 @@ pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts, is_pau
         (None, TaskState::Running, _)
             if facts.container == Container::Running && facts.readiness == Readiness::TimedOut =>
         {
-            "task: it accepts no connections on its published ports".to_owned()
+            let ports =
+                http_port.map_or_else(|| "its published ports".to_owned(), |port| format!("port {port} of its route"));
+            format!("task: it accepts no connections on {ports}")
         }
         _ => String::new(),
     };
@@ -69,6 +77,7 @@ pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts, is_pau
         }),
         unready,
         unhealthy,
+        http_port: http_port.map_or(0, u32::from),
         // Its exit status is unknown.
         lost: exit.is_some_and(|exit| exit.code == 255 && exit.error.is_some() && !exit.oom_killed),
     }
@@ -118,7 +127,7 @@ mod tests {
             (exited, Readiness::Ready, true),
         ] {
             let facts = Facts { container, readiness, ..Facts::default() };
-            let told = status("c", TaskState::Running, &facts, false);
+            let told = status("c", TaskState::Running, &facts, false, None);
             assert_eq!(told.unready, unready, "{facts:?}");
         }
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_common::labels::HTTP_PORT;
 use skep_common::{Hinted, error_chain};
 use skep_image::reference::by_content;
 use skep_image::{Image, ImageConfig};
@@ -45,7 +46,7 @@ const OWN_LABELS: [&str; 5] = [spec::IMAGE_LABEL, spec::MOUNTED_LABEL, HEALTH_LA
 pub(crate) enum RequiredPorts {
     /// Each one, until the readiness timeout.
     All,
-    /// At least one, afterwards: many services publish a port that they do not use.
+    /// At least one, afterwards: many services publish a port that they do not use. For a routed task, the port of its route.
     Any,
 }
 
@@ -56,7 +57,12 @@ pub(crate) trait TaskSteps: Send + Sync + 'static {
     /// Fetches the images of a task if this node lacks them.
     fn ensure_image(&self, entry: &ContainerEntry, task: &AssignedTask) -> impl StepFuture<()>;
     /// Probes once whether the process accepts connections on the required ports.
-    fn is_ready(&self, task: &TaskContainer, required: RequiredPorts) -> impl Future<Output = bool> + Send;
+    fn is_ready(
+        &self,
+        entry: &ContainerEntry,
+        task: &TaskContainer,
+        required: RequiredPorts,
+    ) -> impl Future<Output = bool> + Send;
     /// Lists the tasks that have a container or network namespace on this node.
     fn leftovers(&self) -> impl StepFuture<Vec<OwnedTaskId>>;
     /// The exclusive resources of tasks that have not ended.
@@ -119,17 +125,26 @@ impl TaskSteps for NodeSteps {
                 .fetch_image(task, &ContainerSpec { image, registry_auth, labels, ..ContainerSpec::default() })
                 .await?;
         }
+        let image = self.0.fetch_image(task, &spec).await?;
+        let http_address = || task.container.http_address(&self.0.task_record(&task.container, &image.config));
+        if task.container.routed_at.is_some() && http_address().is_none() {
+            let why = "the port for its host name is not known, because the image does not expose exactly one TCP port";
+            return Err(Error::Invalid(Hinted::new(why, format!("give the service the label {HTTP_PORT}")).into()));
+        }
         // The id is kept, because the name may refer to another image when the container is created or renewed.
-        let image_id = self.0.fetch_image(task, &spec).await?.id;
-        entry.set_record(LocalContainer { image_id, ..task.container.container.clone() });
+        entry.set_record(LocalContainer { image_id: image.id, ..task.container.container.clone() });
         Ok(())
     }
 
-    async fn is_ready(&self, task: &TaskContainer, required: RequiredPorts) -> bool {
-        if task.ready_at.is_empty() {
+    async fn is_ready(&self, entry: &ContainerEntry, task: &TaskContainer, required: RequiredPorts) -> bool {
+        let addresses: Vec<_> = match (required, task.http_address(&entry.record())) {
+            (RequiredPorts::Any, Some(routed)) => vec![routed],
+            (_, routed) => task.ready_at.iter().copied().chain(routed).collect(),
+        };
+        if addresses.is_empty() {
             return true;
         }
-        let (path, addresses) = (self.0.0.networks.node.sandboxes().join(task.task_id.as_str()), task.ready_at.clone());
+        let path = self.0.0.networks.node.sandboxes().join(task.task_id.as_str());
         let probe = move || {
             let namespace = Namespace::open(&path)?;
             for address in addresses {

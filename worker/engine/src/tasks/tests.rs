@@ -61,7 +61,7 @@ impl TaskSteps for Fake {
     async fn ensure_image(&self, _: &ContainerEntry, _: &AssignedTask) -> Result<()> {
         self.note("image")
     }
-    async fn is_ready(&self, _: &TaskContainer, _: RequiredPorts) -> bool {
+    async fn is_ready(&self, _: &ContainerEntry, _: &TaskContainer, _: RequiredPorts) -> bool {
         !self.deaf.load(Ordering::Relaxed)
     }
     async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {

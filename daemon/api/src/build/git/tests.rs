@@ -232,7 +232,7 @@ async fn credentials_stay_with_the_server_that_they_are_for() {
         assert_eq!(std::mem::take(&mut *at_first.lock()).matches("authorization: basic").count(), 2, "{login}");
     }
     let url = format!("http://ann:secret@{first}/moved/inner.git/info/refs?service=git-upload-pack");
-    crate::build::download::download(&url, &root.path().join("downloaded")).await.unwrap();
+    crate::build::download::download(&url, &root.path().join("downloaded"), None).await.unwrap();
     assert_eq!(at_first.lock().matches("authorization: basic").count(), 2);
     for received in [at_second, at_third] {
         let received = received.lock();

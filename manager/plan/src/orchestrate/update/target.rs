@@ -7,7 +7,7 @@ use skep_proto::id::{NetworkId, OwnedNetworkId};
 use skep_proto::v1::{Service, ServiceSpec, Task, TaskSpec, TaskState};
 use skep_state::State;
 
-use crate::allocate::{host_ports, is_mesh, networks_of};
+use crate::allocate::{host_ports, networks_of, uses_ingress};
 use crate::constraint::Class;
 use crate::orchestrate::canonical::{needs_new_task, replaces_tasks};
 use crate::orchestrate::slots::{self, Slot};
@@ -29,8 +29,8 @@ pub(super) struct Target<'a> {
 impl<'a> Target<'a> {
     pub(super) fn new(state: &'a State, service: &'a Service) -> Self {
         let spec = service.spec();
-        // Only the ingress network is not part of the task's specification: it follows from the published ports.
-        let (networks, unused_ingress) = if spec.endpoint().ports.iter().any(is_mesh) {
+        // Only the ingress network is not part of the task's specification: it follows from published ports and host names.
+        let (networks, unused_ingress) = if uses_ingress(spec) {
             (networks_of(state, service, spec.task()).into_iter().map(|n| n.target.into()).collect(), None)
         } else {
             (Vec::new(), state.ingress().map(|network| network.id().to_owned()))
@@ -75,6 +75,7 @@ fn has_ports_and_networks(
     let attached = |network: &OwnedNetworkId| task.networks.iter().any(|n| *network == n.network_id());
     let leaves = !task.observed().is_terminal() && task.networks.iter().any(|n| Some(n.network_id()) == unused_ingress);
     !leaves
+        && task.http_port == service.spec().task_http_port()
         && host_ports::match_spec(&task.host_ports, host_ports::in_spec(service))
         && (task.observed() < TaskState::Pending || networks.iter().all(attached))
 }
@@ -83,7 +84,7 @@ fn has_ports_and_networks(
 /// specification of the task. `ingress`: the id of the ingress network.
 pub fn is_current(service: &Service, task: &Task, task_spec: Option<&TaskSpec>, ingress: Option<&NetworkId>) -> bool {
     let spec = service.spec();
-    let on_ingress = spec.endpoint().ports.iter().any(is_mesh);
+    let on_ingress = uses_ingress(spec);
     let networks: Vec<OwnedNetworkId> = ingress.filter(|_| on_ingress).map(NetworkId::to_owned).into_iter().collect();
     has_ports_and_networks(task, service, &networks, ingress.filter(|_| !on_ingress))
         && (task.spec_version == service.spec_version || task_spec.is_some_and(|old| !needs_new_task(old, spec.task())))

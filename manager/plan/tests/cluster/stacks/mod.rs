@@ -3,6 +3,7 @@
 mod exact;
 mod failures;
 mod revisions;
+mod rights;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -110,7 +111,11 @@ impl Shop {
     fn plan(&mut self) -> stack::StackRound {
         let [now, elected_at] = [self.w.now, self.w.elected_ns].map(UnixTime::from_ns);
         let reported_until = skep_plan::nodes::reported_until(self.w.state.nodes(), &self.w.inputs(), now);
-        stack::plan(&self.w.state, RoundTimes { now, elected_at, reported_until }, &mut || Self::next_id(&mut self.ids))
+        stack::plan(
+            &self.w.state,
+            RoundTimes { now, elected_at, reported_until, applied_by_routers: u64::MAX },
+            &mut || Self::next_id(&mut self.ids),
+        )
     }
 
     /// One round of the leader and the workers. Jobs with the image `endless` never end.

@@ -8,6 +8,7 @@
 
 pub(crate) mod balancer;
 pub(crate) mod host;
+pub(crate) mod router;
 pub(crate) mod sandbox;
 pub(crate) mod substitute;
 

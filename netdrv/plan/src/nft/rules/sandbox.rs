@@ -17,7 +17,7 @@ const DNS: u16 = 53;
 const ICMPV6: u8 = 58;
 const ADVERTISEMENT: u8 = 136;
 /// Every IPv6 link has addresses in this range.
-const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
+pub(super) const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 /// The first two bytes of every endpoint's MAC address.
 const OUI: [u8; 2] = [0x02, 0x42];
 /// Offset of the source address in the Ethernet header.
@@ -148,7 +148,7 @@ pub(crate) fn replies_only(link: &str, subnet: IpNet) -> [Rule; 3] {
 }
 
 /// Matches the first packet of a connection.
-fn new_connection(rule: Rule) -> Rule {
+pub(super) fn new_connection(rule: Rule) -> Rule {
     rule.ct_direction(false).ct_bits(CtKey::State, ct_state::NEW)
 }
 

@@ -174,9 +174,13 @@ impl Containers {
 
     /// Mounts the sockets of the API again in running containers that have mounted those of an earlier daemon.
     pub async fn renew_socket_mounts(&self, sockets: &[PathBuf]) {
+        self.renew_socket_mounts_of(self.all().iter().map(|entry| entry.record().id.clone()).collect(), sockets).await;
+    }
+
+    /// The same for the containers with these ids, which may be those of tasks that have no supervisor yet.
+    pub async fn renew_socket_mounts_of(&self, ids: Vec<String>, sockets: &[PathBuf]) {
         let sockets: Vec<_> = sockets.iter().filter_map(|path| path.canonicalize().ok()).collect();
-        for entry in self.all() {
-            let id = entry.record().id.clone();
+        for id in ids {
             let Ok(made) = self.0.runtime.inspect(&id).await else { continue };
             let mounts = made.spec.filesystem.mounts.into_iter().filter_map(|mount| match mount {
                 Mount::Bind { source, target, read_only, .. } => {

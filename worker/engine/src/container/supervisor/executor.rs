@@ -301,7 +301,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
 
     async fn await_any_port(&self, task: &TaskContainer) {
         let mut pauses = LATE_PROBES.build();
-        while !self.steps.is_ready(task, RequiredPorts::Any).await {
+        while !self.steps.is_ready(&self.entry, task, RequiredPorts::Any).await {
             sleep(pauses.next().unwrap_or(LATE_PROBE_INTERVAL_MAX)).await;
         }
     }
@@ -323,7 +323,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             }
             if matches!(self.health(), None | Some(HealthStatus::Healthy)) && Instant::now() >= until {
                 tracing::warn!("receives traffic, but not every published port accepts connections");
-                let serves = self.steps.is_ready(task, RequiredPorts::Any).await;
+                let serves = self.steps.is_ready(&self.entry, task, RequiredPorts::Any).await;
                 return if serves { Readiness::Ready } else { Readiness::TimedOut };
             }
             sleep(pauses.next().unwrap_or(PROBE_INTERVAL_MAX)).await;
@@ -336,7 +336,8 @@ impl<S: Steps + TaskSteps> Executor<S> {
             Some(HealthStatus::Starting) => Readiness::Pending,
             Some(HealthStatus::Unhealthy) => Readiness::Unhealthy,
             Some(HealthStatus::Healthy) | None => {
-                let accepts = task.ready_within.is_none() || self.steps.is_ready(task, RequiredPorts::All).await;
+                let accepts =
+                    task.ready_within.is_none() || self.steps.is_ready(&self.entry, task, RequiredPorts::All).await;
                 if accepts { Readiness::Ready } else { Readiness::Pending }
             }
         }
@@ -346,7 +347,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
     pub(crate) async fn probe_changed_ports(&self, task: &TaskContainer, facts: &mut Facts) {
         let was_probed = task.ready_within.is_some() && facts.readiness == Readiness::Ready;
         let serves = task.desired == Desired::Running && facts.container == Container::Running;
-        if was_probed && serves && !self.steps.is_ready(task, RequiredPorts::Any).await {
+        if was_probed && serves && !self.steps.is_ready(&self.entry, task, RequiredPorts::Any).await {
             tracing::warn!("none of the changed published ports accepts connections");
             facts.readiness = Readiness::TimedOut;
         }

@@ -114,7 +114,7 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
             let command = self.lifecycle.next();
             let is_paused = self.executor.entry().run_state.borrow().is_paused;
             if let Some(link) = &mut self.link {
-                link.report(&self.lifecycle, is_paused);
+                link.report(&self.lifecycle, &self.executor.entry().record(), is_paused);
             }
             if command.is_idle() || command == Command::Forget {
                 self.finish_transition();

@@ -1,0 +1,223 @@
+//! Checks changes: the specifications in a request, and the objects that its command would store.
+
+use skep_common::labels::{Labels, SOCKET_STACKS};
+use skep_proto::STACK_LABEL;
+use skep_proto::id::Id;
+use skep_proto::v1::{
+    Action, Annotations, MountType, NetworkSpec, Object, ObjectKind, Service, ServiceSpec, StackDocument, TaskSpec,
+    action, object,
+};
+
+use super::denial::{Denial, Right};
+use super::owners::{Owners, has_prefix};
+use super::permit::{Permit, socket_rights};
+use super::{fields, images};
+
+impl Permit {
+    /// Gives an object without a stack to the caller's stack with which its name begins.
+    pub fn assign_stack(&self, annotations: &mut Annotations) {
+        let stacks = self.rights.stacks.iter().filter(|stack| has_prefix(&annotations.name, stack, "_"));
+        if let Some(stack) = stacks.max_by_key(|stack| stack.len()).filter(|_| annotations.stack().is_none()) {
+            annotations.set_stack(stack);
+        }
+    }
+
+    /// Adapts what clients put into a specification by themselves. A service loses its short name on the networks of others, where
+    /// `db` must keep its meaning. Its volumes get the stack's label, by which they are recognised after the service is gone.
+    pub fn complete(&self, spec: &mut ServiceSpec) {
+        let annotations = spec.annotations().clone();
+        let (Some(stack), Some(task)) = (annotations.stack(), &mut spec.task) else { return };
+        for attachment in &mut task.networks {
+            if self
+                .state
+                .find_network(&attachment.target)
+                .is_ok_and(|it| it.spec().annotations().stack() != Some(stack))
+            {
+                attachment.aliases.retain(|alias| format!("{stack}_{alias}") != annotations.name);
+            }
+        }
+        let mounts = task.container.iter_mut().flat_map(|container| &mut container.mounts);
+        for mount in mounts.filter(|it| it.r#type() == MountType::Volume && has_prefix(&it.source, stack, "_")) {
+            mount
+                .volume
+                .get_or_insert_default()
+                .labels
+                .entry(STACK_LABEL.to_owned())
+                .or_insert_with(|| stack.to_owned());
+        }
+    }
+
+    /// The allow-list for a service. Its references may be names or ids.
+    pub fn check_service(&self, spec: &ServiceSpec) -> Result<(), Denial> {
+        let existing = self.state.find_service(&spec.annotations().name).ok();
+        let owners = self.check_name(
+            ObjectKind::Service,
+            spec.annotations(),
+            existing.as_ref().map(|it| it.spec().annotations()),
+        )?;
+        fields::service(spec, owners.stack)?;
+        self.check_socket(&spec.annotations().labels, owners.stack)?;
+        self.check_socket(&spec.task().container().labels, owners.stack)?;
+        owners.check_contents(spec.task())?;
+        owners.check_addresses(spec)?;
+        images::images(spec).iter().try_for_each(|image| owners.check_image(image).map(drop))
+    }
+
+    /// Refuses to enter a container that has more than the caller could have given it.
+    pub(super) fn check_entry(&self, spec: &TaskSpec, stack: &str) -> Result<(), Denial> {
+        fields::task(spec, stack)?;
+        self.check_socket(&spec.container().labels, stack)?;
+        Owners::new(&self.state, stack).check_contents(spec)
+    }
+
+    /// The allow-list for a network. One that exists is not changed by a deployment.
+    pub fn check_network(&self, spec: &NetworkSpec) -> Result<(), Denial> {
+        let existing = self.state.find_network(&spec.annotations().name).ok();
+        let owners = self.check_name(
+            ObjectKind::Network,
+            spec.annotations(),
+            existing.as_ref().map(|it| it.spec().annotations()),
+        )?;
+        if existing.is_some_and(|it| it.name() == spec.annotations().name) {
+            Ok(())
+        } else {
+            fields::network(spec, owners.stack)
+        }
+    }
+
+    /// Checks the name and the stack of a secret or config.
+    pub fn check_file(&self, kind: ObjectKind, annotations: &Annotations) -> Result<(), Denial> {
+        let name = annotations.name_of_versions();
+        let existing = if kind == ObjectKind::Secret {
+            self.state.find_secret(name).map(|it| it.spec().annotations().clone())
+        } else {
+            self.state.find_config(name).map(|it| it.spec().annotations().clone())
+        };
+        self.check_name(kind, annotations, existing.ok().as_ref()).map(drop)
+    }
+
+    /// Checks what the steps of a deployment don't. It precedes the dry run, whose answer tells whether a secret has some content.
+    pub(crate) fn check_document(&self, stack: &str, document: &StackDocument) -> Result<(), Denial> {
+        let StackDocument { services: _, networks: _, secrets, configs, external_volumes } = document;
+        let secrets = secrets.iter().map(|it| (ObjectKind::Secret, it.annotations().clone()));
+        for (kind, mut annotations) in
+            secrets.chain(configs.iter().map(|it| (ObjectKind::Config, it.annotations().clone())))
+        {
+            annotations.labels.clear();
+            annotations.set_stack(stack);
+            self.check_file(kind, &annotations)?;
+        }
+        let owners = Owners::new(&self.state, stack);
+        external_volumes.iter().try_for_each(|name| owners.check_volume(name))
+    }
+
+    /// Checks a command just before it is proposed.
+    pub fn check_actions(&self, actions: &[Action]) -> Result<(), Denial> {
+        // An action may refer to the objects of those before it.
+        let mut permit = self.clone();
+        for action in actions {
+            match &action.kind {
+                Some(action::Kind::Put(Object { kind: Some(object) })) => permit.check_put(object, self)?,
+                Some(action::Kind::Remove(removed)) => permit.check_removal(removed.kind(), &removed.id)?,
+                _ => return Err(Denial::administration()),
+            }
+            // The log reports a refusal.
+            drop(permit.state.apply_action(u64::MAX, skep_proto::time::UnixTime::default(), action));
+        }
+        Ok(())
+    }
+
+    /// `before`: the state before the command, in which a secret that gets a new version still has its name.
+    fn check_put(&self, object: &object::Kind, before: &Self) -> Result<(), Denial> {
+        match object {
+            object::Kind::Service(service) => self.check_stored_service(service),
+            object::Kind::Network(network) if network.removing => self.check_removal(ObjectKind::Network, &network.id),
+            object::Kind::Network(network) => self.check_network(network.spec()),
+            object::Kind::Secret(secret) => {
+                before.check_version(ObjectKind::Secret, &secret.id, secret.spec().annotations())
+            }
+            object::Kind::Config(config) => {
+                before.check_version(ObjectKind::Config, &config.id, config.spec().annotations())
+            }
+            // The leader checks each step of the deployment.
+            object::Kind::Stack(stack) => self.require(Right::Deploy, &stack.id),
+            object::Kind::StackRevision(part) => self.require(Right::Deploy, &part.stack),
+            object::Kind::AccessToken(token) => self.check_delegation(token.rights()),
+            _ => Err(Denial::administration()),
+        }
+    }
+
+    fn check_version(&self, kind: ObjectKind, id: &str, annotations: &Annotations) -> Result<(), Denial> {
+        self.stored(kind, id).iter().try_for_each(|old| self.check_owner(old))?;
+        self.check_file(kind, annotations)
+    }
+
+    fn check_stored_service(&self, service: &Service) -> Result<(), Denial> {
+        let Some(old) = self.state.service(service.id()) else { return self.check_service(service.spec()) };
+        self.check_owner(old.spec().annotations())?;
+        if service.removing {
+            return Ok(());
+        }
+        // The managers may return to it without a request.
+        if service.previous_spec != old.previous_spec && service.previous_spec != old.spec {
+            service.previous_spec.iter().try_for_each(|spec| self.check_service(spec))?;
+        }
+        self.check_service(service.spec())
+    }
+
+    fn check_removal(&self, kind: ObjectKind, id: &str) -> Result<(), Denial> {
+        match (kind, self.stored(kind, id), self.state.access_token(Id::new(id))) {
+            (ObjectKind::AccessToken, _, Some(token)) => self.check_delegation(token.rights()),
+            (_, Some(annotations), _) => self.check_owner(&annotations),
+            _ => Err(Denial::administration()),
+        }
+    }
+
+    fn stored(&self, kind: ObjectKind, id: &str) -> Option<Annotations> {
+        match kind {
+            ObjectKind::Network => self.state.network(Id::new(id))?.spec().annotations.clone(),
+            ObjectKind::Secret => self.state.secret(Id::new(id))?.spec().annotations.clone(),
+            ObjectKind::Config => self.state.config(Id::new(id))?.spec().annotations.clone(),
+            _ => None,
+        }
+    }
+
+    /// Refuses to change an object outside of the caller's stacks, such as another user of its secret. The refusal does not name it.
+    pub(crate) fn check_owner(&self, annotations: &Annotations) -> Result<(), Denial> {
+        if self.sees_values(annotations.stack()) {
+            return Ok(());
+        }
+        Err(Denial::reserved("a change of an object outside of your stacks", "ask an administrator"))
+    }
+
+    /// Checks that the caller may have an object with this name in the stack of its labels. `existing`: what the name finds now.
+    fn check_name<'a>(
+        &'a self,
+        kind: ObjectKind,
+        annotations: &'a Annotations,
+        existing: Option<&Annotations>,
+    ) -> Result<Owners<'a>, Denial> {
+        let has_versions = matches!(kind, ObjectKind::Secret | ObjectKind::Config);
+        let (kind, name) = (kind.word(), if has_versions { annotations.name_of_versions() } else { &annotations.name });
+        let Some(stack) = annotations.stack().filter(|stack| !stack.is_empty()) else {
+            return Err(Denial::reserved(
+                format_args!("a {kind} outside of your stacks"),
+                format!("name it STACK_NAME, with the label {STACK_LABEL}=STACK"),
+            ));
+        };
+        self.require(Right::Deploy, stack)?;
+        let owners = Owners::new(&self.state, stack);
+        owners.check_own(kind, name, existing.filter(|found| found.name == name))?;
+        Ok(owners)
+    }
+
+    fn check_socket(&self, labels: &Labels, stack: &str) -> Result<(), Denial> {
+        if socket_rights(labels).is_none_or(|rights| self.includes(&rights)) {
+            return Ok(());
+        }
+        Err(Denial::reserved(
+            "a socket with more rights than yours",
+            format!("ask for less in skep.socket, and add the label {SOCKET_STACKS}={stack}"),
+        ))
+    }
+}

@@ -1,0 +1,36 @@
+//! Keeps the audit log within its limit.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use skep_proto::v1::{Action, AuditEntry};
+use skep_state::State;
+
+use crate::cluster::wire_version::has_routes_and_tokens;
+
+/// The most entries. They take about 3 MB of each manager's memory.
+pub const MAX_ENTRIES: usize = 5000;
+/// Room is made for this many entries at once, so that most requests need not look at the whole log.
+const SLACK: usize = 100;
+
+/// The actions that add entries. Those that the log has already are skipped.
+///
+/// The log loses the oldest entries of the largest group with the same actor, route and status. So a flood of requests displaces its own
+/// entries, and not those of other callers or of the change that it is meant to hide.
+pub fn append(state: &State, mut entries: Vec<AuditEntry>) -> Vec<Action> {
+    entries.retain(|entry| has_routes_and_tokens(state) && state.audit_entry(entry.id()).is_none());
+    let surplus = (state.audit_entries().count() + entries.len()).saturating_sub(MAX_ENTRIES);
+    let mut actions = Vec::new();
+    if surplus > 0 {
+        let mut groups: BTreeMap<_, VecDeque<&AuditEntry>> = BTreeMap::new();
+        for entry in state.audit_entries() {
+            groups.entry((&entry.actor, &entry.request, entry.status)).or_default().push_back(entry);
+        }
+        for _ in 0..surplus + SLACK {
+            let largest =
+                groups.values_mut().max_by_key(|group| (group.len(), group.front().map(|oldest| -oldest.at_ns)));
+            actions.extend(largest.and_then(VecDeque::pop_front).map(|entry| Action::remove(entry.id(), 0)));
+        }
+    }
+    actions.extend(entries.into_iter().map(Action::put));
+    actions
+}

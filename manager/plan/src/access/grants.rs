@@ -1,0 +1,96 @@
+//! Changes what administrators have granted to a stack.
+
+use std::num::NonZeroU16;
+
+use skep_common::Hinted;
+use skep_common::labels::{HostName, Value as _};
+use skep_proto::id::StackGrantsId;
+use skep_proto::image::tagged_name;
+use skep_proto::v1::{Action, ChangeGrantsRequest, Grant, GrantKind, StackGrants};
+use skep_state::State;
+
+use super::denial::Denial;
+use super::tokens::{AccessError, check_name, check_upgraded, invalid};
+
+/// With these limits, the grants of a stack fit into a log entry.
+const MAX_GRANTS: usize = 500;
+const MAX_VALUE: usize = 255;
+
+/// The actions that add and remove grants. Services keep what they have until their next change.
+pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action>, AccessError> {
+    check_upgraded(state)?;
+    check_name("stack", &request.stack)?;
+    let old = state.stack_grants(StackGrantsId::new(&request.stack));
+    let mut next =
+        old.as_deref().cloned().unwrap_or_else(|| StackGrants { id: request.stack.clone(), ..StackGrants::default() });
+    for grant in &request.remove {
+        let grant = normalised(grant)?;
+        let position = next.grants.iter().position(|held| *held == grant);
+        next.grants.remove(
+            position
+                .ok_or_else(|| AccessError::NotFound(format!("grant of {} {}", word(grant.kind()), grant.value)))?,
+        );
+    }
+    for grant in &request.add {
+        if grant.kind() == GrantKind::Network && !state.networks().any(|network| network.name() == grant.value) {
+            return Err(invalid(
+                format!("the swarm has no network {}", grant.value),
+                "create it first: skep network create --driver overlay NAME",
+            ));
+        }
+        next.grants.push(normalised(grant)?);
+    }
+    next.grants.sort_by(|a, b| (a.kind, &a.value).cmp(&(b.kind, &b.value)));
+    next.grants.dedup();
+    match next.grants.len() {
+        0 => Ok(old.iter().map(|old| Action::remove(old.id(), old.meta().version)).collect()),
+        1..=MAX_GRANTS => Ok(vec![Action::put(next)]),
+        _ => Err(invalid(format!("a stack has at most {MAX_GRANTS} grants"), "use wildcards")),
+    }
+}
+
+fn normalised(grant: &Grant) -> Result<Grant, AccessError> {
+    let text = grant.value.as_str();
+    let (value, hint) = match grant.kind() {
+        GrantKind::Port => (text.parse::<NonZeroU16>().ok().map(|port| port.to_string()), "use 1 to 65535"),
+        GrantKind::Host => (
+            HostName::parse(text).ok().map(|host| host.as_str().to_owned()),
+            "use a name such as shop.example.com or *.example.com",
+        ),
+        GrantKind::Image => {
+            (tagged_name(text).strip_suffix(":latest").map(str::to_owned), "use a name without a tag; it may end in *")
+        }
+        GrantKind::Network | GrantKind::Volume => (Some(text.to_owned()), "use its full name"),
+    };
+    let value =
+        value.filter(|value| (1..=MAX_VALUE).contains(&value.len()) && value.chars().all(|c| c.is_ascii_graphic()));
+    Ok(Grant {
+        kind: grant.kind,
+        value: value.ok_or_else(|| invalid(format!("invalid {} {text:?}", word(grant.kind())), hint))?,
+    })
+}
+
+/// The refusal of something that needs a grant.
+pub fn missing(stack: &str, kind: GrantKind, value: &str) -> Denial {
+    let alternative = match kind {
+        GrantKind::Network | GrantKind::Volume => format!("use a free name that begins with {stack}_"),
+        GrantKind::Image => format!("name your builds {stack}-NAME"),
+        GrantKind::Port => "publish a free port from 1024 on in the routing mesh".to_owned(),
+        GrantKind::Host => "use a free host name".to_owned(),
+    };
+    let kind = word(kind);
+    Denial::Forbidden(Hinted::new(
+        format!("stack {stack} needs a grant for {kind} {value}"),
+        format!("{alternative}, or ask an administrator for: skep grant add {stack} --{kind} {value}"),
+    ))
+}
+
+fn word(kind: GrantKind) -> &'static str {
+    match kind {
+        GrantKind::Network => "network",
+        GrantKind::Port => "port",
+        GrantKind::Host => "host",
+        GrantKind::Image => "image",
+        GrantKind::Volume => "volume",
+    }
+}

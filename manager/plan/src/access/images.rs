@@ -1,0 +1,189 @@
+//! Which images a stack may run, and which names it may give to its builds.
+//!
+//! Nodes share their images, and find them by name, id or digest without credentials. So each of these ways is checked.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use skep_proto::image::{self, tagged_name};
+use skep_proto::v1::{ContainerSpec, GrantKind, NamedImage, ServiceSpec};
+
+use super::denial::{Denial, Right};
+use super::grants::missing;
+use super::owners::{Owners, has_prefix, is_granted};
+use super::permit::Permit;
+
+/// What follows the name of a stack in the names of its images. Not `/`: `grafana/loki` is not the image of a stack `grafana`.
+const SEPARATORS: &str = "-_";
+/// The metadata services of clouds outside of the link-local range: Azure, Alibaba, Oracle, and AWS and Google with IPv6.
+const METADATA: [IpAddr; 5] = [
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+];
+
+/// What remains to be checked about an image outside of the state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ImageSource {
+    /// Nothing: it was granted, or the stack runs it already.
+    Trusted,
+    /// The name of its registry must not lead to a node.
+    Public,
+    /// Its registry also has to confirm it for the caller: another stack pulls it with credentials, or the digest may be that of another
+    /// image.
+    Unconfirmed,
+}
+
+impl Permit {
+    /// Checks an image that a stack wants to run or to build on.
+    pub fn check_image(&self, stack: &str, name: &str) -> Result<ImageSource, Denial> {
+        Owners::new(&self.state, stack)
+            .check_image(&ContainerSpec { image: name.to_owned(), ..ContainerSpec::default() })
+    }
+
+    /// Whether an administrator has granted an image, and with it the address of its registry.
+    pub fn is_image_granted(&self, stack: &str, name: &str) -> bool {
+        is_granted(&self.state, stack, GrantKind::Image, |pattern| matches(pattern, &repository(name)))
+    }
+
+    /// Whether an address is that of a node, or reachable from nodes only.
+    pub fn is_of_nodes(&self, address: IpAddr) -> bool {
+        is_of_nodes(&self.state, address)
+    }
+
+    /// The stack for which the caller may build an image with these names. `stack`: the one that the request names, or empty.
+    pub fn check_build(&self, stack: &str, names: &[String]) -> Result<String, Denial> {
+        let candidates = if stack.is_empty() { self.rights.stacks.clone() } else { vec![stack.to_owned()] };
+        let mut result = Err(Denial::reserved("a build outside of a stack", "build with \"skep stack deploy\""));
+        for stack in candidates {
+            self.require(Right::Deploy, &stack)?;
+            let owners = Owners::new(&self.state, &stack);
+            result = result
+                .or_else(|_| names.iter().try_for_each(|name| owners.check_new_image(name)).map(|()| stack.clone()));
+        }
+        result
+    }
+}
+
+impl Owners<'_> {
+    /// Checks the image of a container.
+    pub(super) fn check_image(&self, wanted: &ContainerSpec) -> Result<ImageSource, Denial> {
+        let (name, digest) = (repository(&wanted.image), image::digest(wanted));
+        if wanted.image.trim().chars().all(|c| c.is_ascii_hexdigit()) && !wanted.image.is_empty() || name == "sha256" {
+            return Err(Denial::reserved(format_args!("the image id {}", wanted.image), "use a name with a tag"));
+        }
+        let is_granted = self.is_granted(GrantKind::Image, |pattern| matches(pattern, &name));
+        let is_same = |other: &ContainerSpec| {
+            repository(&other.image) == name && digest.is_some() && image::digest(other) == digest
+        };
+        let mut own = self.own_specs().map(|spec| spec.task().container());
+        if self.own_specs().any(|spec| is_same(spec.task().container())) {
+            return Ok(ImageSource::Trusted);
+        }
+        let has_digest = |image: &NamedImage| digest.is_some_and(|digest| image.digest == digest || image.id == digest);
+        let is_foreign = self.is_foreign_image(&name)
+            || registry_host(&name).is_some_and(|host| {
+                host == "localhost" || host.parse().is_ok_and(|address| is_of_nodes(self.state, address))
+            });
+        // Under another name, a build would be read, or would stand in for the image of that name.
+        let is_recorded = self.images_named(&name).any(has_digest);
+        let is_renamed = !is_recorded
+            && self.state.image_names().flat_map(|it| it.images()).any(|it| !it.in_registry && has_digest(it));
+        if is_foreign && !is_granted || is_renamed {
+            return Err(missing(self.stack, GrantKind::Image, &name));
+        }
+        let is_built =
+            self.images_named(&name).next().is_some() && self.images_named(&name).all(|image| !image.in_registry);
+        let is_private = || {
+            self.foreign_specs()
+                .flat_map(images)
+                .any(|other| !other.registry_auth.is_empty() && repository(&other.image) == name)
+        };
+        Ok(if digest.is_some() && !is_recorded {
+            ImageSource::Unconfirmed
+        } else if is_granted || own.any(|own| own.image == wanted.image && image::digest(own).is_some()) {
+            ImageSource::Trusted
+        } else if !is_built && is_private() {
+            ImageSource::Unconfirmed
+        } else {
+            ImageSource::Public
+        })
+    }
+
+    /// Whether the images of a name are those of another stack.
+    fn is_foreign_image(&self, name: &str) -> bool {
+        let mut builders =
+            self.images_named(name).map(|image| &image.stack).filter(|stack| !stack.is_empty()).peekable();
+        if builders.peek().is_some() {
+            return builders.any(|stack| stack != self.stack);
+        }
+        !name.contains('/') && self.is_foreign_name(name, SEPARATORS)
+            || self.images_named(name).any(|image| !image.in_registry)
+                && self.is_granted_to_other(GrantKind::Image, |pattern| matches(pattern, name))
+    }
+
+    /// A name decides what all stacks run under it, so a build gets only names that no other stack can mean.
+    fn check_new_image(&self, name: &str) -> Result<(), Denial> {
+        let name = repository(name);
+        let is_own = has_prefix(&name, self.stack, SEPARATORS)
+            && !name.contains('/')
+            && !self.is_foreign_image(&name)
+            && !self.is_granted_to_other(GrantKind::Image, |pattern| matches(pattern, &name))
+            && !self.foreign_specs().flat_map(images).any(|other| repository(&other.image) == name);
+        if is_own || self.is_granted(GrantKind::Image, |pattern| matches(pattern, &name)) {
+            Ok(())
+        } else {
+            Err(missing(self.stack, GrantKind::Image, &name))
+        }
+    }
+
+    fn images_named(&self, name: &str) -> impl Iterator<Item = &NamedImage> {
+        self.state
+            .image_names()
+            .filter(move |known| known.id.rsplit_once(':').is_some_and(|(known, _)| known == name))
+            .flat_map(|known| known.images())
+    }
+}
+
+/// Whether only the node itself reaches what has this address: its own services, and the metadata service of its cloud.
+pub fn is_node_only(address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    address.is_loopback()
+        || address.is_unspecified()
+        || METADATA.contains(&address)
+        || match address {
+            IpAddr::V4(address) => address.is_link_local() || address.octets()[0] == 0,
+            IpAddr::V6(address) => address.is_unicast_link_local(),
+        }
+}
+
+fn is_of_nodes(state: &skep_state::State, address: IpAddr) -> bool {
+    let mut known = state.nodes().flat_map(|node| [&node.description().data_path_address, &node.status().address]);
+    is_node_only(address) || known.any(|text| text.parse() == Ok(address.to_canonical()))
+}
+
+/// The host of an image's registry, without its port. `None`: the default registry.
+pub fn registry_host(image: &str) -> Option<&str> {
+    let (domain, _) = image.split_once('/')?;
+    let host = match domain.strip_prefix('[') {
+        Some(rest) => rest.split(']').next(),
+        None => domain.split(':').next(),
+    };
+    host.filter(|_| domain.contains(['.', ':']) || domain == "localhost" || domain.contains(char::is_uppercase))
+}
+
+/// The name of an image without its tag and digest.
+pub fn repository(image: &str) -> String {
+    let tagged = tagged_name(image.trim());
+    tagged.rsplit_once(':').map_or(tagged.as_str(), |(name, _)| name).to_owned()
+}
+
+fn matches(pattern: &str, name: &str) -> bool {
+    pattern.strip_suffix('*').map_or(pattern == name, |start| name.starts_with(start))
+}
+
+/// The image of a service, and those that it mounts.
+pub(super) fn images(spec: &ServiceSpec) -> Vec<ContainerSpec> {
+    image::all(spec.task().container())
+}

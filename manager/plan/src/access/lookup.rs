@@ -1,0 +1,156 @@
+//! Finds the object that a request names among those that its caller sees. The request then goes on with the object's id.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use skep_common::Hinted;
+use skep_proto::id::{ServiceId, VolumeId, task_container_id};
+use skep_proto::v1::{Annotations, GrantKind, Network, ObjectKind, Task, TaskState};
+
+use super::denial::{Denial, Right};
+use super::owners::{has_prefix, is_granted};
+use super::permit::Permit;
+
+/// The shortest part of an id that identifies a container: lists show that many characters.
+const SHORT_ID: usize = 12;
+
+/// The object of a request.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Resolved {
+    /// Its id; `NODE/ID` for a container.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// Its stack.
+    pub stack: Option<String>,
+}
+
+impl Resolved {
+    fn new(id: &str, annotations: &Annotations) -> Self {
+        Self { id: id.to_owned(), name: annotations.name.clone(), stack: annotations.stack().map(str::to_owned) }
+    }
+}
+
+impl Permit {
+    /// Finds a service, task, network, secret or config for a request that needs `right`.
+    pub fn resolve(&self, kind: ObjectKind, reference: &str, right: Right) -> Result<Resolved, Denial> {
+        let state = &self.state;
+        let found = match kind {
+            ObjectKind::Service => {
+                state.find_service(reference).ok().map(|it| Resolved::new(&it.id, it.spec().annotations()))
+            }
+            ObjectKind::Secret => {
+                state.find_secret(reference).ok().map(|it| Resolved::new(&it.id, it.spec().annotations()))
+            }
+            ObjectKind::Config => {
+                state.find_config(reference).ok().map(|it| Resolved::new(&it.id, it.spec().annotations()))
+            }
+            ObjectKind::Task => {
+                state.find_task(reference).ok().map(|it| Resolved { id: it.id.clone(), ..self.container_of(&it) })
+            }
+            ObjectKind::Network => match state.find_network(reference) {
+                Ok(it) if right == Right::View && self.sees_network(&it) => {
+                    return Ok(Resolved::new(&it.id, it.spec().annotations()));
+                }
+                found => found.ok().map(|it| Resolved::new(&it.id, it.spec().annotations())),
+            },
+            _ => None,
+        };
+        let found = found.filter(|found| self.sees(found.stack.as_deref()));
+        found.ok_or_else(|| self.absent(reference, right, Denial::not_found(kind.word(), reference)))
+    }
+
+    /// Finds the container of a task by its id, or by the task's id or name. For `exec`, a service with one task may stand for it.
+    pub fn resolve_container(&self, reference: &str, right: Right) -> Result<Resolved, Denial> {
+        let is_short = |id: &str| reference.len() >= SHORT_ID && id.starts_with(reference);
+        let is_named =
+            |task: &&Arc<Task>| task.name == reference || is_short(&task.id) || is_short(&task_container_id(task.id()));
+        let is_running_as = |task: &&Arc<Task>| {
+            let rest = task.name.strip_prefix(reference).and_then(|rest| rest.strip_prefix('.'));
+            task.observed() == TaskState::Running
+                && task.desired_state() <= TaskState::Running
+                && rest.is_some_and(|rest| rest == task.id || right == Right::Exec)
+        };
+        let running: Vec<_> = self.tasks().filter(is_running_as).collect();
+        let slots: BTreeSet<_> = running.iter().filter_map(|task| Some(task.name.rsplit_once('.')?.0)).collect();
+        if let (2.., Some(first)) = (slots.len(), slots.first()) {
+            return Err(Denial::Hidden(
+                Hinted::new(
+                    format!("service {reference} has {} running tasks", slots.len()),
+                    format!("name one, such as {first}"),
+                )
+                .to_string(),
+            ));
+        }
+        let task =
+            self.tasks().find(is_named).or_else(|| running.into_iter().max_by_key(|task| task.meta().created_ns));
+        let task = task
+            .ok_or_else(|| self.absent(reference, right, Denial::Hidden(format!("No such container: {reference}"))))?;
+        let found = self.container_of(task);
+        if right == Right::Exec {
+            let (Some(stack), Some(spec)) = (&found.stack, self.state.spec_of(task)) else {
+                return Err(Denial::administration());
+            };
+            self.check_entry(&spec, stack)?;
+        }
+        Ok(found)
+    }
+
+    /// The ids of the containers of the tasks that the caller sees.
+    pub fn container_ids(&self) -> BTreeSet<String> {
+        self.tasks().map(|task| task_container_id(task.id())).collect()
+    }
+
+    /// Whether the caller sees the service with this id.
+    pub fn sees_service(&self, id: &str) -> bool {
+        self.sees(self.stack_of(ServiceId::new(id)).as_deref())
+    }
+
+    /// Whether the caller sees a volume. `label`: the stack in its labels.
+    pub fn sees_volume(&self, name: &str, label: Option<&str>) -> bool {
+        let record = self.state.volume(VolumeId::new(name));
+        self.sees(record.as_ref().map(|volume| volume.stack.as_str()).or(label))
+    }
+
+    /// Services with ports have addresses on the ingress network, so all callers see it.
+    pub(super) fn sees_network(&self, network: &Network) -> bool {
+        network.spec().ingress
+            || self.sees(network.spec().annotations().stack())
+            || self
+                .rights
+                .stacks
+                .iter()
+                .any(|stack| is_granted(&self.state, stack, GrantKind::Network, |name| name == network.name()))
+    }
+
+    /// The refusal for an object that is missing or hidden. It depends on the request alone. Clients that read expect "not found".
+    fn absent(&self, reference: &str, right: Right, not_found: Denial) -> Denial {
+        let may_be_own =
+            self.rights.all_stacks || self.rights.stacks.iter().any(|stack| has_prefix(reference, stack, "_"));
+        if right == Right::View || may_be_own {
+            not_found
+        } else {
+            Denial::lacks(right, &format!(" for the stack of {reference:.100}"))
+        }
+    }
+
+    pub(super) fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
+        let services = self
+            .state
+            .services()
+            .filter(|it| it.attached_container().is_none() && self.sees(it.spec().annotations().stack()));
+        services.flat_map(|service| self.state.tasks_of_service(service.id())).filter(|task| !task.node_id.is_empty())
+    }
+
+    fn container_of(&self, task: &Task) -> Resolved {
+        Resolved {
+            id: format!("{}/{}", task.node_id, task_container_id(task.id())),
+            name: task.name.clone(),
+            stack: self.stack_of(task.service_id()),
+        }
+    }
+
+    fn stack_of(&self, id: &ServiceId) -> Option<String> {
+        self.state.service(id)?.spec().annotations().stack().map(str::to_owned)
+    }
+}

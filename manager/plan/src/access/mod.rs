@@ -1,0 +1,24 @@
+//! Decides what a caller with limited rights may see and change: the holder of a token, or a task with a socket.
+//!
+//! A [`Permit`] joins the rights with a state. The Engine API uses it to resolve the object of a request. The cluster API passes each
+//! answer through [`Visible`], and each command through [`Permit::check_actions`]. The steps of a stack's deployment are checked when
+//! they are taken. Everything that these functions do not list is refused.
+
+mod actions;
+pub mod audit;
+mod claims;
+mod denial;
+mod fields;
+pub mod grants;
+mod images;
+mod lookup;
+mod owners;
+mod permit;
+pub mod tokens;
+mod visible;
+
+pub use denial::{Denial, Right};
+pub use images::{ImageSource, is_node_only, registry_host, repository};
+pub use lookup::Resolved;
+pub use permit::{Permit, is_unlimited};
+pub use visible::{HIDDEN, Visible, hide_variable};

@@ -1,0 +1,93 @@
+//! To which stack a name belongs, and what the other stacks use.
+//!
+//! An object belongs to the stack in its label. A name without an object belongs to the stack with the longest name that it begins with:
+//! `shop_db_data` to `shop_db` if that stack is known, and otherwise to `shop`.
+
+use std::collections::BTreeSet;
+
+use skep_proto::id::StackGrantsId;
+use skep_proto::v1::{GrantKind, ServiceSpec, UpdateState};
+use skep_state::State;
+
+/// One stack's view of the others.
+pub(super) struct Owners<'a> {
+    pub(super) state: &'a State,
+    pub(super) stack: &'a str,
+    /// The other stacks that have objects, tokens or grants.
+    others: BTreeSet<&'a str>,
+}
+
+impl<'a> Owners<'a> {
+    pub(super) fn new(state: &'a State, stack: &'a str) -> Self {
+        let services = state
+            .services()
+            .filter(|it| it.attached_container().is_none())
+            .filter_map(|it| it.spec().annotations().stack());
+        let networks = state.networks().filter_map(|it| it.spec().annotations().stack());
+        let tokens = state.access_tokens().flat_map(|token| &token.rights().stacks);
+        let records = state
+            .stacks()
+            .map(|it| &it.id)
+            .chain(state.all_stack_grants().map(|it| &it.id))
+            .chain(state.volumes().map(|it| &it.stack));
+        let known = services.chain(networks).chain(tokens.chain(records).map(String::as_str));
+        Self { state, stack, others: known.filter(|other| !other.is_empty() && *other != stack).collect() }
+    }
+
+    /// Whether the stack may give this name to a new object.
+    pub(super) fn is_own_name(&self, name: &str) -> bool {
+        has_prefix(name, self.stack, "_") && !self.is_foreign_name(name, "_")
+    }
+
+    /// Whether a name belongs to another stack. `separators`: the characters that may follow the stack's name.
+    pub(super) fn is_foreign_name(&self, name: &str, separators: &str) -> bool {
+        let own_length = if has_prefix(name, self.stack, separators) { self.stack.len() } else { 0 };
+        self.others.iter().any(|other| other.len() >= own_length && has_prefix(name, other, separators))
+    }
+
+    /// Whether the stack has a grant whose value `matches`.
+    pub(super) fn is_granted(&self, kind: GrantKind, matches: impl Fn(&str) -> bool) -> bool {
+        is_granted(self.state, self.stack, kind, matches)
+    }
+
+    /// Whether another stack has such a grant.
+    pub(super) fn is_granted_to_other(&self, kind: GrantKind, matches: impl Fn(&str) -> bool) -> bool {
+        self.others.iter().any(|other| is_granted(self.state, other, kind, &matches))
+    }
+
+    /// The specifications of the stack's services.
+    pub(super) fn own_specs(&self) -> impl Iterator<Item = &'a ServiceSpec> {
+        self.state
+            .services()
+            .map(|service| service.spec())
+            .filter(|spec| spec.annotations().stack() == Some(self.stack))
+    }
+
+    /// The specifications that other services have, or may get without a further request.
+    pub(super) fn foreign_specs(&self) -> impl Iterator<Item = &'a ServiceSpec> {
+        let of_services = self.state.services().flat_map(|service| {
+            let may_return = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused);
+            service.spec.iter().chain(service.previous_spec.as_ref().filter(|_| may_return))
+        });
+        let deploying: BTreeSet<&String> =
+            self.state.stacks().filter(|it| it.deploying().is_some()).map(|it| &it.id).collect();
+        let revisions = self.state.stack_revisions().filter(move |part| deploying.contains(&part.stack));
+        of_services
+            .chain(revisions.flat_map(|part| &part.services).map(|it| it.spec()))
+            .filter(|spec| spec.annotations().stack() != Some(self.stack))
+    }
+}
+
+/// Whether a stack has a grant whose value `matches`.
+pub(super) fn is_granted(state: &State, stack: &str, kind: GrantKind, matches: impl Fn(&str) -> bool) -> bool {
+    state
+        .stack_grants(StackGrantsId::new(stack))
+        .is_some_and(|of_stack| of_stack.grants.iter().any(|it| it.kind() == kind && matches(&it.value)))
+}
+
+/// Whether a name begins with that of a stack and a separator. Case is ignored, as in DNS and in the names of images.
+pub(super) fn has_prefix(name: &str, stack: &str, separators: &str) -> bool {
+    name.split_at_checked(stack.len()).is_some_and(|(start, rest)| {
+        start.eq_ignore_ascii_case(stack) && rest.starts_with(|next| separators.contains(next))
+    })
+}

@@ -1,0 +1,15 @@
+//! Host names of services: which service an address leads to, which nodes run a router, and where certificates come from.
+//!
+//! The labels of services are the only source of routes. One table is derived from them for assignments, for the orders of
+//! certificates ([`certificates`]), and for what users see ([`report`]).
+
+pub(crate) mod assignments;
+pub mod certificates;
+pub(crate) mod claims;
+pub mod report;
+mod secrets;
+pub mod settings;
+mod table;
+
+pub use table::acknowledgements;
+pub(crate) use table::{routers, runs_router};

@@ -1,0 +1,99 @@
+//! The routes of a cluster, and the nodes that serve them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_common::labels::{HostName, HttpAddress, HttpSettings};
+use skep_proto::v1::{Node, NodeState, Service};
+use skep_state::State;
+
+use super::settings;
+use crate::cluster::wire_version::{ROUTES_AND_TOKENS, has_routes_and_tokens};
+use crate::nodes::node_state;
+use crate::round::inputs::Inputs;
+
+/// A service that routers connect to.
+#[derive(Debug, Clone)]
+pub(crate) struct RoutedService {
+    pub(crate) service: Arc<Service>,
+    pub(crate) http: Arc<HttpSettings>,
+}
+
+/// Where the certificate of a host name comes from. If the services of a name disagree, the later variant counts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Signer {
+    Nobody,
+    LocalCa,
+    Acme,
+    /// A user has stored it in the secret with this name.
+    Secret(String),
+}
+
+impl Signer {
+    pub(super) fn of(http: &HttpSettings, host: &HostName) -> Self {
+        match &http.certificate {
+            _ if !http.tls => Self::Nobody,
+            Some(secret) => Self::Secret(secret.clone()),
+            None if host.is_local() => Self::LocalCa,
+            None => Self::Acme,
+        }
+    }
+}
+
+/// The routes of a cluster.
+#[derive(Debug, Default)]
+pub(crate) struct RouteTable {
+    /// By name.
+    pub(crate) services: BTreeMap<String, RoutedService>,
+    /// The service to which each address leads.
+    pub(super) owners: BTreeMap<HttpAddress, RoutedService>,
+    pub(super) hosts: BTreeMap<HostName, Signer>,
+}
+
+impl RouteTable {
+    /// Derives the table. While a deployment passes an address to another service, both claim it, and the older one keeps it.
+    pub(crate) fn of(state: &State) -> Self {
+        let live = state.services().filter(|service| !service.removing && has_routes_and_tokens(state));
+        let routed = |service: &Arc<Service>| {
+            Some(RoutedService { http: state.settings(service).http.clone()?, service: Arc::clone(service) })
+        };
+        let mut oldest_first: Vec<RoutedService> = live.filter_map(routed).collect();
+        oldest_first.sort_by_key(|routed| routed.service.meta().created_ns);
+        let mut table = Self::default();
+        for routed in oldest_first {
+            for address in routed.http.addresses() {
+                let signer = table.hosts.entry(address.host.clone()).or_insert(Signer::Nobody);
+                *signer = Signer::of(&routed.http, &address.host).max(signer.clone());
+                table.owners.entry(address).or_insert_with(|| routed.clone());
+            }
+            table.services.insert(routed.service.name().to_owned(), routed);
+        }
+        table
+    }
+
+    /// Whether no service has a host name, so that no router runs.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.owners.is_empty()
+    }
+
+    /// The other service to which an address of this one leads.
+    pub(super) fn rival(&self, address: &HttpAddress, own: &Service) -> Option<&Service> {
+        self.owners.get(address).map(|owner| &*owner.service).filter(|owner| owner.id != own.id)
+    }
+}
+
+/// Whether a node runs a router while there are routes.
+pub(crate) fn runs_router(state: &State, node: &Node) -> bool {
+    node.description().wire_version >= ROUTES_AND_TOKENS
+        && node.spec().wants_router().unwrap_or_else(|| !settings::stored(state).settings().labelled_nodes_only)
+}
+
+/// The ready nodes that run a router while there are routes.
+pub(crate) fn routers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
+    state.nodes().filter(|node| node_state(node) == NodeState::Ready && runs_router(state, node))
+}
+
+/// The ready nodes with a router, each with the log index that it has applied.
+pub fn acknowledgements<'a>(state: &'a State, inputs: &Inputs) -> impl Iterator<Item = (&'a Node, u64)> {
+    routers(state).map(|node| (&**node, inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged)))
+}

@@ -1,0 +1,93 @@
+//! Calls for tokens, grants and the audit log, and the checks that all calls of a client with limited rights pass.
+
+use skep_plan::access::{Permit, Visible, audit, grants, tokens};
+use skep_proto::v1::{
+    AccessToken, AccessTokens, Action, AuditEntries, ChangeGrantsRequest, Empty, GetRequest, ListGrantsResponse, Rights,
+};
+use tokio::sync::MutexGuard;
+use tonic::Status;
+
+use super::{CALL_DEADLINE, Call, Control, errors};
+use crate::store;
+
+impl Control {
+    /// The part of an answer that a caller may see.
+    pub(super) fn visible<T: Visible>(&self, rights: Option<&Rights>, answer: T) -> Result<T, Status> {
+        let Some(rights) = rights else { return Ok(answer) };
+        answer
+            .visible(&Permit::new(&self.store.view().state, rights))
+            .ok_or_else(|| Status::not_found(format!("{} not found", T::KIND)))
+    }
+
+    /// Checks the command of a call. Keep the result until the command is applied.
+    pub(super) async fn check_rights(
+        &self,
+        call: &Call,
+        actions: &[Action],
+    ) -> Result<Option<MutexGuard<'_, ()>>, Status> {
+        let Some(rights) = &call.rights else { return Ok(None) };
+        let checking = self.checking_rights.lock().await;
+        Permit::new(&self.store.view().state, rights).check_actions(actions).map_err(errors::denied)?;
+        Ok(Some(checking))
+    }
+}
+
+impl Call {
+    /// `None`: the caller has no limits.
+    pub(super) fn permit(&self) -> Option<Permit> {
+        self.rights.as_ref().map(|rights| Permit::new(&self.view.state, rights))
+    }
+}
+
+/// Stores a token. The manager that the client has asked has made its text, and sends only the digest.
+pub(super) async fn create_token(control: &Control, call: &Call, token: AccessToken) -> Result<Empty, Status> {
+    let _changing = control.changing_tokens.lock().await;
+    let action = tokens::create(&control.store.view().state, AccessToken { author: call.author.clone(), ..token });
+    control.change(call, vec![action.map_err(errors::access)?], Empty {}).await
+}
+
+/// Removes a token. Each manager then closes its connections.
+pub(super) async fn revoke_token(control: &Control, call: &Call, request: GetRequest) -> Result<Empty, Status> {
+    let _changing = control.changing_tokens.lock().await;
+    let actions = tokens::revoke(&control.store.view().state, &request.reference, call.permit().as_ref());
+    control.change(call, actions.map_err(errors::access)?, Empty {}).await
+}
+
+/// All tokens by name, without their digests.
+pub(super) async fn list_tokens(control: &Control, _: Empty) -> Result<AccessTokens, Status> {
+    let state = control.current().await?.state;
+    let mut tokens: Vec<_> = state
+        .access_tokens()
+        .map(|token| AccessToken { id: String::new(), parent_id: String::new(), ..token.as_ref().clone() })
+        .collect();
+    tokens.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(AccessTokens { tokens })
+}
+
+/// The grants of all stacks.
+pub(super) async fn list_grants(control: &Control, _: Empty) -> Result<ListGrantsResponse, Status> {
+    Ok(ListGrantsResponse {
+        stacks: control.current().await?.state.all_stack_grants().map(|it| it.as_ref().clone()).collect(),
+    })
+}
+
+/// Adds and removes grants of a stack.
+pub(super) async fn change_grants(
+    control: &Control,
+    call: &Call,
+    request: ChangeGrantsRequest,
+) -> Result<Empty, Status> {
+    control.change_current(call, |state| Ok((grants::change(state, &request).map_err(errors::access)?, Empty {}))).await
+}
+
+/// Stores entries. Another call may remove the same old ones, so refused actions are skipped.
+pub(super) async fn append_audit(control: &Control, request: AuditEntries) -> Result<Empty, Status> {
+    let actions = audit::append(&control.store.view().state, request.entries);
+    store::propose_plan(&control.raft, super::now(), actions, CALL_DEADLINE).await.map_err(errors::store)?;
+    Ok(Empty {})
+}
+
+/// The whole audit log.
+pub(super) async fn list_audit(control: &Control, _: Empty) -> Result<AuditEntries, Status> {
+    Ok(AuditEntries { entries: control.current().await?.state.audit_entries().map(|it| it.as_ref().clone()).collect() })
+}

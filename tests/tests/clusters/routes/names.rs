@@ -1,0 +1,136 @@
+//! From the labels of a stack to the responses of all nodes.
+
+use anyhow::{Context, Result, ensure};
+use skep_lab::layout::OUTSIDE;
+use skep_tests::{Cluster, eventually};
+
+use super::{Visitor, refused, skep};
+
+/// The user `ann` with the password `secret`.
+const USERS: &str = "ann:$2b$04$HMi7D2iiatVnIx6eJSFycuH2R2bl5r6AoUb31RWfWGowR53S4wLTe\n";
+
+const STACK: &str = r#"
+x-quick: &quick {update_config: {order: start-first, monitor: 1s}}
+services:
+  FRONT:
+    image: whoami
+    hostname: FRONT
+    deploy: {<<: *quick, labels: {skep.http: shop.test, skep.http.redirect: www.shop.test, skep.http.max-body: "9"}}
+  api:
+    image: whoami
+    command: [--port, "8000"]
+    deploy:
+      <<: *quick
+      placement: {constraints: [node.hostname==n1]}
+      labels: {skep.http: shop.test/api, skep.http.port: "8000", skep.http.strip-prefix: "true", skep.http.basic-auth: shop_users}
+  own:
+    image: whoami
+    deploy:
+      <<: *quick
+      labels: {skep.http: "*.example.com", skep.http.certificate: shop_tls, skep.http.forward-auth: shop_api/health}
+  office:
+    image: whoami
+    deploy: {<<: *quick, labels: {skep.http: office, skep.http.tls: "false", skep.allow-from: 203.0.113.0/24}}
+secrets: {users: {file: users}, tls: {file: tls.pem}}
+"#;
+
+#[test]
+fn a_stack_answers_at_its_names_on_all_nodes() -> Result<()> {
+    let cluster = Cluster::up("routes", 2, 1)?;
+    let visitor = Visitor::new(&cluster)?;
+    visitor.self_sign("own", "DNS:*.example.com", "rsa:2048")?;
+    visitor.write("tls.pem", &(visitor.read("own.crt")? + &visitor.read("own.key")?))?;
+    visitor.write("users", USERS)?;
+    let deploy = |front: &str| {
+        let file = visitor.write("compose.yml", &STACK.replace("FRONT", front))?;
+        skep(&cluster, "n1", &format!("stack deploy --prune --yes -c {file} shop"))
+    };
+    let said = deploy("web")?;
+    ensure!(said.lines().last() == Some("https://shop.test/api"), "{said}");
+    visitor.trust(&skep(&cluster, "n1", "route ca")?)?;
+    responses(&visitor, &cluster.lab.address(OUTSIDE)?)?;
+    refusals(&cluster, &visitor)?;
+    other_containers_cannot_bypass_the_router(&cluster, &visitor)?;
+
+    // The name passes to another service.
+    visitor.under_load("shop.test", 0, || deploy("front").map(drop))?;
+    visitor.expect("n2", "https://shop.test", 200, "hostname: front")?;
+    // The task would be killed during this request if it got its signal before the end.
+    std::thread::scope(|scope| {
+        let slow = scope.spawn(|| visitor.expect("n2", "https://shop.test/slow?ms=9000", 200, "hostname: front"));
+        skep(&cluster, "n1", "service update --force shop_front")?;
+        slow.join().ok().context("the client has panicked")?
+    })?;
+
+    let is_closed = |node| {
+        let said = visitor.curl(node, "https://shop.test")?;
+        ensure!(said.starts_with("curl: (7)"), "{said}");
+        Ok(())
+    };
+    skep(&cluster, "n1", "node update --label-add skep.router=false n2")?;
+    eventually("n2 has no router", || is_closed("n2"))?;
+    skep(&cluster, "n1", "service scale --detach shop_front=0")?;
+    eventually("503", || visitor.expect("n1", "https://shop.test", 503, ""))?;
+    skep(&cluster, "n1", "stack rm shop")?;
+    eventually("no router without a name", || is_closed("n1"))?;
+
+    skep(&cluster, "n1", "run --detach --publish 443:80 whoami")?;
+    refused(
+        &cluster,
+        "n1",
+        "service create --name late --label skep.http=late.test whoami",
+        "port 443 is published by",
+    )?;
+    cluster.down()
+}
+
+/// No wait: the deployment has said that they work.
+fn responses(visitor: &Visitor<'_>, client: &str) -> Result<()> {
+    for (words, status, text) in [
+        ("-H X-Forwarded-For:1.2.3.4 https://shop.test", 200, format!("x-forwarded-for: {client}\n").as_str()),
+        ("http://shop.test/a?b", 308, "location: https://shop.test/a?b"),
+        ("https://www.shop.test/a", 308, "location: https://shop.test/a"),
+        ("--http1.1 -d 0123456789 https://shop.test", 413, ""),
+        ("https://shop.test/api/", 401, "www-authenticate"),
+        ("-u ann:secret https://shop.test/api/", 200, "get / http"),
+        ("https://any.example.com", 200, "host: any.example.com"),
+        ("-H X-Forwarded-For:203.0.113.1 http://office", 403, ""),
+        ("-k https://other.test", 404, ""),
+    ] {
+        ["n1", "n2"].iter().try_for_each(|node| visitor.expect(node, words, status, text))?;
+    }
+    Ok(())
+}
+
+fn refusals(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
+    for (flags, text) in [
+        ("--label skep.http=SHOP.test/api/", "already leads to service shop_api"),
+        ("--label skep.http=www.shop.test", "already leads to service shop_web"),
+        ("--publish 443:80", "routers listen there"),
+        ("--label skep.http=*.example.org", "can't get a certificate"),
+        ("--label skep.http=a.test --label skep.http.certificate=shop_tls", "not valid for a.test"),
+        ("--label skep.http=a.test --label skep.http.basic-auth=shop_tls", "htpasswd"),
+        ("--label skep.http=a.test --network host", "network host"),
+    ] {
+        refused(cluster, "n1", &format!("service create --detach --name x {flags} whoami"), text)?;
+    }
+    visitor.self_sign("other", "DNS:*.example.com", "ec -pkeyopt ec_paramgen_curve:P-256")?;
+    let mixed = visitor.write("mixed.pem", &(visitor.read("other.crt")? + &visitor.read("own.key")?))?;
+    refused(cluster, "n1", &format!("secret update shop_tls {mixed}"), "does not belong")?;
+    refused(cluster, "n1", "secret rm shop_users", "in use")
+}
+
+fn other_containers_cannot_bypass_the_router(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
+    let page = visitor.curl("n1", "https://shop.test")?;
+    let caller = skep(cluster, "n1", "ps --quiet --filter name=shop_api")?;
+    // Both are on the network of their stack, too.
+    for (subnet, is_open) in [("10.0.1.", true), ("10.0.0.", false)] {
+        let mut addresses = page.lines().filter_map(|line| line.strip_prefix("IP: "));
+        let address = addresses.find(|address| address.starts_with(subnet)).with_context(|| page.clone())?;
+        let timeout = if is_open { "30s" } else { "1s" };
+        let said =
+            skep(cluster, "n1", &format!("exec {} /whoami get http://{address}/ --timeout {timeout}", caller.trim()));
+        ensure!(said.is_ok() == is_open, "{address}: {said:?}");
+    }
+    Ok(())
+}

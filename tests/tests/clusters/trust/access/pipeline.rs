@@ -1,0 +1,180 @@
+//! A pipeline outside of the swarm deploys one stack, through the TLS port of a manager that does not lead.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use skep_tests::{Cluster, eventually};
+
+use super::{CONTENT, STACK, admin, body, open, output, project, refused};
+
+struct Pipeline<'a> {
+    cluster: &'a Cluster,
+    token: String,
+    files: tempfile::TempDir,
+}
+
+impl Pipeline<'_> {
+    /// `DIR` in the line stands for the directory of the project.
+    fn command(&self, program: &str, line: &str) -> Result<Command> {
+        let mut command = self.cluster.lab.exec("outside", "timeout")?;
+        command.args(["120", program, "-H", &format!("tcp://{}:2376", self.cluster.lab.address("n3")?)]);
+        command.args(line.replace("DIR", &self.files.path().to_string_lossy()).split(' '));
+        command.env("SKEP_TOKEN", &self.token).env("DOCKER_CONFIG", self.files.path());
+        Ok(command)
+    }
+
+    fn skep(&self, line: &str) -> Result<String> {
+        output(&mut self.command("skep", line)?)
+    }
+
+    fn write(&self, name: &str, text: &str) -> Result<()> {
+        Ok(fs::write(self.files.path().join(name), text)?)
+    }
+
+    fn daily_work(&self) -> Result<()> {
+        self.write(
+            "Dockerfile",
+            "FROM busybox\nRUN --mount=type=cache,target=/cache ls /cache > /seen && touch /cache/file\n",
+        )?;
+        self.write("compose.yaml", &STACK.replace("image: busybox", "build: .").replace("NAME", "bank"))?;
+        admin(self.cluster, &format!("stack deploy -c {}/compose.yaml bank", self.files.path().display()))?;
+        self.cluster.skep("n3", &["build", "--stack", "bank", "-t", "ledger", &self.files.path().to_string_lossy()])?;
+        self.write("compose.yaml", &STACK.replace("image: busybox", "build: .").replace("NAME", "shop"))?;
+        for (line, expected) in [
+            ("stack deploy -c DIR/compose.yaml shop", "revision 1"),
+            ("stack deploy -c DIR/compose.yaml shop", "unchanged"),
+            ("stack history shop", "token:ci@n3"),
+            ("exec shop_web cat /run/secrets/key", CONTENT[0]),
+            ("exec shop_web wc -c /seen", "0 /seen"),
+            ("cp shop_web.1:/file DIR/copy", ""),
+            ("stack logs shop", "shop-output"),
+            ("service ls", "shop_web"),
+            ("service ps shop_web", "n2"),
+            ("volume ls --filter scope=cluster", "shop_data"),
+            ("status shop", "shop"),
+            ("secret create shop_new DIR/content", ""),
+            ("secret update shop_new DIR/Dockerfile", ""),
+            ("secret rm shop_new", ""),
+            ("service update -d --label-add a=b shop_web", ""),
+            ("service rollback -d shop_web", ""),
+            ("service scale -d shop_web=1", ""),
+        ] {
+            let text = self.skep(line).context(line)?;
+            ensure!(text.contains(expected) && !text.contains("bank"), "{line}: {text}");
+        }
+        Ok(())
+    }
+
+    fn attacks(&self) -> Result<()> {
+        for (line, reason) in [
+            ("service update --mount-add type=bind,src=/,dst=/host shop_web", "the bind mount of /"),
+            ("service update --mount-add src=bank_data,dst=/x shop_web", "a grant for volume"),
+            ("service update --image ledger shop_web", "a grant for image"),
+            ("service update --image 0x7f.1:9/x shop_web", "a grant for image"),
+            ("service update --label-add com.docker.stack.namespace=bank shop_web", "for stack bank"),
+            ("exec --privileged shop_web true", "a privileged process"),
+            ("stack rm bank", "for stack bank"),
+            ("build -t busybox DIR", "a grant for image"),
+            ("build --network host -t shop-x DIR", "a network of the node"),
+        ] {
+            refused(self.skep(line), reason).context(line)?;
+        }
+        for (step, reason) in [
+            ("COPY --from=bank-web / /", "a grant for image"),
+            ("RUN --mount=from=ledger,target=/x true", "a grant for image"),
+            ("ADD http://localhost:9/ /x", "metadata service"),
+            ("ADD http://169.254.169.254/ /x", "metadata service"),
+            ("ADD http://localhost:9/a.git /x", "Git repository"),
+        ] {
+            self.write("Dockerfile", &format!("FROM busybox\n{step}\n"))?;
+            refused(self.skep("build -t shop-x DIR"), reason).context(step)?;
+        }
+        // Only the leader knows what a rollback leads to.
+        admin(
+            self.cluster,
+            "service create -d --name shop_agent --replicas 0 --label com.docker.stack.namespace=shop --cap-add SYS_ADMIN busybox",
+        )?;
+        admin(self.cluster, "service update -d --cap-drop SYS_ADMIN shop_agent")?;
+        refused(self.skep("service rollback -d shop_agent"), "access denied: the capability")?;
+        let of_other_swarm = format!("SKEP-1-{}{}", "0".repeat(64), &self.token[71..]);
+        refused(output(self.command("skep", "service ls")?.env("SKEP_TOKEN", of_other_swarm)), "the token was not sent")
+    }
+
+    fn with_docker(&self) -> Result<()> {
+        if Command::new("docker").arg("--version").output().is_err() {
+            println!("UNTESTED: tokens with the docker command, which is not installed");
+            return Ok(());
+        }
+        let docker = |line: &str| output(&mut self.command("docker", &format!("--tlsverify {line}"))?);
+        self.write("ca.pem", &self.skep("info --format {{.Swarm.Cluster.TLSInfo.TrustRoot}}")?)?;
+        refused(docker("service ls"), "needs a token")?;
+        self.write(
+            "config.json",
+            &serde_json::json!({"HttpHeaders": {"Authorization": format!("Bearer {}", self.token)}}).to_string(),
+        )?;
+        self.write(
+            "compose.yaml",
+            &format!("{}networks: {{default: {{name: proxy, external: true}}}}", STACK.replace("NAME", "blog")),
+        )?;
+        admin(self.cluster, "network create -d overlay proxy")?;
+        refused(self.skep("stack deploy -c DIR/compose.yaml blog"), "skep grant add blog --network proxy")?;
+        admin(self.cluster, "grant add blog --network proxy")?;
+        for line in [
+            "stack deploy -c DIR/compose.yaml blog",
+            "stack deploy -c DIR/compose.yaml blog",
+            "stack ps blog",
+            "service scale -d blog_web=0",
+            "service logs shop_web",
+            "exec shop_web.1 true",
+            "info",
+            "stack rm blog",
+        ] {
+            docker(line).context(line)?;
+        }
+        Ok(())
+    }
+
+    fn revocation(&self) -> Result<()> {
+        let mut exec =
+            self.command("skep", "exec shop_web sh -c")?.arg("echo open; sleep 1000").stdout(Stdio::piped()).spawn()?;
+        ensure!(BufReader::new(exec.stdout.as_mut().context("no output")?).read_line(&mut String::new())? > 0);
+        let (status, events) = open(self.cluster, "n2", &self.token, "GET /events", "")?;
+        ensure!(status == 200);
+        admin(self.cluster, "token revoke ci")?;
+        refused(self.skep("service ls"), "revoked")?;
+        body(events)?;
+        eventually("the stream of exec ends", || exec.try_wait()?.context("it is open")).map(drop)
+    }
+}
+
+#[test]
+fn a_pipeline_deploys_its_stack_until_its_token_is_revoked() -> Result<()> {
+    let cluster = Cluster::up("tokens", 3, 3)?;
+    fs::write(cluster.lab.settings("n3"), "hosts = [\"tcp://0.0.0.0:2376\"]\n")?;
+    cluster.lab.restart("n3")?;
+    cluster.load_shell("n1")?;
+    let token = admin(&cluster, "token create ci --role deploy --stack shop,blog --logs --exec --expires 90d")?;
+    let pipeline = Pipeline { cluster: &cluster, token, files: project("")? };
+    pipeline.daily_work()?;
+    pipeline.attacks()?;
+    pipeline.with_docker()?;
+    pipeline.revocation()?;
+
+    let leader = cluster.leader("n1")?;
+    cluster.lab.kill(&leader)?;
+    let format = "{{.Actor}} {{.Request}} {{.Object}} {{.Status}}";
+    let log = eventually("another manager leads", || {
+        cluster.skep(if leader == "n2" { "n3" } else { "n2" }, &["audit", "--format", format])
+    })?;
+    for entry in [
+        "token:ci POST /stacks/{name}/deploy shop 200",
+        "token:ci POST /secrets/create shop_new 201",
+        "token:ci DELETE /stacks/{name} bank 403",
+        "root DELETE /tokens/{name} ci 204",
+    ] {
+        ensure!(log.contains(entry), "{entry} is not in:\n{log}");
+    }
+    cluster.down()
+}
