@@ -40,7 +40,7 @@ use skep_net_plan::{Ipv4Net, Underlay};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    BackupFault, FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription, PortConfig, Role,
+    BackupFault, FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription, PortConfig, Protocol, Role,
     TaskAssignment, TaskStatus, node_fault,
 };
 use tokio::sync::watch;
@@ -378,7 +378,11 @@ impl Worker {
     }
 
     /// The programs and containers that use one of these ports of this node, and the ports' addresses that it does not have.
-    pub async fn port_owners(&self, ports: Vec<PortConfig>) -> FindPortOwnersResponse {
+    pub async fn port_owners(&self, mut ports: Vec<PortConfig>) -> FindPortOwnersResponse {
+        // The managers know whether the router still needs its ports after the change, and for which service.
+        if self.assignments().router().is_some() {
+            ports.retain(|port| port.protocol() != Protocol::Tcp || !router::PORTS.contains(&port.published_port));
+        }
         ports::here(&self.0.engine, ports).await
     }
 
