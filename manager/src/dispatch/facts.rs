@@ -129,7 +129,7 @@ mod tests {
             apply(state, index, actions);
         };
         reported.receive(node, ahead(1));
-        assert!(!is_due(&cluster(WIRE - 1), 0), "a manager would lose them");
+        assert!(!is_due(&cluster(skep_plan::cluster::wire_version::APPLICATIONS - 1), 0), "a manager would lose them");
         let mut state = cluster(WIRE);
         assert_eq!([0, 1, 3].map(|seconds| is_due(&state, seconds)), [true, false, true]);
         assert_eq!(reported.applied_to(state.clone(), UnixTime::EPOCH).all_node_facts().count(), 1);

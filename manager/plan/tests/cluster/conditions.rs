@@ -253,7 +253,7 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "a node is older",
             |w| {
                 w.must(vec![Action::remove(NodeFactsId::new("node0"), 0)]);
-                w.set_wire_versions(WIRE, WIRE - 1);
+                w.set_wire_versions(WIRE, skep_plan::cluster::wire_version::APPLICATIONS - 1);
             },
             &[" mixed-versions", ">node0 not-reported"],
             "1 on host-node0; 2 on host-node1, host-node2",

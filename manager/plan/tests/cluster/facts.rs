@@ -31,7 +31,7 @@ fn known(w: &World, node: &str) -> NodeReport {
 #[test]
 fn facts_are_stored_once_all_managers_know_them_and_end_with_their_node() {
     let mut w = world(1);
-    w.set_wire_versions(WIRE - 1, WIRE);
+    w.set_wire_versions(skep_plan::cluster::wire_version::APPLICATIONS - 1, WIRE);
     assert!(!report_disk(&mut w, "node0", None));
     assert_eq!(known(&w, "node0"), NodeReport::OlderProgram);
     w.set_wire_versions(WIRE, WIRE);
