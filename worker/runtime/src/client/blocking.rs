@@ -358,6 +358,10 @@ impl Inner {
         match fs::rename(&dirs.state, &renamed) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            // The new name may need another block of the parent directory.
+            Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+                skep_tree::remove(&dirs.state).map_err(io_error("remove", &dirs.state))?;
+            }
             Err(error) => return Err(io_error("remove", &dirs.state)(error)),
         }
         for path in [&dirs.run, &renamed] {
