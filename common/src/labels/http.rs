@@ -71,7 +71,7 @@ impl HttpSettings {
             sticky: HTTP_STICKY.read(labels),
             compress: HTTP_COMPRESS.read(labels),
             max_body: HTTP_MAX_BODY.read(labels).map(|size| size.0.unsigned_abs()),
-            // A limit that can't be read admits nobody.
+            // An invalid value becomes an empty list, which refuses all clients.
             allow_from: ALLOW_FROM.text(labels).map(|_| ALLOW_FROM.read(labels).unwrap_or_default().0),
             basic_auth: HTTP_BASIC_AUTH.read(labels),
             forward_auth: HTTP_FORWARD_AUTH.read(labels),

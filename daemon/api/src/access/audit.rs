@@ -137,7 +137,7 @@ impl AuditLog {
 
     fn add(&self, entry: AuditEntry) {
         let mut waiting = self.waiting.lock();
-        // Failed requests cost their senders nothing, so they can't take all the room.
+        // Any client can send requests that fail, so their entries may fill only half of the queue.
         let limit = if (1..400).contains(&entry.status) { MAX_WAITING } else { MAX_WAITING / 2 };
         if waiting.len() >= limit {
             return tracing::warn!(

@@ -177,7 +177,7 @@ impl Gate {
             (Bearer::Malformed, _) => Err("the header Authorization does not have the form \"Bearer SKEP-1-…\""),
             (Bearer::Token(text), _) => Ok(Credential::Token(text.digest().into())),
         };
-        // A valid token passes whatever else comes from its address, so nobody can lock a pipeline out.
+        // The limit does not apply to valid tokens: an attacker at the same address could otherwise block a pipeline.
         let is_known = credential.as_ref().is_ok_and(|it| self.authority.authenticate(it).is_some());
         if !is_known && !self.clients.lock().attempts.allow(connection.origin.source(), Instant::now()) {
             tokio::time::sleep(PENALTY).await;

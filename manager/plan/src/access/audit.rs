@@ -9,7 +9,7 @@ use crate::cluster::wire_version::has_routes_and_tokens;
 
 /// The most entries. They take about 3 MB of each manager's memory.
 pub const MAX_ENTRIES: usize = 5000;
-/// Room is made for this many entries at once, so that most requests need not look at the whole log.
+/// A full log drops this many entries at once, so that most requests do not read the whole log.
 const SLACK: usize = 100;
 
 /// The actions that add entries. Those that the log has already are skipped.

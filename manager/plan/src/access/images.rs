@@ -8,6 +8,7 @@ use skep_proto::image::{self, tagged_name};
 use skep_proto::v1::{ContainerSpec, GrantKind, NamedImage, ServiceSpec};
 
 use super::denial::{Denial, Right};
+use super::fields;
 use super::grants::missing;
 use super::owners::{Owners, has_prefix, is_granted};
 use super::permit::Permit;
@@ -129,6 +130,7 @@ impl Owners<'_> {
         let is_own = has_prefix(&name, self.stack, SEPARATORS)
             && !name.contains('/')
             && !self.is_foreign_image(&name)
+            && !self.is_of_administrator(&name)
             && !self.is_granted_to_other(GrantKind::Image, |pattern| matches(pattern, &name))
             && !self.foreign_specs().flat_map(images).any(|other| repository(&other.image) == name);
         if is_own || self.is_granted(GrantKind::Image, |pattern| matches(pattern, &name)) {
@@ -136,6 +138,17 @@ impl Owners<'_> {
         } else {
             Err(missing(self.stack, GrantKind::Image, &name))
         }
+    }
+
+    /// Whether an administrator has built an image outside of all stacks, or runs it in this stack with more than a token may have. The
+    /// next deployment would give those rights to a new image with that name.
+    fn is_of_administrator(&self, name: &str) -> bool {
+        let revisions = self.state.stack_revisions().filter(|part| part.stack == self.stack);
+        let specs = self.own_specs().chain(revisions.flat_map(|part| &part.services).map(|it| it.spec()));
+        let mut users = specs.filter(|spec| images(spec).iter().any(|used| repository(&used.image) == name));
+        self.images_named(name).any(|image| image.stack.is_empty() && !image.in_registry)
+            || users
+                .any(|spec| fields::service(spec, self.stack).and_then(|()| self.check_contents(spec.task())).is_err())
     }
 
     fn images_named(&self, name: &str) -> impl Iterator<Item = &NamedImage> {

@@ -16,6 +16,7 @@ use super::secrets::{self, OwnCertificate};
 use super::table::{RouteTable, RoutedService, Signer, routers};
 use super::{certificates, claims, settings};
 use crate::nodes::is_lost;
+use crate::progress::serves_with_error;
 
 /// How long a first certificate may take before its absence is a problem.
 pub(crate) const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_mins(2);
@@ -205,7 +206,11 @@ impl<'a> RouteReport<'a> {
 
     fn ready_tasks(&self, service: &Service) -> u64 {
         let tasks = self.state.tasks_of_service(service.id());
-        tasks.filter(|task| task.http_port.is_some() && task.is_ready() && !is_lost(self.state, task)).count() as u64
+        tasks
+            .filter(|task| {
+                task.http_port.is_some() && task.is_ready() && !serves_with_error(task) && !is_lost(self.state, task)
+            })
+            .count() as u64
     }
 
     fn rows(&self, routed: &RoutedService) -> Vec<RouteView> {

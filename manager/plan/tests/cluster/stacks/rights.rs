@@ -228,6 +228,18 @@ fn what_an_administrator_has_deployed_is_not_entered_fed_or_restored() {
 }
 
 #[test]
+fn a_token_does_not_replace_an_image_that_runs_with_more_rights() {
+    for (capabilities, is_allowed) in [(vec![], true), (vec!["ALL".to_owned()], false)] {
+        let mut shop = Shop::new();
+        let mut stack = web(|it| container(it).image = "shop-own".into());
+        container(stack.services[0].spec.as_mut().unwrap()).capability_add = capabilities;
+        shop.deploy(stack);
+        let built = Permit::new(&shop.w.state, &rights()).check_build("", &["shop-own".to_owned()]);
+        assert_eq!(built.is_ok(), is_allowed, "{built:?}");
+    }
+}
+
+#[test]
 fn a_name_that_changes_its_owner_during_a_deployment_is_refused() {
     let mut shop = Shop::new();
     shop.send(&limited(web(|it| container(it).mounts.push(volume("shop_db_data"))))).unwrap();
