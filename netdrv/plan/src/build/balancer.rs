@@ -316,6 +316,9 @@ fn base_chains(balancing: Balancing, network: &Overlay, family: Family) -> Chain
         pre.push(if marks { rules::mark_port(UPLINK) } else { rules::port_front(UPLINK) });
         let forward = vec![rules::accept_replies(BRIDGE, UPLINK), rules::drop_forward(BRIDGE, UPLINK)];
         chains.insert("forward", Chain::base(ChainType::Filter, Hook::Forward, 0, forward));
+        // Tasks trust what a balancer sends them, so it forwards no connection of a container.
+        let guard = own.into_iter().flat_map(|own| rules::probes_only(BRIDGE, own)).collect();
+        chains.insert("guard", Chain::base(ChainType::Filter, Hook::Prerouting, -140, guard));
     }
     let kind = if marks { ChainType::Filter } else { ChainType::Nat };
     chains.insert("pre", Chain::base(kind, Hook::Prerouting, -100, pre));

@@ -7,6 +7,7 @@
 mod balancer;
 mod bridge;
 mod host;
+mod ingress;
 mod ipvs;
 mod planner;
 mod router;

@@ -15,8 +15,8 @@ use imbl::ordmap::DiffItem;
 use skep_nftables::Family;
 
 use super::{
-    Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ipvs, router, sandbox,
-    substitute,
+    Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ingress, ipvs, router,
+    sandbox, substitute,
 };
 use crate::desired::{
     Attachment, BoundPort, Bridge, Callers, Desired, Network, NodePort, Overlay, Protocol, PublishedPort, Sandbox,
@@ -79,15 +79,15 @@ struct AttachedSandbox {
     lease: Option<Ipv4Addr>,
     bound_ports: Vec<BoundPort>,
     callers: Option<Callers>,
-    /// The addresses from which routers connect to it.
-    routers: Option<BTreeSet<Ipv4Addr>>,
+    /// `None`: it is not on the ingress network.
+    balancers: Option<ingress::Balancers>,
 }
 
 impl AttachedSandbox {
     fn is_same(&self, other: &Self) -> bool {
         let sandbox = Arc::ptr_eq(&self.sandbox, &other.sandbox) || self.sandbox == other.sandbox;
         sandbox
-            && self.routers == other.routers
+            && self.balancers == other.balancers
             && (self.lease, &self.bound_ports, &self.callers) == (other.lease, &other.bound_ports, &other.callers)
     }
 
@@ -127,6 +127,7 @@ struct State {
     open_ports: OwnerMap<host::OpenPort, ()>,
     /// Tasks of services with published UDP or SCTP ports. They must reply from their ingress address.
     reply_from_ingress: OwnerMap<String, ()>,
+    balancers: ingress::Balancers,
     slots: Slots,
     names: NameTable,
     namespaces: Namespaces,
@@ -181,6 +182,7 @@ impl State {
             unbound_ports: OwnerMap::default(),
             open_ports: OwnerMap::default(),
             reply_from_ingress: OwnerMap::default(),
+            balancers: Arc::default(),
             slots: Slots::new(),
             namespaces: Namespaces { planned: BTreeMap::new(), edited },
         }
@@ -334,11 +336,12 @@ impl State {
 
     /// Detaches and attaches sandboxes that changed. Returns those whose own namespace must be planned again.
     fn change_sandboxes(&mut self, desired: &Desired, facts: &Facts) -> BTreeSet<String> {
+        self.balancers = ingress::balancers(desired, &self.balancers);
         let attached = |id: &String, lease: Option<Ipv4Addr>| {
             let sandbox = desired.attachments.get(id)?.clone();
             let bound_ports = desired.bound_ports.get(id).cloned().unwrap_or_default();
-            let routers = router::sources(desired, &sandbox);
-            Some(AttachedSandbox { sandbox, lease, bound_ports, routers, callers: desired.callers.get(id).cloned() })
+            let balancers = ingress::has(desired, &sandbox).then(|| Arc::clone(&self.balancers));
+            Some(AttachedSandbox { sandbox, lease, bound_ports, balancers, callers: desired.callers.get(id).cloned() })
         };
         let open: BTreeMap<_, _> =
             facts.sandboxes.iter().map(|(id, lease)| (id.clone(), attached(id, *lease))).collect();
@@ -542,12 +545,12 @@ impl State {
             let reply_from_ingress = self.reply_from_ingress.has(&id);
             let attached = self.sandboxes.get(&id).and_then(Option::as_ref);
             let namespace = attached.map(|attached| {
-                let AttachedSandbox { sandbox, lease, callers, routers, .. } = attached;
+                let AttachedSandbox { sandbox, lease, callers, balancers, .. } = attached;
                 let mut namespace = sandbox::namespace(&self.topology, sandbox, *lease, reply_from_ingress);
                 let host_ports = attached.published_ports().next().is_some();
                 substitute::in_sandbox(&self.topology, sandbox, host_ports, &mut namespace);
-                if let Some(routers) = routers {
-                    router::shield(&self.topology, sandbox, &mut namespace, routers);
+                if let Some(balancers) = balancers {
+                    ingress::shield(&self.topology, sandbox, &mut namespace, balancers);
                 }
                 if let Some(callers) = callers {
                     sandbox::limit_callers(&self.topology, sandbox, &mut namespace, callers);

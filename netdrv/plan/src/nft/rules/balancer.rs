@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use skep_nftables::{Expr, Family, Meta, Numgen, Reg, Rule, Verdict};
 
+use super::sandbox::new_connection;
 use super::{after_address, dnat_to_address, dnat_to_address_and_port, load_proto_port};
 
 /// Name of the map `proto . port -> chain`.
@@ -74,6 +75,14 @@ pub(crate) fn hairpin(link: &str, to: IpAddr) -> Rule {
         .load_destination(family, after_address(family, 0))
         .in_set(HAIRPIN, Reg(0))
         .snat_to(to)
+}
+
+/// New connection from `link` to another address than the balancer's `own`, which other nodes probe: drop.
+pub(crate) fn probes_only(link: &str, own: IpAddr) -> [Rule; 2] {
+    [
+        Rule::tagged(format!("accept-own {own}")).destination_in(own.into()).verdict(Verdict::Accept),
+        new_connection(Rule::tagged(format!("drop-new {link}")).iif_name(link)).verdict(Verdict::Drop),
+    ]
 }
 
 /// From link `from` to link `to` in reply direction: accept.

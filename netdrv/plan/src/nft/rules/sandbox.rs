@@ -11,13 +11,15 @@ use crate::desired::Protocol;
 
 /// Name of the set of addresses that may call the container, or may not.
 pub(crate) const CALLERS: &str = "callers";
+/// Name of the set of the IPv4 addresses of all ingress balancers, also in the IPv6 table.
+pub(crate) const BALANCERS: &str = "balancers";
 
 const DNS: u16 = 53;
 /// Protocol number of ICMPv6, and the type of neighbour advertisements.
 const ICMPV6: u8 = 58;
 const ADVERTISEMENT: u8 = 136;
 /// Every IPv6 link has addresses in this range.
-pub(super) const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
+const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 /// The first two bytes of every endpoint's MAC address.
 const OUI: [u8; 2] = [0x02, 0x42];
 /// Offset of the source address in the Ethernet header.
@@ -30,6 +32,15 @@ pub(crate) fn callers(family: Family, link: &str, only: bool) -> Rule {
     new_connection(Rule::tagged(format!("callers {link} {only}")).iif_name(link))
         .load_source(family, Reg(0))
         .expr(Expr::Lookup { set: CALLERS.into(), key: Reg(0), invert: only })
+        .verdict(Verdict::Drop)
+}
+
+/// New connection from `link`, with a source MAC whose last four bytes are not in set `balancers`: drop. The source address can't
+/// decide that, because a client of a published port may have any.
+pub(crate) fn balancers_only(link: &str) -> Rule {
+    new_connection(Rule::tagged(format!("from-balancers {link}")).iif_name(link))
+        .load_payload(Base::Link, SOURCE_MAC + 2, 4)
+        .not_in_set(BALANCERS, Reg(0))
         .verdict(Verdict::Drop)
 }
 
