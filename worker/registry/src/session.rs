@@ -255,9 +255,11 @@ impl Session {
     /// Gets an access token from the registry's token service.
     async fn token(&self, realm: &str, service: &str) -> Result<String> {
         let mut url = Url::parse(realm).map_err(|_| self.invalid("its token service has no address".to_owned()))?;
-        if url.scheme() != "https" && self.endpoint.verify && !self.credentials.is_empty() {
-            return Err(self
-                .invalid(format!("its token service {realm} has no TLS, so the password would be sent unencrypted")));
+        // Also without a password: a registry could name a service of this node or of its cloud, and would get the answer as the token.
+        if url.scheme() != "https" && self.endpoint.verify {
+            return Err(self.invalid(format!(
+                "its token service {realm} has no TLS; only an insecure registry may have such a one"
+            )));
         }
         let user = &self.credentials;
         let scope = match self.access {
