@@ -43,6 +43,12 @@ pub enum Error {
         /// How the connection has ended.
         source: hyper::Error,
     },
+    /// The answer is not HTTP, which usually means that it is TLS.
+    #[error("{}", Hinted::new(format!("{host} does not answer in plain HTTP"), "if this port has TLS, set SKEP_TOKEN, or give a client certificate"))]
+    NotHttp {
+        /// The node's address as the user wrote it.
+        host: String,
+    },
     /// The connection has ended before the response was complete.
     #[error("the connection closed during the response")]
     Closed(#[source] std::io::Error),

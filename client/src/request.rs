@@ -140,7 +140,10 @@ impl<'a> Request<'a> {
         let request = head.uri(format!("{path}{query}")).body(body?);
         let request = request.map_err(|source| Error::Request { path: path.clone(), source })?;
         let host = client.address.host();
-        let no_response = |source| Error::NoResponse { host: host.to_owned(), source };
+        let no_response = |source: hyper::Error| match host.to_owned() {
+            host if source.is_parse() && host.starts_with("tcp://") => Error::NotHttp { host },
+            host => Error::NoResponse { host, source },
+        };
         let io = TokioIo::new(client.connect().await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(no_response)?;
         // The task ends when the response is complete or the upgraded connection closes.

@@ -221,6 +221,11 @@ pub fn normalize(path: &Path) -> Option<PathBuf> {
     Some(normal)
 }
 
+/// Whether a path stays inside of the volume or image that is mounted: it is relative, and has no `..`.
+pub fn is_subpath(path: &str) -> bool {
+    Path::new(path).components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+}
+
 /// Whether a program can start in this normalized directory: not in /proc or /sys.
 pub fn is_working_dir(dir: &Path) -> bool {
     !dir.starts_with("/proc") && !dir.starts_with("/sys")

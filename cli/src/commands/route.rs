@@ -103,9 +103,13 @@ async fn ls(client: &Client, format: Option<&str>) -> Result<()> {
         .shown_if(routes.iter().any(|route| route.redirects_to.is_some()));
     table.column("NextOrder", "NEXT ORDER", |route| route.certificate.as_ref()?.renews_at.as_ref()).hidden();
     table.print_as(format)?;
+    warn(&routes);
+    Ok(())
+}
+
+fn warn(routes: &[HttpRoute]) {
     let problems: BTreeSet<&String> = routes.iter().flat_map(|route| &route.problems).collect();
     problems.into_iter().for_each(|problem| output::warning(problem));
-    Ok(())
 }
 
 fn issuer(RouteCertificate { source, issuer, .. }: &RouteCertificate) -> String {
@@ -169,6 +173,7 @@ async fn settings(client: &Client, flags: SettingsFlags) -> Result<()> {
     };
     if change != RouteSettings::default() {
         client.routes().update_settings(&change).await?;
+        warn(&client.routes().list().await?);
     }
     let stored = client.routes().settings().await?;
     match &flags.format {

@@ -70,7 +70,7 @@ impl HttpSettings {
             h2c: HTTP_H2C.read(labels),
             sticky: HTTP_STICKY.read(labels),
             compress: HTTP_COMPRESS.read(labels),
-            max_body: HTTP_MAX_BODY.read(labels).map(|size| size.0.unsigned_abs()),
+            max_body: HTTP_MAX_BODY.read(labels).map(|size| size.0.unsigned_abs()).filter(|bytes| *bytes > 0),
             // An invalid value becomes an empty list, which refuses all clients.
             allow_from: ALLOW_FROM.text(labels).map(|_| ALLOW_FROM.read(labels).unwrap_or_default().0),
             basic_auth: HTTP_BASIC_AUTH.read(labels),

@@ -99,7 +99,7 @@ table! {
     HTTP_STICKY: bool = "skep.http.sticky", on [Service], default false, needs HTTP;
     /// Whether responses are compressed for clients that accept it.
     HTTP_COMPRESS: bool = "skep.http.compress", on [Service], default false, needs HTTP;
-    /// The largest body of a request. A larger one gets 413.
+    /// The largest body of a request. A larger one gets 413. 0 means no limit.
     HTTP_MAX_BODY: Option<Size> = "skep.http.max-body", on [Service], needs HTTP;
     /// The full name of a secret with the users that may send requests, as `htpasswd -B` writes them.
     HTTP_BASIC_AUTH: Option<String> = "skep.http.basic-auth", on [Service], needs HTTP;

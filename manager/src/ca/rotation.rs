@@ -133,6 +133,8 @@ fn cross_sign(old: &RootCa, new: &RootCa) -> Result<String, Error> {
     params.serial_number = Some(root::serial()?);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    // Both CAs may have the same name. Without this, OpenSSL takes the certificate for a self-signed one.
+    params.use_authority_key_identifier_extension = true;
     // Always valid (RFC 5280, 4.1.2.5): nodes that refused it because of a wrong clock could never end the rotation.
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);

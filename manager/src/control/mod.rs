@@ -368,7 +368,6 @@ control_calls! {
         forecast_drain(DrainRequest) -> DrainForecast = moves::forecast;
         get_service(GetRequest) -> Service = services::get;
         list_services(ListServicesRequest) -> ListServicesResponse = services::list;
-        get_service_progress(GetRequest) -> ServiceProgress = services::progress;
         get_service_failures(GetRequest) -> ServiceFailures = health::failures;
         get_health(HealthRequest) -> HealthReport = health::get;
         get_task(GetRequest) -> TaskView = tasks::get;
@@ -393,6 +392,8 @@ control_calls! {
         // Only the leader knows which managers are reachable.
         list_nodes(ListNodesRequest) -> ListNodesResponse = nodes::list;
         get_node(GetRequest) -> Node = nodes::get;
+        // Only the leader knows which routers have applied a change.
+        get_service_progress(GetRequest) -> ServiceProgress = services::progress;
         // Entries have ids, so a repetition changes nothing.
         append_audit(AuditEntries) -> Empty = access::append_audit;
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skep_common::Hinted;
 use skep_plan::validate;
 use skep_proto::v1::{
     Action, CreateNetworkRequest, Empty, GetRequest, ListNetworksRequest, ListNetworksResponse, Network, ObjectKind,
@@ -59,6 +60,12 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
             Err(validate::Error::Draining(_)) => {
                 let removing = Network { removing: true, ..network.as_ref().clone() };
                 Ok((vec![Action::put(removing)], Empty {}))
+            }
+            // The users may be services of other stacks.
+            Err(validate::Error::InUse(_)) if call.rights.as_ref().is_some_and(|rights| !rights.all_stacks) => {
+                let why =
+                    Hinted::new(format!("network {} is in use", network.name()), "remove or change what uses it first");
+                Err(errors::invalid(validate::Error::InUse(why.into())))
             }
             Err(error) => Err(errors::invalid(error)),
         }

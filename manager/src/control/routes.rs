@@ -6,7 +6,7 @@ use skep_proto::v1::{Action, Empty, GetRequest, ListRoutesResponse, RoutingView,
 use skep_state::State;
 use tonic::Status;
 
-use super::{Call, Control};
+use super::{Call, Control, errors};
 
 /// All routes.
 pub(super) async fn list(control: &Control, _: Empty) -> Result<ListRoutesResponse, Status> {
@@ -33,6 +33,8 @@ pub(super) async fn update_settings(
 
 /// Makes the certificate of a name due. The leader's loop orders it.
 pub(super) async fn renew(control: &Control, call: &Call, request: GetRequest) -> Result<Empty, Status> {
+    // First, because the other errors tell something about the name.
+    call.permit().iter().try_for_each(|permit| permit.check_renewal(&request.reference)).map_err(errors::denied)?;
     let plan =
         |state: &State| match certificates::request_renewal(state, &request.reference, control.clocks.now().into()) {
             Ok(action) => Ok((vec![action], Empty {})),

@@ -1,5 +1,7 @@
 //! Calls for services. They change only the service; the leader's plans then change its tasks.
 
+use std::time::Instant;
+
 use skep_plan::conditions::{TaskCounts, count_tasks};
 use skep_plan::validate;
 use skep_proto::id::ServiceId;
@@ -78,7 +80,7 @@ fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
     let waits = found.refusals.into_iter().map(|refusal| format!("the tasks wait: {}", refusal.text));
     let of_data = waits.chain(found.warnings.into_iter().map(|warning| warning.text));
     let of_data = of_data.map(|text| format!("TaskTemplate.ContainerSpec.Mounts: {text}"));
-    validate::warnings(spec).into_iter().chain(of_data).collect()
+    validate::warnings(spec).into_iter().chain(validate::route_warnings(state, spec)).chain(of_data).collect()
 }
 
 /// Lets an earlier specification use the current version of secrets and configs whose former version was removed. Returns a warning for
@@ -162,7 +164,8 @@ pub(super) async fn progress(control: &Control, request: GetRequest) -> Result<S
     let view = control.current().await?;
     let service = find(&view.state, &request.reference)?;
     let mut progress = skep_plan::progress::of(&view.state, &service);
-    skep_plan::routing::report::add_to_progress(&view.state, &service, control.clocks.now().into(), &mut progress);
+    let (inputs, now) = (control.liveness.inputs(Instant::now()), control.clocks.now().into());
+    skep_plan::routing::report::add_to_progress(&view.state, &service, &inputs, now, &mut progress);
     Ok(progress)
 }
 

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use skep_plan::routing::AppliedRoutes;
 use skep_plan::stack::{self, RoundTimes, StackRound};
 use skep_proto::time::UnixTime;
 
@@ -54,12 +55,11 @@ async fn advance(control: &Control, led_for: Duration) -> Result<Option<Duration
         }
         let now = UnixTime::from(control.clocks.now());
         let reported_until = skep_plan::nodes::reported_until(state.nodes(), &inputs, now);
-        let applied = skep_plan::routing::acknowledgements(&state, &inputs).map(|(_, index)| index).min();
         let times = RoundTimes {
             now,
             elected_at: now - led_for,
             reported_until,
-            applied_by_routers: applied.unwrap_or(u64::MAX),
+            applied_by_routers: AppliedRoutes::of(&state, &inputs),
         };
         let plan = move || stack::plan(&state, times, &mut skep_proto::id::new);
         let StackRound { commands, next_wake, continues } = match tokio::task::spawn_blocking(plan).await {

@@ -5,7 +5,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use skep_client::Client;
 use skep_model::access::{GrantChange, GrantSet};
 
-use crate::ui::output::line;
+use crate::ui::output::{line, warning};
 use crate::ui::table::Table;
 
 /// Let the tokens of a stack use shared networks, ports and names
@@ -59,6 +59,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Ls { format } => return ls(client, format.as_deref()).await,
     }
     client.access().change_grants(&stack, &change).await?;
+    if change.remove != GrantSet::default() {
+        warning(&format!("the services of stack {stack} keep what they have now, until they are changed or removed"));
+    }
     line(stack)
 }
 

@@ -1,19 +1,23 @@
 //! Checks what a limited caller names before this node contacts a registry, a server or other nodes for it.
 
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use http::HeaderMap;
 use skep_common::Hinted;
 use skep_plan::access::{Denial, ImageSource, Permit, grants, registry_host};
-use skep_proto::v1::{GrantKind, ServiceSpec};
+use skep_proto::v1::{GrantKind, Mount, MountType, PortConfig, ServiceSpec};
 
 use crate::facilities::ImageResolver;
 use crate::{ApiError, Swarm};
 
 /// How long the look-up of a name may take: two attempts of the system's resolver.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// How often the nodes are asked about a port. A busy one may miss the short deadline of a survey.
+const SURVEY_ATTEMPTS: usize = 10;
+const SURVEY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Completes and checks the specification in a request.
 pub(crate) async fn service(
@@ -35,7 +39,21 @@ pub(crate) async fn service(
         )
         .await?;
     }
+    // Nodes find these by their names, so a name without an image would get one that another stack builds later.
+    let mounted = spec.task().container().mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
+    for Mount { source, .. } in mounted {
+        resolver.digest(source, auth).await.map_err(|why| not_found(source, &why))?;
+    }
     Ok(())
+}
+
+/// The refusal of an image that neither the swarm nor its registry has.
+pub(crate) fn not_found(image: &str, why: &ApiError) -> ApiError {
+    let why = why.message.lines().next().unwrap_or_default();
+    ApiError::bad_request(Hinted::new(
+        format!("image {image} was not found, and a token can only name one that exists: {why}"),
+        "build or push it first; for a private registry, log in and use --with-registry-auth",
+    ))
 }
 
 /// Checks an image for a stack. `confirm` asks its registry with the caller's credentials, if that is needed.
@@ -66,6 +84,32 @@ pub(crate) async fn image(
         .into());
     }
     Ok(())
+}
+
+/// Refuses new ports of the routing mesh unless all ready nodes say that no program has them, not even on the loopback address. The
+/// service would get the requests to a node's own database or registry.
+pub(crate) async fn ports(swarm: &Swarm, stack: &str, new: &[PortConfig]) -> Result<(), ApiError> {
+    let Some(permit) = swarm.caller.permit() else { return Ok(()) };
+    let with_loopback = |port: &PortConfig| {
+        [Vec::new(), vec![Ipv4Addr::LOCALHOST.to_string()]].map(|host_ips| PortConfig { host_ips, ..port.clone() })
+    };
+    let asked: Vec<_> =
+        new.iter().filter(|port| !permit.is_port_granted(stack, port.published_port)).flat_map(with_loopback).collect();
+    let Some(first) = asked.first().map(|port| port.published_port) else { return Ok(()) };
+    let mut silent_node = String::new();
+    for _ in 0..SURVEY_ATTEMPTS {
+        let survey = swarm.cluster.survey_ports(asked.clone()).await;
+        if let Some((port, _)) = survey.owner {
+            return Err(grants::missing(stack, GrantKind::Port, &port.to_string()).into());
+        }
+        let Some(node) = survey.silent_node else { return Ok(()) };
+        silent_node = node;
+        tokio::time::sleep(SURVEY_PAUSE).await;
+    }
+    Err(ApiError::unavailable(Hinted::new(
+        format!("node {silent_node} does not say whether port {first} is free"),
+        format!("try again, or ask an administrator for: skep grant add {stack} --port {first}"),
+    )))
 }
 
 /// Checks an image for a request that names no stack.

@@ -1,6 +1,6 @@
 //! Records the requests to a manager that change something, enter a container, or are refused.
 //!
-//! An entry has the route and the name of the object. It has nothing else of the query or the body, which may have secrets.
+//! An entry has the route and the name of the object. It has no other value of the query or the body, which may have secrets.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use skep_common::text;
-use skep_plan::access::Right;
-use skep_proto::v1::{AuditEntries, AuditEntry, Rights};
+use skep_plan::access::{Permit, Right};
+use skep_proto::v1::{AuditEntries, AuditEntry, ObjectKind, Rights};
 use tokio::sync::Notify;
 
 use super::limited::resolve;
@@ -76,19 +76,32 @@ impl AuditLog {
                 }
                 Some(_) => !request.method().is_safe(),
             };
+        // A rollback of a service has the route of an update.
+        let variant = if parameter(request.uri(), "rollback").is_some_and(|to| !["", "none"].contains(&to.as_str())) {
+            "?rollback"
+        } else {
+            ""
+        };
         let entry = AuditEntry {
             at_ns: clock::now_ns(),
             source: origin.source(),
             request: target.map_or_else(
                 || "unknown route".to_owned(),
-                |target| format!("{:.10} {}", request.method().as_str(), target.route.path),
+                |target| format!("{:.10} {}{variant}", request.method().as_str(), target.route.path),
             ),
             ..AuditEntry::default()
         };
         if let Some((caller, target)) = caller.zip(target).filter(|(caller, _)| is_wanted || caller.proof.is_some()) {
             // Before the request, which may remove the object.
             let all = self.authority.permit(&Rights { all_stacks: true, ..Rights::default() }).filter(|_| is_wanted);
-            match all.and_then(|all| resolve(&all, target, Right::View).ok().flatten()) {
+            // A service can stand for its container.
+            let as_service = |all: &Permit| all.resolve(ObjectKind::Service, &target.name, Right::View).ok();
+            let is_container = target.route.access.needs().1 == On::Container;
+            let find = |all: Permit| {
+                let service = || as_service(&all).filter(|it| is_container && it.name == target.name);
+                resolve(&all, target, Right::View).ok().flatten().or_else(service)
+            };
+            match all.and_then(find) {
                 Some(object) => caller.note_object(&object.name, object.stack.as_deref()),
                 None if target.name.is_empty() => caller.note_object(
                     &["name", "fromImage", "repo"]

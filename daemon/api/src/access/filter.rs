@@ -45,6 +45,7 @@ macro_rules! partial {
 
 partial! {
     ListedContainer { id: String }
+    CreatedProcess { id: String }
     InspectedContainer { config: InspectedConfig, host_config: InspectedHost, state: InspectedState }
     InspectedConfig { env: Option<Vec<String>> }
     InspectedHost { log_config: InspectedLog, mounts: Option<Value> }
@@ -61,7 +62,7 @@ partial! {
 }
 
 /// Changes the JSON body of a response.
-pub(super) async fn edit<T: Serialize + DeserializeOwned>(
+async fn edit<T: Serialize + DeserializeOwned>(
     response: Response,
     change: impl FnOnce(&mut T),
 ) -> Result<Response, ApiError> {
@@ -73,6 +74,11 @@ pub(super) async fn edit<T: Serialize + DeserializeOwned>(
     change(&mut document);
     parts.headers.remove(header::CONTENT_LENGTH);
     Ok(Response::from_parts(parts, serde_json::to_vec(&document).map_err(ApiError::internal)?.into()))
+}
+
+/// A new process. Nothing is hidden; `note` gets its id.
+pub(super) async fn process(response: Response, note: impl FnOnce(&str)) -> Result<Response, ApiError> {
+    edit(response, |created: &mut CreatedProcess| note(&created.id)).await
 }
 
 /// A list of containers, or of their usage. The managers' tasks decide, because labels can claim anything.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{FromRequest, Request};
 use axum::response::{IntoResponse, Response};
-use bollard_stubs::models::{ExecConfig, IdResponse};
+use bollard_stubs::models::ExecConfig;
 use http::{Method, Uri, header};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
@@ -83,9 +83,7 @@ impl Limiter {
                 )
                 .await
             }
-            Forwarding::Container(Reply::NewExec, _) => {
-                filter::edit(response, |created: &mut IdResponse| self.remember(caller, &created.id)).await
-            }
+            Forwarding::Container(Reply::NewExec, _) => filter::process(response, |id| self.remember(caller, id)).await,
             _ => Ok(response),
         }
     }

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
 use skep_build::{
@@ -115,14 +115,16 @@ impl Builder {
     ) -> Result<Built, skep_build::Error> {
         let BuildContext { workspace, directory, .. } = received;
         let (images, limits) = (self.images.clone(), step_limits(&options.limits));
-        let facilities =
-            Arc::new(Sandbox { owner: self.owner.clone(), images, client, workspace: Arc::clone(&workspace), limits });
-        let built = skep_build::build(plan, options, directory, workspace, facilities, progress).await?;
+        let (owner, token_stack) = (self.owner.clone(), OnceLock::new());
+        let sandbox =
+            Arc::new(Sandbox { owner, token_stack, images, client, workspace: Arc::clone(&workspace), limits });
+        let built = skep_build::build(plan, options, directory, workspace, Arc::clone(&sandbox) as _, progress).await?;
         let name = built.names.first().unwrap_or(&built.id);
         self.images.emit("tag", &built.id, name).await;
-        let published =
-            self.images.publish_names_for(&self.owner.stack, &built.id, &built.names, ImageNaming::Made).await;
-        published.map_err(|error| skep_build::Error::Invalid(error.message))?;
+        let BuildOwner { stack, permit } = &self.owner;
+        let token_stack = permit.as_ref().map(|_| stack).or(sandbox.token_stack.get()).map_or("", String::as_str);
+        let published = self.images.publish_names_for(stack, token_stack, &built.id, &built.names, ImageNaming::Made);
+        published.await.map_err(|error| skep_build::Error::Invalid(error.message))?;
         Ok(built)
     }
 
@@ -213,6 +215,8 @@ async fn checkout(
 /// The node's facilities for builds.
 struct Sandbox {
     owner: BuildOwner,
+    /// The stack whose token has built an image that this build reads.
+    token_stack: OnceLock<String>,
     images: Images,
     client: Arc<dyn BuildClient>,
     workspace: Arc<Workspace>,
@@ -262,9 +266,12 @@ impl Facilities for Sandbox {
     }
 
     fn admit_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(
-            async move { self.owner.admit_image(&self.images, &*self.client, name).await.map_err(io::Error::other) },
-        )
+        Box::pin(async move {
+            if let Some(stack) = self.images.token_stack(name).await {
+                self.token_stack.get_or_init(|| stack);
+            }
+            self.owner.admit_image(&self.images, &*self.client, name).await.map_err(io::Error::other)
+        })
     }
 
     fn listed_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<String>> {
@@ -308,7 +315,7 @@ impl Facilities for Sandbox {
     }
 
     fn download<'a>(&'a self, url: &'a str, to: &'a Path) -> BoxFuture<'a, io::Result<Option<String>>> {
-        Box::pin(download(url, to, self.owner.permit.as_ref()))
+        Box::pin(download(url, to, self.owner.permit.as_ref().map(|permit| (permit, &self.images.engine))))
     }
 
     fn checkout<'a>(&'a self, repository: &'a Repository, to: &'a Path) -> BoxFuture<'a, io::Result<String>> {

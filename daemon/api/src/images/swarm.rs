@@ -23,19 +23,21 @@ impl Images {
         names: &[String],
         naming: ImageNaming,
     ) -> Result<(), ApiError> {
-        self.publish_names_for("", image, names, naming).await
+        self.publish_names_for("", "", image, names, naming).await
     }
 
-    /// Like [`Self::publish_names`], for an image that was built for a stack.
+    /// Like [`Self::publish_names`], for an image that was built for a stack. `token_stack`: that of the token whose code it has.
     pub(crate) async fn publish_names_for(
         &self,
         stack: &str,
+        token_stack: &str,
         image: &str,
         names: &[String],
         naming: ImageNaming,
     ) -> Result<(), ApiError> {
         let Some(first) = names.first() else { return Ok(()) };
-        let changes = changes(&NamedImage { stack: stack.to_owned(), ..self.describe(image).await? }, names, naming);
+        let (stack, token_stack) = (stack.to_owned(), token_stack.to_owned());
+        let changes = changes(&NamedImage { stack, token_stack, ..self.describe(image).await? }, names, naming);
         self.nodes.change_image_names(changes).await.map_err(|error| {
             let message = format!(
                 "image {first} is stored on this node, but the swarm may still use an older image with this name: {}",
@@ -95,6 +97,11 @@ impl Images {
             })?;
         }
         Ok(Some(named.id))
+    }
+
+    /// The stack whose token has built the newest image with this name.
+    pub(crate) async fn token_stack(&self, name: &str) -> Option<String> {
+        Some(self.nodes.named_image(name).await.ok()??.token_stack).filter(|stack| !stack.is_empty())
     }
 
     /// Gives a name of this node to the swarm's newest build with that name. Otherwise `tag` and `push` would make an older image of

@@ -109,7 +109,7 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
         skep(Get, "/routes/ca", host_names::local_ca, Read(On::Swarm), Never),
         skep(Get, "/routes/settings", host_names::settings, Administration, Never),
         skep(Post, "/routes/settings", host_names::update_settings, Administration, Never),
-        skep(Post, "/routes/{name}/renew", host_names::renew, Administration, Never),
+        skep(Post, "/routes/{name}/renew", host_names::renew, Change(On::Swarm), Never),
 
         skep(Get, "/stacks", stacks::list, Read(On::Swarm), Never),
         skep(Get, "/stacks/{name}", stacks::inspect, Read(On::Stack), Never),

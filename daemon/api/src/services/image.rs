@@ -1,8 +1,8 @@
 //! Resolves the image name of a service to a digest when the service is created or updated, so that all nodes run the same
 //! image.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use http::{HeaderMap, StatusCode};
 use skep_common::Hinted;
@@ -10,6 +10,7 @@ use skep_image::Reference;
 use skep_model::service::Revision;
 use skep_proto::v1;
 
+use crate::access::admission;
 use crate::facilities::{ImageResolver, ResolvedImage};
 use crate::images::registries;
 use crate::{ApiError, Swarm};
@@ -44,7 +45,10 @@ pub(crate) async fn resolve(
     let before = before.and_then(|task| task.container.as_ref());
     let Some(container) = &mut task.container else { return Ok(None) };
     container.registry_auth = if credentials.is_empty() {
-        before.map(|before| before.registry_auth.clone()).unwrap_or_default()
+        // A limited caller must not send the login of another user to its own registry, nor pull other images with it.
+        let may_inherit =
+            |before: &&_| swarm.caller.permit().is_none() || repositories(container).is_subset(&repositories(before));
+        before.filter(may_inherit).map(|before| before.registry_auth.clone()).unwrap_or_default()
     } else {
         auth.to_owned()
     };
@@ -86,6 +90,10 @@ pub(crate) async fn resolve(
             (None, why) if named && why.status == StatusCode::NOT_FOUND => {
                 return Err(ApiError::bad_request(format!("image {} does not exist: {why}", container.image)));
             }
+            // The nodes would run the image that another stack builds under this name later.
+            (None, why) if !named && swarm.caller.permit().is_some() => {
+                return Err(admission::not_found(&container.image, &why));
+            }
             // Not an error: each node resolves the name by itself.
             (_, error) => {
                 tracing::info!(image = container.image, %error, "the image is not resolved");
@@ -100,6 +108,11 @@ pub(crate) async fn resolve(
     }
     keep_notation(container, before);
     Ok(warning)
+}
+
+/// The names of a container's image and of those that it mounts, without tags.
+fn repositories(container: &v1::ContainerSpec) -> BTreeSet<String> {
+    skep_proto::image::all(container).iter().map(|it| skep_plan::access::repository(&it.image)).collect()
 }
 
 /// The digest of the image with this id among those that have had a name. `None`: there is no id, or the managers are too old to

@@ -4,12 +4,14 @@ use skep_common::labels::{Labels, SOCKET_STACKS};
 use skep_proto::STACK_LABEL;
 use skep_proto::id::Id;
 use skep_proto::v1::{
-    Action, Annotations, MountType, NetworkSpec, Object, ObjectKind, Service, ServiceSpec, StackDocument, TaskSpec,
-    action, object,
+    Action, Annotations, FailureAction, GrantKind, MountType, NetworkSpec, Object, ObjectKind, Service, ServiceSpec,
+    StackDocument, TaskSpec, action, object,
 };
 
+use super::claims::{may_be_equal, volume_names};
 use super::denial::{Denial, Right};
-use super::owners::{Owners, has_prefix};
+use super::grants::missing;
+use super::owners::{Owners, has_prefix, possible_specs};
 use super::permit::{Permit, socket_rights};
 use super::{fields, images};
 
@@ -59,6 +61,15 @@ impl Permit {
         self.check_socket(&spec.annotations().labels, owners.stack)?;
         self.check_socket(&spec.task().container().labels, owners.stack)?;
         owners.check_contents(spec.task())?;
+        self.check_fed_services(&owners, spec.task(), &spec.annotations().name)?;
+        if spec.update.is_some_and(|update| update.failure_action() == FailureAction::Rollback)
+            && existing.iter().flat_map(|it| possible_specs(it)).any(|former| self.exceeds(&owners, former))
+        {
+            return Err(Denial::reserved(
+                "an automatic rollback to a specification with more rights than yours",
+                "use the failure action pause for this update",
+            ));
+        }
         owners.check_addresses(spec)?;
         images::images(spec).iter().try_for_each(|image| owners.check_image(image).map(drop))
     }
@@ -67,7 +78,33 @@ impl Permit {
     pub(super) fn check_entry(&self, spec: &TaskSpec, stack: &str) -> Result<(), Denial> {
         fields::task(spec, stack)?;
         self.check_socket(&spec.container().labels, stack)?;
-        Owners::new(&self.state, stack).check_contents(spec)
+        let owners = Owners::new(&self.state, stack);
+        owners.check_contents(spec)?;
+        self.check_fed_services(&owners, spec, "")
+    }
+
+    /// Whether a service has something of a node or of another stack that the caller could not have given it.
+    fn exceeds(&self, owners: &Owners<'_>, spec: &ServiceSpec) -> bool {
+        fields::task(spec.task(), owners.stack)
+            .and_then(|()| self.check_socket(&spec.task().container().labels, owners.stack))
+            .and_then(|()| owners.check_contents(spec.task()))
+            .is_err()
+    }
+
+    /// Refuses to write to a volume of a service with more rights, which may run what it finds there. `replaced`: the name of the service
+    /// that gets this task.
+    fn check_fed_services(&self, owners: &Owners<'_>, task: &TaskSpec, replaced: &str) -> Result<(), Denial> {
+        let written = task.container().mounts.iter().filter(|it| it.r#type() == MountType::Volume && !it.read_only);
+        for name in
+            written.map(|it| it.source.as_str()).filter(|name| !owners.is_granted(GrantKind::Volume, |it| it == *name))
+        {
+            let others = owners.own_specs().filter(|other| other.annotations().name != replaced);
+            let mut users = others.filter(|other| volume_names(other.task()).any(|used| may_be_equal(name, used)));
+            if users.any(|user| self.exceeds(owners, user)) {
+                return Err(missing(owners.stack, GrantKind::Volume, name));
+            }
+        }
+        Ok(())
     }
 
     /// The allow-list for a network. One that exists is not changed by a deployment.
@@ -111,6 +148,13 @@ impl Permit {
         external_volumes.iter().try_for_each(|name| owners.check_volume(name))
     }
 
+    /// Refuses to renew the certificate of a host name that none of the caller's stacks has.
+    pub fn check_renewal(&self, host: &str) -> Result<(), Denial> {
+        let own = self.state.services().map(|it| it.spec()).filter(|spec| self.sees_values(spec.annotations().stack()));
+        let is_own = own.filter_map(ServiceSpec::http).any(|http| http.addresses().any(|it| it.host.as_str() == host));
+        if is_own { Ok(()) } else { Err(Denial::Hidden(format!("no service of your stacks has the name {host:.253}"))) }
+    }
+
     /// Checks a command just before it is proposed.
     pub fn check_actions(&self, actions: &[Action]) -> Result<(), Denial> {
         // An action may refer to the objects of those before it.
@@ -142,6 +186,8 @@ impl Permit {
             // The leader checks each step of the deployment.
             object::Kind::Stack(stack) => self.require(Right::Deploy, &stack.id),
             object::Kind::StackRevision(part) => self.require(Right::Deploy, &part.stack),
+            // A request for a renewal.
+            object::Kind::HostCertificate(certificate) => self.check_renewal(&certificate.id),
             object::Kind::AccessToken(token) => self.check_delegation(token.rights()),
             _ => Err(Denial::administration()),
         }

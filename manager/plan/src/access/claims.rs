@@ -7,8 +7,11 @@ use skep_common::labels::{ALLOW_CALLERS, GROUPS, HostName, Value as _};
 use skep_proto::v1::{Annotations, GrantKind, MountType, Network, PortConfig, PublishMode, ServiceSpec, TaskSpec};
 
 use super::denial::Denial;
+use super::fields;
 use super::grants::missing;
+use super::images::{images, registry_port};
 use super::owners::Owners;
+use super::permit::socket_rights;
 
 /// The ports below are those of a machine's own services, and of the routers.
 const FIRST_FREE_PORT: u32 = 1024;
@@ -32,6 +35,14 @@ impl Owners<'_> {
         }
         task.networks.iter().try_for_each(|attachment| self.check_network(&attachment.target))?;
         volume_names(task).try_for_each(|name| self.check_volume(name))
+    }
+
+    /// Whether a service has something of a node or of another stack, which a token for this stack alone could not give it.
+    pub(super) fn is_beyond_tokens(&self, spec: &ServiceSpec) -> bool {
+        let mut sockets =
+            [&spec.annotations().labels, &spec.task().container().labels].into_iter().filter_map(socket_rights);
+        fields::service(spec, self.stack).and_then(|()| self.check_contents(spec.task())).is_err()
+            || sockets.any(|rights| rights.all_stacks || rights.stacks.iter().any(|stack| stack != self.stack))
     }
 
     /// Checks the names and ports at which a service gets traffic.
@@ -77,36 +88,41 @@ impl Owners<'_> {
         if self.is_granted(GrantKind::Network, |granted| granted == name) {
             return Ok(());
         }
+        // The caller may know the name of a network that it uses.
+        let is_used = || self.own_specs().flat_map(|spec| &spec.task().networks).any(|used| used.target == reference);
         self.check_own("network", reference, found.as_ref().map(|it| it.spec().annotations()))
-            .map_err(|_| missing(self.stack, GrantKind::Network, reference))
+            .map_err(|_| missing(self.stack, GrantKind::Network, if is_used() { name } else { reference }))
     }
 
     /// On a network with other stacks, a name could draw their requests, or pass their lists of callers.
     fn check_aliases(&self, spec: &ServiceSpec) -> Result<(), Denial> {
+        let networks = spec.task().networks.iter().filter_map(|it| self.state.find_network(&it.target).ok());
+        let mut shared =
+            networks.filter(|it| it.spec().annotations().stack() != Some(self.stack) || self.has_guests(it));
+        shared.try_for_each(|network| {
+            let Some(name) = self.misleading_name(spec, &network) else { return Ok(()) };
+            let what = format!("the alias, host name or group {name} on the shared network {}", network.name());
+            Err(Denial::reserved(what, format!("use a name without dots that begins with {}_", self.stack)))
+        })
+    }
+
+    /// A name of a service on a network that the services of other stacks could take for one of theirs, or of the internet.
+    pub(super) fn misleading_name(&self, spec: &ServiceSpec, network: &Network) -> Option<String> {
+        let is_own = network.spec().annotations().stack() == Some(self.stack);
+        // The services of a stack call each other by short names, also if an administrator has attached a proxy.
+        let is_allowed = |name: &str| {
+            !name.contains(['.', '{'])
+                && !self.foreign_specs().any(|other| other.annotations().name.eq_ignore_ascii_case(name))
+                && if is_own { !self.is_foreign_name(name, "_") } else { self.is_own_name(name) }
+        };
         let groups = GROUPS.read(&spec.annotations().labels).unwrap_or_default().0;
         let hostname = Some(&spec.task().container().hostname).filter(|name| !name.is_empty());
-        for attachment in &spec.task().networks {
-            let Ok(network) = self.state.find_network(&attachment.target) else { continue };
-            let is_own = network.spec().annotations().stack() == Some(self.stack);
-            if is_own && !self.has_guests(&network) {
-                continue;
-            }
-            // The services of a stack call each other by short names, also if an administrator has attached a proxy.
-            let is_allowed = |name: &str| {
-                !name.contains(['.', '{'])
-                    && !self.foreign_specs().any(|other| other.annotations().name.eq_ignore_ascii_case(name))
-                    && if is_own { !self.is_foreign_name(name, "_") } else { self.is_own_name(name) }
-            };
-            if let Some(name) = attachment.aliases.iter().chain(hostname).chain(&groups).find(|name| !is_allowed(name))
-            {
-                let what = format!("the alias, host name or group {name} on the shared network {}", network.name());
-                return Err(Denial::reserved(
-                    what,
-                    format!("use a name without dots that begins with {}_", self.stack),
-                ));
-            }
-        }
-        Ok(())
+        let is_meant = |target: &str| self.state.find_network(target).is_ok_and(|found| found.id == network.id);
+        let attachments = spec.task().networks.iter().filter(|it| is_meant(&it.target));
+        attachments
+            .flat_map(|it| it.aliases.iter().chain(hostname).chain(&groups))
+            .find(|name| !is_allowed(name))
+            .cloned()
     }
 
     /// A list of callers admits an alias on any network. So a service can't have a name from the list of one that it reaches.
@@ -149,6 +165,10 @@ impl Owners<'_> {
                 .chain(allocated)
                 .any(|other| other.published_port == number)
                 || self.is_granted_to_other(GrantKind::Port, |granted| granted == text)
+                || self
+                    .foreign_specs()
+                    .flat_map(images)
+                    .any(|other| registry_port(self.state, &other.image) == Some(number))
         };
         // Only for the routing mesh are the nodes asked whether one of their programs has the port.
         let is_free = number == 0 || port.mode() == PublishMode::Ingress && !is_of_nodes && !is_taken();
@@ -210,7 +230,7 @@ impl Owners<'_> {
     }
 }
 
-fn volume_names(task: &TaskSpec) -> impl Iterator<Item = &str> {
+pub(super) fn volume_names(task: &TaskSpec) -> impl Iterator<Item = &str> {
     let volumes = task.container().mounts.iter().filter(|mount| mount.r#type() == MountType::Volume);
     volumes.map(|mount| mount.source.as_str()).filter(|name| !name.is_empty())
 }
@@ -221,7 +241,7 @@ fn split_placeholder(name: &str) -> (&str, &str) {
 }
 
 /// Whether two names can mean the same volume. One that begins with a placeholder is known by the volumes that it has created.
-fn may_be_equal(one: &str, other: &str) -> bool {
+pub(super) fn may_be_equal(one: &str, other: &str) -> bool {
     let covers = |pattern: &str, name: &str| {
         let (start, placeholder) = split_placeholder(pattern);
         !placeholder.is_empty() && !start.is_empty() && name.starts_with(start)

@@ -94,7 +94,7 @@ pub(super) fn task(spec: &TaskSpec, stack: &str) -> Result<(), Denial> {
         placement: _,
         force_update: _,
         generic_resources: _,
-        on_bridge: _,
+        on_bridge,
         resources,
         networks,
         log_driver,
@@ -103,6 +103,8 @@ pub(super) fn task(spec: &TaskSpec, stack: &str) -> Result<(), Denial> {
     let ResourceRequirements { limits: _, reservations: _, pids_limit: _, memory_swap_bytes: _ } =
         resources.unwrap_or_default();
     allow(attached_container_id.is_empty(), "the attachment of a container")?;
+    // The containers on it reach each other.
+    allow(!on_bridge, "the network bridge")?;
     for NetworkAttachmentConfig { target, aliases: _, driver_options, address, ipv6_address } in networks {
         allow(target != "host" && target != HOST_NETWORK, "the network host")?;
         allow(driver_options.is_empty(), "a driver option for a network")?;

@@ -6,10 +6,11 @@ use skep_common::Hinted;
 use skep_common::labels::{HostName, Value as _};
 use skep_proto::id::StackGrantsId;
 use skep_proto::image::tagged_name;
-use skep_proto::v1::{Action, ChangeGrantsRequest, Grant, GrantKind, StackGrants};
+use skep_proto::v1::{Action, ChangeGrantsRequest, Grant, GrantKind, ServiceSpec, StackGrants};
 use skep_state::State;
 
 use super::denial::Denial;
+use super::owners::{has_deploy_tokens, is_granted, possible_specs};
 use super::tokens::{AccessError, check_name, check_upgraded, invalid};
 
 /// With these limits, the grants of a stack fit into a log entry.
@@ -38,7 +39,9 @@ pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action
                 "create it first: skep network create --driver overlay NAME",
             ));
         }
-        next.grants.push(normalised(grant)?);
+        let grant = normalised(grant)?;
+        check_present_users(state, &request.stack, &grant)?;
+        next.grants.push(grant);
     }
     next.grants.sort_by(|a, b| (a.kind, &a.value).cmp(&(b.kind, &b.value)));
     next.grants.dedup();
@@ -47,6 +50,30 @@ pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action
         1..=MAX_GRANTS => Ok(vec![Action::put(next)]),
         _ => Err(invalid(format!("a stack has at most {MAX_GRANTS} grants"), "use wildcards")),
     }
+}
+
+/// Refuses to reserve a host name or port that the tokens of another stack use. Their next deployment would be refused.
+fn check_present_users(state: &State, stack: &str, grant: &Grant) -> Result<(), AccessError> {
+    let (kind, value) = (grant.kind(), grant.value.as_str());
+    let uses = |spec: &&ServiceSpec| match kind {
+        GrantKind::Host => spec.http().is_some_and(|http| http.addresses().any(|it| it.host.as_str() == value)),
+        GrantKind::Port => spec.endpoint().ports.iter().any(|port| port.published_port.to_string() == value),
+        GrantKind::Network | GrantKind::Image | GrantKind::Volume => false,
+    };
+    let mut users =
+        state.services().flat_map(|it| possible_specs(it)).filter(uses).filter_map(|spec| spec.annotations().stack());
+    let would_lose = |other: &&str| {
+        *other != stack
+            && has_deploy_tokens(state, other)
+            && !is_granted(state, other, kind, |granted| granted == value)
+    };
+    users.find(would_lose).map_or(Ok(()), |other| {
+        let kind = word(kind);
+        Err(invalid(
+            format!("stack {other} uses {kind} {value}, and its tokens could no longer deploy it"),
+            format!("remove it there, or grant it to both: skep grant add {other} --{kind} {value}"),
+        ))
+    })
 }
 
 fn normalised(grant: &Grant) -> Result<Grant, AccessError> {

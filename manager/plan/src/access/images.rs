@@ -2,19 +2,24 @@
 //!
 //! Nodes share their images, and find them by name, id or digest without credentials. So each of these ways is checked.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_proto::image::{self, tagged_name};
 use skep_proto::v1::{ContainerSpec, GrantKind, NamedImage, ServiceSpec};
+use skep_state::State;
 
 use super::denial::{Denial, Right};
-use super::fields;
 use super::grants::missing;
 use super::owners::{Owners, has_prefix, is_granted};
 use super::permit::Permit;
 
 /// What follows the name of a stack in the names of its images. Not `/`: `grafana/loki` is not the image of a stack `grafana`.
 const SEPARATORS: &str = "-_";
+/// The most names of one build, and the most names without tags that the tokens of a stack build. The swarm stores a limited number of
+/// names, and with a forgotten one it would forget who has built the image.
+const MAX_BUILD_NAMES: usize = 20;
+const MAX_REPOSITORIES: usize = 100;
 /// The metadata services of clouds outside of the link-local range: Azure, Alibaba, Oracle, and AWS and Google with IPv6.
 const METADATA: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
@@ -45,7 +50,7 @@ impl Permit {
 
     /// Whether an administrator has granted an image, and with it the address of its registry.
     pub fn is_image_granted(&self, stack: &str, name: &str) -> bool {
-        is_granted(&self.state, stack, GrantKind::Image, |pattern| matches(pattern, &repository(name)))
+        is_image_granted(&self.state, stack, &repository(name))
     }
 
     /// Whether an address is that of a node, or reachable from nodes only.
@@ -55,6 +60,12 @@ impl Permit {
 
     /// The stack for which the caller may build an image with these names. `stack`: the one that the request names, or empty.
     pub fn check_build(&self, stack: &str, names: &[String]) -> Result<String, Denial> {
+        if names.len() > MAX_BUILD_NAMES {
+            return Err(Denial::reserved(
+                format_args!("a build with more than {MAX_BUILD_NAMES} names"),
+                "use fewer tags",
+            ));
+        }
         let candidates = if stack.is_empty() { self.rights.stacks.clone() } else { vec![stack.to_owned()] };
         let mut result = Err(Denial::reserved("a build outside of a stack", "build with \"skep stack deploy\""));
         for stack in candidates {
@@ -83,10 +94,7 @@ impl Owners<'_> {
             return Ok(ImageSource::Trusted);
         }
         let has_digest = |image: &NamedImage| digest.is_some_and(|digest| image.digest == digest || image.id == digest);
-        let is_foreign = self.is_foreign_image(&name)
-            || registry_host(&name).is_some_and(|host| {
-                host == "localhost" || host.parse().is_ok_and(|address| is_of_nodes(self.state, address))
-            });
+        let is_foreign = self.is_foreign_image(&name) || has_registry_on_nodes(self.state, &name);
         // Under another name, a build would be read, or would stand in for the image of that name.
         let is_recorded = self.images_named(&name).any(has_digest);
         let is_renamed = !is_recorded
@@ -127,6 +135,12 @@ impl Owners<'_> {
     /// A name decides what all stacks run under it, so a build gets only names that no other stack can mean.
     fn check_new_image(&self, name: &str) -> Result<(), Denial> {
         let name = repository(name);
+        let built = self.state.image_names().filter(|known| known.images().any(|it| it.token_stack == self.stack));
+        let built: BTreeSet<String> = built.map(|known| repository(&known.id)).collect();
+        if built.len() >= MAX_REPOSITORIES && !built.contains(&name) {
+            let what = format_args!("a build with more than {MAX_REPOSITORIES} image names in stack {}", self.stack);
+            return Err(Denial::reserved(what, "use tags of the names that it has"));
+        }
         let is_own = has_prefix(&name, self.stack, SEPARATORS)
             && !name.contains('/')
             && !self.is_foreign_image(&name)
@@ -147,16 +161,25 @@ impl Owners<'_> {
         let specs = self.own_specs().chain(revisions.flat_map(|part| &part.services).map(|it| it.spec()));
         let mut users = specs.filter(|spec| images(spec).iter().any(|used| repository(&used.image) == name));
         self.images_named(name).any(|image| image.stack.is_empty() && !image.in_registry)
-            || users
-                .any(|spec| fields::service(spec, self.stack).and_then(|()| self.check_contents(spec.task())).is_err())
+            || users.any(|spec| self.is_beyond_tokens(spec))
     }
 
     fn images_named(&self, name: &str) -> impl Iterator<Item = &NamedImage> {
-        self.state
-            .image_names()
-            .filter(move |known| known.id.rsplit_once(':').is_some_and(|(known, _)| known == name))
-            .flat_map(|known| known.images())
+        images_named(self.state, name)
     }
+}
+
+/// The images that have or had a name, with any tag.
+pub(super) fn images_named<'a>(state: &'a State, name: &str) -> impl Iterator<Item = &'a NamedImage> {
+    state
+        .image_names()
+        .filter(move |known| known.id.rsplit_once(':').is_some_and(|(known, _)| known == name))
+        .flat_map(|known| known.images())
+}
+
+/// Whether a stack has a grant for a name without a tag.
+pub(super) fn is_image_granted(state: &State, stack: &str, name: &str) -> bool {
+    is_granted(state, stack, GrantKind::Image, |pattern| matches(pattern, name))
 }
 
 /// Whether only the node itself reaches what has this address: its own services, and the metadata service of its cloud.
@@ -171,9 +194,20 @@ pub fn is_node_only(address: IpAddr) -> bool {
         }
 }
 
-fn is_of_nodes(state: &skep_state::State, address: IpAddr) -> bool {
+fn is_of_nodes(state: &State, address: IpAddr) -> bool {
     let mut known = state.nodes().flat_map(|node| [&node.description().data_path_address, &node.status().address]);
     is_node_only(address) || known.any(|text| text.parse() == Ok(address.to_canonical()))
+}
+
+fn has_registry_on_nodes(state: &State, image: &str) -> bool {
+    registry_host(image)
+        .is_some_and(|host| host == "localhost" || host.parse().is_ok_and(|address| is_of_nodes(state, address)))
+}
+
+/// The port of an image's registry, if that is on the nodes. A service that publishes the port decides what the image is.
+pub(super) fn registry_port(state: &State, image: &str) -> Option<u32> {
+    let port = image.split_once('/')?.0.rsplit_once(':')?.1.parse().ok();
+    port.filter(|_| has_registry_on_nodes(state, image))
 }
 
 /// The host of an image's registry, without its port. `None`: the default registry.

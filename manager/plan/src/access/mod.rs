@@ -14,6 +14,7 @@ mod images;
 mod lookup;
 mod owners;
 mod permit;
+pub(crate) mod squatting;
 pub mod tokens;
 mod visible;
 

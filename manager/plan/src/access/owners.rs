@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::id::StackGrantsId;
-use skep_proto::v1::{GrantKind, ServiceSpec, UpdateState};
+use skep_proto::v1::{AccessRole, GrantKind, Service, ServiceSpec, UpdateState};
 use skep_state::State;
 
 /// One stack's view of the others.
@@ -65,10 +65,7 @@ impl<'a> Owners<'a> {
 
     /// The specifications that other services have, or may get without a further request.
     pub(super) fn foreign_specs(&self) -> impl Iterator<Item = &'a ServiceSpec> {
-        let of_services = self.state.services().flat_map(|service| {
-            let may_return = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused);
-            service.spec.iter().chain(service.previous_spec.as_ref().filter(|_| may_return))
-        });
+        let of_services = self.state.services().flat_map(|service| possible_specs(service));
         let deploying: BTreeSet<&String> =
             self.state.stacks().filter(|it| it.deploying().is_some()).map(|it| &it.id).collect();
         let revisions = self.state.stack_revisions().filter(move |part| deploying.contains(&part.stack));
@@ -78,11 +75,26 @@ impl<'a> Owners<'a> {
     }
 }
 
+/// The specification of a service, and the one to which the managers return if its present update fails.
+pub(super) fn possible_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
+    let may_return = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused);
+    service.spec.iter().chain(service.previous_spec.as_ref().filter(|_| may_return))
+}
+
 /// Whether a stack has a grant whose value `matches`.
 pub(super) fn is_granted(state: &State, stack: &str, kind: GrantKind, matches: impl Fn(&str) -> bool) -> bool {
     state
         .stack_grants(StackGrantsId::new(stack))
         .is_some_and(|of_stack| of_stack.grants.iter().any(|it| it.kind() == kind && matches(&it.value)))
+}
+
+/// Whether a token with limited rights can deploy a stack.
+pub(super) fn has_deploy_tokens(state: &State, stack: &str) -> bool {
+    state.access_tokens().map(|token| token.rights()).any(|rights| {
+        rights.role() >= AccessRole::Deploy
+            && !super::is_unlimited(rights)
+            && (rights.all_stacks || rights.stacks.iter().any(|own| own == stack))
+    })
 }
 
 /// Whether a name begins with that of a stack and a separator. Case is ignored, as in DNS and in the names of images.

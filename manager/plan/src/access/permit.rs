@@ -1,10 +1,11 @@
 //! Rights together with the state to which they are applied.
 
 use skep_common::labels::{Labels, SOCKET, SOCKET_STACKS, SocketRights};
-use skep_proto::v1::{AccessRole, Rights};
+use skep_proto::v1::{AccessRole, GrantKind, Rights};
 use skep_state::State;
 
 use super::denial::{Denial, Right};
+use super::owners::is_granted;
 
 /// What a caller may do in one state of the swarm.
 #[derive(Clone)]
@@ -60,6 +61,11 @@ impl Permit {
         } else {
             Err(Denial::lacks(right, &format!(" for stack {stack:.64}")))
         }
+    }
+
+    /// Whether an administrator has granted a port.
+    pub fn is_port_granted(&self, stack: &str, port: u32) -> bool {
+        is_granted(&self.state, stack, GrantKind::Port, |granted| granted == port.to_string())
     }
 
     /// Whether the caller has all of these rights.

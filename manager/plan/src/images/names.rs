@@ -11,6 +11,7 @@ use skep_proto::image::tagged_name;
 use skep_proto::v1::{Action, ImageName, ImageNameChange, ImageNaming, NamedImage};
 use skep_state::State;
 
+use crate::access::repository;
 use crate::cluster::wire_version::has_applications;
 
 /// The most names in the state. A pipeline that tags each commit adds names for ever.
@@ -50,7 +51,9 @@ fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &
         ImageNaming::Made | ImageNaming::Registry => {
             !has_digest
                 || old.is_some_and(|old| {
-                    old.in_registry != in_registry || old.stack.is_empty() && !image.stack.is_empty()
+                    old.in_registry != in_registry
+                        || old.stack.is_empty() && !image.stack.is_empty()
+                        || !old.token_stack.is_empty() && image.token_stack.is_empty()
                 })
         }
         // No user has asked for this change, so it never replaces a build.
@@ -83,14 +86,25 @@ fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &
 }
 
 /// Removes the names that exceed the limit: first those that a registry can resolve, and those whose images nothing uses; the oldest
-/// first.
+/// first. A token displaces its own older tags before anything else, and the newest one stays as the record that a token has built
+/// under that name.
 fn make_room(state: &State, changed: &BTreeMap<String, ImageName>, used: &BTreeSet<String>) -> Vec<Action> {
     let mut others: Vec<_> = state.image_names().filter(|name| !changed.contains_key(&name.id)).collect();
     let surplus = (others.len() + changed.len()).saturating_sub(MAX_NAMES);
     if surplus > 0 {
+        let is_of_token = |name: &ImageName| name.images().any(|image| !image.token_stack.is_empty());
+        others.sort_by_key(|name| name.meta().version);
+        let newest: BTreeMap<String, &String> = others
+            .iter()
+            .copied()
+            .filter(|name| is_of_token(name))
+            .map(|name| (repository(&name.id), &name.id))
+            .collect();
         others.sort_by_cached_key(|name| {
+            let is_record = newest.get(&repository(&name.id)) == Some(&&name.id);
+            let is_used = name.images().any(|image| used.contains(&image.digest));
             let is_built = name.images().any(|image| !image.in_registry);
-            (is_built, name.images().any(|image| used.contains(&image.digest)), name.meta().version)
+            (is_record, is_used || !is_of_token(name), is_built, is_used)
         });
     }
     others.into_iter().take(surplus).map(|name| Action::remove(name.id(), name.meta().version)).collect()

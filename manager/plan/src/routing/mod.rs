@@ -11,5 +11,5 @@ mod secrets;
 pub mod settings;
 mod table;
 
-pub use table::acknowledgements;
-pub(crate) use table::{routers, runs_router};
+pub use table::{AppliedRoutes, acknowledgements};
+pub(crate) use table::{RouteTable, routers, runs_router, unattended_routers};

@@ -13,13 +13,14 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::secrets::{self, OwnCertificate};
-use super::table::{RouteTable, RoutedService, Signer, routers};
+use super::table::{AppliedRoutes, RouteTable, RoutedService, Signer, routers, unattended_routers};
 use super::{certificates, claims, settings};
 use crate::nodes::is_lost;
 use crate::progress::serves_with_error;
+use crate::round::inputs::Inputs;
 
-/// How long a first certificate may take before its absence is a problem.
-pub(crate) const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long a first certificate, or the confirmation of a ready node, may take before its absence is a problem.
+const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_mins(2);
 /// A user is told this long before an own certificate expires.
 const EXPIRY_WARNING: Duration = Duration::from_hours(14 * 24);
 /// The most addresses and problems of a service that are named.
@@ -88,8 +89,47 @@ impl<'a> RouteReport<'a> {
         problems
     }
 
+    /// What keeps the routes of a service from working after a change. `None`: certificates or routers need more time.
+    ///
+    /// `since`: the time before does not count.
+    pub(crate) fn outcome(
+        &self,
+        routed: &RoutedService,
+        applied: AppliedRoutes,
+        since: UnixTime,
+    ) -> Option<Vec<String>> {
+        let (version, name) = (self.version(routed), routed.service.name());
+        let mut found = self.problems(routed);
+        found.retain(|problem| problem.severity != Severity::Warning);
+        // The end of a long update changes the service too.
+        let may_wait = self.now < since.max(routed.service.meta().updated_at()) + FIRST_CERTIFICATE_TIMEOUT;
+        if may_wait && found.first().map_or(applied.ready < version, |worst| worst.severity == Severity::Notice) {
+            return None;
+        }
+        let with_hint = |problem: RouteProblem| format!("{}; {}", problem.message, problem.hint);
+        let mut problems: Vec<String> = found.into_iter().map(with_hint).collect();
+        if problems.is_empty() && applied.ready < version {
+            problems.push(format!("not all nodes have confirmed the routes of service {name}"));
+        }
+        if applied.unattended < version {
+            problems.extend(self.of_unattended_router(&routed.service).map(with_hint));
+        }
+        Some(problems)
+    }
+
+    /// A warning: the node has a condition of its own, and its router is right as long as the service does not change.
+    fn of_unattended_router(&self, service: &Service) -> Option<RouteProblem> {
+        let node = unattended_routers(self.state).next()?.name();
+        let predicate = format!("keeps its former rules and tasks on node {node}, whose daemon does not answer");
+        let hint = format!(
+            "start that daemon, or if no client uses {node}: skep node update --label-add {ROUTER}=false {node}"
+        );
+        let problem = RouteProblem::critical(service, ConditionKind::RouterError, &predicate, hint);
+        Some(RouteProblem { severity: Severity::Warning, ..problem })
+    }
+
     /// The log index of the last change that routers need for a service.
-    pub(crate) fn version(&self, RoutedService { service, http }: &RoutedService) -> u64 {
+    fn version(&self, RoutedService { service, http }: &RoutedService) -> u64 {
         let signed = http.addresses().map(|address| certificates::record(self.state, &address.host).meta().version);
         let stored = http.secrets().filter_map(|name| Some(secrets::named(self.state, name).ok()?.meta().version));
         signed.chain(stored).fold(service.meta().version, u64::max)
@@ -215,7 +255,8 @@ impl<'a> RouteReport<'a> {
 
     fn rows(&self, routed: &RoutedService) -> Vec<RouteView> {
         let RoutedService { service, http } = routed;
-        let (common, ready_tasks) = (self.of_service(routed), self.ready_tasks(service));
+        let (mut common, ready_tasks) = (self.of_service(routed), self.ready_tasks(service));
+        common.extend(self.of_unattended_router(service));
         let row = |(position, address): (usize, HttpAddress)| {
             let status = if http.tls { self.status(&address.host) } else { HostStatus::default() };
             let own = [self.of_address(service, &address), self.of_certificate(routed, &address.host, &status)];
@@ -257,15 +298,22 @@ pub(crate) fn urls(state: &State, service: &Service) -> Vec<String> {
 }
 
 /// Adds the routes to the progress of a service: it has converged only when they work.
-pub fn add_to_progress(state: &State, service: &Service, now: UnixTime, progress: &mut ServiceProgress) {
+pub fn add_to_progress(
+    state: &State,
+    service: &Service,
+    inputs: &Inputs,
+    now: UnixTime,
+    progress: &mut ServiceProgress,
+) {
     if !progress.converged || progress.wanted == 0 || state.settings(service).http.is_none() {
         return;
     }
     let report = RouteReport::new(state, now);
-    let problems = report.table.services.get(service.name()).map(|routed| report.problems(routed)).unwrap_or_default();
-    match problems.into_iter().find(|problem| problem.severity != Severity::Warning) {
-        None => progress.urls = urls(state, service),
-        Some(RouteProblem { severity: Severity::Notice, .. }) => progress.converged = false,
-        Some(problem) => (progress.converged, progress.stopped) = (false, problem.message),
+    let Some(routed) = report.table.services.get(service.name()) else { return };
+    let elected_at = now - inputs.now.since(inputs.elected_at);
+    match report.outcome(routed, AppliedRoutes::of(state, inputs), elected_at).map(|found| found.into_iter().next()) {
+        Some(None) => progress.urls = urls(state, service),
+        Some(Some(problem)) => (progress.converged, progress.stopped) = (false, problem),
+        None => progress.converged = false,
     }
 }

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_common::Hinted;
+use skep_common::labels::ROUTER;
 use skep_proto::id::RoutingId;
-use skep_proto::v1::{AcmeSettings, Routing, RoutingView, UpdateRoutingRequest};
+use skep_proto::v1::{AcmeSettings, Node, Routing, RoutingView, UpdateRoutingRequest};
 use skep_state::State;
 
 use super::secrets;
+use super::table::RouteTable;
 use crate::cluster::wire_version::has_routes_and_tokens;
 
 /// The key of the only record.
@@ -31,6 +33,15 @@ pub enum SettingsError {
         /// The right form.
         expected: &'static str,
     },
+    /// The host names would stop working.
+    #[error(
+        "{}",
+        Hinted::new(
+            format!("no node has the label {ROUTER}=true, so none would serve the host names"),
+            format!("label a node first: skep node update --label-add {ROUTER}=true NODE")
+        )
+    )]
+    NoRouter,
     /// A manager would lose them.
     #[error(
         "{}",
@@ -62,10 +73,15 @@ pub fn view(state: &State) -> RoutingView {
 /// The record with changed settings. Other settings for the CA need another account, and end the back-off of failed orders.
 ///
 /// # Errors
-/// A value is not valid, or a manager is too old.
+/// A value is not valid, no router would remain, or a manager is too old.
 pub fn updated(state: &State, request: UpdateRoutingRequest) -> Result<Routing, SettingsError> {
     if !has_routes_and_tokens(state) {
         return Err(SettingsError::NotUpgraded);
+    }
+    let is_labelled = |node: &Arc<Node>| node.spec().wants_router() == Some(true);
+    if request.labelled_nodes_only == Some(true) && !state.nodes().any(is_labelled) && !RouteTable::of(state).is_empty()
+    {
+        return Err(SettingsError::NoRouter);
     }
     let mut routing = Arc::unwrap_or_clone(stored(state));
     let old = routing.settings().acme().clone();

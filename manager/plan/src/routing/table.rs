@@ -9,7 +9,7 @@ use skep_state::State;
 
 use super::settings;
 use crate::cluster::wire_version::{ROUTES_AND_TOKENS, has_routes_and_tokens};
-use crate::nodes::node_state;
+use crate::nodes::{machine_answers, node_state};
 use crate::round::inputs::Inputs;
 
 /// A service that routers connect to.
@@ -93,7 +93,40 @@ pub(crate) fn routers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
     state.nodes().filter(|node| node_state(node) == NodeState::Ready && runs_router(state, node))
 }
 
+/// The nodes whose machine answers and whose daemon does not. Their routers may go on, with the last rules that they got.
+pub(crate) fn unattended_routers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
+    state
+        .nodes()
+        .filter(|node| node_state(node) != NodeState::Ready && machine_answers(node) && runs_router(state, node))
+}
+
+/// The log indexes that all routers have applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AppliedRoutes {
+    /// On the nodes that are ready.
+    pub(super) ready: u64,
+    /// On the nodes whose daemon does not answer. Zero if it has stopped before this leader was elected.
+    pub(super) unattended: u64,
+}
+
+impl AppliedRoutes {
+    /// No router is behind.
+    pub const ALL: Self = Self { ready: u64::MAX, unattended: u64::MAX };
+
+    /// What the nodes have acknowledged to this leader.
+    pub fn of(state: &State, inputs: &Inputs) -> Self {
+        Self {
+            ready: routers(state).map(|node| acknowledged(node, inputs)).min().unwrap_or(u64::MAX),
+            unattended: unattended_routers(state).map(|node| acknowledged(node, inputs)).min().unwrap_or(u64::MAX),
+        }
+    }
+}
+
 /// The ready nodes with a router, each with the log index that it has applied.
 pub fn acknowledgements<'a>(state: &'a State, inputs: &Inputs) -> impl Iterator<Item = (&'a Node, u64)> {
-    routers(state).map(|node| (&**node, inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged)))
+    routers(state).map(|node| (&**node, acknowledged(node, inputs)))
+}
+
+fn acknowledged(node: &Node, inputs: &Inputs) -> u64 {
+    inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged)
 }

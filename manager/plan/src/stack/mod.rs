@@ -92,8 +92,8 @@ pub struct RoundTimes {
     pub elected_at: UnixTime,
     /// See [`crate::nodes::reported_until`]. Only the time before counts in favour of a new task.
     pub reported_until: UnixTime,
-    /// The log index that the routers of all ready nodes have applied.
-    pub applied_by_routers: u64,
+    /// How far the routers have followed the log.
+    pub applied_by_routers: crate::routing::AppliedRoutes,
 }
 
 /// The next steps of all stacks.

@@ -86,7 +86,8 @@ pub(super) fn run(
         changes.push(found);
         // Validation accepts what it has returned, and only its type has warnings.
         let warnings = validate::service(&after, new.spec().clone(), Some(&*new)).map(|it| validate::warnings(&it));
-        notes.extend(warnings.unwrap_or_default().into_iter().map(|warning| format!("service {name}: {warning}")));
+        let warnings = warnings.unwrap_or_default().into_iter().chain(validate::route_warnings(&after, new.spec()));
+        notes.extend(warnings.map(|warning| format!("service {name}: {warning}")));
     }
     let unchanged = (content::objects(goal.content).len() - changes.len()) as u64;
     // These use a secret or config of the revision.

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use skep_common::labels::{HTTP, HTTP_REDIRECT};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, Service, ServiceSpec, Severity};
+use skep_proto::v1::{Action, Service, ServiceSpec};
 use skep_state::State;
 
 use super::{RoundTimes, content};
-use crate::routing::report::{FIRST_CERTIFICATE_TIMEOUT, RouteReport};
+use crate::routing::report::RouteReport;
 
 /// How often a deployment looks again. Acknowledgements and certificates wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,19 +54,10 @@ pub(super) enum RouteVerdict {
 pub(super) fn verdict(state: &State, stack: &str, changed_at: UnixTime, times: RoundTimes) -> RouteVerdict {
     let (report, mut problems) = (RouteReport::new(state, times.now), Vec::new());
     for routed in report.table.services.values().filter(|routed| content::stack_of(&routed.service) == Some(stack)) {
-        let mut found = report.problems(routed);
-        found.retain(|problem| problem.severity != Severity::Warning);
-        let is_applied = times.applied_by_routers >= report.version(routed);
-        // The end of a long update changes the service too.
-        let since = changed_at.max(times.elected_at).max(routed.service.meta().updated_at());
-        let may_wait = times.now < since + FIRST_CERTIFICATE_TIMEOUT;
-        if may_wait && found.first().map_or(!is_applied, |worst| worst.severity == Severity::Notice) {
-            return RouteVerdict::Pending(times.now + POLL_INTERVAL);
+        match report.outcome(routed, times.applied_by_routers, changed_at.max(times.elected_at)) {
+            Some(found) => problems.extend(found),
+            None => return RouteVerdict::Pending(times.now + POLL_INTERVAL),
         }
-        if found.is_empty() && !is_applied {
-            problems.push(format!("not all nodes have confirmed the routes of service {}", routed.service.name()));
-        }
-        problems.extend(found.into_iter().map(|problem| problem.message));
     }
     RouteVerdict::Settled(problems)
 }

@@ -100,7 +100,12 @@ impl Watch {
             applied: None,
             is_changed: false,
             timeout: None,
-            times: RoundTimes { now, elected_at: UnixTime::EPOCH, reported_until: now, applied_by_routers: u64::MAX },
+            times: RoundTimes {
+                now,
+                elected_at: UnixTime::EPOCH,
+                reported_until: now,
+                applied_by_routers: crate::routing::AppliedRoutes::ALL,
+            },
         }
     }
 

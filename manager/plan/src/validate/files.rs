@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use skep_common::container::{MAX_FILES, is_mount_target, normalize};
+use skep_common::container::{MAX_FILES, is_mount_target, is_subpath, normalize};
 use skep_proto::v1::{ConfigReference, ContainerSpec, FileTarget, Mount, MountType, ObjectKind, SecretReference};
 use skep_state::State;
 
@@ -73,6 +73,14 @@ fn check_mount(mount: &Mount) -> Result<(), Error> {
             MountType::Image => format!("the mount at {target} needs the name of an image as its source"),
         };
         return Err(invalid(format!("{MOUNTS}.Source"), why));
+    }
+    let mut subpaths =
+        mount.volume.iter().map(|options| options.subpath.as_str()).chain([mount.image_subpath.as_str()]);
+    if let Some(subpath) = subpaths.find(|path| !is_subpath(path)) {
+        return Err(invalid(
+            MOUNTS,
+            format!("the subpath `{subpath}` of {target} has to be relative, and can't contain `..`"),
+        ));
     }
     if mount.tmpfs_size_bytes < 0 {
         let why = format!("the size of the tmpfs at {target} can't be negative");

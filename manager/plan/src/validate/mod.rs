@@ -32,8 +32,11 @@ use skep_proto::v1::{
 use skep_state::State;
 use skep_state::subnet::parse_subnet;
 
+use crate::access::squatting;
+
 pub use network::{default_ingress, joining, network, network_removal, only_overlay};
 pub use ports::manager_address;
+pub use routes::warnings as route_warnings;
 pub use service::service;
 pub use valid::Valid;
 pub(crate) use valid::history;
@@ -306,6 +309,7 @@ macro_rules! secrets_and_configs {
                 if old.name() != name {
                     return Err(invalid("Name", ONLY_LABELS));
                 }
+                squatting::check_file($word, stored.annotations(), spec.annotations()).map_err(|why| invalid("Name", why))?;
                 check_size($word, spec.data.len(), $limit)?;
                 if spec.templating.is_some() && spec.data != stored.data {
                     check_template(state, "Data", &String::from_utf8_lossy(&spec.data))?;

@@ -1,13 +1,14 @@
 //! Validates the routes of a service, and changes of the secrets that routes use.
 
 use skep_common::Hinted;
-use skep_common::labels::HTTP;
+use skep_common::labels::{ALLOW_FROM, ALLOW_ON, HTTP, HTTP_PORT};
 use skep_proto::v1::{Service, ServiceSpec};
 use skep_state::State;
 
 use super::{Error, check_upgraded, invalid};
 use crate::cluster::wire_version::ROUTES_AND_TOKENS;
 use crate::routing::claims::{self, ClaimError};
+use crate::routing::{RouteTable, unattended_routers};
 
 /// `old`: the service to update. `on_host`: its tasks use the network `host`.
 pub(super) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>, on_host: bool) -> Result<(), Error> {
@@ -34,6 +35,31 @@ pub(super) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>, on
         ClaimError::Taken { .. } | ClaimError::Port { .. } => Error::InUse(error.to_string()),
         _ => invalid("Labels", error.to_string()),
     })
+}
+
+/// Why the routes of a service may not do what its labels say. Also for clients that do not wait for the result.
+pub fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
+    let Some(http) = spec.http() else { return Vec::new() };
+    let unattended = unattended_routers(state).next().map(|node| {
+        format!(
+            "Labels: the daemon of node {} does not answer, so its router keeps its former rules and tasks",
+            node.name()
+        )
+    });
+    let table = RouteTable::of(state);
+    let verifier = http.forward_auth.iter().map(|it| &it.service).find(|name| !table.services.contains_key(*name));
+    let verifier = verifier.map(|name| {
+        format!("Labels: all requests are refused until service {name} exists and has the label {HTTP_PORT}")
+    });
+    let has_password = http.basic_auth.is_some() || http.forward_auth.is_some();
+    let open = spec.endpoint().ports.iter().find(|port| has_password && !port.is_bound());
+    let open = open.map(|port| {
+        format!("Labels: port {} is published too, where no router authenticates the clients", port.target_port)
+    });
+    let is_bound = !http.routes.is_empty() && spec.annotations().labels.contains_key(ALLOW_ON.name);
+    let bound =
+        is_bound.then(|| format!("Labels: {ALLOW_ON} limits published ports only; for host names, use {ALLOW_FROM}"));
+    [unattended, verifier, open, bound].into_iter().flatten().collect()
 }
 
 /// Checks that the routes which use a secret work with its new data. `None`: the secret is removed.

@@ -12,8 +12,9 @@ use skep_state::State;
 
 use super::{
     Error, MAX_SERVICE_NAME, Valid, annotations, check_name, container, invalid, is_duration, labels, limits, network,
-    ports, routes,
+    ports, routes, socket,
 };
+use crate::access::squatting;
 use crate::constraint::Constraint;
 use crate::defaults::TASKS_PER_NODE;
 
@@ -27,8 +28,11 @@ const MAX_SPEC_SIZE: usize = 300 * 1024;
 /// Validates and completes a specification. `old`: the service to update; `None` for a new one.
 pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> Result<Valid<ServiceSpec>, Error> {
     let name = annotations(spec.annotations.as_ref())?.name.clone();
+    if let Some(old) = old {
+        socket::remove_copies(&mut spec, old);
+    }
     labels::check_service(&spec, old)?;
-    super::socket::apply(state, &mut spec, old)?;
+    socket::apply(state, &mut spec)?;
     check_name("Name", &name, MAX_SERVICE_NAME, "-_")?;
     if spec.encoded_len() > MAX_SPEC_SIZE {
         let why = format!(
@@ -85,6 +89,10 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         ports::check(state, endpoint, own_id, on_host)?;
         check_host_ports(state, endpoint, spec.task())?;
     }
+    squatting::check_images(state, &spec, old).map_err(|why| invalid("TaskTemplate.ContainerSpec.Image", why))?;
+    squatting::check_volumes(state, &spec).map_err(|why| invalid("TaskTemplate.ContainerSpec.Mounts", why))?;
+    squatting::check_networks(state, &spec, old).map_err(|why| invalid("TaskTemplate.Networks", why))?;
+    squatting::check_hosts(state, &spec, old).map_err(|why| invalid("Labels", why))?;
     Ok(Valid(spec))
 }
 

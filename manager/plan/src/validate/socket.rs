@@ -8,19 +8,22 @@ use skep_state::State;
 use super::{Error, check_upgraded, invalid};
 use crate::cluster::wire_version::ROUTES_AND_TOKENS;
 
+const NAMES: [&str; 2] = [SOCKET.name, SOCKET_STACKS.name];
+
+/// Removes the labels that [`apply`] has copied from the service `old`. Clients send them back, whatever the user has changed.
+pub(super) fn remove_copies(spec: &mut ServiceSpec, old: &Service) {
+    if let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) {
+        container.labels.retain(|name, value| !NAMES.contains(&name.as_str()) || old.labels().get(name) != Some(value));
+    }
+}
+
 /// Copies the labels from the service to its containers, so that a change replaces the tasks and each task keeps its own rights.
-pub(super) fn apply(state: &State, spec: &mut ServiceSpec, old: Option<&Service>) -> Result<(), Error> {
+pub(super) fn apply(state: &State, spec: &mut ServiceSpec) -> Result<(), Error> {
     let (Some(own), Some(container)) = (&spec.annotations, spec.task.as_mut().and_then(|task| task.container.as_mut()))
     else {
         return Ok(());
     };
-    let (names, former) = ([SOCKET.name, SOCKET_STACKS.name], old.map(|old| &old.spec().annotations().labels));
-    let is_copy =
-        former.is_some_and(|former| names.iter().all(|name| former.get(*name) == container.labels.get(*name)));
-    if is_copy {
-        container.labels.retain(|name, _| !names.contains(&name.as_str()));
-    }
-    container.labels.extend(names.iter().filter_map(|name| Some(((*name).to_owned(), own.labels.get(*name)?.clone()))));
+    container.labels.extend(NAMES.iter().filter_map(|name| Some(((*name).to_owned(), own.labels.get(*name)?.clone()))));
     if !container.labels.contains_key(SOCKET.name) {
         return Ok(());
     }

@@ -62,6 +62,8 @@ fn a_stack_answers_at_its_names_on_all_nodes() -> Result<()> {
         slow.join().ok().context("the client has panicked")?
     })?;
 
+    a_router_without_its_daemon_is_reported(&cluster, &visitor)?;
+
     let is_closed = |node| {
         let said = visitor.curl(node, "https://shop.test")?;
         ensure!(said.starts_with("curl: (7)"), "{said}");
@@ -114,10 +116,26 @@ fn refusals(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
     ] {
         refused(cluster, "n1", &format!("service create --detach --name x {flags} whoami"), text)?;
     }
+    refused(cluster, "n1", "route settings --nodes labelled", "none would serve")?;
     visitor.self_sign("other", "DNS:*.example.com", "ec -pkeyopt ec_paramgen_curve:P-256")?;
     let mixed = visitor.write("mixed.pem", &(visitor.read("other.crt")? + &visitor.read("own.key")?))?;
     refused(cluster, "n1", &format!("secret update shop_tls {mixed}"), "does not belong")?;
     refused(cluster, "n1", "secret rm shop_users", "in use")
+}
+
+fn a_router_without_its_daemon_is_reported(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
+    let restrict = |subnet| format!("service update --label-add skep.allow-from={subnet} shop_api");
+    // Before the managers have noticed it.
+    cluster.lab.kill_daemon("n2")?;
+    refused(cluster, "n1", &restrict("203.0.113.0/24"), "keeps its former rules and tasks on node n2")?;
+    visitor.expect("n1", "https://shop.test/api/", 403, "")?;
+    visitor.expect("n2", "https://shop.test/api/", 401, "")?;
+    ensure!(skep(cluster, "n1", "route ls --format {{.State}}")?.contains("problem"));
+    cluster.lab.restart_daemon("n2")?;
+    eventually("n2 has the rule", || visitor.expect("n2", "https://shop.test/api/", 403, ""))?;
+    eventually("the swarm is healthy", || skep(cluster, "n1", "status"))?;
+    skep(cluster, "n1", &restrict("0.0.0.0/0"))?;
+    visitor.expect("n2", "https://shop.test/api/", 401, "")
 }
 
 fn other_containers_cannot_bypass_the_router(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {

@@ -2,7 +2,7 @@
 //! local containers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -417,6 +417,22 @@ impl NodeNetwork {
     pub fn ipv6_ports(&self) -> BTreeSet<u16> {
         let status = self.0.driver.status().borrow().clone();
         status.proxies.iter().filter(|from| from.ip().is_unspecified()).map(SocketAddr::port).collect()
+    }
+
+    /// Whether an address is on one of this node's bridges. The node reaches the containers there, whatever their networks allow.
+    pub fn is_on_bridge(&self, address: IpAddr) -> bool {
+        let desired = self.0.desired.borrow();
+        let mut bridges = desired.networks.values().filter_map(|network| match &**network {
+            skep_net_plan::Network::Bridge(bridge) => Some(bridge),
+            skep_net_plan::Network::Overlay(_) | skep_net_plan::Network::Direct(_) => None,
+        });
+        match address.to_canonical() {
+            IpAddr::V4(address) => {
+                desired.swarm.is_some() && desired.gateway.contains(&address)
+                    || bridges.any(|it| it.gateway.contains(&address))
+            }
+            IpAddr::V6(address) => bridges.flat_map(|it| &it.ipv6).any(|it| it.range.prefix().contains(&address)),
+        }
     }
 
     /// The user's container that publishes a port of this node, on all of its addresses or on one.

@@ -113,7 +113,7 @@ impl Shop {
         let reported_until = skep_plan::nodes::reported_until(self.w.state.nodes(), &self.w.inputs(), now);
         stack::plan(
             &self.w.state,
-            RoundTimes { now, elected_at, reported_until, applied_by_routers: u64::MAX },
+            RoundTimes { now, elected_at, reported_until, applied_by_routers: skep_plan::routing::AppliedRoutes::ALL },
             &mut || Self::next_id(&mut self.ids),
         )
     }

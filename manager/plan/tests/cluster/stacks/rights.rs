@@ -2,6 +2,7 @@
 
 use skep_plan::access::tokens::{self, Credential};
 use skep_plan::access::{ImageSource, Permit, Right, audit, grants};
+use skep_plan::images::names;
 
 use super::*;
 use crate::world::{map, published, volume};
@@ -135,6 +136,7 @@ fn a_deploy_token_gets_nothing_of_a_node() {
         ("skep.devices", |it| container(it).labels = map(&[("skep.devices", "/dev/sda")])),
         ("skep.pid", |it| container(it).labels = map(&[("skep.pid", "host")])),
         ("network host", |it| attach(it, "host")),
+        ("network bridge", |it| task(it).on_bridge = true),
         ("syslog", |it| task(it).log_driver = Some(Driver { name: "syslog".into(), ..Driver::default() })),
         ("port 22", |it| it.endpoint = published(22, PublishMode::Ingress)),
         ("port 2377", |it| it.endpoint = published(2377, PublishMode::Ingress)),
@@ -214,7 +216,15 @@ fn grants_open_one_thing_and_names_stay_protected() {
 #[test]
 fn what_an_administrator_has_deployed_is_not_entered_fed_or_restored() {
     let mut shop = Shop::new();
-    shop.deploy(with_objects(web(|it| container(it).capability_add.push("ALL".into())), "shop_x", "script"));
+    let privileged = web(|it| {
+        container(it).capability_add.push("ALL".into());
+        container(it).mounts.push(volume("shop_scripts"));
+    });
+    shop.deploy(with_objects(privileged, "shop_x", "script"));
+    let writer = with(service("shop_other", "web"), |it| container(it).mounts.push(volume("shop_scripts")));
+    assert_denied(&mut shop, &limited(document([writer])), "volume shop_scripts");
+    let returning = web(|it| it.update.get_or_insert_default().set_failure_action(FailureAction::Rollback));
+    assert_denied(&mut shop, &limited(returning), "automatic rollback");
     let entered = Permit::new(&shop.w.state, &rights()).resolve_container("shop_web", Right::Exec);
     assert!(entered.unwrap_err().to_string().contains("capability"));
     assert_denied(
@@ -237,6 +247,93 @@ fn a_token_does_not_replace_an_image_that_runs_with_more_rights() {
         let built = Permit::new(&shop.w.state, &rights()).check_build("", &["shop-own".to_owned()]);
         assert_eq!(built.is_ok(), is_allowed, "{built:?}");
     }
+}
+
+/// Stores a build of the stack `shop`. `token_stack` is empty for that of an administrator.
+fn build(shop: &mut Shop, names: impl IntoIterator<Item = String>, digest: &str, token_stack: &str) {
+    let (digest, token_stack) = (digest.to_owned(), token_stack.to_owned());
+    let image = Some(NamedImage { digest, token_stack, stack: "shop".to_owned(), ..NamedImage::default() });
+    let changes: Vec<_> =
+        names.into_iter().map(|name| ImageNameChange { name, image: image.clone(), naming: 0 }).collect();
+    shop.commit(names::change(&shop.w.state, &changes));
+}
+
+#[test]
+fn the_build_of_a_token_gets_no_more_rights_from_an_administrator() {
+    let mut shop = with_neighbour();
+    let deploy = |shop: &mut Shop, change: Change| {
+        let mut stack = web(change);
+        let container = container(stack.services[0].spec.as_mut().unwrap());
+        (container.image, container.image_digest) = ("shop-tool".into(), "sha256:7".into());
+        shop.send(&DeployStackRequest { dry_run: true, ..request(stack) }).map(drop).map_err(|error| error.to_string())
+    };
+    let root: Change = |it| container(it).capability_add.push("ALL".into());
+    build(&mut shop, ["shop-tool".to_owned()], "sha256:7", "shop");
+    assert_eq!(deploy(&mut shop, |_| {}), Ok(()));
+    // The swarm forgets the name, and keeps the newer tag.
+    build(&mut shop, ["shop-tool:2".to_owned()], "sha256:8", "shop");
+    for part in 0..4 {
+        build(&mut shop, (0..names::MAX_NAMES / 3).map(|n| format!("shop-flood:{part}-{n}")), "sha256:9", "shop");
+    }
+    assert_eq!(shop.w.state.image_names().filter(|name| !name.id.starts_with("shop-flood")).count(), 2);
+    for change in [root, |it| label(it, "skep.socket", "view"), |it| attach(it, "shop_db_x")] {
+        assert!(deploy(&mut shop, change).unwrap_err().contains("skep grant add shop --image shop-tool"));
+    }
+    build(&mut shop, ["shop-tool".to_owned()], "sha256:7", "");
+    assert_eq!(deploy(&mut shop, root), Ok(()), "an administrator has built the same image");
+    build(&mut shop, (0..100).map(|n| format!("shop-{n}")), "sha256:9", "shop");
+    let may_build = |name: &str| Permit::new(&shop.w.state, &rights()).check_build("", &[name.to_owned()]).is_ok();
+    assert!(may_build("shop-1:new") && !may_build("shop-new"));
+}
+
+#[test]
+fn a_token_does_not_become_the_registry_or_a_server_of_others() {
+    let mut shop = Shop::new();
+    let token = AccessToken { id: "ci".into(), name: "ci".into(), rights: Some(rights()), ..AccessToken::default() };
+    shop.commit(vec![tokens::create(&shop.w.state, token).unwrap()]);
+    let mut waiting = with_objects(web(|it| it.endpoint = published(5000, PublishMode::Ingress)), "shop_x", "1");
+    task(waiting.services[0].spec.as_mut().unwrap()).networks[0].aliases.push("api.bank.test".into());
+    label(waiting.services[0].spec.as_mut().unwrap(), "skep.http", "bank.test/pay");
+    shop.w.set_wire_versions(skep_proto::formats::WIRE, skep_proto::formats::WIRE);
+    shop.send(&limited(waiting)).unwrap();
+    shop.until(100, |shop| shop.service("shop_web").is_some_and(|it| !it.endpoint().ports.is_empty()));
+    let bank = document([with(service("bank_web", "web"), |it| label(it, "skep.http", "bank.test"))]);
+    let named = shop.send(&DeployStackRequest { name: "bank".to_owned(), ..request(bank) });
+    assert!(named.unwrap_err().to_string().contains("stack shop has a path of bank.test"));
+    let proxy = document([with(service("edge_proxy", "proxy"), |it| attach(it, "shop_x"))]);
+    let attached = shop.send(&DeployStackRequest { name: "edge".to_owned(), ..request(proxy) });
+    assert!(attached.unwrap_err().to_string().contains("has the name api.bank.test"));
+
+    let infra =
+        |image| DeployStackRequest { name: "infra".to_owned(), ..request(document([service("infra_agent", image)])) };
+    assert!(
+        shop.send(&infra("localhost:5000/agent")).unwrap_err().to_string().contains("tokens of stack shop control")
+    );
+    shop.send(&infra("localhost:5001/agent")).unwrap();
+    assert_denied(&mut shop, &limited(web(|it| it.endpoint = published(5001, PublishMode::Ingress))), "port 5001");
+
+    let add = vec![Grant { kind: GrantKind::Port.into(), value: "5000".to_owned() }];
+    let reserved =
+        grants::change(&shop.w.state, &ChangeGrantsRequest { stack: "infra".to_owned(), add, remove: Vec::new() });
+    assert!(reserved.unwrap_err().to_string().contains("stack shop uses port 5000"));
+}
+
+#[test]
+fn a_later_stack_does_not_use_what_a_token_has_taken_in_its_name() {
+    let mut shop = Shop::new();
+    shop.run(&limited(with_objects(web(|it| container(it).mounts.push(volume("shop_pay_data"))), "shop_pay_key", "1")));
+    let db = with(service("shop_pay_db", "db"), |it| container(it).mounts.push(volume("shop_pay_data")));
+    let pay = DeployStackRequest { name: "shop_pay".to_owned(), dry_run: true, ..request(document([db])) };
+    assert!(shop.send(&pay).unwrap_err().to_string().contains("belongs to stack shop"));
+    grant(&mut shop, "shop_pay", GrantKind::Volume, "shop_pay_data");
+    shop.send(&pay).unwrap();
+
+    // As `docker stack deploy` does.
+    let old = shop.w.state.find_secret("shop_pay_key").unwrap();
+    let mut spec = old.spec().clone();
+    spec.annotations.as_mut().unwrap().set_stack("shop_pay");
+    let updated = skep_plan::validate::secret_update(&shop.w.state, &old, spec);
+    assert!(updated.unwrap_err().to_string().contains("belongs to stack shop"));
 }
 
 #[test]

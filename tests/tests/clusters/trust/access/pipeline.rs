@@ -67,11 +67,23 @@ impl Pipeline<'_> {
         Ok(())
     }
 
+    /// The address at which n3 reaches a new task there.
+    fn address_on_gateway(&self) -> Result<String> {
+        admin(
+            self.cluster,
+            "service create --name inner --update-monitor 1ms --constraint node.hostname==n3 --network bank_default whoami",
+        )?;
+        let page = self.cluster.skep("n3", &["exec", "inner", "/whoami", "get", "http://127.0.0.1/"])?;
+        let mut addresses = page.lines().filter_map(|line| line.strip_prefix("IP: "));
+        Ok(addresses.find(|address| address.starts_with("172.")).with_context(|| page.clone())?.to_owned())
+    }
+
     fn attacks(&self) -> Result<()> {
         for (line, reason) in [
             ("service update --mount-add type=bind,src=/,dst=/host shop_web", "the bind mount of /"),
             ("service update --mount-add src=bank_data,dst=/x shop_web", "a grant for volume"),
             ("service update --image ledger shop_web", "a grant for image"),
+            ("service update --image later shop_web", "can only name one that exists"),
             ("service update --image 0x7f.1:9/x shop_web", "a grant for image"),
             ("service update --label-add com.docker.stack.namespace=bank shop_web", "for stack bank"),
             ("exec --privileged shop_web true", "a privileged process"),
@@ -86,10 +98,11 @@ impl Pipeline<'_> {
             ("RUN --mount=from=ledger,target=/x true", "a grant for image"),
             ("ADD http://localhost:9/ /x", "metadata service"),
             ("ADD http://169.254.169.254/ /x", "metadata service"),
+            (&format!("ADD http://{}/ /x", self.address_on_gateway()?), "a container of the node"),
             ("ADD http://localhost:9/a.git /x", "Git repository"),
         ] {
             self.write("Dockerfile", &format!("FROM busybox\n{step}\n"))?;
-            refused(self.skep("build -t shop-x DIR"), reason).context(step)?;
+            refused(self.skep("build -t shop-x DIR"), reason).with_context(|| step.to_owned())?;
         }
         // Only the leader knows what a rollback leads to.
         admin(
@@ -98,8 +111,42 @@ impl Pipeline<'_> {
         )?;
         admin(self.cluster, "service update -d --cap-drop SYS_ADMIN shop_agent")?;
         refused(self.skep("service rollback -d shop_agent"), "access denied: the capability")?;
+        // The token's code gets no rights from an administrator, also not as the base of an image.
+        self.write("Dockerfile", "FROM shop-web\nRUN true\n")?;
+        self.cluster.skep("n3", &["build", "-t", "tool", &self.files.path().to_string_lossy()])?;
+        let with_node = |image| format!("service create -d --replicas 0 --mount type=bind,src=/,dst=/host {image}");
+        for image in ["shop-web", "tool"] {
+            refused(admin(self.cluster, &with_node(image)), &format!("skep grant add shop --image {image}"))?;
+        }
+        admin(self.cluster, "grant add shop --image tool")?;
+        admin(self.cluster, &with_node("tool"))?;
         let of_other_swarm = format!("SKEP-1-{}{}", "0".repeat(64), &self.token[71..]);
         refused(output(self.command("skep", "service ls")?.env("SKEP_TOKEN", of_other_swarm)), "the token was not sent")
+    }
+
+    /// What a token could get over the network.
+    fn attacks_on_ports(&self) -> Result<()> {
+        admin(self.cluster, "run --detach --network host busybox httpd -f -p 127.0.0.1:9999")?;
+        let is_listening = || {
+            admin(self.cluster, "run --rm --network host busybox wget -qO /dev/null http://127.0.0.1:9999/etc/hosts")
+        };
+        eventually("a program listens on n1", is_listening)?;
+        refused(self.skep("service update -d --publish-add 9999:80 shop_web"), "a grant for port 9999")?;
+
+        admin(self.cluster, "service create --name private --update-monitor 1ms --publish 127.0.0.1:5432:80 whoami")?;
+        self.skep("service create --name shop_public --update-monitor 1ms --publish 8080:80 whoami")?;
+        let get = |address: &str, timeout| {
+            self.skep(&format!("exec shop_public /whoami get http://{address}/ --timeout {timeout}"))
+        };
+        get(&format!("{}:8080", self.cluster.lab.address("n2")?), "30s")?;
+        let page = admin(self.cluster, "exec private /whoami get http://127.0.0.1/")?;
+        let direct = page.lines().find_map(|line| line.strip_prefix("IP: ").filter(|it| it.starts_with("10.0.0.")));
+        let virtual_ip =
+            admin(self.cluster, "service inspect --format {{range.Endpoint.VirtualIPs}}{{.Addr}}{{end}} private")?;
+        for address in [direct.with_context(|| page.clone())?, virtual_ip.trim_end_matches("/24")] {
+            ensure!(address.starts_with("10.0.0.") && get(address, "1s").is_err(), "{address} is open");
+        }
+        Ok(())
     }
 
     fn with_docker(&self) -> Result<()> {
@@ -159,18 +206,21 @@ fn a_pipeline_deploys_its_stack_until_its_token_is_revoked() -> Result<()> {
     let pipeline = Pipeline { cluster: &cluster, token, files: project("")? };
     pipeline.daily_work()?;
     pipeline.attacks()?;
+    pipeline.attacks_on_ports()?;
     pipeline.with_docker()?;
     pipeline.revocation()?;
 
     let leader = cluster.leader("n1")?;
     cluster.lab.kill(&leader)?;
-    let format = "{{.Actor}} {{.Request}} {{.Object}} {{.Status}}";
+    let format = "{{.Actor}} {{.Request}} {{.Object}} {{.Status}} {{.Stack}}";
     let log = eventually("another manager leads", || {
         cluster.skep(if leader == "n2" { "n3" } else { "n2" }, &["audit", "--format", format])
     })?;
     for entry in [
         "token:ci POST /stacks/{name}/deploy shop 200",
         "token:ci POST /secrets/create shop_new 201",
+        "token:ci POST /containers/{id}/exec shop_web 201 shop",
+        "token:ci POST /services/{id}/update?rollback shop_web 200",
         "token:ci DELETE /stacks/{name} bank 403",
         "root DELETE /tokens/{name} ci 204",
     ] {

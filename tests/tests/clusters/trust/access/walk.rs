@@ -31,6 +31,7 @@ const OPENED: [(&str, &str); 6] = [
         "deploy",
         "POST /services/create /services/{id}/update /services/{id}/rebalance /stacks/{name}/deploy /stacks/{name}/rollback
          /secrets/create /secrets/{id}/update /configs/create /configs/{id}/update /networks/create /build /session
+         /routes/{name}/renew
          DELETE /services/{id} /stacks/{name} /secrets/{id} /configs/{id} /networks/{id} GET /distribution/{*name}",
     ),
     ("tokens", "GET /tokens /audit POST /tokens DELETE /tokens/{name}"),

@@ -180,8 +180,7 @@ pub(crate) fn tree(mount: &v1::Mount, layers: Vec<PathBuf>) -> Result<Tree> {
 }
 
 fn check_subpath(mount: &v1::Mount, subpath: &str) -> Result<()> {
-    let is_inside = |part| matches!(part, Component::Normal(_) | Component::CurDir);
-    if Path::new(subpath).components().all(is_inside) {
+    if skep_common::container::is_subpath(subpath) {
         return Ok(());
     }
     let why = "it must be relative, and without \"..\"";
