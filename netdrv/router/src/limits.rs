@@ -23,7 +23,7 @@ pub(crate) struct Limits {
     pub(crate) clients: usize,
     /// The most requests at a time. WebSockets count only as connections.
     pub(crate) requests: usize,
-    /// With more connections than this, idle ones release their buffers. That costs each request a little time.
+    /// With more connections than this, they release buffers as early as possible. That costs each request a little time.
     pub(crate) buffered: usize,
     /// For the TLS handshake, and for the head of a request.
     pub(crate) head: Duration,
@@ -48,7 +48,7 @@ impl Limits {
         Self {
             threads,
             clients,
-            // A client that does not read fills four buffers with each request.
+            // A client that reads quickly and then stops can fill four buffers with each request.
             requests: clients.min(memory / (4 * MAX_BUFFER)),
             buffered: 512,
             head: Duration::from_secs(10),

@@ -94,6 +94,16 @@ pub(crate) fn remove_if(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> b
     }
 }
 
+/// Gives each value its own memory. A parsed value refers to the read buffer of its connection, and keeps all of it allocated.
+pub(crate) fn unshare(headers: &mut HeaderMap) {
+    for line in headers.values_mut() {
+        if let Ok(mut copy) = HeaderValue::from_bytes(line.as_bytes()) {
+            copy.set_sensitive(line.is_sensitive());
+            *line = copy;
+        }
+    }
+}
+
 /// Whether two names in lower case are the same variable for CGI, PHP or WSGI, which replace punctuation with `_`.
 pub(crate) fn are_twins(one: &str, other: &str) -> bool {
     let is_same = |(a, b): (u8, u8)| a == b || !(a.is_ascii_alphanumeric() || b.is_ascii_alphanumeric());

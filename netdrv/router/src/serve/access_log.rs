@@ -1,5 +1,6 @@
 //! The access log: one line of JSON for each request. A thread writes it, so a slow disk loses lines and delays no request.
 
+use std::error::Error;
 use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::net::IpAddr;
@@ -40,6 +41,9 @@ pub(super) struct AccessLine {
     milliseconds: u128,
     pub(super) service: Option<String>,
     pub(super) task: Option<String>,
+    /// Why the last task that gave no response has failed. Another one may have answered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
     #[serde(skip)]
     start: Instant,
     #[serde(skip)]
@@ -82,9 +86,18 @@ impl AccessLog {
             milliseconds: 0,
             service: None,
             task: None,
+            error: None,
             start: Instant::now(),
             lines: self.lines.clone(),
         }))
+    }
+}
+
+impl AccessLine {
+    pub(super) fn note_failure(&mut self, task: &str, error: &dyn Error) {
+        let causes: Vec<_> =
+            std::iter::successors(Some(error), |&error| error.source()).map(ToString::to_string).collect();
+        self.error = Some(format!("task {task}: {:.MAX_FIELD$}", causes.join(": ")));
     }
 }
 

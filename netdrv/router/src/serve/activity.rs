@@ -25,6 +25,8 @@ pub(super) struct Activity {
     pub(super) has_moved: bool,
     /// Whether all bytes of the complete responses were written.
     pub(super) is_flushed: bool,
+    /// Whether written bytes of an HTTP/1 connection wait for space in the socket.
+    pub(super) is_blocked: bool,
     silent_for: Duration,
     head_for: Duration,
 }
@@ -46,7 +48,7 @@ impl Activity {
 
     /// Call at each `interval`. `is_unwelcome`: the router is replaced, or has few connections left.
     pub(super) fn check(&mut self, interval: Duration, limits: &Limits, is_unwelcome: bool) -> Liveness {
-        if std::mem::take(&mut self.has_moved) || (self.open > 0 && self.unread == 0) {
+        if std::mem::take(&mut self.has_moved) || (self.open > 0 && self.unread == 0 && !self.is_blocked) {
             (self.silent_for, self.head_for) = (Duration::ZERO, Duration::ZERO);
             return Liveness::Keep;
         }
@@ -68,5 +70,20 @@ impl Activity {
         } else {
             Liveness::Keep
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_that_waits_for_its_task_ends_only_if_the_socket_is_full() {
+        let limits = Limits::new(1);
+        let check = |is_blocked| {
+            Activity { open: 1, is_blocked, ..Activity::default() }.check(limits.client_stall, &limits, false)
+        };
+        assert!(matches!(check(false), Liveness::Keep));
+        assert!(matches!(check(true), Liveness::Cut));
     }
 }

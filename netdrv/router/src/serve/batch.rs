@@ -19,38 +19,52 @@ const FULL: usize = 32 << 10;
 
 /// A stream that ignores flushes. Its owner calls [`BatchedStream::poll_send`] after each poll of the connection.
 #[derive(Clone)]
-pub(super) struct BatchedStream(Arc<Mutex<(Box<dyn Duplex>, BytesMut)>>);
+pub(super) struct BatchedStream(Arc<Mutex<Batch>>);
+
+struct Batch {
+    stream: Box<dyn Duplex>,
+    bytes: BytesMut,
+    /// Whether earlier bytes wait for space in the socket. More bytes would only need memory.
+    is_blocked: bool,
+}
 
 impl BatchedStream {
     pub(super) fn new(stream: Box<dyn Duplex>) -> Self {
-        Self(Arc::new(Mutex::new((stream, BytesMut::new()))))
+        Self(Arc::new(Mutex::new(Batch { stream, bytes: BytesMut::new(), is_blocked: false })))
     }
 
     pub(super) fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let (stream, batch) = &mut *self.0.lock();
-        while !batch.is_empty() {
-            if ready!(poll_write_buf(Pin::new(&mut *stream), context, batch))? == 0 {
+        self.0.lock().poll_send(context)
+    }
+}
+
+impl Batch {
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.is_blocked = true;
+        while !self.bytes.is_empty() {
+            if ready!(poll_write_buf(Pin::new(&mut self.stream), context, &mut self.bytes))? == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
         }
         // An idle connection keeps no buffer.
-        *batch = BytesMut::new();
-        Pin::new(stream).poll_flush(context)
+        self.bytes = BytesMut::new();
+        Pin::new(&mut self.stream).poll_flush(context).map_ok(|()| self.is_blocked = false)
     }
 }
 
 impl AsyncRead for BatchedStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.lock().0).poll_read(context, buffer)
+        Pin::new(&mut self.0.lock().stream).poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for BatchedStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.0.lock().1.len() >= FULL {
-            ready!(self.poll_send(context))?;
+        let mut batch = self.0.lock();
+        if batch.is_blocked || batch.bytes.len() >= FULL {
+            ready!(batch.poll_send(context))?;
         }
-        self.0.lock().1.extend_from_slice(bytes);
+        batch.bytes.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -60,6 +74,6 @@ impl AsyncWrite for BatchedStream {
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_send(context))?;
-        Pin::new(&mut self.0.lock().0).poll_shutdown(context)
+        Pin::new(&mut self.0.lock().stream).poll_shutdown(context)
     }
 }

@@ -26,6 +26,8 @@ use crate::rules::headers::Sender;
 
 /// The bytes that an HTTP/2 client may send ahead on one stream: 10 MB/s at a round trip of 50 ms.
 const STREAM_WINDOW: u32 = 512 << 10;
+/// The unsent bytes of an HTTP/2 response below which it takes the next part from its task: one frame.
+const STREAM_BUFFER: usize = 16 << 10;
 /// The buffer for each direction of a WebSocket. Most are idle, and their messages are small.
 const WEBSOCKET_BUFFER: usize = 4096;
 
@@ -45,8 +47,8 @@ pub(super) async fn serve(state: Arc<ServerState>, accepted: Accepted) -> io::Re
     let Accepted { stream, peer, has_tls, thread, share: _share } = accepted;
     let (stream, sender, is_http2) =
         Box::pin(timeout(state.limits.head, greet(&state, stream, peer, has_tls))).await??;
-    let (activity, websocket) = Default::default();
-    let visitor = Arc::new(Visitor { state, sender, thread, activity, websocket });
+    let (activity, websocket, discarded) = Default::default();
+    let visitor = Arc::new(Visitor { state, sender, thread, activity, websocket, discarded });
     if is_http2 {
         serve_http2(&visitor, stream).await;
         return Ok(());
@@ -115,7 +117,7 @@ async fn serve_requests(visitor: &Arc<Visitor>, stream: &mut ObservedStream) -> 
         .max_buf_size(MAX_BUFFER)
         .serve_connection(TokioIo::new(stream), service_fn(|request| answer(visitor.clone(), request)));
     loop {
-        let is_crowded = visitor.state.connections.used() > visitor.state.limits.buffered;
+        let is_crowded = visitor.state.is_crowded();
         let progress = std::future::poll_fn(|context| match connection.poll_without_shutdown(context) {
             Poll::Pending if is_crowded && visitor.activity.lock().is_between_requests() => {
                 Poll::Ready(ControlFlow::Continue(()))
@@ -147,7 +149,7 @@ async fn serve_http2(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) {
         http2::Builder::new(TokioExecutor::new())
             .max_concurrent_streams(MAX_STREAMS)
             .max_header_list_size(MAX_HEAD)
-            .max_send_buf_size(MAX_BUFFER)
+            .max_send_buf_size(STREAM_BUFFER)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(2 * STREAM_WINDOW)
             .serve_connection(TokioIo::new(stream.clone()), service_fn(|request| answer(visitor.clone(), request))),

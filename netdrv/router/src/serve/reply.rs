@@ -134,6 +134,10 @@ impl Body for ReplyBody {
         if self.is_end_stream() {
             return Poll::Ready(None);
         }
+        // hyper would collect parts for a slow client until its buffer is full. The stream wakes this task after its flush.
+        if self.request.activity.lock().is_blocked {
+            return Poll::Pending;
+        }
         let polled = match &mut self.payload {
             Payload::Page(text) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(text))))),
             Payload::Task(body) => body.poll_frame(context),

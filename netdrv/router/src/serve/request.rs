@@ -1,15 +1,19 @@
 //! One request: carries out the decision about it, and prepares the response.
 
 use std::convert::Infallible;
+use std::error::Error;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::header::{CONNECTION, CONTENT_LENGTH, LOCATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE, VARY};
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};
 use hyper::upgrade::Upgraded;
 use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::activity::Activity;
 use super::authenticate;
@@ -22,6 +26,10 @@ use crate::rules::headers::{self, Provenance, Sender, has_item, media_type, valu
 use crate::rules::rejection::Rejection;
 use crate::tasks::{Delivery, Lease, Upload, deliver};
 
+/// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has the response.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_DISCARDED: usize = 4 << 20;
+
 /// What the requests of one connection share.
 pub(super) struct Visitor {
     pub(super) state: Arc<ServerState>,
@@ -30,18 +38,28 @@ pub(super) struct Visitor {
     pub(super) activity: Arc<Mutex<Activity>>,
     /// The connection to the task that has accepted a WebSocket.
     pub(super) websocket: Mutex<Option<Upgraded>>,
+    /// The tasks that read the bodies of refused HTTP/2 requests. Each keeps its stream open, so the limit of streams applies.
+    pub(super) discarded: Mutex<Vec<AbortOnDropHandle<()>>>,
 }
 
 /// Answers a request. The future is boxed, because an idle connection would keep the space for it.
 pub(super) fn answer(
     visitor: Arc<Visitor>,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<ReplyBody>, Infallible>> {
     let mut open = OpenRequest::new(&visitor.activity);
+    let (is_http1, is_head) = (request.version() < Version::HTTP_2, request.method() == Method::HEAD);
+    let is_crowded = visitor.state.is_crowded();
+    if is_http1 && is_crowded {
+        release_read_buffer(&mut request);
+    }
     Box::pin(async move {
-        let (is_http1, is_head) = (request.version() < Version::HTTP_2, request.method() == Method::HEAD);
         let wants_upgrade = request.headers().contains_key(UPGRADE);
-        let result = visitor.respond(request, &mut open).await;
+        let (head, mut body) = request.map(Some).into_parts();
+        let result = visitor.respond(head, &mut body, &mut open).await;
+        if let Some(body) = body.filter(|body| !is_http1 && !body.is_end_stream()) {
+            visitor.discard(body);
+        }
         // After a refused upgrade, a proxy in front may believe that it has a tunnel.
         let closes =
             wants_upgrade || visitor.state.is_retired() || result.as_ref().is_err_and(|rejection| rejection.closes());
@@ -49,6 +67,10 @@ pub(super) fn answer(
         *response.version_mut() = Version::HTTP_11;
         if is_http1 && closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        if !is_http1 && is_crowded {
+            // The table for header compression keeps the values for as long as the connection is open.
+            headers::unshare(response.headers_mut());
         }
         if is_head && let Payload::Page(text) = response.body_mut() {
             let length = std::mem::take(text).len();
@@ -62,12 +84,26 @@ pub(super) fn answer(
 }
 
 impl Visitor {
+    /// Dropping the body would reset its stream right after the response, and some clients then lose that response.
+    fn discard(&self, body: Incoming) {
+        let read = async move {
+            let mut rest = Limited::new(body, MAX_DISCARDED);
+            let _ =
+                tokio::time::timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = rest.frame().await {} }).await;
+        };
+        let mut tasks = self.discarded.lock();
+        tasks.retain(|task| !task.is_finished());
+        tasks.push(AbortOnDropHandle::new(tokio::spawn(read)));
+    }
+
+    /// Takes the body if the request is admitted.
     async fn respond(
         &self,
-        request: Request<Incoming>,
+        mut head: Parts,
+        body: &mut Option<Incoming>,
         open: &mut OpenRequest,
     ) -> Result<Response<Payload>, Rejection> {
-        let ((mut head, body), routing) = (request.into_parts(), self.state.routing.read().clone());
+        let routing = self.state.routing.read().clone();
         let from = Provenance::of(&self.sender, &head.headers, &routing.routes.trusted_proxies);
         open.line = self.state.log.begin(&head, from.client);
         if self.framing(|framing| framing.refuses(open.number)) {
@@ -78,7 +114,8 @@ impl Visitor {
         if is_outdated && head.version == Version::HTTP_2 {
             return Err(Rejection::NoTask);
         }
-        let passage = match decide(&routing.routes, &self.sender, from, &mut head, body.size_hint().exact())? {
+        let length = body.as_ref().and_then(|body| body.size_hint().exact());
+        let passage = match decide(&routing.routes, &self.sender, from, &mut head, length)? {
             Decision::Pass(passage) => passage,
             Decision::Challenge(text) => return Ok(page(StatusCode::OK, text.to_owned())),
             Decision::Redirect(location) => {
@@ -111,7 +148,7 @@ impl Visitor {
         {
             return Ok(denial);
         }
-        self.pass(routing, &passage, from, head, body, open).await
+        self.pass(routing, &passage, from, head, body.take().ok_or(Rejection::Framing)?, open).await
     }
 
     /// Passes an admitted request to a task.
@@ -139,7 +176,8 @@ impl Visitor {
         let is_http2 = (h2c || passage.is_grpc) && !passage.is_websocket;
         let how =
             Delivery { balancer: &balancer, limits, thread: self.thread, is_http2, preferred: preferred.as_deref() };
-        let (mut response, lease) = deliver(how, Request::from_parts(head, upload)).await?;
+        let note = |task: &str, error: &dyn Error| open.line.iter_mut().for_each(|line| line.note_failure(task, error));
+        let (mut response, lease) = deliver(how, Request::from_parts(head, upload), note).await?;
         if let Some(line) = &mut open.line {
             line.task = Some(lease.task.id.clone());
         }
@@ -200,6 +238,16 @@ impl Visitor {
 
     fn framing(&self, question: impl FnOnce(&Framing) -> bool) -> bool {
         self.activity.lock().framing.as_ref().is_some_and(question)
+    }
+}
+
+/// hyper continues to read during an HTTP/1 request. It needs a second buffer for that if the head refers to the first.
+fn release_read_buffer(request: &mut Request<Incoming>) {
+    headers::unshare(request.headers_mut());
+    if let Ok(copy) = request.uri().to_string().parse::<Uri>()
+        && *request.uri() == copy
+    {
+        *request.uri_mut() = copy;
     }
 }
 

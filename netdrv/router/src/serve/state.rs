@@ -62,6 +62,11 @@ impl ServerState {
         self.retired.get().is_some()
     }
 
+    /// Whether there are so many connections that their memory matters more than a little time for each request.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.connections.used() > self.limits.buffered
+    }
+
     pub(super) fn trusts(&self, peer: IpAddr) -> bool {
         headers::contains(&self.routing.read().routes.trusted_proxies, peer)
     }

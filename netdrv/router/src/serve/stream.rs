@@ -160,9 +160,12 @@ impl AsyncRead for ObservedStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
-        match self.first_byte.take_if(|_| buffer.remaining() > 0) {
-            Some(byte) => buffer.put_slice(&[byte]),
-            None => ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?,
+        if let Some(byte) = self.first_byte.take_if(|_| buffer.remaining() > 0) {
+            buffer.put_slice(&[byte]);
+        }
+        // The first byte comes with the following ones, because hyper doubles its buffer after an incomplete head.
+        if Pin::new(&mut self.stream).poll_read(context, buffer)?.is_pending() && buffer.filled().len() == start {
+            return Poll::Pending;
         }
         let Activity { framing, requests, .. } = &mut *self.activity.lock();
         if let Some(framing) = framing {
@@ -187,9 +190,11 @@ impl AsyncWrite for ObservedStream {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, parts));
-        self.activity.lock().has_moved = true;
-        Poll::Ready(written)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, parts);
+        let mut activity = self.activity.lock();
+        activity.has_moved |= written.is_ready();
+        activity.is_blocked |= written.is_pending();
+        written
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -198,7 +203,14 @@ impl AsyncWrite for ObservedStream {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         // hyper calls this when its own buffer is empty.
-        Pin::new(&mut self.stream).poll_flush(context).map_ok(|()| self.activity.lock().is_flushed = true)
+        let flushed = Pin::new(&mut self.stream).poll_flush(context);
+        let mut activity = self.activity.lock();
+        if std::mem::replace(&mut activity.is_blocked, flushed.is_pending()) && flushed.is_ready() {
+            activity.has_moved = true;
+            // The body of the response waits for this, in the same task.
+            context.waker().wake_by_ref();
+        }
+        flushed.map_ok(|()| activity.is_flushed = true)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -15,6 +15,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::pace::PacedReader;
 use super::upload::Upload;
 use crate::limits::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS};
 
@@ -41,7 +42,6 @@ impl Link {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
-        let stream = TokioIo::new(stream);
         // The error of a connection also reaches its requests.
         if is_http2 {
             let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -50,9 +50,11 @@ impl Link {
                 .initial_stream_window_size(STREAM_WINDOW)
                 .initial_connection_window_size(STREAM_WINDOW * MAX_STREAMS);
             builder.max_header_list_size(MAX_HEAD).max_send_buf_size(MAX_BUFFER);
-            let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+            let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
             Ok(Self::Http2 { sender, driver: Arc::new(AbortOnDropHandle::new(tokio::spawn(connection.map(drop)))) })
         } else {
+            let (reader, writer) = stream.into_split();
+            let stream = TokioIo::new(tokio::io::join(PacedReader::new(reader), writer));
             let handshake = http1::Builder::new().max_buf_size(MAX_BUFFER).handshake(stream);
             let (sender, connection) = handshake.await.map_err(io::Error::other)?;
             Ok(Self::Http1 {

@@ -1,6 +1,7 @@
 //! The side of the tasks: chooses one, keeps connections to it, and repeats a request that another task can answer.
 
 mod link;
+mod pace;
 mod ready;
 mod send;
 mod upload;

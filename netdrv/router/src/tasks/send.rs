@@ -1,5 +1,7 @@
 //! Sends a request to a task. It is sent again only if no task has received it, or if its method is idempotent.
 
+use std::error::Error;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -30,10 +32,12 @@ pub(crate) struct Delivery<'a> {
     pub(crate) preferred: Option<&'a [u8]>,
 }
 
-/// Returns the head of the response. Keep the lease until its body has ended.
+/// Returns the head of the response. Keep the lease until its body has ended. `on_failure` gets the id of each task that
+/// gives no response, and the reason.
 pub(crate) async fn deliver(
     how: Delivery<'_>,
     mut request: Request<Upload>,
+    mut on_failure: impl FnMut(&str, &dyn Error),
 ) -> Result<(Response<Incoming>, Lease), Rejection> {
     set_protocol(&mut request, how.is_http2).ok_or(Rejection::Host)?;
     let (progress, mut failed, mut sent) = (request.body().progress(), Vec::new(), 0);
@@ -44,7 +48,11 @@ pub(crate) async fn deliver(
         // A task that has closed one idle connection has often closed all.
         let pooled = if attempt == 0 { lease.pooled(how.is_http2, is_repeatable) } else { None };
         let is_new = pooled.is_none();
-        let Some(link) = (if is_new { Box::pin(how.connect(&lease.task, &failed)).await } else { pooled }) else {
+        let link = match pooled {
+            Some(link) => Ok(link),
+            None => Box::pin(how.connect(&lease.task, &failed)).await,
+        };
+        let Ok(link) = link.map_err(|error| on_failure(&lease.task.id, &error)) else {
             failed.push(lease.task.address);
             continue;
         };
@@ -58,7 +66,10 @@ pub(crate) async fn deliver(
             biased;
             response = response => match response {
                 Ok(response) => return Ok((response, lease)),
-                Err(mut error) => error.take_message(),
+                Err(mut error) => {
+                    on_failure(&lease.task.id, error.error());
+                    error.take_message()
+                }
             },
             result = abandoned => result.map(|()| None)?,
         };
@@ -73,15 +84,12 @@ pub(crate) async fn deliver(
 }
 
 impl Delivery<'_> {
-    async fn connect(&self, task: &ReadyTask, failed: &[SocketAddr]) -> Option<Link> {
+    async fn connect(&self, task: &ReadyTask, failed: &[SocketAddr]) -> io::Result<Link> {
         // The last task gets the time for three lost packets: its queue of connections may be full.
         let is_last = !task.is_avoided() && !self.balancer.has_alternative(task, failed);
         let limit = self.limits.connect * if is_last { 6 } else { 1 };
-        let link = timeout(limit, Link::open(task.address, self.is_http2)).await.ok().and_then(Result::ok);
-        if link.is_none() {
-            task.avoid();
-        }
-        link
+        let link = timeout(limit, Link::open(task.address, self.is_http2)).await;
+        link.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|_| task.avoid())
     }
 
     /// Runs while a response is late. Returns `Ok` if the task's node does not answer, and another task should.

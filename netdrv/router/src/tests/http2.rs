@@ -17,6 +17,7 @@ const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
+const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 1;
@@ -70,6 +71,16 @@ async fn fields_that_would_split_a_request_reach_no_task_and_cookies_are_joined(
     let mut client = connect(&rig, &[request(1, WHOLE, "/", &[("cookie", "a=1"), ("cookie", "b=2")])]).await?;
     has(&String::from_utf8(next(&mut client, &[DATA]).await?)?, "cookie: a=1; b=2\r|content-length: 0");
     assert_eq!(seen.lock().len(), 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_refused_upload_is_not_reset_before_its_client_can_read_the_response() -> Result<()> {
+    let rig = Rig::new(config([]))?;
+    let mut client = connect(&rig, &[request(1, END_HEADERS, "/", &[]), frame(DATA, 0, 1, b"part")]).await?;
+    has(&String::from_utf8(next(&mut client, &[DATA, RESET]).await?)?, "404");
+    client.send([frame(DATA, END_STREAM, 1, b"rest"), frame(PING, 0, 0, b"12345678")].concat()).await?;
+    assert_eq!(next(&mut client, &[PING, RESET]).await?, b"12345678");
     Ok(())
 }
 
