@@ -114,9 +114,11 @@ screenshot: build ## record the terminal session of the README (root)
 	@$(SETUP) packages busybox-static python3-pyte
 	scripts/screenshot.py target/skep docs/images/session.svg
 
-bench: setup-test dist compile-tests ## measure beside Docker Swarm, for docs/benchmarks.md (root)
+# The router is measured as a program of its own, so PART=router needs no optimised `skep`.
+bench: setup-test $(if $(filter router,$(PART)),,dist compile-tests) ## measure beside Docker Swarm, for docs/benchmarks.md (root)
 	@$(SCRIPT)/setup.sh bench
 	"$(CARGO)" build --locked --release -p skep-router --example standalone
+	"$(CARGO)" build --locked -p skep-tests --bin peer-bench
 	unshare --mount "$(TESTED)/peer-bench" $(PART)
 	@rmdir /run/skep-lab /var/lib/skep-lab 2>/dev/null || true
 

@@ -4,10 +4,10 @@
 
 mod proxies;
 
-use std::fs;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use skep_net_kernel::ns::Namespace;
 use skep_tests::retry;
 
@@ -16,13 +16,15 @@ use crate::replace_section;
 
 const NAMES: usize = 1000;
 const PROXIES: [Proxy; 5] = [Proxy::Skep(1), Proxy::Skep(NAMES), Proxy::Nginx, Proxy::Traefik, Proxy::Caddy];
-const ROUNDS: usize = 3;
-/// The seconds of one load. In a short one, the start of `wrk` determines its 99th percentile.
-const SECONDS: u32 = 30;
+/// In a shorter load, the start of `wrk` determines its 99th percentile.
+const WRK_SECONDS: u32 = 30;
+const H2LOAD_SECONDS: u32 = 15;
+/// The time in which the connections of a crowd arrive.
+const ARRIVAL: Duration = Duration::from_secs(10);
 const URL: &str = "https://localhost/";
 
-/// The measured values with their decimals, in this order.
-const ROWS: [(&str, usize); 9] = [
+/// The measured values with their decimals, in this order. The last ones are those of [`CROWDS`].
+const ROWS: [(&str, usize); 11] = [
     ("memory when idle (MB)", 1),
     ("HTTP/1.1: requests per second", 0),
     ("HTTP/1.1: 99th percentile (ms)", 1),
@@ -30,47 +32,70 @@ const ROWS: [(&str, usize); 9] = [
     ("HTTP/2: requests per second", 0),
     ("HTTP/2: 99th percentile (ms)", 1),
     ("HTTP/2: processor time for a request (µs)", 1),
-    ("memory with 5,000 connections of HTTP/1.1 (MB)", 0),
-    ("memory with 5,000 connections of HTTP/2 (MB)", 0),
+    ("memory with 5,000 mostly idle connections of HTTP/1.1 (MB)", 0),
+    ("memory with 5,000 mostly idle connections of HTTP/2 (MB)", 0),
+    ("memory with 5,000 active connections of HTTP/1.1 (MB)", 0),
+    ("memory with 5,000 active connections of HTTP/2 (MB)", 0),
 ];
 
-/// Measures all proxies, and writes the results into the document.
-pub(crate) fn compare() -> Result<()> {
-    replace_section("## The router\n", &Namespace::create_unnamed()?.run(measure)??)
+/// What 5,000 connections do.
+#[derive(Debug, Clone, Copy)]
+enum Crowd {
+    /// Each sends two requests, 20 s apart.
+    Idle,
+    /// Each sends one request, whose response takes 14 s.
+    Active,
 }
 
-fn measure() -> Result<String> {
-    let testbed = Testbed::new()?;
-    let _origin = testbed.origin()?;
-    let mut results = PROXIES.map(|_| ROWS.map(|_| Vec::new()));
-    for _ in 0..ROUNDS {
-        for (proxy, rows) in PROXIES.into_iter().zip(&mut results) {
-            let started = testbed.start(proxy)?;
-            let mut values = vec![started.peak_memory()?];
-            values.extend(load(&started, || wrk(&testbed))?);
-            values.extend(load(&started, || h2load(&testbed))?);
-            eprintln!("{values:.1?}");
-            rows.iter_mut().zip(values).for_each(|(row, value)| row.push(value));
-        }
+/// Each with the option of `h2load` for its protocol.
+const CROWDS: [(Crowd, &str); 4] =
+    [(Crowd::Idle, "--h1"), (Crowd::Idle, ""), (Crowd::Active, "--h1"), (Crowd::Active, "")];
+
+/// Measures all proxies in about 8 minutes, and writes the results into the document.
+pub(crate) fn compare() -> Result<()> {
+    replace_section("## The router\n", &in_testbed(measure)?)
+}
+
+/// Runs `work` in a new namespace, in which the server behind the proxies is started.
+fn in_testbed<T: Send>(work: impl FnOnce(&Testbed) -> Result<T> + Send) -> Result<T> {
+    Namespace::create_unnamed()?.run(|| {
+        let testbed = Testbed::new()?;
+        let _origin = testbed.origin()?;
+        work(&testbed)
+    })?
+}
+
+fn measure(testbed: &Testbed) -> Result<String> {
+    let mut columns = Vec::new();
+    for proxy in PROXIES {
+        let started = testbed.start(proxy)?;
+        let mut values = vec![started.peak_memory()?];
+        values.extend(load(&started, WRK_SECONDS, || wrk(testbed)).with_context(|| format!("{proxy:?}"))?);
+        values.extend(load(&started, H2LOAD_SECONDS, || h2load(testbed)).with_context(|| format!("{proxy:?}"))?);
+        eprintln!("{proxy:?}: {values:.1?}");
+        columns.push(values);
     }
-    for (proxy, [.., http1, http2]) in PROXIES.into_iter().zip(&mut results) {
-        http1.push(crowd(&testbed, proxy, "--h1")?);
-        http2.push(crowd(&testbed, proxy, "")?);
+    for (values, memory) in columns.iter_mut().zip(crowds()?.chunks(CROWDS.len())) {
+        values.extend(memory);
     }
     let mut text = format!(
-        "Made by `make bench PART=router`: medians of {ROUNDS} rounds of {SECONDS} s in turns, with TLS 1.3 and responses of 1 kB, on a \
-         loopback link. The proxy has {} of the cores; the client and the server behind the proxy share as many others. HTTP/1.1: `wrk` with 64 \
-         connections. HTTP/2: `h2load` with 16 connections of 8 streams. Memory is the resident peak; each of the 5,000 connections sends a \
-         request every 20 s. Skep is the router's process as a program of its own (`netdrv/router/examples/standalone.rs`).\n\n\
+        "Made by `make bench PART=router`: one round, with TLS 1.3 and responses of 1 kB, on a loopback link. The proxy has {} of the \
+         cores; the client and the server behind the proxy share as many others. HTTP/1.1: `wrk` with 64 connections for {WRK_SECONDS} s. \
+         HTTP/2: `h2load` with 16 connections of 8 streams for {H2LOAD_SECONDS} s. Memory is the resident peak. A mostly idle connection \
+         sends a request every 20 s; active connections all receive a slow response at the same time. Skep is the router's process as a \
+         program of its own (`netdrv/router/examples/standalone.rs`).\n\n\
          | what | Skep | Skep with 1,000 names | nginx | Traefik | Caddy |\n|---|---|---|---|---|---|\n",
         testbed.half
     );
     for (index, (what, decimals)) in ROWS.into_iter().enumerate() {
-        let cells = results.each_mut().map(|rows| format!("{:.decimals$}", percentile(&mut rows[index], 50)));
+        let cells: Vec<_> = columns.iter().map(|values| format!("{:.decimals$}", values[index])).collect();
         text += &format!("| {what} | {} |\n", cells.join(" | "));
     }
-    let seconds = new_route(&testbed)?.as_secs_f64();
-    Ok(format!("{text}\nA new route beside 1,000 others answers {seconds:.2} s after the node has it.\n"))
+    let seconds = new_route(testbed)?.as_secs_f64();
+    Ok(format!(
+        "{text}\nA new route beside 1,000 others answers {seconds:.2} s after the node has it. \
+         [Limits](limits.md#the-routers-process) compares the memory with its budget.\n"
+    ))
 }
 
 fn percentile(values: &mut [f64], percent: usize) -> f64 {
@@ -79,14 +104,14 @@ fn percentile(values: &mut [f64], percent: usize) -> f64 {
 }
 
 /// Adds the proxy's processor time to the rate and the percentile that `client` returns.
-fn load(proxy: &Started, client: impl FnOnce() -> Result<[f64; 2]>) -> Result<[f64; 3]> {
+fn load(proxy: &Started, seconds: u32, client: impl FnOnce() -> Result<[f64; 2]>) -> Result<[f64; 3]> {
     let before = proxy.processor_time()?;
     let [rate, slow] = client()?;
-    Ok([rate, slow, (proxy.processor_time()? - before) * 1e6 / (rate * f64::from(SECONDS))])
+    Ok([rate, slow, (proxy.processor_time()? - before) * 1e6 / (rate * f64::from(seconds))])
 }
 
 fn wrk(testbed: &Testbed) -> Result<[f64; 2]> {
-    let output = testbed.run(&format!("wrk --latency -t{} -c64 -d{SECONDS} {URL}", testbed.half))?;
+    let output = testbed.run(&format!("wrk --latency -t{} -c64 -d{WRK_SECONDS} {URL}", testbed.half))?;
     ensure!(!output.contains("Non-2xx") && !output.contains("Socket errors"), "requests failed: {output}");
     let after = |label| output.lines().find_map(|line| line.trim().strip_prefix(label)).map(str::trim).context(label);
     let slow = after("99%")?;
@@ -97,22 +122,42 @@ fn wrk(testbed: &Testbed) -> Result<[f64; 2]> {
 
 fn h2load(testbed: &Testbed) -> Result<[f64; 2]> {
     fs::write(testbed.file("times"), "")?;
-    let output =
-        testbed.run(&format!("h2load -t{} -c16 -m8 -D{SECONDS} --log-file times {URL}", testbed.half.min(16)))?;
+    let output = testbed
+        .run(&format!("h2load -t{} -c16 -m8 -D{H2LOAD_SECONDS} --log-file times {URL}", testbed.half.min(16)))?;
     ensure!(output.contains(" 0 failed") && output.contains("protocol: h2"), "requests failed: {output}");
     let log = fs::read_to_string(testbed.file("times"))?;
     let mut microseconds: Vec<f64> = log.lines().filter_map(|line| line.split('\t').nth(2)?.parse().ok()).collect();
     ensure!(!microseconds.is_empty(), "no request was answered: {output}");
-    Ok([microseconds.len() as f64 / f64::from(SECONDS), percentile(&mut microseconds, 99) / 1000.0])
+    Ok([microseconds.len() as f64 / f64::from(H2LOAD_SECONDS), percentile(&mut microseconds, 99) / 1000.0])
 }
 
-/// The memory of a new process with 5,000 connections. They arrive within 10 s, and each stays for two requests.
-fn crowd(testbed: &Testbed, proxy: Proxy, protocol: &str) -> Result<f64> {
+/// The memory of each proxy with each crowd. To save time, a crowd starts as soon as the previous one has arrived.
+fn crowds() -> Result<Vec<f64>> {
+    thread::scope(|scope| {
+        let mut runs = Vec::new();
+        for proxy in PROXIES {
+            for (crowd, protocol) in CROWDS {
+                let run = move || in_testbed(|testbed| memory(testbed, proxy, crowd, protocol));
+                runs.push(scope.spawn(move || run().with_context(|| format!("{proxy:?} with 5,000 connections"))));
+                thread::sleep(ARRIVAL);
+            }
+        }
+        runs.into_iter().map(|run| run.join().map_err(|_| anyhow!("a thread panicked"))?).collect()
+    })
+}
+
+/// The memory of a new process with 5,000 connections.
+fn memory(testbed: &Testbed, proxy: Proxy, crowd: Crowd, protocol: &str) -> Result<f64> {
+    let (requests, options, path, stay_seconds) = match crowd {
+        Crowd::Idle => (10_000, "--rps 0.05", "", 20),
+        Crowd::Active => (5000, "", "slow", 14),
+    };
     let (started, start) = (testbed.start(proxy)?, Instant::now());
-    let output = testbed.run(&format!("h2load {protocol} -c5000 -n10000 --rps 0.05 -r5 --rate-period 10ms {URL}"))?;
-    ensure!(output.contains("10000 2xx"), "requests failed: {output}");
-    ensure!(start.elapsed().as_secs() < 40, "the first connection has ended before the last one began");
-    started.peak_memory()
+    let arrivals = format!("-c5000 -r5 --rate-period {}ms", ARRIVAL.as_millis() / 1000);
+    let output = testbed.run(&format!("h2load {protocol} {arrivals} -n{requests} {options} {URL}{path}"))?;
+    ensure!(output.contains(&format!(" {requests} 2xx")), "requests failed: {output}");
+    ensure!(start.elapsed().as_secs() < 2 * stay_seconds, "the first connection has ended before the last one began");
+    started.peak_memory().inspect(|megabytes| eprintln!("{proxy:?}, {crowd:?} {protocol}: {megabytes:.0} MB"))
 }
 
 fn new_route(testbed: &Testbed) -> Result<Duration> {

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 /// The address of the server behind the proxies.
 const ORIGIN: &str = "127.0.0.1:8000";
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Proxy {
     /// With this number of names, each with a service and a certificate.
     Skep(usize),
@@ -68,9 +68,12 @@ impl Testbed {
         self.run(&format!("curl -sSfk --noproxy * --resolve {host}:443:127.0.0.1 https://{host}/"))
     }
 
-    /// Starts the server, which answers each request with 1 kB.
+    /// Starts the server, which answers each request with 1 kB. For `/slow`, it needs 14 s.
     pub(super) fn origin(&self) -> Result<Started> {
-        let server = format!("server {{ listen {ORIGIN} backlog=8192; return 200 {}; }}", "x".repeat(1000));
+        let answer = format!("return 200 {};", "x".repeat(1000));
+        let server = format!(
+            "server {{ listen {ORIGIN} backlog=8192; location / {{ {answer} }} location /slow {{ limit_rate 80; {answer} }} }}"
+        );
         Ok(Started(self.nginx(self.half, "origin", &server)?.spawn()?))
     }
 
