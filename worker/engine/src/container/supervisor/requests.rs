@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use backon::BackoffBuilder as _;
 use skep_lifecycle::{Phase, Refusal, Request, RequestAction};
+use skep_proto::v1::LocalRestartCondition;
 use tokio::sync::oneshot;
 
 use crate::container::Containers;
@@ -96,7 +97,16 @@ impl Containers {
             self.prevent_restarts(&entry);
         }
         let (mut run_state, ends) = (entry.run_state.subscribe(), entry.run_state.borrow().ends);
-        self.0.runtime.signal(&record.id, signal).await.map_err(|error| match error {
+        let signalled = self.0.runtime.signal(&record.id, signal).await;
+        let restarts = record.restart.as_ref().is_some_and(|policy| policy.condition() != LocalRestartCondition::No);
+        if signal == SIGKILL && restarts && matches!(signalled, Err(skep_runtime::Error::NotRunning(_))) {
+            // The container is between two runs, and this request has ended them.
+            return match self.stop(reference, Some(signal), Some(Duration::ZERO)).await {
+                Err(Error::Unchanged(_)) => Ok(()),
+                stopped => stopped,
+            };
+        }
+        signalled.map_err(|error| match error {
             // The process has just exited.
             skep_runtime::Error::NotRunning(_) => cannot_kill(refused(&record, Refusal::NotRunning)),
             error => Error::failed("cannot kill container", &error),
