@@ -1,6 +1,9 @@
 //! Calls for stacks. They store a revision or start a removal; the leader's loop does the rest.
 
+use std::time::Instant;
+
 use skep_plan::conditions;
+use skep_plan::routing::report;
 use skep_plan::stack::{self, Prepared};
 use skep_proto::v1::{
     DeployDecision, DeployStackRequest, DeployStackResponse, GetRequest, HealthRequest, ListStacksRequest,
@@ -33,6 +36,11 @@ pub(super) async fn deploy(
             if answer.decision() == DeployDecision::Unchanged && answer.problems.is_empty() {
                 let report = health::get(control, HealthRequest::default()).await?;
                 answer.problems = conditions::problems_of_stack(report, &request.name);
+            }
+            if answer.decision() == DeployDecision::Unchanged && answer.problems.is_empty() {
+                let (inputs, state) = (control.liveness.inputs(Instant::now()), control.store.view().state);
+                answer.problems =
+                    report::problems_of_stack(&state, &request.name, &inputs, control.clocks.now().into());
             }
             return Ok(answer);
         }

@@ -1,13 +1,13 @@
 //! Checks what a limited caller names before this node contacts a registry, a server or other nodes for it.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use http::HeaderMap;
 use skep_common::Hinted;
 use skep_plan::access::{Denial, ImageSource, Permit, grants, registry_host};
-use skep_proto::v1::{GrantKind, Mount, MountType, PortConfig, ServiceSpec};
+use skep_proto::v1::{GrantKind, PortConfig, ServiceSpec};
 
 use crate::facilities::ImageResolver;
 use crate::{ApiError, Swarm};
@@ -15,6 +15,8 @@ use crate::{ApiError, Swarm};
 /// How long the look-up of a name may take: two attempts of the system's resolver.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// The loopback addresses that programs use: that of `localhost`, Debian's for the machine's name, and those of systemd's resolver.
+const LOOPBACK: [&str; 4] = ["127.0.0.1", "127.0.1.1", "127.0.0.53", "127.0.0.54"];
 /// How often the nodes are asked about a port. A busy one may miss the short deadline of a survey.
 const SURVEY_ATTEMPTS: usize = 10;
 const SURVEY_PAUSE: Duration = Duration::from_millis(200);
@@ -38,11 +40,6 @@ pub(crate) async fn service(
             resolver.confirm(&wanted.image, auth),
         )
         .await?;
-    }
-    // Nodes find these by their names, so a name without an image would get one that another stack builds later.
-    let mounted = spec.task().container().mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
-    for Mount { source, .. } in mounted {
-        resolver.digest(source, auth).await.map_err(|why| not_found(source, &why))?;
     }
     Ok(())
 }
@@ -91,7 +88,7 @@ pub(crate) async fn image(
 pub(crate) async fn ports(swarm: &Swarm, stack: &str, new: &[PortConfig]) -> Result<(), ApiError> {
     let Some(permit) = swarm.caller.permit() else { return Ok(()) };
     let with_loopback = |port: &PortConfig| {
-        [Vec::new(), vec![Ipv4Addr::LOCALHOST.to_string()]].map(|host_ips| PortConfig { host_ips, ..port.clone() })
+        [Vec::new(), LOOPBACK.map(str::to_owned).into()].map(|host_ips| PortConfig { host_ips, ..port.clone() })
     };
     let asked: Vec<_> =
         new.iter().filter(|port| !permit.is_port_granted(stack, port.published_port)).flat_map(with_loopback).collect();

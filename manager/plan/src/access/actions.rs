@@ -11,7 +11,7 @@ use skep_proto::v1::{
 use super::claims::{may_be_equal, volume_names};
 use super::denial::{Denial, Right};
 use super::grants::missing;
-use super::owners::{Owners, has_prefix, possible_specs};
+use super::owners::{Owners, has_prefix, possible_specs, possible_tasks};
 use super::permit::{Permit, socket_rights};
 use super::{fields, images};
 
@@ -63,7 +63,10 @@ impl Permit {
         owners.check_contents(spec.task())?;
         self.check_fed_services(&owners, spec.task(), &spec.annotations().name)?;
         if spec.update.is_some_and(|update| update.failure_action() == FailureAction::Rollback)
-            && existing.iter().flat_map(|it| possible_specs(it)).any(|former| self.exceeds(&owners, former))
+            && existing
+                .iter()
+                .flat_map(|it| possible_specs(it))
+                .any(|former| self.has_node_rights(former.task(), owners.stack))
         {
             return Err(Denial::reserved(
                 "an automatic rollback to a specification with more rights than yours",
@@ -71,6 +74,7 @@ impl Permit {
             ));
         }
         owners.check_addresses(spec)?;
+        owners.check_mounted_images(spec)?;
         images::images(spec).iter().try_for_each(|image| owners.check_image(image).map(drop))
     }
 
@@ -83,24 +87,26 @@ impl Permit {
         self.check_fed_services(&owners, spec, "")
     }
 
-    /// Whether a service has something of a node or of another stack that the caller could not have given it.
-    fn exceeds(&self, owners: &Owners<'_>, spec: &ServiceSpec) -> bool {
-        fields::task(spec.task(), owners.stack)
-            .and_then(|()| self.check_socket(&spec.task().container().labels, owners.stack))
-            .and_then(|()| owners.check_contents(spec.task()))
-            .is_err()
+    /// Whether a task has something of its node that the caller could not have given it.
+    fn has_node_rights(&self, task: &TaskSpec, stack: &str) -> bool {
+        fields::task(task, stack).and_then(|()| self.check_socket(&task.container().labels, stack)).is_err()
     }
 
-    /// Refuses to write to a volume of a service with more rights, which may run what it finds there. `replaced`: the name of the service
-    /// that gets this task.
-    fn check_fed_services(&self, owners: &Owners<'_>, task: &TaskSpec, replaced: &str) -> Result<(), Denial> {
+    /// Refuses to write to a volume of a task with more rights, which may run what it finds there. `own`: the name of the service that
+    /// gets this task. It may still have an object whose grant was taken back.
+    fn check_fed_services(&self, owners: &Owners<'_>, task: &TaskSpec, own: &str) -> Result<(), Denial> {
         let written = task.container().mounts.iter().filter(|it| it.r#type() == MountType::Volume && !it.read_only);
-        for name in
-            written.map(|it| it.source.as_str()).filter(|name| !owners.is_granted(GrantKind::Volume, |it| it == *name))
-        {
-            let others = owners.own_specs().filter(|other| other.annotations().name != replaced);
-            let mut users = others.filter(|other| volume_names(other.task()).any(|used| may_be_equal(name, used)));
-            if users.any(|user| self.exceeds(owners, user)) {
+        let is_granted = |name: &str| owners.is_granted(GrantKind::Volume, |granted| granted == name);
+        for name in written.map(|it| it.source.as_str()).filter(|name| !is_granted(name)) {
+            let is_fed = |service: &Service| {
+                let tasks = possible_tasks(&self.state, service);
+                let mut users = tasks.iter().filter(|it| volume_names(it).any(|used| may_be_equal(name, used)));
+                users.any(|it| {
+                    self.has_node_rights(it, owners.stack)
+                        || service.name() != own && owners.check_contents(it).is_err()
+                })
+            };
+            if self.state.services().any(|it| it.spec().annotations().stack() == Some(owners.stack) && is_fed(it)) {
                 return Err(missing(owners.stack, GrantKind::Volume, name));
             }
         }

@@ -120,6 +120,19 @@ impl Owners<'_> {
         })
     }
 
+    /// Nodes find a mounted image by its name, at each start. So the name must not be one that another stack can give to a build.
+    pub(super) fn check_mounted_images(&self, spec: &ServiceSpec) -> Result<(), Denial> {
+        let unpinned = images(spec).into_iter().skip(1).filter(|it| image::digest(it).is_none());
+        let is_own = |name: &str| has_prefix(name, self.stack, SEPARATORS) && !name.contains('/');
+        let mut names = unpinned.map(|it| repository(&it.image));
+        names.find(|name| !is_own(name) && !is_image_granted(self.state, self.stack, name)).map_or(Ok(()), |name| {
+            Err(Denial::reserved(
+                format_args!("a mount of image {name} without a digest"),
+                "add its digest to the name",
+            ))
+        })
+    }
+
     /// Whether the images of a name are those of another stack.
     fn is_foreign_image(&self, name: &str) -> bool {
         let mut builders =
@@ -154,12 +167,14 @@ impl Owners<'_> {
         }
     }
 
-    /// Whether an administrator has built an image outside of all stacks, or runs it in this stack with more than a token may have. The
-    /// next deployment would give those rights to a new image with that name.
+    /// Whether an administrator has built an image outside of all stacks, or uses it without a digest in this stack, with more than a
+    /// token may have. The next task would give those rights to a new image with that name.
     fn is_of_administrator(&self, name: &str) -> bool {
         let revisions = self.state.stack_revisions().filter(|part| part.stack == self.stack);
         let specs = self.own_specs().chain(revisions.flat_map(|part| &part.services).map(|it| it.spec()));
-        let mut users = specs.filter(|spec| images(spec).iter().any(|used| repository(&used.image) == name));
+        let mut users = specs.filter(|spec| {
+            images(spec).iter().any(|used| repository(&used.image) == name && image::digest(used).is_none())
+        });
         self.images_named(name).any(|image| image.stack.is_empty() && !image.in_registry)
             || users.any(|spec| self.is_beyond_tokens(spec))
     }

@@ -112,8 +112,10 @@ impl Permit {
         self.sees(record.as_ref().map(|volume| volume.stack.as_str()).or(label))
     }
 
-    /// Services with ports have addresses on the ingress network, so all callers see it.
+    /// Services with ports have addresses on the ingress network, so all callers see it. They also see one that their services use, so
+    /// that they can leave it after the end of its grant.
     pub(super) fn sees_network(&self, network: &Network) -> bool {
+        let mut own = self.state.services().map(|it| it.spec()).filter(|spec| self.sees(spec.annotations().stack()));
         network.spec().ingress
             || self.sees(network.spec().annotations().stack())
             || self
@@ -121,6 +123,7 @@ impl Permit {
                 .stacks
                 .iter()
                 .any(|stack| is_granted(&self.state, stack, GrantKind::Network, |name| name == network.name()))
+            || own.any(|spec| spec.task().networks.iter().any(|used| used.target == network.id))
     }
 
     /// The refusal for an object that is missing or hidden. It depends on the request alone. Clients that read expect "not found".

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::id::StackGrantsId;
-use skep_proto::v1::{AccessRole, GrantKind, Service, ServiceSpec, UpdateState};
+use skep_proto::v1::{AccessRole, GrantKind, Service, ServiceSpec, TaskSpec, UpdateState};
 use skep_state::State;
 
 /// One stack's view of the others.
@@ -79,6 +79,15 @@ impl<'a> Owners<'a> {
 pub(super) fn possible_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
     let may_return = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused);
     service.spec.iter().chain(service.previous_spec.as_ref().filter(|_| may_return))
+}
+
+/// What the containers of a service have or may get. A task can outlive its specification for any time.
+pub(super) fn possible_tasks(state: &State, service: &Service) -> Vec<TaskSpec> {
+    let mut all: Vec<TaskSpec> = possible_specs(service).map(|spec| spec.task().clone()).collect();
+    for task in state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal()) {
+        all.extend(state.spec_of(task).filter(|spec| !all.contains(spec)).map(|spec| TaskSpec::clone(&spec)));
+    }
+    all
 }
 
 /// Whether a stack has a grant whose value `matches`.

@@ -15,7 +15,7 @@ use skep_state::State;
 
 use super::claims::{may_be_equal, volume_names};
 use super::images::{images, images_named, is_image_granted, registry_port, repository};
-use super::owners::{Owners, has_deploy_tokens, has_prefix, is_granted, possible_specs};
+use super::owners::{Owners, has_deploy_tokens, has_prefix, is_granted, possible_specs, possible_tasks};
 
 /// Refuses to run the build of a token with more than that token could have given it. A service keeps what it has.
 pub(crate) fn check_images(state: &State, spec: &ServiceSpec, old: Option<&Service>) -> Result<(), Hinted> {
@@ -65,6 +65,11 @@ fn check_registry(state: &State, spec: &ServiceSpec, image: &str) -> Result<(), 
 
 /// The stack whose token may have made an image. An image that the state does not list counts, because old names are forgotten.
 fn token_stack<'a>(state: &'a State, name: &'a str, wanted: &ContainerSpec) -> Option<&'a str> {
+    let id = format!("sha256:{}", wanted.image.trim_start_matches("sha256:"));
+    let mut all = state.image_names().flat_map(|known| known.images());
+    if let Some(found) = all.find(|it| !it.token_stack.is_empty() && it.id.starts_with(&id)) {
+        return Some(&found.token_stack);
+    }
     let digest = skep_proto::image::digest(wanted);
     let is_vouched =
         images_named(state, name).any(|it| it.token_stack.is_empty() && Some(it.digest.as_str()) == digest);
@@ -75,9 +80,12 @@ fn token_stack<'a>(state: &'a State, name: &'a str, wanted: &ContainerSpec) -> O
 pub(crate) fn check_volumes(state: &State, spec: &ServiceSpec) -> Result<(), Hinted> {
     let Some(stack) = spec.annotations().stack() else { return Ok(()) };
     let specs = || state.services().map(|service| service.spec());
+    let is_shorter =
+        |service: &Service| service.spec().annotations().stack().is_some_and(|it| is_shorter_prefix(it, stack));
+    let tasks: Vec<_> = state.services().filter(|it| is_shorter(it)).flat_map(|it| possible_tasks(state, it)).collect();
     for name in volume_names(spec.task()).filter(|name| has_prefix(name, stack, "_")) {
         let is_meant = |other: &str| may_be_equal(name, other);
-        let mounts = specs().flat_map(|other| &other.task().container().mounts);
+        let mounts = tasks.iter().flat_map(|task| &task.container().mounts);
         let reports = state.all_node_facts().filter_map(|facts| facts.volumes.as_ref());
         let copies = reports.flat_map(|report| &report.present).filter(|(other, _)| is_meant(other));
         let mut owners = mounts
@@ -108,7 +116,9 @@ pub(crate) fn check_networks(state: &State, spec: &ServiceSpec, old: Option<&Ser
         let other = network.spec().annotations().stack().filter(|other| spec.annotations().stack() != Some(other));
         let Some(other) = other.filter(|other| has_deploy_tokens(state, other)) else { continue };
         let owners = Owners::new(state, other);
-        if let Some(name) = owners.own_specs().find_map(|own| owners.misleading_name(own, &network)) {
+        let mut specs =
+            state.services().flat_map(|it| possible_specs(it)).filter(|it| it.annotations().stack() == Some(other));
+        if let Some(name) = specs.find_map(|own| owners.misleading_name(own, &network)) {
             return Err(Hinted::new(
                 format!(
                     "on network {}, stack {other} has the name {name}, and its tokens would get the requests for it",

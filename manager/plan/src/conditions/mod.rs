@@ -123,7 +123,7 @@ fn derive(state: &State, observed: &Observations) -> Findings {
     let volumes = volumes::derive(state, observed.now, &nodes, &mut findings);
     services::derive(state, observed.now, &nodes, &volumes, &mut findings);
     stacks::derive(state, observed.now, &mut findings);
-    routes::derive(state, observed.now, &mut findings);
+    routes::derive(state, observed.now, &nodes, &mut findings);
     findings
 }
 

@@ -118,7 +118,7 @@ impl<'a> RouteReport<'a> {
     }
 
     /// A warning: the node has a condition of its own, and its router is right as long as the service does not change.
-    fn of_unattended_router(&self, service: &Service) -> Option<RouteProblem> {
+    pub(crate) fn of_unattended_router(&self, service: &Service) -> Option<RouteProblem> {
         let node = unattended_routers(self.state).next()?.name();
         let predicate = format!("keeps its former rules and tasks on node {node}, whose daemon does not answer");
         let hint = format!(
@@ -297,6 +297,20 @@ pub(crate) fn urls(state: &State, service: &Service) -> Vec<String> {
     http.iter().flat_map(|http| http.routes.iter().take(MAX_NAMED).map(|route| http.url(route))).collect()
 }
 
+/// What keeps the routes of an unchanged stack from working. A deployment may have ended with these problems before.
+pub fn problems_of_stack(state: &State, stack: &str, inputs: &Inputs, now: UnixTime) -> Vec<String> {
+    let (report, applied) = (RouteReport::new(state, now), AppliedRoutes::of(state, inputs));
+    let own = report.table.services.values().filter(|it| it.service.spec().annotations().stack() == Some(stack));
+    own.filter_map(|routed| report.outcome(routed, applied, elected_at(inputs, now)))
+        .flatten()
+        .take(MAX_NAMED)
+        .collect()
+}
+
+fn elected_at(inputs: &Inputs, now: UnixTime) -> UnixTime {
+    now - inputs.now.since(inputs.elected_at)
+}
+
 /// Adds the routes to the progress of a service: it has converged only when they work.
 pub fn add_to_progress(
     state: &State,
@@ -310,8 +324,10 @@ pub fn add_to_progress(
     }
     let report = RouteReport::new(state, now);
     let Some(routed) = report.table.services.get(service.name()) else { return };
-    let elected_at = now - inputs.now.since(inputs.elected_at);
-    match report.outcome(routed, AppliedRoutes::of(state, inputs), elected_at).map(|found| found.into_iter().next()) {
+    match report
+        .outcome(routed, AppliedRoutes::of(state, inputs), elected_at(inputs, now))
+        .map(|found| found.into_iter().next())
+    {
         Some(None) => progress.urls = urls(state, service),
         Some(Some(problem)) => (progress.converged, progress.stopped) = (false, problem),
         None => progress.converged = false,

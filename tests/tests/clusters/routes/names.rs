@@ -125,9 +125,13 @@ fn refusals(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
 
 fn a_router_without_its_daemon_is_reported(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
     let restrict = |subnet| format!("service update --label-add skep.allow-from={subnet} shop_api");
+    let file = visitor.read("compose.yml")?.replace("shop_users}", "shop_users, skep.allow-from: 203.0.113.0/24}");
+    let deploy = format!("stack deploy -c {} shop", visitor.write("compose.yml", &file)?);
     // Before the managers have noticed it.
     cluster.lab.kill_daemon("n2")?;
-    refused(cluster, "n1", &restrict("203.0.113.0/24"), "keeps its former rules and tasks on node n2")?;
+    for line in [&restrict("198.51.100.0/24"), &deploy, &deploy] {
+        refused(cluster, "n1", line, "keeps its former rules and tasks on node n2")?;
+    }
     visitor.expect("n1", "https://shop.test/api/", 403, "")?;
     visitor.expect("n2", "https://shop.test/api/", 401, "")?;
     ensure!(skep(cluster, "n1", "route ls --format {{.State}}")?.contains("problem"));

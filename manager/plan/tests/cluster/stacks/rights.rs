@@ -180,6 +180,9 @@ fn a_deploy_token_gets_nothing_of_another_stack() {
         ("image", |it| container(it).image = "docker.io/library/ledger".into()),
         ("image", |it| container(it).image = "shop_db-main".into()),
         ("image", |it| container(it).image = "shop-web@sha256:1".into()),
+        ("without a digest", |it| {
+            container(it).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("later") })
+        }),
         ("image id", |it| container(it).image = "3f".into()),
         ("image", |it| container(it).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("ledger") })),
     ]);
@@ -223,6 +226,11 @@ fn what_an_administrator_has_deployed_is_not_entered_fed_or_restored() {
     shop.deploy(with_objects(privileged, "shop_x", "script"));
     let writer = with(service("shop_other", "web"), |it| container(it).mounts.push(volume("shop_scripts")));
     assert_denied(&mut shop, &limited(document([writer])), "volume shop_scripts");
+    assert_denied(
+        &mut shop,
+        &limited(web(|it| container(it).mounts.push(volume("shop_scripts")))),
+        "volume shop_scripts",
+    );
     let returning = web(|it| it.update.get_or_insert_default().set_failure_action(FailureAction::Rollback));
     assert_denied(&mut shop, &limited(returning), "automatic rollback");
     let entered = Permit::new(&shop.w.state, &rights()).resolve_container("shop_web", Right::Exec);
@@ -325,6 +333,12 @@ fn a_later_stack_does_not_use_what_a_token_has_taken_in_its_name() {
     let db = with(service("shop_pay_db", "db"), |it| container(it).mounts.push(volume("shop_pay_data")));
     let pay = DeployStackRequest { name: "shop_pay".to_owned(), dry_run: true, ..request(document([db])) };
     assert!(shop.send(&pay).unwrap_err().to_string().contains("belongs to stack shop"));
+    let mut hidden = web(|it| container(it).image = BROKEN.into()).services.remove(0).spec.unwrap();
+    hidden.annotations.as_mut().unwrap().set_stack("shop");
+    let old = shop.service("shop_web").unwrap();
+    let hidden = skep_plan::validate::service(&shop.w.state, hidden, Some(&old)).unwrap();
+    shop.commit(vec![Action::put(hidden.update(&old, "ci"))]);
+    assert!(shop.send(&pay).is_err(), "the old task still has the volume");
     grant(&mut shop, "shop_pay", GrantKind::Volume, "shop_pay_data");
     shop.send(&pay).unwrap();
 
