@@ -19,9 +19,9 @@ const FULL: usize = 32 << 10;
 
 /// A stream that ignores flushes. Its owner calls [`BatchedStream::poll_send`] after each poll of the connection.
 #[derive(Clone)]
-pub(super) struct BatchedStream(Arc<Mutex<Batch>>);
+pub(super) struct BatchedStream(Arc<Mutex<PendingOutput>>);
 
-struct Batch {
+struct PendingOutput {
     stream: Box<dyn Duplex>,
     bytes: BytesMut,
     /// Whether earlier bytes wait for space in the socket. More bytes would only need memory.
@@ -30,7 +30,7 @@ struct Batch {
 
 impl BatchedStream {
     pub(super) fn new(stream: Box<dyn Duplex>) -> Self {
-        Self(Arc::new(Mutex::new(Batch { stream, bytes: BytesMut::new(), is_blocked: false })))
+        Self(Arc::new(Mutex::new(PendingOutput { stream, bytes: BytesMut::new(), is_blocked: false })))
     }
 
     pub(super) fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -38,7 +38,7 @@ impl BatchedStream {
     }
 }
 
-impl Batch {
+impl PendingOutput {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.is_blocked = true;
         while !self.bytes.is_empty() {
