@@ -120,12 +120,12 @@ impl Owners<'_> {
         })
     }
 
-    /// Nodes find a mounted image by its name, at each start. So the name must not be one that another stack can give to a build.
+    /// Nodes find a mounted image by its name, at each start. A later stack can give any name to a build, also one with this stack's
+    /// prefix.
     pub(super) fn check_mounted_images(&self, spec: &ServiceSpec) -> Result<(), Denial> {
         let unpinned = images(spec).into_iter().skip(1).filter(|it| image::digest(it).is_none());
-        let is_own = |name: &str| has_prefix(name, self.stack, SEPARATORS) && !name.contains('/');
         let mut names = unpinned.map(|it| repository(&it.image));
-        names.find(|name| !is_own(name) && !is_image_granted(self.state, self.stack, name)).map_or(Ok(()), |name| {
+        names.find(|name| !is_image_granted(self.state, self.stack, name)).map_or(Ok(()), |name| {
             Err(Denial::reserved(
                 format_args!("a mount of image {name} without a digest"),
                 "add its digest to the name",

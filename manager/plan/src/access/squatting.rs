@@ -10,7 +10,7 @@ use skep_common::Hinted;
 use skep_common::labels::{HostName, Value as _};
 use skep_proto::STACK_LABEL;
 use skep_proto::id::NetworkId;
-use skep_proto::v1::{Annotations, ContainerSpec, GrantKind, Mount, MountType, Service, ServiceSpec};
+use skep_proto::v1::{Annotations, ContainerSpec, GrantKind, Mount, MountType, NamedImage, Service, ServiceSpec};
 use skep_state::State;
 
 use super::claims::{may_be_equal, volume_names};
@@ -66,11 +66,14 @@ fn check_registry(state: &State, spec: &ServiceSpec, image: &str) -> Result<(), 
 /// The stack whose token may have made an image. An image that the state does not list counts, because old names are forgotten.
 fn token_stack<'a>(state: &'a State, name: &'a str, wanted: &ContainerSpec) -> Option<&'a str> {
     let id = format!("sha256:{}", wanted.image.trim_start_matches("sha256:"));
-    let mut all = state.image_names().flat_map(|known| known.images());
-    if let Some(found) = all.find(|it| !it.token_stack.is_empty() && it.id.starts_with(&id)) {
+    let digest = skep_proto::image::digest(wanted);
+    let has_digest = |it: &NamedImage| digest.is_some_and(|digest| it.digest == digest || it.id == digest);
+    // Nodes find an image by its digest, whatever name is in front of it.
+    let is_renamed = !images_named(state, name).any(has_digest);
+    let mut built = state.image_names().flat_map(|known| known.images()).filter(|it| !it.token_stack.is_empty());
+    if let Some(found) = built.find(|it| it.id.starts_with(&id) || is_renamed && has_digest(it)) {
         return Some(&found.token_stack);
     }
-    let digest = skep_proto::image::digest(wanted);
     let is_vouched =
         images_named(state, name).any(|it| it.token_stack.is_empty() && Some(it.digest.as_str()) == digest);
     images_named(state, name).map(|it| it.token_stack.as_str()).find(|stack| !stack.is_empty() && !is_vouched)

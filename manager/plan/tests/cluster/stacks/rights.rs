@@ -183,6 +183,9 @@ fn a_deploy_token_gets_nothing_of_another_stack() {
         ("without a digest", |it| {
             container(it).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("later") })
         }),
+        ("without a digest", |it| {
+            container(it).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("shop_pay-app") })
+        }),
         ("image id", |it| container(it).image = "3f".into()),
         ("image", |it| container(it).mounts.push(Mount { r#type: MountType::Image.into(), ..volume("ledger") })),
     ]);
@@ -287,6 +290,12 @@ fn the_build_of_a_token_gets_no_more_rights_from_an_administrator() {
     for change in [root, |it| label(it, "skep.socket", "view"), |it| attach(it, "shop_db_x")] {
         assert!(deploy(&mut shop, change).unwrap_err().contains("skep grant add shop --image shop-tool"));
     }
+    let renamed = web(|it| {
+        container(it).image = "other@sha256:8".into();
+        container(it).capability_add.push("ALL".into());
+    });
+    let refusal = shop.send(&DeployStackRequest { dry_run: true, ..request(renamed) }).map(drop).unwrap_err();
+    assert!(refusal.to_string().contains("has code from a token"), "{refusal}");
     build(&mut shop, ["shop-tool".to_owned()], "sha256:7", "");
     assert_eq!(deploy(&mut shop, root), Ok(()), "an administrator has built the same image");
     build(&mut shop, (0..100).map(|n| format!("shop-{n}")), "sha256:9", "shop");
