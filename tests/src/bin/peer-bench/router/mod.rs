@@ -4,10 +4,10 @@
 
 mod proxies;
 
+use std::fs;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use skep_net_kernel::ns::Namespace;
 use skep_tests::retry;
 
@@ -43,7 +43,7 @@ const ROWS: [(&str, usize); 11] = [
 enum Crowd {
     /// Each sends two requests, 20 s apart.
     Idle,
-    /// Each sends one request, whose response takes 14 s.
+    /// Each sends one request, whose response takes 20 s.
     Active,
 }
 
@@ -51,7 +51,7 @@ enum Crowd {
 const CROWDS: [(Crowd, &str); 4] =
     [(Crowd::Idle, "--h1"), (Crowd::Idle, ""), (Crowd::Active, "--h1"), (Crowd::Active, "")];
 
-/// Measures all proxies in about 8 minutes, and writes the results into the document.
+/// Measures all proxies in about 14 minutes, and writes the results into the document.
 pub(crate) fn compare() -> Result<()> {
     replace_section("## The router\n", &in_testbed(measure)?)
 }
@@ -75,8 +75,15 @@ fn measure(testbed: &Testbed) -> Result<String> {
         eprintln!("{proxy:?}: {values:.1?}");
         columns.push(values);
     }
-    for (values, memory) in columns.iter_mut().zip(crowds()?.chunks(CROWDS.len())) {
-        values.extend(memory);
+    for (values, proxy) in columns.iter_mut().zip(PROXIES) {
+        for (crowd, protocol) in CROWDS {
+            let measured = in_testbed(|testbed| memory(testbed, proxy, crowd, protocol));
+            // The other figures stay valid, and the table shows the gap.
+            values.push(measured.unwrap_or_else(|error| {
+                eprintln!("{proxy:?}, {crowd:?} {protocol}: {error:#}");
+                f64::NAN
+            }));
+        }
     }
     let mut text = format!(
         "Made by `make bench PART=router`: one round, with TLS 1.3 and responses of 1 kB, on a loopback link. The proxy has {} of the \
@@ -89,7 +96,7 @@ fn measure(testbed: &Testbed) -> Result<String> {
     );
     for (index, (what, decimals)) in ROWS.into_iter().enumerate() {
         let cells: Vec<_> = columns.iter().map(|values| format!("{:.decimals$}", values[index])).collect();
-        text += &format!("| {what} | {} |\n", cells.join(" | "));
+        text += &format!("| {what} | {} |\n", cells.join(" | ").replace("NaN", "failed"));
     }
     let seconds = new_route(testbed)?.as_secs_f64();
     Ok(format!(
@@ -131,32 +138,18 @@ fn h2load(testbed: &Testbed) -> Result<[f64; 2]> {
     Ok([microseconds.len() as f64 / f64::from(H2LOAD_SECONDS), percentile(&mut microseconds, 99) / 1000.0])
 }
 
-/// The memory of each proxy with each crowd. To save time, a crowd starts as soon as the previous one has arrived.
-fn crowds() -> Result<Vec<f64>> {
-    thread::scope(|scope| {
-        let mut runs = Vec::new();
-        for proxy in PROXIES {
-            for (crowd, protocol) in CROWDS {
-                let run = move || in_testbed(|testbed| memory(testbed, proxy, crowd, protocol));
-                runs.push(scope.spawn(move || run().with_context(|| format!("{proxy:?} with 5,000 connections"))));
-                thread::sleep(ARRIVAL);
-            }
-        }
-        runs.into_iter().map(|run| run.join().map_err(|_| anyhow!("a thread panicked"))?).collect()
-    })
-}
-
 /// The memory of a new process with 5,000 connections.
 fn memory(testbed: &Testbed, proxy: Proxy, crowd: Crowd, protocol: &str) -> Result<f64> {
     let (requests, options, path, stay_seconds) = match crowd {
         Crowd::Idle => (10_000, "--rps 0.05", "", 20),
-        Crowd::Active => (5000, "", "slow", 14),
+        Crowd::Active => (5000, "", "slow", 20),
     };
     let (started, start) = (testbed.start(proxy)?, Instant::now());
     let arrivals = format!("-c5000 -r5 --rate-period {}ms", ARRIVAL.as_millis() / 1000);
     let output = testbed.run(&format!("h2load {protocol} {arrivals} -n{requests} {options} {URL}{path}"))?;
     ensure!(output.contains(&format!(" {requests} 2xx")), "requests failed: {output}");
-    ensure!(start.elapsed().as_secs() < 2 * stay_seconds, "the first connection has ended before the last one began");
+    let seconds = start.elapsed().as_secs();
+    ensure!(seconds < 2 * stay_seconds, "after {seconds} s, the first connection has ended before the last one began");
     started.peak_memory().inspect(|megabytes| eprintln!("{proxy:?}, {crowd:?} {protocol}: {megabytes:.0} MB"))
 }
 

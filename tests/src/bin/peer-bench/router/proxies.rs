@@ -68,11 +68,11 @@ impl Testbed {
         self.run(&format!("curl -sSfk --noproxy * --resolve {host}:443:127.0.0.1 https://{host}/"))
     }
 
-    /// Starts the server, which answers each request with 1 kB. For `/slow`, it needs 14 s.
+    /// Starts the server, which answers each request with 1 kB. For `/slow`, it needs 20 s.
     pub(super) fn origin(&self) -> Result<Started> {
         let answer = format!("return 200 {};", "x".repeat(1000));
         let server = format!(
-            "server {{ listen {ORIGIN} backlog=8192; location / {{ {answer} }} location /slow {{ limit_rate 80; {answer} }} }}"
+            "server {{ listen {ORIGIN} backlog=8192; location / {{ {answer} }} location /slow {{ limit_rate 56; {answer} }} }}"
         );
         Ok(Started(self.nginx(self.half, "origin", &server)?.spawn()?))
     }
