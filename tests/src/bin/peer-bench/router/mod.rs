@@ -78,11 +78,7 @@ fn measure(testbed: &Testbed) -> Result<String> {
     for (values, proxy) in columns.iter_mut().zip(PROXIES) {
         for (crowd, protocol) in CROWDS {
             let measured = in_testbed(|testbed| memory(testbed, proxy, crowd, protocol));
-            // The other figures stay valid, and the table shows the gap.
-            values.push(measured.unwrap_or_else(|error| {
-                eprintln!("{proxy:?}, {crowd:?} {protocol}: {error:#}");
-                f64::NAN
-            }));
+            values.push(measured.with_context(|| format!("{proxy:?} with 5,000 connections, {crowd:?} {protocol}"))?);
         }
     }
     let mut text = format!(
@@ -96,7 +92,7 @@ fn measure(testbed: &Testbed) -> Result<String> {
     );
     for (index, (what, decimals)) in ROWS.into_iter().enumerate() {
         let cells: Vec<_> = columns.iter().map(|values| format!("{:.decimals$}", values[index])).collect();
-        text += &format!("| {what} | {} |\n", cells.join(" | ").replace("NaN", "failed"));
+        text += &format!("| {what} | {} |\n", cells.join(" | "));
     }
     let seconds = new_route(testbed)?.as_secs_f64();
     Ok(format!(
