@@ -115,7 +115,7 @@ screenshot: build ## record the terminal session of the README (root)
 	scripts/screenshot.py target/skep docs/images/session.svg
 
 # The router is measured as a program of its own, so PART=router needs no optimised `skep`.
-bench: setup-test $(if $(filter router,$(PART)),,dist compile-tests) ## measure beside Docker Swarm, for docs/benchmarks.md (root)
+bench: setup-test $(if $(filter router%,$(PART)),,dist compile-tests) ## measure beside Docker Swarm, for docs/benchmarks.md (root)
 	@$(SCRIPT)/setup.sh bench
 	"$(CARGO)" build --locked --release -p skep-router --example standalone
 	"$(CARGO)" build --locked -p skep-tests --bin peer-bench

@@ -91,12 +91,16 @@ fn main() -> Result<()> {
         None => compare()
             .and_then(|()| images::compare())
             .and_then(|()| volumes::measure())
-            .and_then(|()| router::compare()),
-        Some("router") => router::compare(),
+            .and_then(|()| router::compare_speed())
+            .and_then(|()| router::compare_memory()),
+        Some("router") => router::compare_speed(),
+        Some("router-memory") => router::compare_memory(),
         Some("volumes") => volumes::measure(),
         Some("networks") => throughput::compare(),
         Some("images") => images::compare(),
-        Some(other) => bail!("there is no part {other:?}; the parts are networks, images, volumes and router"),
+        Some(other) => {
+            bail!("there is no part {other:?}; the parts are networks, images, volumes, router and router-memory")
+        }
     }
 }
 

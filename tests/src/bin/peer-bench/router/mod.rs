@@ -16,26 +16,37 @@ use crate::replace_section;
 
 const NAMES: usize = 1000;
 const PROXIES: [Proxy; 5] = [Proxy::Skep(1), Proxy::Skep(NAMES), Proxy::Nginx, Proxy::Traefik, Proxy::Caddy];
+const SKEP: usize = 0;
+const NGINX: usize = 2;
+/// The speed of a shared machine changes from minute to minute, so the proxies take short turns.
+const ROUNDS: usize = 11;
+const TURN_SECONDS: u32 = 2;
 /// In a shorter load, the start of `wrk` determines its 99th percentile.
-const WRK_SECONDS: u32 = 30;
-const H2LOAD_SECONDS: u32 = 15;
+const PERCENTILE_SECONDS: u32 = 30;
 /// The time in which the connections of a crowd arrive.
 const ARRIVAL: Duration = Duration::from_secs(10);
 const URL: &str = "https://localhost/";
 
-/// The measured values with their decimals, in this order. The last ones are those of [`CROWDS`].
-const ROWS: [(&str, usize); 11] = [
-    ("memory when idle (MB)", 1),
+/// The values of a turn with their decimals, in this order.
+const SPEED_ROWS: [(&str, usize); 6] = [
     ("HTTP/1.1: requests per second", 0),
     ("HTTP/1.1: 99th percentile (ms)", 1),
     ("HTTP/1.1: processor time for a request (µs)", 1),
     ("HTTP/2: requests per second", 0),
     ("HTTP/2: 99th percentile (ms)", 1),
     ("HTTP/2: processor time for a request (µs)", 1),
-    ("memory with 5,000 mostly idle connections of HTTP/1.1 (MB)", 0),
-    ("memory with 5,000 mostly idle connections of HTTP/2 (MB)", 0),
-    ("memory with 5,000 active connections of HTTP/1.1 (MB)", 0),
-    ("memory with 5,000 active connections of HTTP/2 (MB)", 0),
+];
+const HTTP1_RATE: usize = 0;
+const HTTP1_PERCENTILE: usize = 1;
+const HTTP2_RATE: usize = 3;
+
+/// The rows after the first are those of [`CROWDS`].
+const MEMORY_ROWS: [(&str, usize); 5] = [
+    ("idle", 1),
+    ("5,000 mostly idle connections of HTTP/1.1", 0),
+    ("5,000 mostly idle connections of HTTP/2", 0),
+    ("5,000 active connections of HTTP/1.1", 0),
+    ("5,000 active connections of HTTP/2", 0),
 ];
 
 /// What 5,000 connections do.
@@ -51,9 +62,29 @@ enum Crowd {
 const CROWDS: [(Crowd, &str); 4] =
     [(Crowd::Idle, "--h1"), (Crowd::Idle, ""), (Crowd::Active, "--h1"), (Crowd::Active, "")];
 
-/// Measures all proxies in about 14 minutes, and writes the results into the document.
-pub(crate) fn compare() -> Result<()> {
-    replace_section("## The router\n", &in_testbed(measure)?)
+/// Measures the speed of all proxies in about 7 minutes, and writes the results into the document.
+pub(crate) fn compare_speed() -> Result<()> {
+    replace_section("## The router\n", &in_testbed(measure_speed)?)
+}
+
+/// The same for their memory, in about 10 minutes.
+pub(crate) fn compare_memory() -> Result<()> {
+    let mut columns = Vec::new();
+    for proxy in PROXIES {
+        let mut values = vec![in_testbed(|testbed| testbed.start(proxy)?.peak_memory())?];
+        for (crowd, protocol) in CROWDS {
+            let measured = in_testbed(|testbed| memory(testbed, proxy, crowd, protocol));
+            values.push(measured.with_context(|| format!("{proxy:?} with 5,000 connections, {crowd:?} {protocol}"))?);
+        }
+        columns.push(values);
+    }
+    let text = format!(
+        "Made by `make bench PART=router-memory`: the resident peak in MB, with TLS 1.3. A mostly idle connection sends a request \
+         every 20 s; active connections all receive a slow response at the same time. [Limits](limits.md#the-routers-process) \
+         compares the figures with their budget.\n\n{}",
+        table(&MEMORY_ROWS, &columns)
+    );
+    replace_section("## The router's memory\n", &text)
 }
 
 /// Runs `work` in a new namespace, in which the server behind the proxies is started.
@@ -65,40 +96,53 @@ fn in_testbed<T: Send>(work: impl FnOnce(&Testbed) -> Result<T> + Send) -> Resul
     })?
 }
 
-fn measure(testbed: &Testbed) -> Result<String> {
+fn measure_speed(testbed: &Testbed) -> Result<String> {
+    let round = || PROXIES.iter().map(|&proxy| turn(testbed, proxy).with_context(|| format!("{proxy:?}"))).collect();
+    let rounds: Vec<Vec<_>> = (0..ROUNDS).map(|_| round()).collect::<Result<_>>()?;
     let mut columns = Vec::new();
-    for proxy in PROXIES {
-        let started = testbed.start(proxy)?;
-        let mut values = vec![started.peak_memory()?];
-        values.extend(load(&started, WRK_SECONDS, || wrk(testbed)).with_context(|| format!("{proxy:?}"))?);
-        values.extend(load(&started, H2LOAD_SECONDS, || h2load(testbed)).with_context(|| format!("{proxy:?}"))?);
-        eprintln!("{proxy:?}: {values:.1?}");
+    for (column, proxy) in PROXIES.into_iter().enumerate() {
+        let median = |row| percentile(&mut rounds.iter().map(|round| round[column][row]).collect::<Vec<_>>(), 50);
+        let mut values: Vec<_> = (0..SPEED_ROWS.len()).map(median).collect();
+        let _started = testbed.start(proxy)?;
+        [_, values[HTTP1_PERCENTILE]] = wrk(testbed, PERCENTILE_SECONDS)?;
         columns.push(values);
     }
-    for (values, proxy) in columns.iter_mut().zip(PROXIES) {
-        for (crowd, protocol) in CROWDS {
-            let measured = in_testbed(|testbed| memory(testbed, proxy, crowd, protocol));
-            values.push(measured.with_context(|| format!("{proxy:?} with 5,000 connections, {crowd:?} {protocol}"))?);
-        }
-    }
-    let mut text = format!(
-        "Made by `make bench PART=router`: one round, with TLS 1.3 and responses of 1 kB, on a loopback link. The proxy has {} of the \
-         cores; the client and the server behind the proxy share as many others. HTTP/1.1: `wrk` with 64 connections for {WRK_SECONDS} s. \
-         HTTP/2: `h2load` with 16 connections of 8 streams for {H2LOAD_SECONDS} s. Memory is the resident peak. A mostly idle connection \
-         sends a request every 20 s; active connections all receive a slow response at the same time. Skep is the router's process as a \
-         program of its own (`netdrv/router/examples/standalone.rs`).\n\n\
-         | what | Skep | Skep with 1,000 names | nginx | Traefik | Caddy |\n|---|---|---|---|---|---|\n",
-        testbed.half
-    );
-    for (index, (what, decimals)) in ROWS.into_iter().enumerate() {
+    let share = |row: usize| {
+        let mut ratios: Vec<_> = rounds.iter().map(|round| round[SKEP][row] / round[NGINX][row]).collect();
+        format!("{:.2} ({:.2} to {:.2})", percentile(&mut ratios, 50), ratios[0], ratios[ROUNDS - 1])
+    };
+    Ok(format!(
+        "Made by `make bench PART=router`: medians of {ROUNDS} rounds, in which the proxies take turns of {TURN_SECONDS} s, with TLS 1.3 \
+         and responses of 1 kB, on a loopback link. The proxy has {} of the cores; the client and the server behind the proxy share as \
+         many others. HTTP/1.1: `wrk` with 64 connections; its percentile comes from one load of {PERCENTILE_SECONDS} s. HTTP/2: `h2load` \
+         with 16 connections of 8 streams. Skep is the router's process as a program of its own \
+         (`netdrv/router/examples/standalone.rs`).\n\n{}\nSkep's rate divided by that of nginx in the same round: {} with HTTP/1.1, \
+         and {} with HTTP/2. A new route beside 1,000 others answers {:.2} s after the node has it.\n",
+        testbed.half,
+        table(&SPEED_ROWS, &columns),
+        share(HTTP1_RATE),
+        share(HTTP2_RATE),
+        new_route(testbed)?.as_secs_f64()
+    ))
+}
+
+/// Returns the values of [`SPEED_ROWS`].
+fn turn(testbed: &Testbed, proxy: Proxy) -> Result<Vec<f64>> {
+    let started = testbed.start(proxy)?;
+    let values = [load(&started, || wrk(testbed, TURN_SECONDS))?, load(&started, || h2load(testbed))?].concat();
+    eprintln!("{proxy:?}: {values:.1?}");
+    Ok(values)
+}
+
+/// `columns` has the values of each of [`PROXIES`].
+fn table(rows: &[(&str, usize)], columns: &[Vec<f64>]) -> String {
+    let mut text =
+        "| what | Skep | Skep with 1,000 names | nginx | Traefik | Caddy |\n|---|---|---|---|---|---|\n".to_owned();
+    for (index, (what, decimals)) in rows.iter().enumerate() {
         let cells: Vec<_> = columns.iter().map(|values| format!("{:.decimals$}", values[index])).collect();
         text += &format!("| {what} | {} |\n", cells.join(" | "));
     }
-    let seconds = new_route(testbed)?.as_secs_f64();
-    Ok(format!(
-        "{text}\nA new route beside 1,000 others answers {seconds:.2} s after the node has it. \
-         [Limits](limits.md#the-routers-process) compares the memory with its budget.\n"
-    ))
+    text
 }
 
 fn percentile(values: &mut [f64], percent: usize) -> f64 {
@@ -107,14 +151,14 @@ fn percentile(values: &mut [f64], percent: usize) -> f64 {
 }
 
 /// Adds the proxy's processor time to the rate and the percentile that `client` returns.
-fn load(proxy: &Started, seconds: u32, client: impl FnOnce() -> Result<[f64; 2]>) -> Result<[f64; 3]> {
+fn load(proxy: &Started, client: impl FnOnce() -> Result<[f64; 2]>) -> Result<[f64; 3]> {
     let before = proxy.processor_time()?;
     let [rate, slow] = client()?;
-    Ok([rate, slow, (proxy.processor_time()? - before) * 1e6 / (rate * f64::from(seconds))])
+    Ok([rate, slow, (proxy.processor_time()? - before) * 1e6 / (rate * f64::from(TURN_SECONDS))])
 }
 
-fn wrk(testbed: &Testbed) -> Result<[f64; 2]> {
-    let output = testbed.run(&format!("wrk --latency -t{} -c64 -d{WRK_SECONDS} {URL}", testbed.half))?;
+fn wrk(testbed: &Testbed, seconds: u32) -> Result<[f64; 2]> {
+    let output = testbed.run(&format!("wrk --latency -t{} -c64 -d{seconds} {URL}", testbed.half))?;
     ensure!(!output.contains("Non-2xx") && !output.contains("Socket errors"), "requests failed: {output}");
     let after = |label| output.lines().find_map(|line| line.trim().strip_prefix(label)).map(str::trim).context(label);
     let slow = after("99%")?;
@@ -125,13 +169,13 @@ fn wrk(testbed: &Testbed) -> Result<[f64; 2]> {
 
 fn h2load(testbed: &Testbed) -> Result<[f64; 2]> {
     fs::write(testbed.file("times"), "")?;
-    let output = testbed
-        .run(&format!("h2load -t{} -c16 -m8 -D{H2LOAD_SECONDS} --log-file times {URL}", testbed.half.min(16)))?;
+    let output =
+        testbed.run(&format!("h2load -t{} -c16 -m8 -D{TURN_SECONDS} --log-file times {URL}", testbed.half.min(16)))?;
     ensure!(output.contains(" 0 failed") && output.contains("protocol: h2"), "requests failed: {output}");
     let log = fs::read_to_string(testbed.file("times"))?;
     let mut microseconds: Vec<f64> = log.lines().filter_map(|line| line.split('\t').nth(2)?.parse().ok()).collect();
     ensure!(!microseconds.is_empty(), "no request was answered: {output}");
-    Ok([microseconds.len() as f64 / f64::from(H2LOAD_SECONDS), percentile(&mut microseconds, 99) / 1000.0])
+    Ok([microseconds.len() as f64 / f64::from(TURN_SECONDS), percentile(&mut microseconds, 99) / 1000.0])
 }
 
 /// The memory of a new process with 5,000 connections.
