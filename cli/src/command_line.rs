@@ -63,6 +63,23 @@ impl NodeArgs {
         })
     }
 
+    /// The flags with which a child process reaches the same node.
+    pub(crate) fn flags(self) -> Vec<OsString> {
+        let Self { host, context, tlsverify, tlscacert, tlscert, tlskey } = self;
+        let values = [
+            ("--host=", host.map(OsString::from)),
+            ("--context=", context.map(OsString::from)),
+            ("--tlsverify", tlsverify.then(OsString::new)),
+            ("--tlscacert=", tlscacert.map(OsString::from)),
+            ("--tlscert=", tlscert.map(OsString::from)),
+            ("--tlskey=", tlskey.map(OsString::from)),
+        ];
+        values
+            .into_iter()
+            .filter_map(|(flag, value)| Some(OsString::from_iter([OsString::from(flag), value?])))
+            .collect()
+    }
+
     /// The node's address, from the flags, the environment or the current context.
     fn bare_address(self) -> Result<NodeAddress> {
         let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
@@ -103,6 +120,8 @@ pub(crate) enum Command {
     Route(commands::route::Command),
     /// Show what is not healthy in the cluster, or one object's state
     Status(commands::status::Args),
+    /// Show the cluster in a browser
+    Ui(commands::page::Args),
     /// Manage tokens for colleagues and pipelines
     #[command(subcommand)]
     Token(commands::access::token::Command),

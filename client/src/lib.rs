@@ -28,6 +28,7 @@ pub mod stacks;
 pub mod swarm;
 pub mod system;
 pub mod tasks;
+pub mod units;
 pub mod volumes;
 
 use http::Method;
@@ -62,6 +63,11 @@ impl Client {
     /// Returns a client that also sends credentials for a registry, encoded as the header `X-Registry-Auth` requires.
     pub fn with_credentials(&self, credentials: String) -> Self {
         Self { credentials: Some(Secret(credentials)), ..self.clone() }
+    }
+
+    /// Returns a client for the same node that has the rights of `token`.
+    pub fn with_token(&self, token: skep_common::token::TokenText) -> Self {
+        Self { address: self.address.clone().with_token(token), ..self.clone() }
     }
 
     /// The calls for the backups of a volume. A manager passes them on to `node`, if one is given.

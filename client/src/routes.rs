@@ -1,6 +1,6 @@
 //! The host names of services.
 
-use skep_model::routes::{HttpRoute, LocalCa, RouteSettings};
+use skep_model::routes::{HttpRoute, LocalCa, PageRequest, PageService, RouteSettings};
 
 use crate::{Client, Result, escape};
 
@@ -30,6 +30,12 @@ impl Routes<'_> {
     /// Changes the settings that `change` has.
     pub async fn update_settings(self, change: &RouteSettings) -> Result<()> {
         self.0.post("/routes/settings").body(change).done().await.map_err(|error| error.or_without_route(FEATURE))
+    }
+
+    /// Serves the web page under a host name. The page answers when its service has converged.
+    pub async fn publish_page(self, host: &str) -> Result<PageService> {
+        let answer = self.0.post("/page").body(&PageRequest { host: host.to_owned() }).json().await;
+        answer.map_err(|error| error.or_without_route("serve the web page"))
     }
 
     /// Starts an order for the certificate of a host name.

@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skep_model::docker::{ContainerSummary, ImageSummary, SystemInfo, SystemVersion};
+use skep_model::history::{History, HistoryQuery};
 use skep_model::usage::{ContainerUsage, UsageQuery};
 use skep_model::volume::Volume;
 
@@ -165,5 +166,10 @@ impl System<'_> {
     /// Reads what the running containers use; on a manager, those of all nodes.
     pub async fn usage(self, query: UsageQuery) -> Result<Vec<ContainerUsage>> {
         self.0.get("/usage").params(&query).json().await
+    }
+
+    /// Reads what nodes and services have used over time; on a manager, the figures of all nodes.
+    pub async fn history(self, query: &HistoryQuery) -> Result<History> {
+        self.0.get("/history").params(query).json().await.map_err(|error| error.or_without_route("keep a history"))
     }
 }

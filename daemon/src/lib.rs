@@ -42,7 +42,7 @@ use facilities::{ClusterFacility, InfoFacility, LogsFacility};
 use host::docker_paths::DockerPaths;
 use node::Node;
 use program::ProgramFile;
-use skep_api::{Api, ClientOrigin, EventHub, Gate, Images, Swarm, UsageHistory, routes};
+use skep_api::{Api, ClientOrigin, EventHub, Figures, Gate, Images, Swarm, UsageHistory, routes};
 
 /// Version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -116,7 +116,9 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         Images::new(engine.clone(), Arc::clone(node.registries()), Arc::clone(&cluster) as _, Arc::clone(&events));
     let usage = UsageHistory::default();
     let gate = Gate::new(&swarm, Arc::clone(&cluster) as _);
+    let figures = Figures { meter: node.meter(), node: Arc::clone(&info) as _, manager: Arc::clone(&cluster) as _ };
     let routes = routes::node(info)
+        .merge(routes::figures(figures.clone()))
         .merge(routes::access(&swarm, &gate))
         .merge(routes::events(Arc::clone(&events), stop.clone()))
         .merge(routes::program(Arc::clone(&program) as _))
@@ -147,13 +149,20 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         servers
             .spawn(when_loaded(loaded.clone(), skep_api::serve(api.clone(), listener, listeners::caller::tls_client)));
     }
+    if let Some(address) = node.config().api.metrics {
+        let listener = tokio::net::TcpListener::bind(address).await;
+        let listener = listener.with_context(|| format!("metrics-addr {address} can't be opened"))?;
+        let server = when_loaded(loaded.clone(), skep_api::serve_metrics(figures.clone(), listener));
+        servers.spawn(stop.clone().run_until_cancelled_owned(server));
+    }
     // Managers forward only requests about this node, so their connections need no user name and no forwarding.
     servers.spawn(skep_api::serve(local_api, managers, |_, ()| ClientOrigin::User(String::new())));
     servers.spawn(skep_api::serve(api, listeners::tasks::TaskListener(Arc::clone(&node)), |_, task| {
         ClientOrigin::Task(task)
     }));
     servers.spawn(stop.clone().run_until_cancelled_owned(gate.clone().run()));
-    servers.spawn(stop.clone().run_until_cancelled_owned(usage.record(engine.clone())));
+    let history = figures.meter.record(move |containers| usage.observe(containers));
+    servers.spawn(stop.clone().run_until_cancelled_owned(history));
     servers.spawn(skep_api::follow_cluster(swarm, events));
     let cleaner = image_cleaner::run(node.config().images, Arc::clone(node.images()), images);
     servers.spawn(stop.clone().run_until_cancelled_owned(cleaner));

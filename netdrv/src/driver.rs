@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use skep_net_kernel::ipvs;
 use skep_net_kernel::ns::Namespace;
 use skep_net_plan::{Balancing, Desired};
-use skep_resolver::{Client, Role};
+use skep_resolver::{Client, QueryCounts, Role};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -38,6 +38,8 @@ const NOTIFICATION_DEBOUNCE: Duration = Duration::from_millis(50);
 const NOTIFICATION_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Deadline for a request to the loop. A round takes less than a second, but processors may be busy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for counters. The other metrics must not wait long for them.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running driver. Clones refer to the same driver. When the last one is dropped, the driver stops as with
 /// [`Driver::stop`].
@@ -61,6 +63,8 @@ enum DriverRequest {
     /// A sandbox was opened. Answered after the next round.
     Opened(Box<OpenedSandbox>, oneshot::Sender<Result<()>>),
     Close(String, oneshot::Sender<Result<()>>),
+    /// Needs no round.
+    Count(oneshot::Sender<Option<QueryCounts>>),
     Stop,
 }
 
@@ -132,6 +136,13 @@ impl Driver {
     /// A namespace or link can't be removed.
     pub async fn close_sandbox(&self, id: &str) -> Result<()> {
         self.ask(|answer| DriverRequest::Close(id.to_owned(), answer)).await
+    }
+
+    /// The counters of the DNS resolver. `None`: none runs, or the driver is too busy to ask.
+    pub async fn queries(&self) -> Option<QueryCounts> {
+        let (answer, answered) = oneshot::channel();
+        self.inner.requests.try_send(DriverRequest::Count(answer)).ok()?;
+        timeout(COUNT_TIMEOUT, answered).await.ok()?.ok()?
     }
 
     async fn ask(&self, request: impl FnOnce(oneshot::Sender<Result<()>>) -> DriverRequest) -> Result<()> {
@@ -330,6 +341,7 @@ async fn run(
                 }
                 request = requests.recv() => match request {
                     None | Some(DriverRequest::Stop) => return,
+                    Some(request @ DriverRequest::Count(_)) => serve(&mut reconciler, request, &mut waiting).await,
                     Some(request) => {
                         serve(&mut reconciler, request, &mut waiting).await;
                         break timer.overdue();
@@ -369,6 +381,8 @@ async fn serve(reconciler: &mut Reconciler, request: DriverRequest, waiting: &mu
             reconciler.receive_sandbox(&sandbox.id, sandbox.opened);
             waiting.push(answer);
         }
+        DriverRequest::Count(answer) if answer.is_closed() => {}
+        DriverRequest::Count(answer) => drop(answer.send(reconciler.resolver.queries().await)),
         DriverRequest::Close(id, answer) => match reconciler.close(&id).await {
             Ok(()) => waiting.push(answer),
             Err(error) => drop(answer.send(Err(error))),

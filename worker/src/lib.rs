@@ -17,6 +17,7 @@ pub mod network_config;
 mod network_loop;
 mod peers;
 mod ports;
+mod program;
 mod router;
 mod session;
 mod sockets;
@@ -243,10 +244,12 @@ impl Worker {
         let mut assigned = self.0.assigned.subscribe();
         let adopted = &self.0.adopted;
         let mut reported = BTreeSet::new();
+        let program = program::path();
         let mut translator = Translator::new(self.0.description.clone(), allowed);
         loop {
             let current = Arc::clone(&assigned.borrow_and_update());
             let mut containers = translator.containers(&current);
+            program::provide(&mut containers, &program);
             sockets.provide(&mut containers, &self.0.engine).await;
             self.0.engine.volumes().set_claims(volumes::claims(&current, &containers));
             self.0.containers.reconcile(&containers);

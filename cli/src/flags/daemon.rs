@@ -44,6 +44,9 @@ pub(crate) struct DaemonFlags {
     /// Parent cgroup of containers [default: skep]
     #[arg(long, value_name = "CGROUP")]
     cgroup_parent: Option<String>,
+    /// Address and port on which Prometheus can read /metrics without a token
+    #[arg(long, value_name = "ADDRESS")]
+    metrics_addr: Option<String>,
     /// Log format
     #[arg(long, value_enum)]
     log_format: Option<Format>,
@@ -64,6 +67,7 @@ impl From<DaemonFlags> for Options {
             data_path_addr: flags.data_path_addr,
             data_path_port: flags.data_path_port,
             cgroup_parent: flags.cgroup_parent,
+            metrics_addr: flags.metrics_addr,
             log_format: flags.log_format.map(|format| match format {
                 Format::Text => LogFormat::Text,
                 Format::Json => LogFormat::Json,

@@ -21,6 +21,8 @@ use skep_model::docker::{
 pub(crate) enum Error {
     #[error("invalid duration {0:?}: write it like 1h30m, 10s or 500ms")]
     Duration(String),
+    #[error("use a duration such as 30m, 12h or 90d")]
+    LongDuration,
     #[error("invalid size {0:?}: write it like 64M or 1g")]
     Size(String),
     #[error("{0:?} is neither a time (RFC 3339 or Unix seconds) nor an age (10m)")]
@@ -80,6 +82,12 @@ pub(crate) fn each<T, E>(values: &[String], parse: impl Fn(&str) -> Result<T, E>
 /// Parses a duration such as `1h30m`, `500ms` or `2.5s`.
 pub(crate) fn duration(text: &str) -> Result<Duration> {
     nanoseconds(text).map(|ns| Duration::from_nanos(ns.cast_unsigned()))
+}
+
+/// A duration, which may be a number of days: `90d`.
+pub(crate) fn long_duration(text: &str) -> Result<Duration> {
+    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
+    days.map(|days| Duration::from_hours(24) * days).or_else(|| units::duration(text)).ok_or(Error::LongDuration)
 }
 
 /// Parses a duration for a field of the API.

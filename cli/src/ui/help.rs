@@ -7,7 +7,7 @@ use crate::ui::output;
 /// The commands of `skep --help`, the most used first.
 pub(crate) const GROUPS: [(&str, &str); 6] = [
     ("Common commands", "status stack service node ps logs exec run images build"),
-    ("Cluster", "swarm task route network volume secret config top stats events inspect"),
+    ("Cluster", "swarm task route network volume secret config ui top stats events inspect"),
     ("Access", "token grant audit"),
     ("Images", "image pull push login logout tag rmi history save load import search"),
     (

@@ -33,7 +33,7 @@ pub use http::{FieldName, HostName, HttpAddress, HttpSettings, LOCAL_DOMAINS, Ve
 pub use label::{Definition, InvalidLabel, Label, Labels, Object};
 pub use schedule::{Cron, Schedule, Timetable, Zone};
 pub use settings::{ContainerSettings, ServiceSettings, TaskSettings};
-pub use socket::{SOCKET_PATH, SocketRights};
+pub use socket::{PROGRAM_PATH, SOCKET_PATH, SocketRights};
 pub use table::*;
 pub use value::{
     CpuSet, Device, DrainOrder, Invalid, Missed, Namespace, Overlap, Period, ReadinessTimeout, Rebalance, Size, Value,

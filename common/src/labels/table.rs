@@ -118,6 +118,8 @@ table! {
     SOCKET: Option<SocketRights> = "skep.socket", on [Service, ServiceContainer];
     /// The stacks to which that socket is limited. Without this label, it is for all stacks.
     SOCKET_STACKS: Option<Names> = "skep.socket.stacks", on [Service, ServiceContainer], needs SOCKET;
+    /// The containers get the node's program at `/skep`, read-only. With `skep.socket`, a job can run Skep's commands in any image.
+    PROGRAM: bool = "skep.program", on [ServiceContainer], default false;
 
     /// Whether the containers are privileged. The node's setting `allow-services` has to include `privileged`.
     PRIVILEGED: bool = "skep.privileged", on [ServiceContainer], default false;

@@ -219,6 +219,12 @@ pub trait Authority: Send + Sync + 'static {
     fn new_token(&self) -> Result<TokenText, ApiError>;
 }
 
+/// What a manager adds to the metrics of its node.
+pub trait ManagerMetrics: Send + Sync + 'static {
+    /// `None` on workers. Answers also without a quorum.
+    fn read(&self) -> BoxFuture<'_, Option<skep_metrics::ManagerFigures>>;
+}
+
 /// The containers and images of the swarm's other nodes.
 pub trait OtherNodes: Send + Sync + 'static {
     /// The nodes of the swarm; empty on workers.
@@ -272,6 +278,8 @@ pub struct EngineNode {
     pub address: String,
     /// Whether it is this node.
     pub is_self: bool,
+    /// Whether the managers have declared it down.
+    pub is_down: bool,
 }
 
 /// A connection to the Engine API of another node. Dropping it ends the call that carries it, whatever that node does.

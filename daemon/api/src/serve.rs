@@ -15,6 +15,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use skep_engine::Engine;
+use skep_model::history::{History, HistoryQuery};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -33,10 +34,15 @@ use crate::routes::route::Route;
 use crate::routes::target::Target;
 use crate::routes::{self, Routes};
 use crate::system::unsupported;
-use crate::{ApiError, ApiVersion};
+use crate::{ApiError, ApiVersion, Figures};
 
 /// How long running requests may continue when the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most connections to the port for metrics, and how long each may last. Anybody may connect to it.
+const MAX_SCRAPES: usize = 8;
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a client of that port may take for its request.
+const SCRAPE_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The routes that a listener serves. Clones share their state.
 #[derive(Clone, Debug)]
@@ -70,6 +76,39 @@ impl Api {
         let Self { router, table, gate, ending } = self.clone();
         let router = forward::router(router, Arc::clone(&table), engine, nodes, list_all_containers, ending.clone());
         Self { router, table, gate, ending }
+    }
+
+    /// Answers `GET /history` for the daemon itself.
+    ///
+    /// # Errors
+    /// The query is not valid.
+    pub async fn history(&self, query: &HistoryQuery) -> Result<History, ApiError> {
+        let HistoryQuery { range, points, service, node, now } = query;
+        let names = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs([("service", service), ("node", node)])
+            .finish();
+        let request = Request::get(format!("/history?range={range}&points={points}&now={now}&{names}"));
+        let request = request.extension(crate::MAX_VERSION).body(Body::empty()).map_err(ApiError::internal)?;
+        let response = self.router.clone().oneshot(request).await.into_response();
+        let status = response.status();
+        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(ApiError::internal)?;
+        let refusal = || ApiError::new(status, String::from_utf8_lossy(&body));
+        serde_json::from_slice(&body).ok().filter(|_| status.is_success()).ok_or_else(refusal)
+    }
+}
+
+/// Serves only `/metrics`, to everybody, until the future is dropped. Each connection has one request.
+pub async fn serve_metrics(figures: Figures, mut listener: tokio::net::TcpListener) {
+    let (service, mut scrapes) = (TowerToHyperService::new(routes::metrics(figures)), tokio::task::JoinSet::new());
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(SCRAPE_HEAD_TIMEOUT).max_buf_size(8 << 10).keep_alive(false);
+    loop {
+        tokio::select! {
+            (stream, _) = Listener::accept(&mut listener), if scrapes.len() < MAX_SCRAPES => {
+                scrapes.spawn(tokio::time::timeout(SCRAPE_TIMEOUT, http.serve_connection(TokioIo::new(stream), service.clone())));
+            }
+            Some(_) = scrapes.join_next() => {}
+        }
     }
 }
 

@@ -42,6 +42,8 @@ pub struct Options {
     pub data_path_port: Option<u16>,
     /// `--cgroup-parent`
     pub cgroup_parent: Option<String>,
+    /// `--metrics-addr`
+    pub metrics_addr: Option<String>,
     /// `--log-format`
     pub log_format: Option<LogFormat>,
     /// `--log-level`
@@ -95,6 +97,7 @@ struct File {
     allow_upgrade: Option<bool>,
     docker_paths: Option<String>,
     list_all_containers: Option<bool>,
+    metrics_addr: Option<String>,
     tls_ca_cert: Option<PathBuf>,
     tls_cert: Option<PathBuf>,
     tls_key: Option<PathBuf>,
@@ -194,6 +197,8 @@ pub struct Api {
     pub tcp: Vec<SocketAddr>,
     /// On a manager, lists of containers have those of all nodes unless the client asks for another scope.
     pub list_all_containers: bool,
+    /// Where `/metrics` is served without TLS and tokens.
+    pub metrics: Option<SocketAddr>,
     /// The certificates for TCP.
     pub tls: Tls,
 }
@@ -241,6 +246,7 @@ impl Config {
             directory: self.run_dir.join("router"),
             access_log: self.data_dir.join("router/access.log"),
             host: skep_worker::netdrv::ResolverHost::Process,
+            traffic: skep_router::TrafficTotals::default(),
         }
     }
 
@@ -252,6 +258,7 @@ impl Config {
             ("data-dir", self.data_dir != other.data_dir),
             ("run-dir", self.run_dir != other.run_dir),
             ("hosts", self.api.sockets != other.api.sockets || self.api.tcp != other.api.tcp),
+            ("metrics-addr", self.api.metrics != other.api.metrics),
             ("listen-addr", self.swarm.listen != other.swarm.listen),
             ("advertise-addr", self.swarm.advertise != other.swarm.advertise),
             ("data-path-addr", self.swarm.data_path != other.swarm.data_path),
@@ -335,6 +342,11 @@ pub fn load(options: &Options) -> Result<Config, Error> {
     merge(options, file)
 }
 
+fn metrics_address(value: String) -> Result<SocketAddr, Error> {
+    let advice = "give an IP address and a port, such as 127.0.0.1:9323 or 0.0.0.0:9323";
+    value.parse().map_err(|_| Error::Value { name: "metrics-addr", value, advice })
+}
+
 fn merge(options: &Options, file: File) -> Result<Config, Error> {
     let run_dir = options.run_dir.clone().or(file.run_dir).unwrap_or_else(|| RUN_DIR.into());
     let hosts = if options.hosts.is_empty() { file.hosts.unwrap_or_default() } else { options.hosts.clone() };
@@ -359,6 +371,7 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
             sockets,
             list_all_containers: file.list_all_containers.unwrap_or_default(),
             tcp: tcp.iter().map(|host| tcp_address(host)).collect::<Result<_, _>>()?,
+            metrics: options.metrics_addr.clone().or(file.metrics_addr).map(metrics_address).transpose()?,
             tls: Tls {
                 ca_cert: file.tls_ca_cert.unwrap_or_else(|| Path::new(TLS_DIRECTORY).join("ca.pem")),
                 cert: file.tls_cert.unwrap_or_else(|| Path::new(TLS_DIRECTORY).join("server-cert.pem")),

@@ -40,7 +40,7 @@ fn the_example_file_contains_every_setting_with_its_default() -> Result<(), Box<
     config.swarm.advertise.clone_from(&default.swarm.advertise);
     config.swarm.data_path.clone_from(&default.swarm.data_path);
     config.labels.clone_from(&default.labels);
-    config.images = default.images;
+    (config.images, config.api.metrics) = (default.images, None);
     config.containers.clone_from(&default.containers);
     config.networks.clone_from(&default.networks);
     config.dns.clone_from(&default.dns);
@@ -79,6 +79,7 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
             "dns" => "['10.9.9.9']",
             "dns-search" | "dns-opts" => "['a']",
             "listen-addr" | "advertise-addr" | "data-path-addr" => "'10.9.9.9'",
+            "metrics-addr" => "'10.9.9.9:9323'",
             _ => "'/other'",
         };
         let other = merge(&Options::default(), toml::from_str(&format!("{key} = {value}"))?)?;

@@ -6,6 +6,7 @@ mod engines;
 mod events;
 mod info;
 mod logs;
+mod metrics;
 mod ports;
 mod swarm_images;
 

@@ -54,6 +54,7 @@ pub(crate) struct Dependencies {
     pub(crate) engine: Engine,
     pub(crate) registries: Arc<Registries>,
     pub(crate) engine_server: EngineServer,
+    pub(crate) traffic: skep_router::TrafficTotals,
     /// Set when the swarm has removed this node.
     pub(crate) removed: watch::Sender<Option<Removal>>,
     /// Changed when the running member has started a manager.
@@ -81,7 +82,7 @@ impl Dependencies {
             managers,
             registries: Arc::clone(&self.registries),
             allowed: config.allow_services.clone(),
-            router: config.router_places(),
+            router: skep_router::Places { traffic: self.traffic.clone(), ..config.router_places() },
         })
     }
 }

@@ -55,6 +55,7 @@ pub(crate) struct Node {
     registries: Arc<Registries>,
     engine: Engine,
     engine_server: EngineServer,
+    traffic: skep_router::TrafficTotals,
     engine_id: String,
     started_ns: i64,
     standing: RwLock<Standing>,
@@ -132,6 +133,7 @@ impl Node {
             registries,
             engine,
             engine_server,
+            traffic: skep_router::TrafficTotals::default(),
             engine_id,
             started_ns: unix_ns(SystemTime::now()),
             standing: RwLock::default(),
@@ -243,6 +245,7 @@ impl Node {
             engine: self.engine.clone(),
             registries: Arc::clone(&self.registries),
             engine_server: self.engine_server.clone(),
+            traffic: self.traffic.clone(),
             removed: self.removed.clone(),
             manager_started: self.started.clone(),
             failed_backups: self.failed_backups.subscribe(),
@@ -433,6 +436,11 @@ impl Node {
 
     pub(crate) fn engine(&self) -> &Engine {
         &self.engine
+    }
+
+    /// A new meter for this node.
+    pub(crate) fn meter(&self) -> skep_metrics::Meter {
+        skep_metrics::Meter::new(self.engine.clone(), &self.config.data_dir, self.traffic.clone())
     }
 
     pub(crate) fn engine_id(&self) -> &str {

@@ -24,6 +24,7 @@ pub(crate) mod task_api;
 mod tasks;
 mod volumes;
 
+pub use crate::leader::PlannerWork;
 pub(crate) use errors::{invalid, is_leaderless, leaderless, raft as raft_error, store as store_error};
 pub(crate) use nodes::removal as node_removal;
 pub use route::InProcess;
@@ -66,6 +67,7 @@ pub struct Control {
     pub(crate) dialer: Arc<dyn Dialer>,
     pub(crate) clocks: Clocks,
     pub(crate) reported_facts: ReportedFacts,
+    pub(crate) planner_work: Arc<parking_lot::Mutex<PlannerWork>>,
     /// The channel to the leader.
     pub(crate) leader: LeaderChannel,
     /// Held while the leader creates a network. Each creation reserves the first free subnet, so several at the same time would
@@ -106,6 +108,7 @@ impl Control {
             dialer,
             clocks: Clocks::default(),
             reported_facts: ReportedFacts::default(),
+            planner_work: Arc::default(),
             leader,
             creating_network: Arc::default(),
             storing_revision: Arc::default(),
@@ -115,6 +118,11 @@ impl Control {
             last_successor: Arc::default(),
             stop,
         }
+    }
+
+    /// What this manager's planner has done.
+    pub fn planner_work(&self) -> PlannerWork {
+        *self.planner_work.lock()
     }
 
     /// The swarm that was made from this swarm's state, while its leader reaches this manager.

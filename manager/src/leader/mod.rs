@@ -52,6 +52,17 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Deadline for the proposals of one plan.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(20);
 
+/// What the planner of a manager has done since the start of the daemon.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PlannerWork {
+    /// The number of plans.
+    pub plans: u64,
+    /// The time for computing them.
+    pub time: Duration,
+    /// The number of their actions.
+    pub actions: u64,
+}
+
 /// Runs the leader's loops whenever this manager leads, until `stop` is cancelled.
 pub(crate) async fn run(control: Control, stop: CancellationToken) {
     let mut leadership = control.raft.leadership();
@@ -225,6 +236,7 @@ async fn plan_once(
     tracing::Span::current().record("generation", view.index);
     let now = UnixTime::from(control.clocks.now());
     control.liveness.retain(state.node_count(), |id| state.node(id).is_some());
+    let began = Instant::now();
     let plan = {
         let (view, mut planner) = (view.clone(), std::mem::take(planner));
         // The first plan of a big cluster takes long, and would block the other tasks of this thread.
@@ -244,6 +256,12 @@ async fn plan_once(
             return Ok(PLAN_INTERVAL_MAX);
         }
     };
+    {
+        let mut work = control.planner_work.lock();
+        work.plans += 1;
+        work.time += began.elapsed();
+        work.actions += plan.actions.len() as u64;
+    }
     *reasons = plan.reasons;
     if !plan.actions.is_empty() {
         silent_nodes::log_state_changes(&plan.actions);

@@ -14,7 +14,7 @@ use skep_net_kernel::ns::{self, Namespace};
 use skep_net_plan::{DNS_ADDRESS, DNS_PORT, NameTable, Scope};
 use tokio::time::timeout;
 
-use crate::control::{ControlRequest, Key, MAX_RESPONSE, Response, Sockets, Work};
+use crate::control::{ControlRequest, Key, MAX_RESPONSE, QueryCounts, Response, Sockets, Work};
 use crate::detached::{Detached, Host, RESPONSE_TIMEOUT, program_name};
 use crate::process::{self, NOBODY, Role};
 use crate::proxy;
@@ -85,6 +85,8 @@ struct Process {
     names: Option<NameTable>,
     /// Namespace and work by id; `None`: an earlier daemon set them.
     listeners: BTreeMap<String, Option<(u64, Work)>>,
+    /// As it last reported them.
+    counts: QueryCounts,
 }
 
 impl Client {
@@ -164,6 +166,17 @@ impl Client {
         }
         self.sync().await?;
         Ok(listening)
+    }
+
+    /// Asks the resolver for its counters. `None`: no process runs, or it was killed because it did not answer.
+    pub async fn queries(&mut self) -> Option<QueryCounts> {
+        let process = self.current.as_mut()?;
+        if process.ask(&ControlRequest::Count, None).await.is_ok() {
+            return Some(process.counts);
+        }
+        // A late answer would be taken for that of the next request.
+        let _ = self.restart().await;
+        None
     }
 
     /// Waits until the process has ended. Then call [`Client::restart`].
@@ -284,12 +297,12 @@ impl Client {
 
 impl Process {
     fn new(child: Detached) -> Self {
-        Self { child, names: None, listeners: BTreeMap::new() }
+        Self { child, names: None, listeners: BTreeMap::new(), counts: QueryCounts::default() }
     }
 
     /// Sends a request. Returns the listeners in the answer.
     async fn ask(&mut self, request: &ControlRequest, sockets: Option<&Sockets>) -> Result<Vec<Listener>, Error> {
-        let connection = &mut self.child.connection;
+        let (connection, known_counts) = (&mut self.child.connection, &mut self.counts);
         let exchange = async {
             connection
                 .send(request, &sockets.map(Sockets::attached).unwrap_or_default())
@@ -300,6 +313,10 @@ impl Process {
                 let (response, fds) = connection.receive(MAX_RESPONSE).await.map_err(Error::Silent)?;
                 match (response, Sockets::received(fds)) {
                     (Response::Done, _) => return Ok(listed),
+                    (Response::Counts(counts), _) => {
+                        *known_counts = counts;
+                        return Ok(listed);
+                    }
                     (Response::Failed(why), _) => return Err(Error::Refused(why)),
                     (Response::Listener(key), Some(sockets)) if listed.len() < MAX_LISTENERS => {
                         listed.push(Listener { key, sockets, work: Work::Resolve(Scope::default()) });

@@ -23,6 +23,8 @@ pub(crate) enum ControlRequest {
     Names { replace: bool, changes: NameChanges },
     /// Serve the attached sockets. For a known key, only the work changes.
     Serve { key: Key, work: Work },
+    /// Send a [`Response::Counts`].
+    Count,
     /// Close the sockets of a listener.
     Close { id: String },
     /// Accept no more queries and connections, finish the accepted ones, and exit.
@@ -35,8 +37,21 @@ pub(crate) enum Response {
     /// A listener, with its sockets attached.
     Listener(Key),
     Done,
+    /// The only answer to `Count`.
+    Counts(QueryCounts),
     /// Contains the reason.
     Failed(String),
+}
+
+/// The DNS queries since the start of the resolver's process.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueryCounts {
+    /// The resolver has answered them itself.
+    pub local: u64,
+    /// An upstream server has answered them.
+    pub forwarded: u64,
+    /// No upstream server has answered, or too many queries were waiting.
+    pub failed: u64,
 }
 
 /// Identifies a listener.

@@ -22,6 +22,7 @@ mod serve;
 mod upstream;
 
 pub use client::{Client, Error};
+pub use control::QueryCounts;
 pub use detached::Host;
 pub use process::{Role, run};
 pub use proxy::PROXY_OWNER;

@@ -8,8 +8,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener as StdListener;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_net_plan::{NameTable, Scope};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
@@ -17,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::control::{ControlRequest, Key, MAX_REQUEST, Response, Sockets, Work};
+use crate::control::{ControlRequest, Key, MAX_REQUEST, QueryCounts, Response, Sockets, Work};
 use crate::detached::{Connection, detach, drop_privileges, forbid_children, removed};
 use crate::{proxy, serve};
 
@@ -116,6 +118,7 @@ struct Server {
     listeners: BTreeMap<String, Listener>,
     /// The connections of the proxy. They outlive their listener.
     clients: TaskTracker,
+    counts: Arc<Mutex<QueryCounts>>,
     stop: CancellationToken,
 }
 
@@ -175,6 +178,7 @@ impl Server {
                         response = Response::Failed(error.to_string());
                     }
                 }
+                ControlRequest::Count => response = Response::Counts(*self.counts.lock()),
                 ControlRequest::Close { id } => {
                     if let Some(Listener { task, .. }) = self.listeners.remove(&id) {
                         // The daemon may bind the address again as soon as it has the response.
@@ -209,7 +213,7 @@ impl Server {
             Work::Resolve(scope) => {
                 let scope = watch::Sender::new(scope);
                 (
-                    serve::spawn(&sockets, self.names.subscribe(), scope.subscribe(), stop)?,
+                    serve::spawn(&sockets, self.names.subscribe(), scope.subscribe(), self.counts.clone(), stop)?,
                     ListenerState::Resolves(scope),
                 )
             }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_net_plan::{NameTable, Scope};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::control::Sockets;
+use crate::control::{QueryCounts, Sockets};
 use crate::reply::{Reply, failure, reply};
 use crate::upstream;
 
@@ -37,6 +38,7 @@ struct ResolverState {
     scope: watch::Receiver<Scope>,
     stop: CancellationToken,
     pending: Arc<Semaphore>,
+    counts: Arc<Mutex<QueryCounts>>,
     /// Rotates the order of several addresses, because many clients use the first one.
     rotation: AtomicUsize,
 }
@@ -46,12 +48,13 @@ pub(crate) fn spawn(
     sockets: &Sockets,
     names: watch::Receiver<NameTable>,
     scope: watch::Receiver<Scope>,
+    counts: Arc<Mutex<QueryCounts>>,
     stop: CancellationToken,
 ) -> io::Result<AbortOnDropHandle<()>> {
     let udp = UdpSocket::from_std(sockets.udp.as_ref().ok_or(rustix::io::Errno::MFILE)?.try_clone()?.into())?;
     let tcp = TcpListener::from_std(sockets.tcp.try_clone()?.into())?;
     let pending = Arc::new(Semaphore::new(MAX_PENDING));
-    let shared = Arc::new(ResolverState { names, scope, stop, pending, rotation: AtomicUsize::new(0) });
+    let shared = Arc::new(ResolverState { names, scope, stop, pending, counts, rotation: AtomicUsize::new(0) });
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
         tokio::join!(serve_udp(udp, shared.clone()), serve_tcp(tcp, shared));
     })))
@@ -64,13 +67,22 @@ impl ResolverState {
         let (names, scope) = (self.names.borrow(), self.scope.borrow());
         // A defect that one packet triggers must not end the sandbox's task.
         let decide = AssertUnwindSafe(|| reply(question, &names, &scope, rotation, udp));
-        catch_unwind(decide).unwrap_or(Reply::Nothing)
+        let reply = catch_unwind(decide).unwrap_or(Reply::Nothing);
+        self.counts.lock().local += u64::from(matches!(reply, Reply::Answer(_)));
+        reply
     }
-}
 
-/// Forwards a query to upstream servers.
-async fn forward(question: &[u8], servers: &[SocketAddr], udp: bool) -> Vec<u8> {
-    upstream::ask(question, servers, udp).await.unwrap_or_else(|| failure(question))
+    /// Forwards a query to upstream servers.
+    async fn forward(&self, question: &[u8], servers: &[SocketAddr], udp: bool) -> Vec<u8> {
+        let Some(answer) = upstream::ask(question, servers, udp).await else { return self.fail(question) };
+        self.counts.lock().forwarded += 1;
+        answer
+    }
+
+    fn fail(&self, question: &[u8]) -> Vec<u8> {
+        self.counts.lock().failed += 1;
+        failure(question)
+    }
 }
 
 async fn serve_udp(socket: UdpSocket, shared: Arc<ResolverState>) {
@@ -97,12 +109,12 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<ResolverState>) {
             Reply::Forward(servers) => {
                 // At the limit, queries are refused without starting a task.
                 let Ok(permit) = shared.pending.clone().try_acquire_owned() else {
-                    let _ = socket.send_to(&failure(question), client).await;
+                    let _ = socket.send_to(&shared.fail(question), client).await;
                     continue;
                 };
-                let (socket, question) = (socket.clone(), question.to_vec());
+                let (socket, question, shared) = (socket.clone(), question.to_vec(), shared.clone());
                 asking.spawn(async move {
-                    let answer = forward(&question, &servers, true).await;
+                    let answer = shared.forward(&question, &servers, true).await;
                     drop(permit);
                     let _ = socket.send_to(&answer, client).await;
                 });
@@ -144,8 +156,8 @@ async fn serve_client(mut stream: TcpStream, shared: Arc<ResolverState>) -> Opti
         let answer = match shared.local(&question, false) {
             Reply::Answer(answer) => answer,
             Reply::Forward(servers) => match shared.pending.try_acquire() {
-                Ok(_permit) => forward(&question, &servers, false).await,
-                Err(_) => failure(&question),
+                Ok(_permit) => shared.forward(&question, &servers, false).await,
+                Err(_) => shared.fail(&question),
             },
             Reply::Nothing => return None,
         };

@@ -19,8 +19,12 @@ fn main() -> Result<()> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn supervise(directory: &Path) -> Result<()> {
-    let places =
-        Places { directory: directory.join("router"), access_log: directory.join("access.log"), host: Host::Process };
+    let places = Places {
+        directory: directory.join("router"),
+        access_log: directory.join("access.log"),
+        host: Host::Process,
+        traffic: Default::default(),
+    };
     let ((wanted, changes), (status, mut reports)) =
         (watch::channel(Wanted::Unknown), watch::channel(RouterStatus::default()));
     let reader = std::thread::spawn(move || {

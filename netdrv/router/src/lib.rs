@@ -16,8 +16,10 @@ mod serve;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 pub use config::{Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RouterConfig, RouterStatus, Site};
 pub use control::process::{COMMAND, USER, run};
 pub use control::supervisor::{Error, Places, Wanted, stop, supervise};
 pub use skep_resolver::Host;
+pub use traffic::{LATENCY_BOUNDS, Traffic, TrafficTotals};

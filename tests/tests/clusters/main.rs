@@ -6,6 +6,7 @@ mod applications;
 mod data;
 mod documentation;
 mod engine;
+mod figures;
 mod lab;
 mod machines;
 mod messages;

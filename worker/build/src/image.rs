@@ -47,7 +47,7 @@ pub(crate) struct Image {
     pub(crate) config: Config,
     rootfs: RootFs,
     #[serde(deserialize_with = "or_default")]
-    history: Vec<History>,
+    history: Vec<HistoryEntry>,
     #[serde(flatten)]
     other: Map<String, Value>,
 }
@@ -105,7 +105,7 @@ impl Default for RootFs {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct History {
+struct HistoryEntry {
     #[serde(skip_serializing_if = "Option::is_none")]
     created: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -233,11 +233,11 @@ impl Image {
                 return Err(StepError::NeedsFiles(instruction.name()));
             }
         };
-        self.history.push(History {
+        self.history.push(HistoryEntry {
             created_by: by,
             comment: COMMENT.to_owned(),
             empty_layer: true,
-            ..History::default()
+            ..HistoryEntry::default()
         });
         Ok(())
     }
@@ -323,7 +323,7 @@ impl Image {
         if !author.is_empty() {
             author.clone_into(&mut self.author);
         }
-        self.history.push(History {
+        self.history.push(HistoryEntry {
             created: Some(created.to_string()),
             created_by: by,
             author: author.to_owned(),
@@ -334,12 +334,12 @@ impl Image {
 
     /// Adds a step that can change files to the history. `layer`: whether it created a layer.
     pub(crate) fn add_step(&mut self, by: String, created: Timestamp, layer: bool) {
-        self.history.push(History {
+        self.history.push(HistoryEntry {
             created: Some(created.to_string()),
             created_by: by,
             comment: COMMENT.to_owned(),
             empty_layer: !layer,
-            ..History::default()
+            ..HistoryEntry::default()
         });
     }
 

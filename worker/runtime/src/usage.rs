@@ -10,6 +10,12 @@ use crate::cgroup::{Cgroups, Hierarchy, keyed, within};
 pub struct Usage {
     /// Memory in bytes, without the page cache that can be reclaimed.
     pub memory_bytes: u64,
+    /// Memory in bytes, with the whole page cache.
+    pub charged_bytes: u64,
+    /// The page cache in bytes.
+    pub cache_bytes: u64,
+    /// Memory without a file, in bytes.
+    pub anonymous_bytes: u64,
     /// In bytes; `None` without a limit.
     pub memory_limit: Option<u64>,
     /// Processor time since the container was created, in nanoseconds.
@@ -32,7 +38,7 @@ pub struct Usage {
     pub devices: Vec<DeviceUsage>,
 }
 
-/// Bytes that a container has read from and written to a block device.
+/// What a container has read from and written to a block device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DeviceUsage {
     /// Major device number.
@@ -43,6 +49,10 @@ pub struct DeviceUsage {
     pub read_bytes: u64,
     /// Bytes that were written.
     pub written_bytes: u64,
+    /// The number of reads.
+    pub reads: u64,
+    /// The number of writes.
+    pub writes: u64,
 }
 
 impl Cgroups {
@@ -54,13 +64,16 @@ impl Cgroups {
         };
         let number = |text: String| text.trim().parse::<u64>().ok();
         if let Some(memory) = self.controller("memory") {
-            let (current, limit, cache) = if memory.unified {
-                ("memory.current", "memory.max", "inactive_file")
+            let (current, limit, parts) = if memory.unified {
+                ("memory.current", "memory.max", ["inactive_file", "file", "anon"])
             } else {
-                ("memory.usage_in_bytes", "memory.limit_in_bytes", "total_inactive_file")
+                ("memory.usage_in_bytes", "memory.limit_in_bytes", ["total_inactive_file", "total_cache", "total_rss"])
             };
-            let idle = keyed(&read(memory, "memory.stat"), cache).unwrap_or(0);
-            usage.memory_bytes = number(read(memory, current)).unwrap_or(0).saturating_sub(idle);
+            let stat = read(memory, "memory.stat");
+            let [idle, cache, anonymous] = parts.map(|key| keyed(&stat, key).unwrap_or(0));
+            usage.charged_bytes = number(read(memory, current)).unwrap_or(0);
+            usage.memory_bytes = usage.charged_bytes.saturating_sub(idle);
+            (usage.cache_bytes, usage.anonymous_bytes) = (cache, anonymous);
             // Version 1 reports a huge number if there is no limit.
             usage.memory_limit = number(read(memory, limit)).filter(|limit| *limit < 1 << 60);
         }
@@ -91,7 +104,11 @@ impl Cgroups {
         }
         usage.devices = match self.controller("blkio") {
             Some(blocks) if blocks.unified => device_usage(&read(blocks, "io.stat")),
-            Some(blocks) => device_usage(&read(blocks, "blkio.throttle.io_service_bytes_recursive")),
+            Some(blocks) => {
+                let requests = read(blocks, "blkio.throttle.io_serviced_recursive");
+                let requests = requests.replace("Read", "rios").replace("Write", "wios");
+                device_usage(&(read(blocks, "blkio.throttle.io_service_bytes_recursive") + &requests))
+            }
             None => Vec::new(),
         };
         usage
@@ -121,6 +138,8 @@ fn device_usage(text: &str) -> Vec<DeviceUsage> {
             match name {
                 "Read" | "rbytes" => out[at].read_bytes = value,
                 "Write" | "wbytes" => out[at].written_bytes = value,
+                "rios" => out[at].reads = value,
+                "wios" => out[at].writes = value,
                 _ => {}
             }
         }
@@ -134,8 +153,11 @@ mod tests {
 
     #[test]
     fn device_usage_is_parsed() {
-        let device = DeviceUsage { major: 8, minor: 16, read_bytes: 5, written_bytes: 7 };
+        let device = DeviceUsage { major: 8, minor: 16, read_bytes: 5, written_bytes: 7, reads: 1, writes: 2 };
         assert_eq!(device_usage("8:16 rbytes=5 wbytes=7 rios=1 wios=2\n"), [device]);
-        assert_eq!(device_usage("8:16 Read 5\n8:16 Write 7\n8:16 Total 12\nTotal 12\n"), [device]);
+        assert_eq!(
+            device_usage("8:16 Read 5\n8:16 Write 7\n8:16 Total 12\nTotal 12\n8:16 rios 1\n8:16 wios 2\n"),
+            [device]
+        );
     }
 }

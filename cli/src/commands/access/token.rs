@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use skep_client::Client;
 use skep_model::access::{TokenRequest, TokenRights, TokenRole};
 
+use crate::flags::parse;
 use crate::ui::output::{line, note};
 use crate::ui::table::Table;
 use crate::ui::{batch, human};
@@ -51,7 +52,7 @@ pub(crate) struct TokenFlags {
     #[arg(long)]
     exec: bool,
     /// Time until the token expires, such as 12h or 365d (default: 90d)
-    #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse::long_duration)]
     expires: Option<Duration>,
 }
 
@@ -123,12 +124,4 @@ fn rights(rights: &TokenRights) -> String {
 
 fn stacks(rights: &TokenRights) -> String {
     if rights.all_stacks { "(all)".to_owned() } else { rights.stacks.join(",") }
-}
-
-/// A duration, which may be a number of days.
-fn lifetime(text: &str) -> Result<Duration> {
-    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
-    days.map(|days| Duration::from_hours(24) * days)
-        .or_else(|| skep_common::units::duration(text))
-        .context("use a duration such as 30m, 12h or 90d")
 }

@@ -13,7 +13,7 @@ use skep_model::docker::{ChangeType, ContainerUpdateBody};
 
 use super::attach::{self, ExecArgs, RunArgs};
 use super::create::{self, Flags};
-use super::{copy, stats, usage};
+use super::{copy, stats, top, usage};
 use crate::flags::parse;
 use crate::ui::batch::{self, change, excuse_missing};
 use crate::ui::download;
@@ -260,7 +260,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
             download::write(api.export(&container).await?, output.as_deref()).await?
         }
         Command::Port { container } => ports(client, &container).await?,
-        Command::Top { view, container: None, .. } => usage::show(client, &view).await?,
+        Command::Top { view, container: None, .. } => top::run(client, &view).await?,
         Command::Top { view, container: Some(container), options } => {
             stats::processes(client, &container, &options, view.only_format()?).await?;
         }

@@ -6,6 +6,7 @@ mod create;
 pub(crate) mod lifecycle;
 mod list;
 mod stats;
+mod top;
 mod usage;
 
 use std::process::ExitCode;

@@ -9,6 +9,7 @@ pub mod access;
 pub mod build;
 pub mod conditions;
 pub mod container;
+pub mod history;
 pub mod import;
 pub mod moves;
 pub mod program;

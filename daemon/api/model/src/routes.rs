@@ -103,3 +103,22 @@ impl fmt::Debug for ExternalAccount {
         f.debug_struct("ExternalAccount").field("key_id", &self.key_id).finish_non_exhaustive()
     }
 }
+
+/// The body of `POST /page`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PageRequest {
+    /// The host name under which the routers serve the web page.
+    pub host: String,
+}
+
+/// The service that serves the web page.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PageService {
+    /// The id of the service.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The number of its revision with this name, starting at 1.
+    pub revision: u64,
+}

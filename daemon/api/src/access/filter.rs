@@ -13,6 +13,7 @@ use http::{StatusCode, header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use skep_model::history::History;
 use skep_model::volume::{Volume, VolumeList};
 use skep_plan::access::{HIDDEN, Permit, Right, hide_variable};
 use skep_proto::STACK_LABEL;
@@ -88,6 +89,11 @@ pub(super) async fn containers(permit: &Permit, response: Response) -> Result<Re
     }
     let ids = permit.container_ids();
     edit(response, |list: &mut Vec<ListedContainer>| list.retain(|container| ids.contains(&container.id))).await
+}
+
+/// The figures of services. Those of whole nodes are visible, as the nodes are.
+pub(super) async fn history(permit: &Permit, response: Response) -> Result<Response, ApiError> {
+    edit(response, |history: &mut History| history.services.retain(|it| permit.sees_service_named(&it.name))).await
 }
 
 /// The details of a container of `stack`.

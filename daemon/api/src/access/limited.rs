@@ -71,6 +71,7 @@ impl Limiter {
             Forwarding::Volume(Reply::VolumeDetails, _) => filter::volume(permit, &target.name, response).await,
             _ if !response.status().is_success() => Ok(response),
             Forwarding::Merged(Merged::Containers | Merged::Usage) => filter::containers(permit, response).await,
+            Forwarding::Merged(Merged::History) => filter::history(permit, response).await,
             Forwarding::Merged(Merged::Volumes) => filter::volumes(permit, response).await,
             Forwarding::Merged(Merged::Events) => {
                 Ok(filter::events(Arc::clone(&self.authority), permit.rights().clone(), response))

@@ -154,7 +154,7 @@ async fn reading(
 }
 
 /// The traffic counters of a process's network namespace, without loopback.
-pub(crate) fn network_use(pid: i32) -> BTreeMap<String, NetworkUse> {
+fn network_use(pid: i32) -> BTreeMap<String, NetworkUse> {
     let links = Process::new(pid).and_then(|process| process.dev_status()).unwrap_or_default();
     let counters = |link: DeviceStatus| NetworkUse {
         received: [link.recv_bytes, link.recv_packets, link.recv_errs, link.recv_drop],

@@ -24,7 +24,7 @@ const SHORT_ID: usize = 12;
 /// The longest name of a container or volume, in bytes.
 const MAX_NAME: usize = 255;
 /// The largest number of bytes or processes. Clients add up those of many containers.
-const MAX_AMOUNT: u64 = 1 << 48;
+pub(super) const MAX_AMOUNT: u64 = 1 << 48;
 /// Label of a task's container: the id of its node.
 const NODE_ID_LABEL: &str = "com.docker.swarm.node.id";
 
@@ -61,7 +61,7 @@ pub(super) fn is_id(text: &str) -> bool {
     text.len() >= SHORT_ID && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-fn is_name(name: &str) -> bool {
+pub(super) fn is_name(name: &str) -> bool {
     (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
 }
 

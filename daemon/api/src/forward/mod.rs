@@ -8,6 +8,7 @@ mod connection;
 mod entries;
 mod events;
 mod forwarder;
+mod history;
 mod lists;
 mod search;
 
@@ -118,7 +119,7 @@ async fn merge(
     let (nodes, uri) = (forwarder.others.nodes(), request.uri().clone());
     let is_list = matches!(merged, Merged::Containers | Merged::Volumes);
     let all_nodes = match (merged, take_filter(&uri, "scope")) {
-        (Merged::Usage, _) => !nodes.is_empty(),
+        (Merged::Usage | Merged::History, _) => !nodes.is_empty(),
         (_, Some((scopes, without_scope))) => {
             if is_list {
                 *request.uri_mut() = without_scope;
@@ -143,6 +144,7 @@ async fn merge(
         Merged::Containers => lists::containers(forwarder, version, selected, request).await,
         Merged::Volumes => lists::volumes(forwarder, version, selected, request).await,
         Merged::Usage => lists::usage(forwarder, version, selected, request).await,
+        Merged::History => Ok(axum::Json(history::of_nodes(forwarder, selected, &uri).await?).into_response()),
         Merged::Events => events::events(forwarder, version, &uri, request).await,
     }
 }

@@ -20,7 +20,7 @@ use crate::build::builder::Builder;
 use crate::containers::Containers;
 use crate::facilities::{ImageResolver, NodeInfo, TaskLogs};
 use crate::swarm::state::NodeSwarm;
-use crate::{EventHub, Gate, Images, Program, Swarm, UsageHistory};
+use crate::{EventHub, Figures, Gate, Images, Program, Swarm, UsageHistory};
 use context::{AccessContext, EngineContext, SwarmContext};
 use route::{Route, Row};
 
@@ -59,6 +59,16 @@ pub fn events(hub: Arc<EventHub>, ending: CancellationToken) -> Routes {
 /// `/program`.
 pub fn program(program: Arc<dyn Program>) -> Routes {
     Routes::mount(table::program(), program)
+}
+
+/// `/metrics` and `/history`.
+pub fn figures(figures: Figures) -> Routes {
+    Routes::mount(table::figures(), figures)
+}
+
+/// Only `/metrics`, for a port whose clients are not authenticated. Serve it with [`serve_metrics`](crate::serve_metrics).
+pub(crate) fn metrics(figures: Figures) -> Router {
+    Router::new().route("/metrics", axum::routing::get(crate::system::figures::metrics)).with_state(figures)
 }
 
 /// `/info`, the node's membership, and the swarm's objects except networks. These routes need no container engine.

@@ -29,6 +29,7 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         nodes::forecast_drain,
         nodes::drain,
         nodes::reset_drain_order,
+        services::page::publish,
         services::progress,
         services::history,
         services::runs,
@@ -51,6 +52,8 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         services::host_names::update_settings,
         services::host_names::renew,
         swarm::import::import,
+        system::figures::metrics,
+        system::figures::history,
         system::program::facts,
         system::program::replace,
         system::usage::usage,
@@ -92,7 +95,7 @@ fn answering_node(route: &Route) -> &'static str {
         Forwarding::Volume(..) => "the volume's node",
         Forwarding::OwnContainer => "this node, for its own containers",
         Forwarding::Merged(Merged::Containers | Merged::Volumes) => "the nodes in the filters `scope` and `node`",
-        Forwarding::Merged(Merged::Usage) => "all nodes",
+        Forwarding::Merged(Merged::Usage | Merged::History) => "all nodes",
         Forwarding::Merged(Merged::Events) => "all nodes, with the filter `scope=cluster`",
     }
 }

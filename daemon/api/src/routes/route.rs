@@ -164,6 +164,8 @@ pub(crate) enum Merged {
     Volumes,
     /// The resource usage of the containers of all nodes.
     Usage,
+    /// The histories of all nodes, or of the one in the parameter `node`.
+    History,
     /// With the filter `scope=cluster`, the events of the swarm and of the containers of all nodes.
     Events,
 }

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::{AccessContext, EngineContext, SwarmContext};
 use super::route::Access::{Administration, Change, Delegation, ExecAndFiles, Logs, Read};
 use super::route::Forwarding::{Container, ContainerInBody, Exec, Merged, Never, Node, OwnContainer, Volume};
-use super::route::Merged::{Containers, Events, Usage, Volumes};
+use super::route::Merged::{Containers, Events, History, Usage, Volumes};
 use super::route::Reply::{
     Bytes, ContainerDetails, Details, Json, JsonLines, NewExec, Report, ReportLines, VolumeDetails,
 };
@@ -23,11 +23,11 @@ use crate::images::{commit, registries};
 use crate::secrets_configs::{configs, secrets};
 use crate::services::host_names;
 use crate::swarm::{backup, conditions, import};
-use crate::system::{info, ping, program, unsupported, usage, version};
+use crate::system::{figures, info, ping, program, unsupported, usage, version};
 use crate::volumes::backups;
 use crate::{
-    EventHub, Program, build, buildkit, containers, events, images, networks, nodes, services, stacks, swarm, system,
-    tasks, volumes,
+    EventHub, Figures, Program, build, buildkit, containers, events, images, networks, nodes, services, stacks, swarm,
+    system, tasks, volumes,
 };
 
 pub(super) fn node() -> Vec<Row<Arc<dyn NodeInfo>>> {
@@ -45,6 +45,13 @@ pub(super) fn program() -> Vec<Row<Arc<dyn Program>>> {
     vec![
         skep(Get, "/program", program::facts, Read(On::AllStacks), Node(Json, Quick)),
         skep(Post, "/program", program::replace, Administration, Node(Json, Client)),
+    ]
+}
+
+pub(super) fn figures() -> Vec<Row<Figures>> {
+    vec![
+        skep(Get, "/metrics", figures::metrics, Read(On::AllStacks), Never),
+        skep(Get, "/history", figures::history, Read(On::Listed), Merged(History)),
     ]
 }
 
@@ -217,6 +224,7 @@ pub(super) fn engine() -> Vec<Row<EngineContext>> {
 
         docker(Get, "/system/df", system::usage, Read(On::Machine), Node(Json, Work)),
         skep(Get, "/usage", usage::usage, Read(On::Listed), Merged(Usage)),
+        skep(Post, "/page", services::page::publish, Administration, Never),
         skep(Post, "/swarm/import", import::import, Administration, Never),
     ]
 }
@@ -242,6 +250,7 @@ pub(super) fn all() -> Vec<super::route::Route> {
         routes(events()),
         routes(swarm()),
         routes(engine()),
+        routes(figures()),
         routes(program()),
         routes(unsupported()),
     ]

@@ -3,6 +3,7 @@
 pub(crate) mod host_names;
 pub(crate) mod image;
 pub(crate) mod names;
+pub(crate) mod page;
 
 use std::sync::Arc;
 

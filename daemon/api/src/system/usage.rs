@@ -2,26 +2,26 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::extract::State;
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use skep_common::timer;
-use skep_engine::{Engine, Phase};
+use skep_engine::Engine;
+use skep_metrics::ContainerReading;
 use skep_model::usage::{self, ContainerUsage, UsageQuery};
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::LocalContainer;
 
 use crate::ApiError;
-use crate::containers::stats::{NetworkUse, Stats, network_use};
+use crate::containers::stats::{NetworkUse, Stats};
 use crate::facilities::NodeInfo;
 use crate::protocol::body::SortedJson;
 use crate::protocol::clock;
 use crate::protocol::params::Params;
 
-/// Time between two readings.
-const INTERVAL: Duration = Duration::from_secs(30);
+/// Containers are read every ten seconds, and each third reading is kept.
+const MIN_INTERVAL: Duration = Duration::from_secs(25);
 /// The readings of one hour.
 const MAX_READINGS: usize = 120;
 /// Rates are averages over at least this time.
@@ -56,22 +56,18 @@ impl Reading {
 pub struct UsageHistory(Arc<Mutex<BTreeMap<String, VecDeque<Reading>>>>);
 
 impl UsageHistory {
-    /// Records the usage of the running containers, and never returns. Run it as one task per node.
-    pub async fn record(self, engine: Engine) {
-        loop {
-            let mut newest = Vec::new();
-            for container in engine.containers().list() {
-                // A container may end meanwhile.
-                if let Phase::Running { pid, .. } = container.run_state.phase
-                    && let Ok(used) = engine.runtime().stats(&container.record.id).await
-                {
-                    let reading = Reading::new(clock::now_ns(), used.cpu_ns, used.memory_bytes, &network_use(pid));
-                    newest.push((container.record.id.clone(), reading));
-                }
-            }
-            self.add(newest);
-            tokio::time::sleep_until(timer::aligned(timer::epoch(), Instant::now(), INTERVAL).into()).await;
+    /// Takes a reading of all running containers, unless the last one is recent.
+    pub fn observe(&self, containers: &[ContainerReading]) {
+        let at_ns = clock::now_ns();
+        let last_ns = self.readings().values().filter_map(VecDeque::front).map(|newest| newest.at_ns).max();
+        if last_ns.is_some_and(|last_ns| last_ns <= at_ns && duration(at_ns - last_ns) < MIN_INTERVAL) {
+            return;
         }
+        let reading = |container: &ContainerReading| {
+            let (cpu_ns, memory) = (container.used.cpu_ns, container.used.memory_bytes);
+            (container.record.id.clone(), Reading { at_ns, cpu_ns, memory, network: container.traffic() })
+        };
+        self.add(containers.iter().map(reading).collect());
     }
 
     fn readings(&self) -> MutexGuard<'_, BTreeMap<String, VecDeque<Reading>>> {

@@ -106,6 +106,12 @@ impl Permit {
         self.sees(self.stack_of(ServiceId::new(id)).as_deref())
     }
 
+    /// Whether the caller sees the service that has exactly this name now.
+    pub fn sees_service_named(&self, name: &str) -> bool {
+        let service = self.state.find_service(name).ok().filter(|service| service.name() == name);
+        self.sees(None) || service.is_some_and(|service| self.sees_service(&service.id))
+    }
+
     /// Whether the caller sees a volume. `label`: the stack in its labels.
     pub fn sees_volume(&self, name: &str, label: Option<&str>) -> bool {
         let record = self.state.volume(VolumeId::new(name));

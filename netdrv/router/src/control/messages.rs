@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::config::RouterConfig;
+use crate::traffic::Traffic;
 
 /// The longest order in bytes: enough for 50,000 certificates.
 pub(super) const MAX_ORDER: u32 = 256 << 20;
@@ -40,6 +41,8 @@ pub(super) struct Answer {
     pub(super) busy: BTreeSet<String>,
     /// Host names whose certificate or key can't be used.
     pub(super) unusable: Vec<String>,
+    /// The requests since the last answer, by service.
+    pub(super) traffic: BTreeMap<String, Traffic>,
     /// Why the order was not carried out.
     pub(super) failure: Option<String>,
 }

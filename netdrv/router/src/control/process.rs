@@ -111,7 +111,7 @@ async fn serve_daemon(mut connection: Connection, server: &mut HttpServer) -> io
                 return Ok(());
             }
         }
-        answer.busy = server.busy();
+        (answer.busy, answer.traffic) = (server.busy(), server.take_traffic());
         connection.send(&answer, &attached).await?;
     }
 }

@@ -22,6 +22,7 @@ use super::messages::{Answer, MAX_ANSWER, Order};
 use super::ports;
 use super::process::{self, COMMAND, USER};
 use crate::config::{RouterConfig, RouterStatus};
+use crate::traffic::TrafficTotals;
 
 /// How often processes are asked while a removed task is busy. The task's stop signal waits for the answer.
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
@@ -48,7 +49,7 @@ pub enum Wanted {
 }
 
 /// Where the router runs and writes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Places {
     /// Contains the control sockets, and nothing else. Routers exit when it is removed.
     pub directory: PathBuf,
@@ -56,6 +57,8 @@ pub struct Places {
     pub access_log: PathBuf,
     /// Whether the router is a process or a thread.
     pub host: Host,
+    /// Gets the counts of requests.
+    pub traffic: TrafficTotals,
 }
 
 /// Why no router serves.
@@ -91,7 +94,10 @@ pub async fn supervise(places: Places, mut wanted: watch::Receiver<Wanted>, stat
     loop {
         match &*wanted.borrow_and_update() {
             Wanted::Unknown => {}
-            known => target = known.clone(),
+            known => {
+                supervisor.count_for(known, &target);
+                target = known.clone();
+            }
         }
         let mut interval = CHECK_INTERVAL;
         if let Some(now) = supervisor.reconcile(&target).await {
@@ -116,7 +122,7 @@ pub async fn supervise(places: Places, mut wanted: watch::Receiver<Wanted>, stat
 /// # Errors
 /// The directory can't be read or removed.
 pub async fn stop(places: &Places) -> Result<(), Error> {
-    for process in find(&places.directory).await? {
+    for process in find(places).await? {
         process.end(&places.directory).await;
     }
     match fs::remove_dir_all(&places.directory) {
@@ -125,9 +131,9 @@ pub async fn stop(places: &Places) -> Result<(), Error> {
     }
 }
 
-async fn find(directory: &Path) -> Result<Vec<RouterProcess>, Error> {
+async fn find(Places { directory, traffic, .. }: &Places) -> Result<Vec<RouterProcess>, Error> {
     match Detached::find(directory, USER).await {
-        Ok(found) => Ok(found.into_iter().map(RouterProcess::new).collect()),
+        Ok(found) => Ok(found.into_iter().map(|child| RouterProcess::new(child, traffic)).collect()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(Error::Directory(directory.to_owned(), error)),
     }
@@ -146,6 +152,17 @@ struct Supervisor {
 impl Supervisor {
     fn new(places: Places) -> Self {
         Self { places, has_searched: false, listeners: Vec::new(), current: None, others: Vec::new(), applied: 0 }
+    }
+
+    /// Keeps totals for the wanted services only.
+    fn count_for(&self, wanted: &Wanted, before: &Wanted) {
+        match (wanted, before) {
+            (Wanted::Running { config, .. }, Wanted::Running { config: old, .. }) if Arc::ptr_eq(config, old) => {}
+            (Wanted::Running { config, .. }, _) => {
+                self.places.traffic.keep(config.sites.keys().map(String::as_str).chain([""]));
+            }
+            (Wanted::Stopped { .. } | Wanted::Unknown, _) => self.places.traffic.keep(std::iter::empty()),
+        }
     }
 
     async fn reconcile(&mut self, wanted: &Wanted) -> Option<RouterStatus> {
@@ -178,7 +195,7 @@ impl Supervisor {
     /// Connects to the processes of earlier daemons.
     async fn search(&mut self) -> Result<(), Error> {
         if !self.has_searched {
-            for mut process in find(&self.places.directory).await? {
+            for mut process in find(&self.places).await? {
                 match process.listeners().await {
                     Ok(_) => self.others.push(process),
                     Err(_) => process.end(&self.places.directory).await,
@@ -212,11 +229,11 @@ impl Supervisor {
                 Err(error) => tracing::warn!(%error, "the router is started again"),
             }
         }
-        let Places { directory, host, .. } = &self.places;
+        let Places { directory, host, traffic, .. } = &self.places;
         let name = (0..u32::MAX).map(|number| format!("{kind}{number}")).find(|name| !directory.join(name).exists());
         let child =
             Detached::start(*host, COMMAND, directory, name.unwrap_or(kind), &namespace, process::run_in_thread);
-        self.make_current(RouterProcess::new(child.map_err(Error::Start)?), config).await?;
+        self.make_current(RouterProcess::new(child.map_err(Error::Start)?, traffic), config).await?;
         tracing::info!(generation = config.generation, "the router was started");
         Ok(())
     }
@@ -288,11 +305,14 @@ struct RouterProcess {
     /// `None`: it has none, or that of an earlier daemon.
     config: Option<Arc<RouterConfig>>,
     busy: BTreeSet<String>,
+    traffic: TrafficTotals,
+    has_answered: bool,
 }
 
 impl RouterProcess {
-    fn new(child: Detached) -> Self {
-        Self { child, accepts: false, config: None, busy: BTreeSet::new() }
+    fn new(child: Detached, traffic: &TrafficTotals) -> Self {
+        let traffic = traffic.clone();
+        Self { child, accepts: false, config: None, busy: BTreeSet::new(), traffic, has_answered: false }
     }
 
     /// Whether its configuration differs from `config` at most in the generation.
@@ -341,6 +361,10 @@ impl RouterProcess {
             tracing::error!(names = ?answer.unusable, "the router can't use the certificates of these names");
         }
         self.busy = answer.busy;
+        // The first answer has all requests of the time without a daemon, which would look like a peak.
+        if std::mem::replace(&mut self.has_answered, true) {
+            self.traffic.add(answer.traffic);
+        }
         answer.failure.map_or(Ok(fds), |why| Err(Error::Refused(why)))
     }
 

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 
@@ -22,7 +23,7 @@ pub(super) enum Destination {
 pub(crate) struct Routes {
     hosts: HashMap<String, Destination>,
     /// Sorted by name.
-    pub(crate) sites: Vec<(String, Site)>,
+    pub(crate) sites: Vec<(Arc<str>, Site)>,
     pub(super) challenges: BTreeMap<String, Challenge>,
     pub(crate) trusted_proxies: Vec<IpNet>,
 }
@@ -41,11 +42,16 @@ impl Routes {
             hosts.insert(host, Destination::Prefixes(prefixes));
         }
         let RouterConfig { sites, challenges, trusted_proxies, .. } = config;
-        Self { hosts, sites: sites.into_iter().collect(), challenges, trusted_proxies }
+        Self {
+            hosts,
+            sites: sites.into_iter().map(|(name, site)| (name.into(), site)).collect(),
+            challenges,
+            trusted_proxies,
+        }
     }
 
     pub(crate) fn position(&self, name: &str) -> Option<usize> {
-        self.sites.binary_search_by(|(known, _)| known.as_str().cmp(name)).ok()
+        self.sites.binary_search_by(|(known, _)| (**known).cmp(name)).ok()
     }
 
     pub(super) fn destination(&self, host: &str) -> Option<&Destination> {

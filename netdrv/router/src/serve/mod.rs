@@ -37,6 +37,7 @@ use crate::config::RouterConfig;
 use crate::limits::Limits;
 use crate::rules::routes::Routes;
 use crate::tasks::ReadyTasks;
+use crate::traffic::Traffic;
 
 /// A router without its connection to the daemon. Dropping it closes all connections.
 pub(crate) struct HttpServer {
@@ -105,6 +106,11 @@ impl HttpServer {
     /// The ids of removed tasks that still answer a request.
     pub(crate) fn busy(&self) -> BTreeSet<String> {
         self.ready.lock().busy()
+    }
+
+    /// The requests since the last call, by service.
+    pub(crate) fn take_traffic(&self) -> BTreeMap<String, Traffic> {
+        self.state.traffic.take()
     }
 
     pub(crate) fn listeners(&self) -> impl Iterator<Item = &TcpListener> {

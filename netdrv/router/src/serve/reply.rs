@@ -26,6 +26,8 @@ pub(super) struct OpenRequest {
     pub(super) number: u64,
     is_unread: bool,
     is_answered: bool,
+    /// The name of the service that it is for.
+    pub(super) service: Option<Arc<str>>,
     pub(super) share: Option<Share>,
     pub(super) line: Option<Box<AccessLine>>,
 }
@@ -40,6 +42,7 @@ impl OpenRequest {
             number: counts.requests - 1,
             is_unread: false,
             is_answered: false,
+            service: None,
             share: None,
             line: None,
         }

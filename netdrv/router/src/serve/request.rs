@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::error::Error;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use http::header::{CONNECTION, CONTENT_LENGTH, LOCATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE, VARY};
@@ -54,7 +54,7 @@ pub(super) fn answer(
         release_read_buffer(&mut request);
     }
     Box::pin(async move {
-        let wants_upgrade = request.headers().contains_key(UPGRADE);
+        let (began, wants_upgrade) = (Instant::now(), request.headers().contains_key(UPGRADE));
         let (head, mut body) = request.map(Some).into_parts();
         let result = visitor.respond(head, &mut body, &mut open).await;
         if let Some(body) = body.filter(|body| !is_http1 && !body.is_end_stream()) {
@@ -76,6 +76,8 @@ pub(super) fn answer(
             let length = std::mem::take(text).len();
             response.headers_mut().insert(CONTENT_LENGTH, length.into());
         }
+        let service = open.service.as_deref().unwrap_or_default();
+        visitor.state.traffic.count(visitor.thread, service, response.status(), began.elapsed());
         if let Some(line) = &mut open.line {
             line.status = response.status().as_u16();
         }
@@ -128,8 +130,9 @@ impl Visitor {
             return Err(Rejection::Upgrade);
         }
         let (name, site) = &routing.routes.sites[passage.site];
+        open.service = Some(name.clone());
         if let Some(line) = &mut open.line {
-            line.service = Some(name.clone());
+            line.service = Some(name.to_string());
         }
         open.share = Some(self.state.requests.take(Some(from.client)).ok_or(Rejection::Overloaded)?);
         if let Some(users) = &site.basic_auth {

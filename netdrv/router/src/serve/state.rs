@@ -16,6 +16,7 @@ use crate::limits::Limits;
 use crate::rules::headers;
 use crate::rules::routes::Routes;
 use crate::tasks::Balancer;
+use crate::traffic::Unreported;
 
 /// Responses that are compressed at a time. Each needs 400 kB; further ones are sent as they are.
 const MAX_COMPRESSED: usize = 128;
@@ -37,6 +38,7 @@ pub(super) struct ServerState {
     pub(super) compressors: Arc<Quota>,
     pub(super) passwords: Passwords,
     pub(super) log: AccessLog,
+    pub(super) traffic: Unreported,
     /// When the listeners were closed.
     pub(super) retired: OnceLock<Instant>,
 }
@@ -54,6 +56,7 @@ impl ServerState {
             compressors: Quota::new(MAX_COMPRESSED),
             passwords: Passwords::start()?,
             log: AccessLog::start()?,
+            traffic: Unreported::new(limits.threads),
             retired: OnceLock::new(),
         })
     }

@@ -50,7 +50,12 @@ async fn in_namespace(test: impl AsyncFnOnce(&Places) -> Result<()> + Send) -> R
         return Ok(());
     }
     let root = tempfile::tempdir()?;
-    let places = Places { directory: root.path().join("run"), access_log: root.path().join("log"), host: Host::Thread };
+    let places = Places {
+        directory: root.path().join("run"),
+        access_log: root.path().join("log"),
+        host: Host::Thread,
+        traffic: Default::default(),
+    };
     Node::alone("router")
         .await?
         .run(|| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(test(&places)))?

@@ -63,6 +63,7 @@ fn a_stack_answers_at_its_names_on_all_nodes() -> Result<()> {
     })?;
 
     a_router_without_its_daemon_is_reported(&cluster, &visitor)?;
+    the_page_has_a_name_and_tokens_as_logins(&cluster, &visitor)?;
 
     let is_closed = |node| {
         let said = visitor.curl(node, "https://shop.test")?;
@@ -155,4 +156,15 @@ fn other_containers_cannot_bypass_the_router(cluster: &Cluster, visitor: &Visito
         ensure!(said.is_ok() == is_open, "{address}: {said:?}");
     }
     Ok(())
+}
+
+fn the_page_has_a_name_and_tokens_as_logins(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
+    skep(cluster, "n1", "ui --publish first.test")?;
+    skep(cluster, "n1", "ui --publish page.test")?;
+    visitor.expect("n2", "https://page.test", 401, "token")?;
+    let token = skep(cluster, "n1", "token create visitor --role view")?;
+    let login = format!("-c {} -H Origin:https://page.test -d token={}", visitor.write("cookies", "")?, token.trim());
+    visitor.expect("n2", &format!("{login} https://page.test/login"), 303, "set-cookie")?;
+    visitor.expect("n2", &format!("-b {} https://page.test", visitor.path("cookies").display()), 200, "shop")?;
+    skep(cluster, "n1", "service rm skep-page").map(drop)
 }

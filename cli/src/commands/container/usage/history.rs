@@ -1,22 +1,24 @@
-//! `skep stats --history`: what services or nodes used during the last hour, as a line with a small bar graph for each.
+//! `skep stats --history`: what services, nodes or containers have used, as a line with a small bar graph for each.
 
-use std::collections::BTreeMap;
+use anyhow::{Result, ensure};
+use skep_client::Client;
+use skep_model::history::{History, HistoryQuery, Series};
+use skep_model::usage::{ContainerUsage, Reading, UsageQuery};
 
-use anyhow::Result;
-use skep_model::usage::{ContainerUsage, Reading};
-
-use super::view::{Metric, Order, View};
+use super::view::{Group, Metric, Order, View};
 use crate::ui::table::Table;
 use crate::ui::{human, output};
 
 /// The width for output that does not go to a terminal.
 const DEFAULT_WIDTH: usize = 80;
-/// The time that the graph covers, in seconds.
+/// The time that the graph covers by default, in seconds.
 const SPAN: i64 = 3600;
-/// Minimum and maximum width of the graph. A column covers between three minutes and one minute.
+/// Minimum and maximum width of the graph.
 const GRAPH: std::ops::RangeInclusive<usize> = 20..=60;
 /// Widths of the columns with numbers, each with the blanks after it.
 const NUMBERS: usize = 3 * 12;
+/// The same for names. Longer ones are shortened.
+const NAMES: usize = 24;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// A line of the table. The numbers have the unit of [`values`].
@@ -28,18 +30,32 @@ struct HistoryRow {
     graph: String,
 }
 
-/// Prints the table for containers that have their history.
-pub(super) fn show(containers: &[ContainerUsage], view: &View, metric: Metric) -> Result<()> {
+/// Prints the table.
+pub(super) async fn show(client: &Client, view: &View, metric: Metric) -> Result<()> {
     let width = output::terminal_width().unwrap_or(DEFAULT_WIDTH);
-    let rows = rows(containers, view, metric, jiff::Timestamp::now().as_second(), width);
-    table(&rows, view, metric).print_as(view.format.as_deref())
+    let columns = width.saturating_sub(NAMES + NUMBERS).clamp(*GRAPH.start(), *GRAPH.end());
+    let series = if view.group() == Group::Container {
+        ensure!(
+            view.since.is_none(),
+            "single containers have the last hour only: leave --since out, or use --by service"
+        );
+        let containers = client.system().usage(UsageQuery { history: true }).await?;
+        of_containers(&containers, metric, jiff::Timestamp::now().as_second(), columns)
+    } else {
+        let range = view.since.map_or(SPAN as u32, |since| since.as_secs().try_into().unwrap_or(u32::MAX));
+        let query = HistoryQuery { range, points: columns as u32, ..HistoryQuery::default() };
+        let history = client.system().history(&query).await?;
+        history.missing.iter().for_each(|why| output::warning(&format!("the figures are not complete: {why}")));
+        of_history(history, view.group(), metric)
+    };
+    table(&rows(series, view, metric), view, metric).print_as(view.format.as_deref())
 }
 
 fn table<'a>(rows: &'a [HistoryRow], view: &View, metric: Metric) -> Table<'a, HistoryRow> {
-    let graph = match metric {
-        Metric::Cpu => "CPU OF THE LAST HOUR",
-        Metric::Memory => "MEMORY OF THE LAST HOUR",
-        Metric::Network => "NETWORK/S OF THE LAST HOUR",
+    let what = match metric {
+        Metric::Cpu => "CPU",
+        Metric::Memory => "MEMORY",
+        Metric::Network => "NETWORK/S",
     };
     let text = |value: f64| match metric {
         Metric::Cpu => format!("{value:.1}%"),
@@ -51,49 +67,58 @@ fn table<'a>(rows: &'a [HistoryRow], view: &View, metric: Metric) -> Table<'a, H
     table.column("Minimum", "MINIMUM", |row| text(row.minimum));
     table.column("Average", "AVERAGE", |row| text(row.average)).essential();
     table.column("Maximum", "MAXIMUM", |row| text(row.maximum));
-    table.column("Graph", graph, |row| &row.graph).essential();
+    table.column("Graph", what, |row| &row.graph).essential();
     table
 }
 
-/// The graphs get the room that the other columns leave of `width`. `now`: Unix seconds.
-fn rows(containers: &[ContainerUsage], view: &View, metric: Metric, now: i64, width: usize) -> Vec<HistoryRow> {
-    let mut groups: BTreeMap<String, Vec<&ContainerUsage>> = BTreeMap::new();
-    for container in containers {
-        let (name, node) = view.group().line_of(container);
-        let name = if node.is_empty() { name.to_owned() } else { format!("{name} on {node}") };
-        groups.entry(name).or_default().push(container);
+fn of_history(history: History, group: Group, metric: Metric) -> Vec<(String, Series)> {
+    let choose = |cpu, memory, mut received: Series, sent| match metric {
+        Metric::Cpu => cpu,
+        Metric::Memory => memory,
+        Metric::Network => {
+            received.add(&sent);
+            received
+        }
+    };
+    if group == Group::Node {
+        history.nodes.into_iter().map(|it| (it.name, choose(it.cpu, it.memory, it.received, it.sent))).collect()
+    } else {
+        history.services.into_iter().map(|it| (it.name, choose(it.cpu, it.memory, it.received, it.sent))).collect()
     }
-    let longest = groups.keys().map(|name| name.chars().count()).max().unwrap_or(0).max(7) + 3;
-    let columns = width.saturating_sub(longest + NUMBERS).clamp(*GRAPH.start(), *GRAPH.end());
-    let mut lines: Vec<_> = groups.into_iter().map(|(name, of)| line(name, &of, metric, now, columns)).collect();
-    if view.sort != Order::Name {
-        lines.sort_by(|a, b| b.average.total_cmp(&a.average));
-    }
-    lines
 }
 
-/// Adds up containers. Each column of the graph has the average of its time.
-fn line(name: String, containers: &[&ContainerUsage], metric: Metric, now: i64, columns: usize) -> HistoryRow {
-    let mut sums: Vec<Option<f64>> = vec![None; columns];
-    for container in containers {
-        let mut own: Vec<(f64, u32)> = vec![(0.0, 0); columns];
+/// Each of the `columns` points has the average of its time. `now`: Unix seconds.
+fn of_containers(containers: &[ContainerUsage], metric: Metric, now: i64, columns: usize) -> Vec<(String, Series)> {
+    let of_container = |container: &ContainerUsage| {
+        let mut sums: Vec<(f64, u32)> = vec![(0.0, 0); columns];
         for (at, value) in values(container.history.as_deref().unwrap_or_default(), metric) {
             let age = now.saturating_sub(at).clamp(0, SPAN - 1);
             let column = usize::try_from((SPAN - 1 - age) * columns as i64 / SPAN).unwrap_or(0);
-            own[column].0 += value;
-            own[column].1 += 1;
+            sums[column] = (sums[column].0 + value, sums[column].1 + 1);
         }
-        for (sum, (total, count)) in sums.iter_mut().zip(own).filter(|(_, (_, count))| *count > 0) {
-            *sum = Some(sum.unwrap_or(0.0) + total / f64::from(count));
-        }
+        let averages = sums.into_iter().map(|(sum, count)| (count > 0).then(|| (sum / f64::from(count)) as f32));
+        let name =
+            container.node.as_ref().map_or(container.name.clone(), |node| format!("{} on {node}", container.name));
+        (name, Series(averages.collect()))
+    };
+    containers.iter().map(of_container).collect()
+}
+
+fn rows(series: Vec<(String, Series)>, view: &View, metric: Metric) -> Vec<HistoryRow> {
+    let mut rows: Vec<_> = series.into_iter().map(|(name, series)| row(name, &series, metric)).collect();
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    if view.sort != Order::Name {
+        rows.sort_by(|a, b| b.average.total_cmp(&a.average));
     }
-    let known: Vec<f64> = sums.iter().flatten().copied().collect();
-    let most = known.iter().copied().fold(0.0, f64::max);
-    let minimum = known.iter().copied().reduce(f64::min).unwrap_or(0.0);
-    #[expect(clippy::cast_precision_loss, reason = "at most 60 values")]
-    let average = known.iter().fold(0.0, |sum, value| sum + value) / known.len().max(1) as f64;
-    let graph = sums.iter().map(|sum| sum.map_or(' ', |sum| bar(sum, most, metric))).collect::<String>();
-    HistoryRow { name, minimum, average, maximum: most, graph }
+    rows
+}
+
+fn row(name: String, series: &Series, metric: Metric) -> HistoryRow {
+    let known = || series.values().map(f64::from);
+    let (minimum, maximum) = (known().reduce(f64::min).unwrap_or(0.0), known().fold(0.0, f64::max));
+    let average = known().fold(0.0, |sum, value| sum + value) / known().count().max(1) as f64;
+    let graph = series.0.iter().map(|value| value.map_or(' ', |value| bar(value.into(), maximum, metric))).collect();
+    HistoryRow { name, minimum, average, maximum, graph }
 }
 
 /// A full bar stands for `most`, but for at least 1% or 1kB/s: an idle service must not look busy.
@@ -124,7 +149,6 @@ fn values(readings: &[Reading], metric: Metric) -> Vec<(i64, f64)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::view::Group;
     use super::*;
 
     /// A container that has run for some half minutes, and used more and more.
@@ -157,18 +181,11 @@ mod tests {
             container("new.1.z", "new", "n3", 1, 5),
         ];
         let mut text = String::new();
-        for (by, metric, width) in [
-            (Group::Service, Metric::Cpu, 80),
-            (Group::Service, Metric::Cpu, 160),
-            (Group::Node, Metric::Memory, 80),
-            (Group::Container, Metric::Network, 160),
-        ] {
-            let view = View { by: Some(by), ..View::default() };
-            let table = table(&rows(&entries, &view, metric, 3600, width), &view, metric).render(None);
-            text.push_str(&format!("{width} columns\n{table}\n"));
+        for (metric, columns) in [(Metric::Cpu, 20), (Metric::Memory, 20), (Metric::Network, 60)] {
+            let view = View { by: Some(Group::Container), ..View::default() };
+            let rows = rows(of_containers(&entries, metric, 3600, columns), &view, metric);
+            text.push_str(&format!("{}\n", table(&rows, &view, metric).render(None)));
         }
-        let longest = text.lines().map(|line| line.trim_end().chars().count()).max();
-        assert!(longest <= Some(160));
         insta::assert_snapshot!(text);
     }
 }

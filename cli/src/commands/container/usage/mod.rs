@@ -38,9 +38,9 @@ type UsageRow<'a> = ((&'a str, &'a str), UsageSums);
 
 /// Prints the table. On a terminal, repeats this until the user ends the program.
 pub(super) async fn show(client: &Client, view: &View) -> Result<()> {
-    let read = || client.system().usage(UsageQuery { history: view.history.is_some() });
+    let read = || client.system().usage(UsageQuery::default());
     if let Some(metric) = view.history {
-        return history::show(&read().await?, view, metric);
+        return history::show(client, view, metric).await;
     }
     if view.no_stream || view.format.is_some() || !std::io::stdout().is_terminal() {
         return table(&rows(&read().await?, view), view.group()).print_as(view.format.as_deref());

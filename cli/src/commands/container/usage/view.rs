@@ -1,8 +1,12 @@
 //! The flags of `skep stats` and `skep top`, and the lines into which they group containers.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use skep_model::usage::ContainerUsage;
+
+use crate::flags::parse;
 
 /// The grouping of the table's rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -35,7 +39,7 @@ pub(crate) enum Metric {
 /// Flags of the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub(crate) struct View {
-    /// Print one line for each of these (default: container; with --history: service)
+    /// Print one line for each of these (default: container; service with --history, and in the interactive top)
     #[arg(long, value_enum, help_heading = "Options without a container")]
     pub(super) by: Option<Group>,
     /// Sort by the highest value, or by name
@@ -44,7 +48,7 @@ pub(crate) struct View {
     /// Print the first result and exit
     #[arg(long)]
     pub(super) no_stream: bool,
-    /// Show the last hour instead: the minimum, average and maximum with a graph
+    /// Show the past instead: the minimum, average and maximum with a graph
     #[arg(
         long,
         value_enum,
@@ -55,6 +59,9 @@ pub(crate) struct View {
         help_heading = "Options without a container"
     )]
     pub(super) history: Option<Metric>,
+    /// How far --history reaches back: up to 30d for services and nodes (default: 1h)
+    #[arg(long, value_name = "DURATION", value_parser = parse::long_duration, requires = "history", help_heading = "Options without a container")]
+    pub(super) since: Option<Duration>,
     /// Format output: 'json' or a template; prints one result
     #[arg(long)]
     pub(super) format: Option<String>,
@@ -68,6 +75,23 @@ impl View {
             "--by, --sort and --history are about all containers of the cluster: give no container with them"
         );
         Ok(self.format.as_deref())
+    }
+
+    /// The first list and order of the interactive `skep top`. `None`: the flags ask for one table.
+    pub(crate) fn interactive(&self) -> Option<(Option<skep_top::Tab>, skep_top::SortKey)> {
+        use skep_top::{SortKey, Tab};
+        let tab = self.by.map(|group| match group {
+            Group::Container => Tab::Tasks,
+            Group::Service => Tab::Services,
+            Group::Node => Tab::Nodes,
+        });
+        let sort = match self.sort {
+            Order::Cpu => SortKey::Cpu,
+            Order::Memory => SortKey::Memory,
+            Order::Network => SortKey::Network,
+            Order::Name => SortKey::Name,
+        };
+        (!self.no_stream && self.format.is_none() && self.history.is_none()).then_some((tab, sort))
     }
 
     pub(super) fn group(&self) -> Group {

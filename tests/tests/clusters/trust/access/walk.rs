@@ -13,13 +13,13 @@ const REFERENCE: &str = include_str!("../../../../../docs/reference/api.md");
 const OPENED: [(&str, &str); 6] = [
     (
         "view",
-        "GET /_ping /version /info /whoami /grants /events /conditions /usage /nodes /nodes/{id} /routes /routes/ca /services
+        "GET /_ping /version /info /whoami /grants /events /conditions /usage /history /nodes /nodes/{id} /routes /routes/ca /services
          /services/{id} /services/{id}/progress /services/{id}/history /services/{id}/runs /stacks /stacks/{name} /tasks
          /tasks/{id} /secrets /secrets/{id} /configs /configs/{id} /networks /networks/ /networks/{id} /volumes /volumes/{name}
          /swarm/volumes /containers/json /containers/{id}/json /containers/{id}/top /containers/{id}/stats
          POST /containers/{id}/wait",
     ),
-    ("all", "GET /program /nodes/{id}/drain /swarm/moves/{name} /images/json /plugins"),
+    ("all", "GET /program /metrics /nodes/{id}/drain /swarm/moves/{name} /images/json /plugins"),
     ("logs", "GET /services/{id}/logs /services/{id}/failures /tasks/{id}/logs /containers/{id}/logs"),
     (
         "exec",

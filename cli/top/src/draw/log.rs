@@ -1,0 +1,53 @@
+//! Draws a log.
+
+use ratatui::Frame;
+use ratatui::layout::Rect;
+use ratatui::style::Stylize;
+use ratatui::text::{Line, Span, Text};
+use skep_client::nodes::NodeExt;
+use skep_client::services::ServiceSpecExt;
+
+use super::{foreign, marked, shortened};
+use crate::logs::{LogEntry, LogPane, LogStatus};
+use crate::observed::Inventory;
+use crate::rows::{Mark, task_name};
+
+pub(super) fn title(pane: &LogPane) -> Line<'static> {
+    let status = match &pane.status {
+        LogStatus::Opening => marked(Mark::Neutral, "opening"),
+        LogStatus::Live if pane.below > 0 => marked(Mark::Neutral, &format!("newer lines: {}", pane.below)),
+        LogStatus::Live => marked(Mark::Good, "live"),
+        LogStatus::Ended => marked(Mark::Neutral, "ended"),
+        LogStatus::Failed(failure) => marked(Mark::Bad, failure),
+    };
+    let name = ["Log of ".bold(), foreign(&pane.title).bold(), " (UTC)   ".dim()];
+    Line::from_iter(name.into_iter().chain(status).chain([Span::raw("   ")]))
+}
+
+pub(super) fn lines(frame: &mut Frame<'_>, pane: &LogPane, inventory: &Inventory, area: Rect) {
+    let entries = pane.visible(area.height.into());
+    if entries.is_empty() && matches!(pane.status, LogStatus::Live | LogStatus::Ended) {
+        let text = if pane.filter.is_empty() { "The log is empty." } else { "No line matches the filter." };
+        return frame.render_widget(text.dim(), area);
+    }
+    let names: Vec<_> = entries.iter().map(|entry| origin(&entry.task, inventory)).collect();
+    let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
+    let line = |(entry, name): (&&LogEntry, &String)| {
+        let time = entry.time.get(11..19).unwrap_or_default();
+        let prefix = if width == 0 { format!("{time}  ") } else { format!("{time}  {name:<width$}  ") };
+        let text: String = entry.text.chars().skip(pane.indent).collect();
+        shortened(Line::from(vec![foreign(&prefix).dim(), Span::raw(text)]), area.width)
+    };
+    frame.render_widget(Text::from_iter(entries.iter().zip(&names).map(line)), area);
+}
+
+/// The name of a task, or the start of its id if it is not known.
+fn origin(task_id: &str, inventory: &Inventory) -> String {
+    let name = || {
+        let task = inventory.tasks.iter().find(|task| task.id == task_id)?;
+        let service = inventory.services.iter().find(|service| service.id == task.service_id)?;
+        let node = inventory.nodes.iter().find(|node| node.id() == task.node_id);
+        Some(task_name(task, service.spec.name(), node.map_or("", NodeExt::hostname)))
+    };
+    name().unwrap_or_else(|| task_id.chars().take(8).collect())
+}

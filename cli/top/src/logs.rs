@@ -1,0 +1,196 @@
+//! The lines of a log, and the part of them that is shown.
+
+use std::collections::VecDeque;
+
+/// With [`MAX_LINE`], a log needs at most 30 MB: a byte that is replaced becomes three.
+const MAX_LINES: usize = 5000;
+/// Bytes of a line, with its time and details. The rest is dropped.
+const MAX_LINE: usize = 2048;
+
+/// The object whose log is read, by its id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LogOrigin {
+    Service(String),
+    Task(String),
+    Container(String),
+}
+
+/// What the stream of a log delivers.
+#[derive(Debug)]
+pub(crate) enum LogEvent {
+    Lines(Vec<LogEntry>),
+    Failed(String),
+    Ended,
+}
+
+/// One line. Its texts have no control characters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LogEntry {
+    /// RFC 3339 in UTC with nine decimals, so that times can be compared as texts.
+    pub(crate) time: String,
+    /// The id of the task in the log of a service; otherwise empty.
+    pub(crate) task: String,
+    pub(crate) text: String,
+}
+
+/// Splits frames into lines of the form `time [details] text`.
+pub(crate) struct LineDecoder {
+    has_details: bool,
+    /// The frames of a container with a terminal end anywhere. Otherwise, each frame is a line.
+    has_tty: bool,
+    partial: Vec<u8>,
+}
+
+impl LineDecoder {
+    pub(crate) fn new(has_details: bool, has_tty: bool) -> Self {
+        Self { has_details, has_tty, partial: Vec::new() }
+    }
+
+    pub(crate) fn decode(&mut self, frame: &[u8]) -> Vec<LogEntry> {
+        let mut lines = Vec::new();
+        for piece in frame.split_inclusive(|byte| *byte == b'\n') {
+            self.partial.extend(piece.iter().take(MAX_LINE - self.partial.len()));
+            if piece.ends_with(b"\n") || !self.has_tty {
+                lines.push(self.take_line());
+            }
+        }
+        lines
+    }
+
+    fn take_line(&mut self) -> LogEntry {
+        let line = skep_common::text::line(String::from_utf8_lossy(&self.partial).trim_end(), MAX_LINE);
+        self.partial.clear();
+        let (time, rest) = line.split_once(' ').unwrap_or((&line, ""));
+        let (details, text) = if self.has_details { rest.split_once(' ').unwrap_or((rest, "")) } else { ("", rest) };
+        let task = details.split(',').find_map(|pair| pair.strip_prefix("com.docker.swarm.task.id="));
+        LogEntry { time: time.to_owned(), task: task.unwrap_or_default().to_owned(), text: text.to_owned() }
+    }
+}
+
+/// The state of a log's stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum LogStatus {
+    #[default]
+    Opening,
+    Live,
+    Ended,
+    Failed(String),
+}
+
+/// The newest lines of a log, sorted by time.
+#[derive(Debug, Default)]
+pub(crate) struct LogPane {
+    pub(crate) title: String,
+    pub(crate) status: LogStatus,
+    pub(crate) filter: String,
+    /// The number of matching lines below the screen. 0: the screen follows new lines.
+    pub(crate) below: usize,
+    /// The number of characters that are left of the screen.
+    pub(crate) indent: usize,
+    lines: VecDeque<LogEntry>,
+}
+
+impl LogPane {
+    pub(crate) fn new(title: String) -> Self {
+        Self { title, ..Self::default() }
+    }
+
+    pub(crate) fn apply(&mut self, event: LogEvent) {
+        match event {
+            LogEvent::Lines(lines) => {
+                self.status = LogStatus::Live;
+                lines.into_iter().for_each(|line| self.insert(line));
+            }
+            LogEvent::Failed(failure) => self.status = LogStatus::Failed(failure),
+            LogEvent::Ended if self.status == LogStatus::Live => self.status = LogStatus::Ended,
+            LogEvent::Ended => {}
+        }
+    }
+
+    /// Nodes send the earlier lines of one task after those of another.
+    fn insert(&mut self, line: LogEntry) {
+        if self.below > 0 && contains(&line.text, &self.filter) {
+            self.below += 1;
+        }
+        self.lines.insert(self.lines.partition_point(|other| other.time <= line.time), line);
+        if self.lines.len() > MAX_LINES {
+            self.lines.pop_front();
+        }
+    }
+
+    fn matching(&self) -> impl DoubleEndedIterator<Item = &LogEntry> {
+        self.lines.iter().filter(|line| contains(&line.text, &self.filter))
+    }
+
+    /// Moves a screen of `height` lines towards the end; a negative number of `lines` towards the start.
+    pub(crate) fn scroll(&mut self, lines: isize, height: usize) {
+        self.below = self.below.saturating_add_signed(lines.saturating_neg());
+        if self.below > 0 {
+            self.below = self.below.min(self.matching().count().saturating_sub(height));
+        }
+    }
+
+    /// Moves the screen to the right; a negative number of `characters` to the left.
+    pub(crate) fn shift(&mut self, characters: isize) {
+        self.indent = self.indent.saturating_add_signed(characters).min(MAX_LINE);
+    }
+
+    /// The lines on a screen, the oldest first.
+    pub(crate) fn visible(&self, height: usize) -> Vec<&LogEntry> {
+        let mut lines: Vec<_> = self.matching().rev().skip(self.below).take(height).collect();
+        lines.reverse();
+        lines
+    }
+}
+
+/// Whether a text matches a filter. Upper and lower case make no difference.
+pub(crate) fn contains(text: &str, filter: &str) -> bool {
+    filter.is_empty() || text.to_lowercase().contains(&filter.to_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frames_become_lines() {
+        for (has_details, has_tty, frames, expected) in [
+            (false, false, &["1 a b\n", "2 \n", "3 no end"][..], &["1||a b", "2||", "3||no end"][..]),
+            (true, false, &["1 x=y,com.docker.swarm.task.id=t a\tb\n"], &["1|t|a b"]),
+            (false, true, &["1 a", "b\r\n2 \x1b[2J\r\n3 "], &["1||ab", "2||\u{fffd}[2J"]),
+        ] {
+            let mut decoder = LineDecoder::new(has_details, has_tty);
+            let lines = frames.iter().flat_map(|frame| decoder.decode(frame.as_bytes()));
+            let lines: Vec<_> = lines.map(|line| format!("{}|{}|{}", line.time, line.task, line.text)).collect();
+            assert_eq!(lines, expected);
+        }
+    }
+
+    #[test]
+    fn a_line_has_a_limit() {
+        let mut decoder = LineDecoder::new(false, true);
+        assert_eq!(decoder.decode(format!("1 {}", "x".repeat(3 * MAX_LINE)).as_bytes()), []);
+        assert_eq!(decoder.decode(b"x\n")[0].text.len(), MAX_LINE - 2);
+    }
+
+    #[test]
+    fn a_log_is_sorted_and_bounded_and_stays_where_it_was_scrolled_to() {
+        let add = |pane: &mut LogPane, numbers: &[usize]| {
+            let line = |n: &usize| LogEntry { time: format!("{n:09}"), task: String::new(), text: n.to_string() };
+            pane.apply(LogEvent::Lines(numbers.iter().map(line).collect()));
+        };
+        let screen =
+            |pane: &LogPane| pane.visible(2).iter().map(|line| line.text.as_str()).collect::<Vec<_>>().join(" ");
+        let mut pane = LogPane::default();
+        add(&mut pane, &[1, 4, 2, 3]);
+        assert_eq!(screen(&pane), "3 4");
+        pane.scroll(-1, 2);
+        add(&mut pane, &[5]);
+        assert_eq!(screen(&pane), "2 3");
+        add(&mut pane, &(6..=MAX_LINES + 10).collect::<Vec<_>>());
+        pane.scroll(isize::MIN, 2);
+        assert_eq!(screen(&pane), "11 12");
+        pane.scroll(isize::MAX, 2);
+        assert_eq!(screen(&pane), "5009 5010");
+    }
+}

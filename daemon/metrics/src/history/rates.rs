@@ -1,0 +1,67 @@
+//! Turns two readings of the counters into the averages of the time between them. Pure.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Instant;
+
+use skep_proto::time::UnixTime;
+use skep_router::Traffic;
+
+use super::frame::{Frame, NodeFrame};
+use crate::reading::{ContainerReading, MachineReading};
+
+/// All counters at one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct Counters {
+    pub(crate) at: Instant,
+    pub(crate) time: UnixTime,
+    pub(crate) machine: MachineReading,
+    pub(crate) containers: Vec<ContainerReading>,
+    /// By service.
+    pub(crate) traffic: BTreeMap<String, Traffic>,
+}
+
+/// One measurement, without a start.
+pub(crate) fn between(before: &Counters, now: &Counters) -> Frame {
+    let seconds = now.at.duration_since(before.at).as_secs_f32().max(f32::EPSILON);
+    let rate = |now: u64, before: u64| now.saturating_sub(before) as f32 / seconds;
+    let mut frame = Frame { weight: 1, node: node(&before.machine, &now.machine), ..Frame::default() };
+    let earlier: HashMap<_, _> = before.containers.iter().map(|it| ((&it.record.id, it.started_ns), it)).collect();
+    let unused = ContainerReading::default();
+    for container in &now.containers {
+        let old = match earlier.get(&(&container.record.id, container.started_ns)) {
+            Some(old) => old,
+            None if UnixTime::from_ns(container.started_ns) >= before.time => &unused,
+            // It could not be read last time. Its whole life must not count for this period.
+            None => container,
+        };
+        let [received, sent] = [0, 1].map(|direction| rate(container.traffic()[direction], old.traffic()[direction]));
+        frame.node.received += received;
+        frame.node.sent += sent;
+        if let Some(service) = &container.service {
+            let sums = frame.services.entry(service.clone()).or_default();
+            sums.tasks += 1.0;
+            sums.cpu += rate(container.used.cpu_ns, old.used.cpu_ns) / 1e7;
+            sums.memory += container.used.memory_bytes as f32;
+            sums.received += received;
+            sums.sent += sent;
+        }
+    }
+    for (service, new) in now.traffic.iter().filter(|(service, _)| !service.is_empty()) {
+        let old = before.traffic.get(service).copied().unwrap_or_default();
+        if new.requests() > old.requests() {
+            let sums = frame.services.entry(service.clone()).or_default();
+            sums.requests = rate(new.requests(), old.requests());
+            sums.errors = rate(new.errors(), old.errors());
+            sums.waiting = rate(new.waited_us, old.waited_us) / 1e6;
+        }
+    }
+    frame
+}
+
+fn node(before: &MachineReading, now: &MachineReading) -> NodeFrame {
+    let [busy, all] = [0, 1].map(|kind| now.ticks[kind].saturating_sub(before.ticks[kind]) as f32);
+    let ([memory, memory_total], [disk, disk_total]) = (now.memory.map(|n| n as f32), now.disk.map(|n| n as f32));
+    let cpus = now.cpus as f32;
+    let cpu = (busy / all.max(1.0)).min(1.0) * cpus * 100.0;
+    NodeFrame { cpu, cpus, memory, memory_total, disk, disk_total, received: 0.0, sent: 0.0 }
+}

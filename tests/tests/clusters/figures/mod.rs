@@ -1,0 +1,3 @@
+//! What a cluster measures, and what it does with the figures.
+
+mod metrics;
