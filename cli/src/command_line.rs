@@ -120,6 +120,9 @@ pub(crate) enum Command {
     Route(commands::route::Command),
     /// Show what is not healthy in the cluster, or one object's state
     Status(commands::status::Args),
+    /// Send messages about problems and failed deployments
+    #[command(subcommand)]
+    Notify(commands::notify::Command),
     /// Show the cluster in a browser
     Ui(commands::page::Args),
     /// Manage tokens for colleagues and pipelines

@@ -117,6 +117,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Route(command) => commands::route::run(client, command).await?,
         Command::Stack(command) => commands::stack::run(client, command).await?,
         Command::Migrate(args) => commands::migrate::run(client, *args).await?,
+        Command::Notify(command) => commands::notify::run(client, command).await?,
         Command::Token(command) => commands::access::token::run(client, command).await?,
         Command::Grant(command) => commands::access::grant::run(client, command).await?,
         Command::Audit(flags) => commands::access::audit::run(client, flags).await?,

@@ -20,6 +20,7 @@ pub mod exec;
 pub mod images;
 pub mod networks;
 pub mod nodes;
+pub mod notifications;
 pub mod program;
 pub mod routes;
 pub mod secrets;
@@ -78,6 +79,11 @@ impl Client {
     /// The calls for tokens, grants and the audit log.
     pub fn access(&self) -> access::AccessCalls<'_> {
         access::AccessCalls(self)
+    }
+
+    /// The calls for the targets of notifications.
+    pub fn notifications(&self) -> notifications::NotificationCalls<'_> {
+        notifications::NotificationCalls(self)
     }
 
     /// The calls for builds.

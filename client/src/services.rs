@@ -3,7 +3,7 @@
 use skep_model::conditions::TaskFailure;
 use skep_model::docker::{ServiceSpec, TaskSpec, TaskSpecContainerSpec};
 use skep_model::service::{
-    Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, Service, ServiceMoves, Updated,
+    Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, ScalingStep, Service, ServiceMoves, Updated,
 };
 
 use crate::{Client, Filters, Frames, LogOptions, Request, Result, escape, frames};
@@ -62,6 +62,11 @@ impl<'a> Services<'a> {
     /// The last specs of a service, the newest first.
     pub async fn history(self, service: &str) -> Result<Vec<Revision>> {
         self.0.get(format!("{}/history", path(service))).json().await
+    }
+
+    /// The last steps of a service's autoscaling, the newest first.
+    pub async fn scaling_steps(self, service: &str) -> Result<Vec<ScalingStep>> {
+        Ok(self.history(service).await?.into_iter().flat_map(|revision| revision.scaling_steps).collect())
     }
 
     /// The schedule of a job, and its last runs.

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod addresses;
+mod autoscaling;
 pub mod backup;
 pub mod config;
 mod data_dir;
@@ -155,6 +156,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         let server = when_loaded(loaded.clone(), skep_api::serve_metrics(figures.clone(), listener));
         servers.spawn(stop.clone().run_until_cancelled_owned(server));
     }
+    servers.spawn(stop.clone().run_until_cancelled_owned(autoscaling::run(Arc::clone(&node), api.clone())));
     // Managers forward only requests about this node, so their connections need no user name and no forwarding.
     servers.spawn(skep_api::serve(local_api, managers, |_, ()| ClientOrigin::User(String::new())));
     servers.spawn(skep_api::serve(api, listeners::tasks::TaskListener(Arc::clone(&node)), |_, task| {

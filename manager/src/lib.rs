@@ -16,6 +16,7 @@ mod images;
 mod leader;
 pub mod logs;
 pub mod nodes;
+mod notifications;
 mod outdated;
 pub mod peer;
 pub mod peers;
@@ -234,6 +235,7 @@ impl Manager {
         tasks.spawn(relay::run(items, Arc::clone(&raft), control.leader.clone(), Arc::clone(&reports), stop.clone()));
         tasks.spawn(clocks::comparison::run(control.clone(), stop.clone()));
         tasks.spawn(leader::run(control.clone(), stop.clone()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(notifications::outage::run(control.clone())));
         let facts = control.reported_facts.clone();
         let dispatcher = Arc::new(Dispatcher::new(
             Arc::clone(&raft),

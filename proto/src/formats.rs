@@ -11,7 +11,9 @@
 /// Version 3 adds stacks, volumes, names of images, the facts of nodes and the failures of services.
 ///
 /// Version 4 adds host names with their certificates, tokens, and the audit log.
-pub const WIRE: u32 = 4;
+///
+/// Version 5 adds notifications and autoscaling.
+pub const WIRE: u32 = 5;
 
 /// Version of the files in a node's data directory. A program refuses a directory with a newer version.
 pub const DISK: u32 = 1;

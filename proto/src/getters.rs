@@ -9,21 +9,23 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use crate::id::{
-    AccessTokenId, AuditEntryId, ConfigId, HostCertificateId, ImageNameId, NetworkId, NodeFactsId, NodeId, RoutingId,
-    SecretId, ServiceFailuresId, ServiceId, StackGrantsId, StackId, StackRevisionId, TaskId, VolumeId,
+    AccessTokenId, AuditEntryId, ConfigId, HostCertificateId, ImageNameId, NetworkId, NodeFactsId, NodeId,
+    NotificationTargetId, RoutingId, SecretId, ServiceFailuresId, ServiceId, StackGrantsId, StackId, StackRevisionId,
+    TaskId, VolumeId,
 };
 use crate::time::{UnixTime, duration};
 use crate::v1::{
     AccessToken, AcmeSettings, Annotations, AuditEntry, AuthorizeImageRequest, CertificateIssuer, Cluster, ClusterSpec,
-    Config, ConfigReference, ConfigSpec, ContainerSpec, Driver, Endpoint, EndpointSpec, HostCertificate, ImageHolder,
-    ImageName, Ipam, JobRuns, JoinRaftRequest, LeaveRaftRequest, LocateImageRequest, LogFailure, LogLine, Meta,
-    Network, NetworkAttachmentConfig, NetworkChange, NetworkSpec, Node, NodeAttachment, NodeBeat, NodeChange,
-    NodeDescription, NodeFacts, NodeSpec, NodeStatus, OrderHistory, Placement, Platform, ProbeNodeRequest, RemovedNode,
-    ReportImageRequest, Resources, RestartHistory, RestartPolicy, Rights, RootCa, RootRotation, RouterSettings,
-    Routing, RoutingSettings, Secret, SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceFailures,
-    ServiceSpec, Stack, StackDeployment, StackFile, StackGrants, StackNetwork, StackRevision, StackService, StackWork,
-    SwarmAttachment, Task, TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus,
-    VirtualIp, Volume, VolumeMove,
+    Condition, ConditionSubject, Config, ConfigReference, ConfigSpec, ContainerSpec, DeliveryStatus, Driver, Endpoint,
+    EndpointSpec, HostCertificate, ImageHolder, ImageName, Ipam, JobRuns, JoinRaftRequest, LeaveRaftRequest,
+    LocateImageRequest, LogFailure, LogLine, Meta, Network, NetworkAttachmentConfig, NetworkChange, NetworkSpec, Node,
+    NodeAttachment, NodeBeat, NodeChange, NodeDescription, NodeFacts, NodeSpec, NodeStatus, Notification,
+    NotificationTarget, OrderHistory, Placement, Platform, ProbeNodeRequest, RemovedNode, ReportImageRequest,
+    Resources, RestartHistory, RestartPolicy, Rights, RootCa, RootRotation, RouterSettings, Routing, RoutingSettings,
+    Secret, SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceFailures, ServiceSpec, Stack,
+    StackDeployment, StackFile, StackGrants, StackNetwork, StackRevision, StackService, StackWork, SwarmAttachment,
+    Task, TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus, VirtualIp,
+    Volume, VolumeMove,
 };
 
 macro_rules! getters {
@@ -69,6 +71,9 @@ getters! {
     AccessToken { meta: Meta, rights: Rights }
     StackGrants { meta: Meta }
     AuditEntry { meta: Meta }
+    NotificationTarget { meta: Meta, status: DeliveryStatus }
+    Notification { condition: Condition }
+    Condition { subject: ConditionSubject }
     ServiceFailures { meta: Meta }
 }
 
@@ -107,6 +112,7 @@ ids! {
     AccessToken { id: AccessTokenId }
     StackGrants { id: StackGrantsId }
     AuditEntry { id: AuditEntryId }
+    NotificationTarget { id: NotificationTargetId }
     NodeFacts { id: NodeFactsId }
     ServiceFailures { id: ServiceFailuresId }
     NodeBeat { node_id: NodeId }

@@ -16,8 +16,8 @@ use ref_cast::{RefCastCustom, ref_cast_custom};
 use sha2::{Digest as _, Sha256};
 
 use crate::v1::{
-    AccessToken, AuditEntry, Config, HostCertificate, ImageName, Network, Node, NodeFacts, ObjectKind, ObjectRef,
-    Routing, Secret, Service, ServiceFailures, Stack, StackGrants, StackRevision, Task, Volume,
+    AccessToken, AuditEntry, Config, HostCertificate, ImageName, Network, Node, NodeFacts, NotificationTarget,
+    ObjectKind, ObjectRef, Routing, Secret, Service, ServiceFailures, Stack, StackGrants, StackRevision, Task, Volume,
 };
 
 /// The id of an object of type `T`. Like `str`, it is used by reference; [`OwnedId`] is the owned form.
@@ -72,6 +72,7 @@ aliases! {
     AccessToken: AccessTokenId, OwnedAccessTokenId;
     StackGrants: StackGrantsId, OwnedStackGrantsId;
     AuditEntry: AuditEntryId, OwnedAuditEntryId;
+    NotificationTarget: NotificationTargetId, OwnedNotificationTargetId;
     NodeFacts: NodeFactsId, OwnedNodeFactsId;
     ServiceFailures: ServiceFailuresId, OwnedServiceFailuresId;
 }

@@ -5,10 +5,12 @@
 
 use std::time::Duration;
 
-use skep_common::labels::{DISCONNECTED_TIMEOUT, DRAIN, DrainOrder, HttpSettings, Labels, Period, ROUTER, VERSION_OF};
+use skep_common::labels::{
+    Autoscaling, DISCONNECTED_TIMEOUT, DRAIN, DrainOrder, HttpSettings, Labels, Period, ROUTER, VERSION_OF,
+};
 
 use crate::time;
-use crate::v1::{Annotations, Cluster, ClusterSpec, NodeSpec, ServiceSpec};
+use crate::v1::{Annotations, Cluster, ClusterSpec, NodeSpec, Replicated, ServiceSpec, service_spec::Mode};
 
 impl Cluster {
     /// Whether all managers store the order of a drain and the timeout for disconnected nodes as fields.
@@ -26,6 +28,21 @@ impl ServiceSpec {
     /// How routers treat the requests of the service. `None`: they don't connect to it.
     pub fn http(&self) -> Option<HttpSettings> {
         HttpSettings::read(&self.annotations().labels)
+    }
+
+    /// The number of replicas. `None`: the service is global, or a job.
+    pub fn replicas(&self) -> Option<u64> {
+        if let Some(Mode::Replicated(replicated)) = self.mode { Some(replicated.replicas) } else { None }
+    }
+
+    /// Makes the service a replicated one with this number of replicas.
+    pub fn set_replicas(&mut self, replicas: u64) {
+        self.mode = Some(Mode::Replicated(Replicated { replicas }));
+    }
+
+    /// How the number of replicas follows the load. `None`: it is fixed.
+    pub fn autoscaling(&self) -> Option<Autoscaling> {
+        Autoscaling::read(&self.annotations().labels)
     }
 }
 

@@ -24,6 +24,7 @@ impl ObjectKind {
             Self::AccessToken => "token",
             Self::StackGrants => "list of grants",
             Self::AuditEntry => "entry of the audit log",
+            Self::NotificationTarget => "target of notifications",
         }
     }
 }

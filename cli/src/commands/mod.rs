@@ -10,6 +10,7 @@ pub(crate) mod lab;
 pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;
+pub(crate) mod notify;
 pub(crate) mod page;
 pub(crate) mod route;
 pub(crate) mod secret;

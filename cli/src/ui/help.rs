@@ -7,7 +7,7 @@ use crate::ui::output;
 /// The commands of `skep --help`, the most used first.
 pub(crate) const GROUPS: [(&str, &str); 6] = [
     ("Common commands", "status stack service node ps logs exec run images build"),
-    ("Cluster", "swarm task route network volume secret config ui top stats events inspect"),
+    ("Cluster", "swarm task route network volume secret config ui top stats events notify inspect"),
     ("Access", "token grant audit"),
     ("Images", "image pull push login logout tag rmi history save load import search"),
     (
@@ -25,6 +25,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("skep stack deploy -c compose.yml shop", "Create or update the stack shop"),
     ("skep stack deploy -c compose.yml --plan shop", "Only show what would change"),
     ("skep stack diff -c compose.yml shop", "Compare a file with what runs"),
+    ("skep notify add ops --type slack - < url.txt", "Send problems and failed deployments to a channel"),
+    ("skep notify test ops", "Check that messages arrive"),
+    ("skep notify ls", "List the targets, and why deliveries fail"),
+    ("skep notify rm ops", "Send no more messages to a target"),
     ("skep token create ci --role deploy --stack shop", "Let a pipeline deploy one stack"),
     ("skep token create ann --role view --logs", "Let a colleague see all stacks and their logs"),
     ("skep token ls", "List the tokens and their rights"),

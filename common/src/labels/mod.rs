@@ -20,6 +20,7 @@ mod label;
 pub mod ports;
 #[cfg(test)]
 mod reference;
+mod scaling;
 mod schedule;
 mod settings;
 mod socket;
@@ -31,6 +32,7 @@ pub use callers::{Callers, Names, of_attachment};
 pub use check::{Error, check, limits_access, without_copies};
 pub use http::{FieldName, HostName, HttpAddress, HttpSettings, LOCAL_DOMAINS, Verifier};
 pub use label::{Definition, InvalidLabel, Label, Labels, Object};
+pub use scaling::{Autoscaling, LoadGoals, ReplicaRange};
 pub use schedule::{Cron, Schedule, Timetable, Zone};
 pub use settings::{ContainerSettings, ServiceSettings, TaskSettings};
 pub use socket::{PROGRAM_PATH, SOCKET_PATH, SocketRights};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    CPU_SHARES, CPUSET_CPUS, Callers, CpuSet, DEVICES, Device, GROUPS, HttpSettings, IPC, InvalidLabel, Labels,
-    Namespace, PID, PRIVILEGED, READINESS_TIMEOUT, REBALANCE, Rebalance, SHM_SIZE, Schedule, Size,
+    Autoscaling, CPU_SHARES, CPUSET_CPUS, Callers, CpuSet, DEVICES, Device, GROUPS, HttpSettings, IPC, InvalidLabel,
+    Labels, Namespace, PID, PRIVILEGED, READINESS_TIMEOUT, REBALANCE, Rebalance, SHM_SIZE, Schedule, Size,
 };
 
 /// The settings of a service that managers apply.
@@ -16,6 +16,8 @@ pub struct ServiceSettings {
     pub schedule: Option<Schedule>,
     /// When the tasks are spread over the nodes again.
     pub rebalance: Rebalance,
+    /// How the number of replicas follows the load; `None`: it is fixed.
+    pub autoscaling: Option<Autoscaling>,
     /// The groups of callers that the service is in.
     pub groups: BTreeSet<String>,
     /// How routers treat its requests; `None`: they don't connect to it.
@@ -28,6 +30,7 @@ impl ServiceSettings {
         Self {
             schedule: Schedule::read(labels),
             rebalance: REBALANCE.read(labels),
+            autoscaling: Autoscaling::read(labels),
             groups: GROUPS.read(labels).unwrap_or_default().0,
             http: HttpSettings::read(labels).map(Arc::new),
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::ports::{Addresses, Subnets};
 use super::socket::SocketRights;
 use super::{
-    CpuSet, Cron, Definition, Device, DrainOrder, FieldName, HostName, HttpAddress, Label, Missed, Names, Namespace,
-    Object, Overlap, Period, ReadinessTimeout, Rebalance, Size, Value, Verifier, Zone,
+    CpuSet, Cron, Definition, Device, DrainOrder, FieldName, HostName, HttpAddress, Label, LoadGoals, Missed, Names,
+    Namespace, Object, Overlap, Period, ReadinessTimeout, Rebalance, ReplicaRange, Size, Value, Verifier, Zone,
 };
 
 /// Defines a [`Label`] for each row, and [`ALL`].
@@ -61,6 +61,12 @@ table! {
     /// Whether the managers spread the tasks of a replicated service again, a minute after nodes have joined or come back.
     /// Flag: `--rebalance`.
     REBALANCE: Rebalance = "skep.rebalance", on [Service], default Rebalance::Off;
+    /// The range in which the managers choose the number of replicas. A new service starts with the lowest one, and the
+    /// number in a request is ignored. Flag: `--replicas 2..10`.
+    REPLICAS: Option<ReplicaRange> = "skep.replicas", on [Service], needs SCALE_ON;
+    /// The load that each task should have: percent of its CPU limit, or of one CPU without a limit; or requests per second to the
+    /// service's host names. Flag: `--scale-on`.
+    SCALE_ON: Option<LoadGoals> = "skep.scale-on", on [Service], needs REPLICAS;
     /// How long balancers wait until a new task accepts connections on its published TCP ports. After this time the task gets
     /// traffic, unless it has opened none of them and an update would replace tasks that work. With `off`, it gets traffic as soon
     /// as its process has started.

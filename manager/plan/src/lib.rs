@@ -11,6 +11,7 @@
 pub mod access;
 mod allocate;
 pub mod assignment;
+pub mod autoscaling;
 pub mod cluster;
 pub mod conditions;
 mod constraint;
@@ -19,6 +20,7 @@ pub mod facts;
 pub mod images;
 pub mod moves;
 pub mod nodes;
+pub mod notifications;
 pub mod orchestrate;
 pub mod progress;
 pub mod rebalance;

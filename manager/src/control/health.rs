@@ -21,7 +21,7 @@ use crate::raft;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The conditions of the swarm, or of one object.
-pub(super) async fn get(control: &Control, request: HealthRequest) -> Result<HealthReport, Status> {
+pub(crate) async fn get(control: &Control, request: HealthRequest) -> Result<HealthReport, Status> {
     let observed = observe(control).await;
     // Managers whose disks are full can't store the facts that say so.
     let state = control.reported_facts.applied_to(control.store.view().state, observed.now);

@@ -10,11 +10,12 @@ mod access;
 mod cluster;
 mod errors;
 mod events;
-mod health;
+pub(crate) mod health;
 mod images;
 mod moves;
 mod networks;
 mod nodes;
+mod notifications;
 mod route;
 mod routes;
 mod secrets;
@@ -394,6 +395,7 @@ control_calls! {
         list_tokens(Empty) -> AccessTokens = access::list_tokens;
         list_grants(Empty) -> ListGrantsResponse = access::list_grants;
         list_audit(Empty) -> AuditEntries = access::list_audit;
+        list_notification_targets(Empty) -> NotificationTargetViews = notifications::list;
         get_image_name(GetRequest) -> ImageName = images::get_name;
     }
     leader {
@@ -404,6 +406,7 @@ control_calls! {
         get_service_progress(GetRequest) -> ServiceProgress = services::progress;
         // Entries have ids, so a repetition changes nothing.
         append_audit(AuditEntries) -> Empty = access::append_audit;
+        test_notification_target(GetRequest) -> Empty = notifications::test;
     }
     changes {
         update_cluster(UpdateClusterRequest) -> Cluster = cluster::update;
@@ -433,6 +436,8 @@ control_calls! {
         create_token(AccessToken) -> Empty = access::create_token;
         revoke_token(GetRequest) -> Empty = access::revoke_token;
         change_grants(ChangeGrantsRequest) -> Empty = access::change_grants;
+        add_notification_target(NotificationTarget) -> Empty = notifications::add;
+        remove_notification_target(GetRequest) -> Empty = notifications::remove;
         change_image_names(ChangeImageNamesRequest) -> Empty = images::change_names;
     }
 }

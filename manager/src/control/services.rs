@@ -37,7 +37,7 @@ pub(super) async fn update(
     let plan = |state: &State| {
         let service = find(state, &request.reference)?;
         errors::versioned(ObjectKind::Service, &request.reference, service.meta.as_ref(), request.version)?;
-        let mut replaced = Vec::new();
+        let mut remarks = Vec::new();
         let requested = if request.rollback {
             let earlier = match request.revision {
                 0 => service.previous_spec.clone(),
@@ -54,14 +54,16 @@ pub(super) async fn update(
                 };
                 Status::failed_precondition(format!("service {} does not have {which}", service.name()))
             })?;
-            replaced = use_current_versions(state, &mut earlier);
+            remarks = use_current_versions(state, &mut earlier);
             earlier
         } else {
-            request.spec.clone().ok_or_else(|| Status::invalid_argument("a service needs a spec"))?
+            let spec = request.spec.clone().ok_or_else(|| Status::invalid_argument("a service needs a spec"))?;
+            remarks.extend(validate::scaling_warning(&spec, service.spec()));
+            spec
         };
         let spec = validate::service(state, requested, Some(&service)).map_err(errors::invalid)?;
         let mut warnings = warnings(state, &spec);
-        warnings.append(&mut replaced);
+        warnings.append(&mut remarks);
         // A job has no rolling updates, so a rollback status would never end.
         let next = if request.rollback && !spec.is_job() {
             spec.roll_back(&service, &call.author, super::now())

@@ -4,6 +4,7 @@
 //! Level-triggered: a wake-up carries no data, and each plan compares the whole state with the state that the last plan saw.
 //! The loops run while this manager leads. The first plan of a new leader also completes what the former leader started.
 
+mod autoscaling;
 pub(crate) mod channel;
 mod stacks;
 mod task_log;
@@ -24,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::control::{Control, now};
 use crate::nodes::silent_nodes::{self, SilentNodes};
 use crate::peers::remove_member;
-use crate::{certificates, store};
+use crate::{certificates, notifications, store};
 
 /// Changes that are applied within this time are handled together by the demotion loop.
 const DEBOUNCE: Duration = Duration::from_millis(2);
@@ -90,7 +91,7 @@ async fn lead(control: &Control) {
         tokio::time::sleep(CONFIRM_RETRY_DELAY).await;
     }
     control.liveness.reset(Instant::now());
-    tokio::join!(plan_loop(control), demotion_loop(control), certificates::run(control));
+    tokio::join!(plan_loop(control), demotion_loop(control), certificates::run(control), notifications::run(control));
 }
 
 /// Removes managers from the Raft group that were demoted or whose join has failed. Not part of the plan loop, because a removal

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use skep_proto::v1::{
     AccessToken, AuditEntry, Availability, Cluster, ClusterEvent, Config, EventAction, HostCertificate, ImageName,
-    Network, Node, NodeFacts, NodeState, ObjectKind, Routing, Secret, Service, ServiceFailures, Stack, StackGrants,
-    StackRevision, Task, UpdateState, Volume, service_spec,
+    Network, Node, NodeFacts, NodeState, NotificationTarget, ObjectKind, Routing, Secret, Service, ServiceFailures,
+    Stack, StackGrants, StackRevision, Task, UpdateState, Volume, service_spec,
 };
 
 /// An object of any kind, shared with the tables.
@@ -29,6 +29,7 @@ pub enum Value {
     AccessToken(Arc<AccessToken>),
     StackGrants(Arc<StackGrants>),
     AuditEntry(Arc<AuditEntry>),
+    NotificationTarget(Arc<NotificationTarget>),
     NodeFacts(Arc<NodeFacts>),
     ServiceFailures(Arc<ServiceFailures>),
 }
@@ -105,6 +106,7 @@ impl Change {
             | Value::AccessToken(_)
             | Value::StackGrants(_)
             | Value::AuditEntry(_)
+            | Value::NotificationTarget(_)
             | Value::NodeFacts(_)
             | Value::ServiceFailures(_) => return None,
             Value::Node(node) => node.description().hostname.as_str(),

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use skep_proto::id::{Id, NodeId, OwnedNodeId, OwnedVolumeId, Stored, VolumeId};
 use skep_proto::v1::{
-    AccessToken, AuditEntry, HostCertificate, ImageName, Meta, NodeFacts, ObjectKind, Routing, ServiceFailures, Stack,
-    StackGrants, StackRevision, Volume, object,
+    AccessToken, AuditEntry, HostCertificate, ImageName, Meta, NodeFacts, NotificationTarget, ObjectKind, Routing,
+    ServiceFailures, Stack, StackGrants, StackRevision, Volume, object,
 };
 
 use crate::change::Value;
@@ -117,6 +117,7 @@ records! {
     AccessToken: access_token, access_tokens, "the digest of its text";
     StackGrants: stack_grants, all_stack_grants, "a stack's name";
     AuditEntry: audit_entry, audit_entries, "an id";
+    NotificationTarget: notification_target, notification_targets, "a name";
 }
 
 impl State {

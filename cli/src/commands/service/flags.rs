@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::str::FromStr;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use skep_client::Client;
 use skep_common::labels;
 use skep_model::docker::{
@@ -50,12 +50,27 @@ pub(crate) struct CommonFlags {
     /// Logging driver options, name=value
     #[arg(long = "log-opt")]
     log_options: Vec<String>,
-    /// Number of tasks
-    #[arg(long)]
-    replicas: Option<u64>,
+    /// Number of tasks, or a range for --scale-on such as 2..10
+    #[arg(long, value_parser = replicas)]
+    replicas: Option<Replicas>,
+    /// Load that each task should have: cpu=PERCENT, requests=PER_SECOND, or both
+    #[arg(long, value_name = "GOAL")]
+    scale_on: Option<String>,
     /// Maximum number of tasks per node (0: unlimited)
     #[arg(long)]
     replicas_max_per_node: Option<u64>,
+}
+
+/// The value of `--replicas`.
+#[derive(Debug, Clone)]
+enum Replicas {
+    Fixed(u64),
+    /// The value of a label, which the managers check.
+    Range(String),
+}
+
+fn replicas(text: &str) -> Result<Replicas, std::num::ParseIntError> {
+    if text.contains("..") { Ok(Replicas::Range(text.to_owned())) } else { text.parse().map(Replicas::Fixed) }
 }
 
 /// Flags for resolving the image.
@@ -232,17 +247,24 @@ impl CommonFlags {
         edit(&mut spec.labels, |labels| self.labels(labels));
         let mode = choice("EndpointSpec.Mode", &self.endpoint_mode, "vip or dnsrr")?;
         edit(&mut spec.endpoint_spec, |endpoint| set(&mut endpoint.mode, mode));
-        self.replicas.map_or(Ok(()), |replicas| set_replicas(spec, replicas))
+        match (&self.replicas, &self.scale_on) {
+            (Some(Replicas::Fixed(_)), Some(_)) => bail!("--scale-on needs a range, such as --replicas 2..10"),
+            (Some(Replicas::Fixed(replicas)), None) => set_replicas(spec, *replicas),
+            (Some(Replicas::Range(_)) | None, _) => Ok(()),
+        }
     }
 
     fn labels(&self, map: &mut HashMap<String, String>) {
         let flags = &self.schedule;
+        let range = if let Some(Replicas::Range(range)) = &self.replicas { Some(range.clone()) } else { None };
         for (label, value) in [
             (labels::SCHEDULE.name, &flags.schedule),
             (labels::TIME_ZONE.name, &flags.time_zone),
             (labels::OVERLAP.name, &flags.schedule_overlap),
             (labels::MISSED.name, &flags.schedule_missed),
             (labels::REBALANCE.name, &self.rebalance),
+            (labels::REPLICAS.name, &range),
+            (labels::SCALE_ON.name, &self.scale_on),
         ] {
             let Some(value) = value else { continue };
             if label == labels::SCHEDULE.name && value.is_empty() {

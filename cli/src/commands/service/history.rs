@@ -4,9 +4,10 @@ use anyhow::Result;
 use serde_json::Value;
 use skep_client::Client;
 use skep_client::services::ContainerSpecExt;
+use skep_common::labels::REPLICAS;
 use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
 use skep_model::docker::ServiceUpdateStatusStateEnum as State;
-use skep_model::service::Revision;
+use skep_model::service::{Revision, ScalingStep};
 
 use super::spec::{self, MountedFile};
 use crate::ui::changes::{Difference, differences};
@@ -52,6 +53,10 @@ fn describe(revision: &Revision, before: Option<&Revision>, is_newest: bool, wid
     if found.len() > MAX_CHANGES {
         text.push_str(&format!("    and {} more changes\n", found.len() - MAX_CHANGES));
     }
+    for ScalingStep { at, from, to, reason } in &revision.scaling_steps {
+        let step = format!("    scaled from {from} to {to}, {}: {reason}", human::ago(at));
+        text.push_str(&format!("{}\n", changes::wrap(&step, width, "      ")));
+    }
     text
 }
 
@@ -88,7 +93,12 @@ fn files(revision: &Revision) -> [(&'static str, Vec<MountedFile<'_>>); 2] {
 
 /// The differences between two revisions, with the names of configs and secrets instead of their ids.
 fn compare(before: &Revision, after: &Revision) -> Vec<Difference> {
-    let mut found = differences(&comparable(before), &comparable(after));
+    let mut specs = [before, after].map(comparable);
+    // Autoscaling has chosen the number, and not the author of the revision.
+    if specs[1]["Labels"].get(REPLICAS.name).is_some() {
+        specs.iter_mut().filter_map(|spec| spec.get_mut("Mode")).for_each(|mode| *mode = Value::Null);
+    }
+    let mut found = differences(&specs[0], &specs[1]);
     for ((list, old), (_, new)) in files(before).into_iter().zip(files(after)) {
         for new in
             new.iter().filter(|new| old.iter().find(|old| old.name == new.name).is_some_and(|old| old.id != new.id))

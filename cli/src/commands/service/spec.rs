@@ -1,10 +1,12 @@
 //! Changes and reads parts of a service's spec, in which every member is optional.
 
 use anyhow::{Result, bail};
+use skep_common::labels::{REPLICAS, SCALE_ON};
 use skep_compose::NewPort;
 use skep_model::docker::{EndpointPortConfig, ServiceSpec, ServiceSpecMode, TaskSpecContainerSpec};
 
 use crate::flags::parse::ServicePort;
+use crate::ui::output::note;
 
 /// Sets a member if its flag is given.
 pub(super) fn set<T>(member: &mut Option<T>, given: Option<T>) {
@@ -65,7 +67,7 @@ pub(super) fn variable_name(variable: &str) -> &str {
     variable.split('=').next().unwrap_or_default()
 }
 
-/// Sets the number of replicas, or the number of tasks of a job that have to succeed.
+/// Sets the number of replicas, or the number of tasks of a job that have to succeed. That ends autoscaling.
 pub(super) fn set_replicas(spec: &mut ServiceSpec, replicas: u64) -> Result<()> {
     let member = match &mut spec.mode {
         Some(ServiceSpecMode { replicated: Some(mode), .. }) => &mut mode.replicas,
@@ -73,6 +75,12 @@ pub(super) fn set_replicas(spec: &mut ServiceSpec, replicas: u64) -> Result<()> 
         _ => bail!("replicas can only be used with replicated or replicated-job mode"),
     };
     *member = Some(signed(replicas));
+    if let Some(labels) = &mut spec.labels
+        && let Some(range) = labels.remove(REPLICAS.name)
+    {
+        labels.remove(SCALE_ON.name);
+        note(format!("A fixed number of replicas ends the autoscaling within {range}."));
+    }
     Ok(())
 }
 

@@ -124,6 +124,7 @@ pub enum ConditionKind {
     BackupFailed,
     NoCertificate,
     RouterError,
+    NotNotified,
     /// A kind of a later version.
     #[serde(untagged)]
     Other(String),
@@ -190,6 +191,12 @@ pub enum Severity {
     Warning,
     /// Something does not work.
     Critical,
+}
+
+impl fmt::Display for Severity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// An object that a request has named.

@@ -12,6 +12,7 @@ pub mod container;
 pub mod history;
 pub mod import;
 pub mod moves;
+pub mod notifications;
 pub mod program;
 pub mod routes;
 pub mod service;

@@ -163,6 +163,23 @@ pub struct Revision {
     /// The result of the rolling update to this revision, as `UpdateStatus` of a service.
     #[schema(value_type = Option<Object>)]
     pub result: Option<docker::ServiceUpdateStatus>,
+    /// What autoscaling has done during this revision, the newest step first. A service keeps its last 20 steps.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub scaling_steps: Vec<ScalingStep>,
+}
+
+/// A change of the number of replicas by autoscaling.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ScalingStep {
+    /// When the managers took the step.
+    pub at: String,
+    /// The number of replicas before.
+    pub from: u64,
+    /// The number of replicas afterwards.
+    pub to: u64,
+    /// The measured load and the goal, for people.
+    pub reason: String,
 }
 
 /// The schedule of a job, and its runs.

@@ -3,7 +3,7 @@
 use bollard_stubs::models;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skep_model::service::{Progress, Revision, Service, TaskProgress, UnplacedTask};
+use skep_model::service::{Progress, Revision, ScalingStep, Service, TaskProgress, UnplacedTask};
 use skep_plan::defaults;
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, service_spec::Mode};
@@ -278,8 +278,18 @@ pub fn history_out(service: &v1::Service) -> Vec<Revision> {
         image_id: None,
         spec: revision.spec.as_ref().map(spec_out),
         result: revision.result.as_ref().and_then(status_out),
+        scaling_steps: service
+            .scaling_steps
+            .iter()
+            .filter(|it| it.revision == revision.revision)
+            .map(step_out)
+            .collect(),
     });
     revisions.collect()
+}
+
+fn step_out(step: &v1::ScalingStep) -> ScalingStep {
+    ScalingStep { at: rfc3339(step.at_ns), from: step.from, to: step.to, reason: step.reason.clone() }
 }
 
 /// The name of a service's mode, as in filters and tables.

@@ -75,6 +75,7 @@ fn from_cluster(event: ClusterEvent) -> Event {
         | ObjectKind::AccessToken
         | ObjectKind::StackGrants
         | ObjectKind::AuditEntry
+        | ObjectKind::NotificationTarget
         | ObjectKind::NodeFacts
         | ObjectKind::ServiceFailures => EventKind::Swarm,
         ObjectKind::Node => EventKind::Node,

@@ -22,7 +22,7 @@ use crate::facilities::NodeInfo;
 use crate::images::{commit, registries};
 use crate::secrets_configs::{configs, secrets};
 use crate::services::host_names;
-use crate::swarm::{backup, conditions, import};
+use crate::swarm::{backup, conditions, import, notifications};
 use crate::system::{figures, info, ping, program, unsupported, usage, version};
 use crate::volumes::backups;
 use crate::{
@@ -87,6 +87,11 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
         skep(Get, "/swarm/volumes", volumes::swarm::list, Read(On::Swarm), Never),
         skep(Get, "/conditions", conditions::list, Read(On::Health), Never),
         skep(Post, "/swarm/rebalance", services::rebalance_all, Change(On::Machine), Never),
+
+        skep(Get, "/notifications", notifications::list, Administration, Never),
+        skep(Post, "/notifications", notifications::add, Administration, Never),
+        skep(Delete, "/notifications/{name}", notifications::remove, Administration, Never),
+        skep(Post, "/notifications/{name}/test", notifications::test, Administration, Never),
 
         docker(Get, "/nodes", nodes::list, Read(On::Swarm), Never),
         docker(Get, "/nodes/{id}", nodes::inspect, Read(On::Swarm), Never),

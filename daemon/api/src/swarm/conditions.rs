@@ -57,12 +57,16 @@ pub(crate) async fn failures(swarm: Swarm, Path(reference): Path) -> Result<Json
     Ok(Json(list.failures.into_iter().map(failure_out).collect()))
 }
 
-fn condition_out(condition: v1::Condition) -> Condition {
-    let severity = match condition.severity() {
+pub(super) fn severity_out(severity: v1::Severity) -> Severity {
+    match severity {
         v1::Severity::Notice => Severity::Notice,
         v1::Severity::Warning => Severity::Warning,
         v1::Severity::Critical => Severity::Critical,
-    };
+    }
+}
+
+fn condition_out(condition: v1::Condition) -> Condition {
+    let severity = severity_out(condition.severity());
     Condition {
         kind: skep_plan::conditions::kind_name(condition.kind()).as_str().into(),
         object: object_out(condition.subject),

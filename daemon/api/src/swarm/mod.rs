@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod conditions;
 pub mod import;
+pub(crate) mod notifications;
 pub(crate) mod state;
 pub mod unlock_key;
 

@@ -8,6 +8,7 @@ mod membership;
 mod networks;
 mod node_info;
 mod nodes;
+mod notifications;
 mod secrets_configs;
 mod services;
 mod stacks;
@@ -234,6 +235,10 @@ control! {
     get_routing(Empty) -> RoutingView;
     update_routing(UpdateRoutingRequest) -> Empty;
     renew_host_certificate(GetRequest) -> Empty;
+    add_notification_target(NotificationTarget) -> Empty;
+    list_notification_targets(Empty) -> NotificationTargetViews;
+    remove_notification_target(GetRequest) -> Empty;
+    test_notification_target(GetRequest) -> Empty;
     create_token(AccessToken) -> Empty;
     list_tokens(Empty) -> AccessTokens;
     revoke_token(GetRequest) -> Empty;

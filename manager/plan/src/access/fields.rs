@@ -21,6 +21,8 @@ const LABELS: &[&str] = &[
     labels::OVERLAP.name,
     labels::MISSED.name,
     labels::REBALANCE.name,
+    labels::REPLICAS.name,
+    labels::SCALE_ON.name,
     labels::READINESS_TIMEOUT.name,
     labels::ALLOW_CALLERS.name,
     labels::DENY_CALLERS.name,

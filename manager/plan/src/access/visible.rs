@@ -47,6 +47,7 @@ whole! {
     VolumeView: "volume", |it, permit| permit.sees(Some(&it.stack));
     StackGrants: "stack", |it, permit| permit.sees(Some(&it.id));
     AccessToken: "token", |it, permit| permit.has(Right::Admin) && permit.includes(it.rights());
+    NotificationTargetViews: "target", |_, permit| permit.has(Right::Admin) && permit.sees(None);
     AuditEntry: "entry", |it, permit| permit.has(Right::Admin) && permit.sees(Some(&it.stack));
 }
 

@@ -41,6 +41,14 @@ pub fn has_routes_and_tokens(state: &State) -> bool {
     state.cluster().is_some_and(|cluster| cluster.wire_version >= ROUTES_AND_TOKENS)
 }
 
+/// The version that adds notifications and autoscaling.
+pub const NOTIFICATIONS_AND_SCALING: u32 = 5;
+
+/// Whether all managers know the targets of notifications.
+pub fn has_notifications(state: &State) -> bool {
+    state.cluster().is_some_and(|cluster| cluster.wire_version >= NOTIFICATIONS_AND_SCALING)
+}
+
 /// The host names of the nodes that do not know a version. Empty if only the version of the cluster has not risen yet. `None`: the
 /// fields of this version may be used.
 pub(crate) fn older_nodes(state: &State, version: u32) -> Option<Vec<String>> {

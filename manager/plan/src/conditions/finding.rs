@@ -9,7 +9,7 @@ use skep_proto::v1::{Condition, ConditionKind, ConditionSubject, Severity};
 /// The most conditions in a report. Nobody reads more, and the report stays below 10 MB.
 const MAX_CONDITIONS: usize = 5000;
 /// The most characters of a message. Errors of tasks and nodes are part of it.
-const MAX_MESSAGE_CHARS: usize = 600;
+pub(crate) const MAX_MESSAGE_CHARS: usize = 600;
 
 /// Names a finding as the cause of a later one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

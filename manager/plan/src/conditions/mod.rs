@@ -11,10 +11,11 @@ mod routes;
 mod select;
 mod services;
 mod stacks;
-mod subjects;
+pub(crate) mod subjects;
 mod swarm;
 mod volumes;
 
+pub(crate) use finding::MAX_MESSAGE_CHARS;
 pub use services::{TaskCounts, count_tasks};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -151,7 +152,7 @@ fn report(state: &State, observed: &Observations, findings: Findings) -> HealthR
 }
 
 /// The services that users see.
-fn listed_services(state: &State) -> impl Iterator<Item = &Arc<Service>> {
+pub(crate) fn listed_services(state: &State) -> impl Iterator<Item = &Arc<Service>> {
     state.services().filter(|service| !service.removing && service.attached_container().is_none())
 }
 

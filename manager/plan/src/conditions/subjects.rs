@@ -17,7 +17,7 @@ pub(super) fn node(node: &Node) -> ConditionSubject {
     }
 }
 
-pub(super) fn service(service: &Service) -> ConditionSubject {
+pub(crate) fn service(service: &Service) -> ConditionSubject {
     ConditionSubject {
         kind: SubjectKind::Service.into(),
         id: service.id.clone(),
@@ -26,7 +26,7 @@ pub(super) fn service(service: &Service) -> ConditionSubject {
     }
 }
 
-pub(super) fn stack(name: &str) -> ConditionSubject {
+pub(crate) fn stack(name: &str) -> ConditionSubject {
     ConditionSubject {
         kind: SubjectKind::Stack.into(),
         id: name.to_owned(),

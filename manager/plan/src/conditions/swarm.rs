@@ -1,10 +1,11 @@
-//! Conditions of the swarm as a whole: its managers, its CA and the versions of its nodes.
+//! Conditions of the swarm as a whole: its managers, its CA, the versions of its nodes, and its notifications.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::Hinted;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, ConditionSubject, Node, NodeState};
 use skep_state::State;
 
@@ -12,6 +13,7 @@ use super::finding::{Finding, FindingId, Findings};
 use super::nodes::NodeCauses;
 use super::{Consensus, Observations, names};
 use crate::cluster::rotation::is_outdated;
+use crate::notifications::outbox;
 
 /// A rotation of the CA that takes longer is stuck. Nodes that are ready renew their certificates within seconds.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -49,7 +51,7 @@ pub(super) fn derive(state: &State, observed: &Observations, nodes: &NodeCauses,
         Consensus::Unconfirmed(reason) => Some(no_leader(state, observed, reason)),
         Consensus::Stalled { is_disk_full } => Some(stalled(*is_disk_full)),
     };
-    for found in [conflict, consensus, rotation(state, observed, nodes)].into_iter().flatten() {
+    for found in [conflict, consensus, rotation(state, observed, nodes), not_notified(state)].into_iter().flatten() {
         findings.add(found);
     }
 }
@@ -133,4 +135,15 @@ fn rotation(state: &State, observed: &Observations, nodes: &NodeCauses) -> Optio
         _ => format!("run \"skep info\" on {}", stuck.name()),
     };
     Some(finding(ConditionKind::CaRotation, message).since(since).hint(hint).caused_by(nodes.harm(stuck.id())))
+}
+
+fn not_notified(state: &State) -> Option<Finding> {
+    let failing: Vec<_> = state.notification_targets().filter(|target| outbox::is_failing(target)).collect();
+    let first = failing.first()?;
+    let message = match failing.len() {
+        1 => format!("target {} gets no notifications: {}", first.id, first.status().error),
+        _ => format!("the targets {} get no notifications", names(failing.iter().map(|target| &target.id))),
+    };
+    let found = finding(ConditionKind::NotNotified, message).since(UnixTime::from_ns(first.status().failing_ns));
+    Some(found.hint(format!("skep notify test {}", first.id)))
 }

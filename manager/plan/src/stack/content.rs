@@ -215,6 +215,10 @@ pub(super) fn capture(state: &State, content: &mut StackRevision, objects: &[Sta
 /// A specification as a revision has it. It has names instead of ids, because an object that is pruned and restored gets another id.
 pub(super) fn portable(state: &State, spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
+    // Equal files give equal revisions under any load.
+    if let Some(scaling) = spec.autoscaling() {
+        spec.set_replicas(scaling.range.min());
+    }
     let task = spec.task.get_or_insert_default();
     task.force_update = 0;
     for attachment in &mut task.networks {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::v1::{Node, Service, ServiceSpec, StackRevision, service_spec::Mode};
+use skep_proto::v1::{Node, Service, ServiceSpec, StackRevision};
 use skep_state::State;
 
 use super::content;
@@ -23,7 +23,7 @@ pub(super) struct FormerWriter {
 impl FormerWriter {
     /// The node of its only replica, if that serves. The next writer runs there, too.
     pub(super) fn node(&self, state: &State) -> Option<Arc<Node>> {
-        let serves = !self.service.removing && replicas(self.service.spec()) == Some(1);
+        let serves = !self.service.removing && self.service.spec().replicas() == Some(1);
         state.node_of(state.tasks_of_service(self.service.id()).find(|task| serves && task.is_ready())?)
     }
 }
@@ -59,7 +59,7 @@ fn added_data<'a>(state: &State, wanted: &'a ServiceSpec) -> Vec<&'a str> {
 /// One replica is stopped in any case: its update would do the same. Several tasks go on serving through their update, unless that
 /// may in turn wait for the data. A job ends by itself.
 pub(super) fn has_to_yield(state: &State, revision: &StackRevision, service: &Service) -> bool {
-    !service.is_job() && (replicas(service.spec()) == Some(1) || may_wait_for_data(state, revision, service.name()))
+    !service.is_job() && (service.spec().replicas() == Some(1) || may_wait_for_data(state, revision, service.name()))
 }
 
 /// Whether a service of the revision, or one that it depends on, gets data to which another service still writes.
@@ -78,12 +78,7 @@ fn may_wait_for_data(state: &State, revision: &StackRevision, name: &str) -> boo
 
 /// Whether a specification asks for tasks that can write to the data.
 pub(super) fn writes(spec: &ServiceSpec, data: &str) -> bool {
-    replicas(spec) != Some(0) && written(spec.task().container()).any(|own| own == data)
-}
-
-/// `None`: the service is global, or a job.
-fn replicas(spec: &ServiceSpec) -> Option<u64> {
-    if let Some(Mode::Replicated(replicated)) = spec.mode { Some(replicated.replicas) } else { None }
+    spec.replicas() != Some(0) && written(spec.task().container()).any(|own| own == data)
 }
 
 /// Whether a service gets tasks that can write to the data.

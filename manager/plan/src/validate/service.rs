@@ -12,7 +12,7 @@ use skep_state::State;
 
 use super::{
     Error, MAX_SERVICE_NAME, Valid, annotations, check_name, container, invalid, is_duration, labels, limits, network,
-    ports, routes, socket,
+    ports, routes, scaling, socket,
 };
 use crate::access::squatting;
 use crate::constraint::Constraint;
@@ -48,13 +48,17 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     }
     let mode = *spec.mode.get_or_insert(Mode::Replicated(Replicated { replicas: 1 }));
     match mode {
-        Mode::Replicated(replicated) => check_replicas(state, replicated.replicas, old)?,
+        Mode::Replicated(replicated) => {
+            let most = spec.autoscaling().map_or(replicated.replicas, |scaling| scaling.range.max());
+            check_replicas(state, most, old)?;
+        }
         Mode::ReplicatedJob(job) => check_replicas(state, job.max_concurrent.max(job.total_completions), old)?,
         Mode::Global(_) | Mode::GlobalJob(_) => {}
     }
     if let Some(old) = old.and_then(|s| s.spec.as_ref()) {
         check_change(&spec, old)?;
     }
+    scaling::apply(state, &mut spec, old)?;
     if spec.is_job() {
         check_job(&mut spec)?;
     }
@@ -146,7 +150,7 @@ fn check_replicas(state: &State, replicas: u64, old: Option<&Service>) -> Result
         return Err(invalid(field, format!("at most {MAX_REPLICAS} replicas are allowed")));
     }
     let count = |spec: &ServiceSpec| match spec.mode {
-        Some(Mode::Replicated(replicated)) => replicated.replicas,
+        Some(Mode::Replicated(replicated)) => spec.autoscaling().map_or(replicated.replicas, |it| it.range.max()),
         Some(Mode::ReplicatedJob(job)) => job.max_concurrent.max(job.total_completions),
         _ => 0,
     };

@@ -1,12 +1,14 @@
 //! Tests of the planner with simulated workers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+mod autoscaling;
 mod canonical;
 mod conditions;
 mod facts;
 mod images;
 mod moves;
 mod nodes;
+mod notifications;
 mod placement;
 mod restart;
 mod silence;

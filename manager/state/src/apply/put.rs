@@ -50,6 +50,7 @@ impl State {
             Some(object::Kind::AccessToken(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::StackGrants(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::AuditEntry(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::NotificationTarget(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::NodeFacts(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::ServiceFailures(record)) => self.put_record(now, record, record.meta()),
             None => Err(invalid(ObjectKind::Cluster, "", "this version does not know the kind of the object")),
@@ -114,8 +115,10 @@ impl State {
         self.check_addresses(KIND, &service.id, service_addresses(service), &Owner::Service(id.clone()))?;
         let meta = with_spec(now, meta, old.as_ref().is_some_and(|o| o.spec == service.spec));
         let mut new = Service { meta, ..service.clone() };
-        new.revision_ns =
-            old.as_ref().filter(|old| old.spec == service.spec).map_or(now.at.as_ns(), |old| old.revision_ns);
+        // A step of autoscaling changes the specification within its revision.
+        let same_revision =
+            old.as_ref().filter(|old| old.spec == service.spec || old.scaling_steps != service.scaling_steps);
+        new.revision_ns = same_revision.map_or(now.at.as_ns(), |old| old.revision_ns);
         let same_task = old.as_ref().filter(|old| old.spec().task() == task);
         (new.spec_version, new.spec_ns) =
             same_task.map_or((now.index, now.at.as_ns()), |o| (o.spec_version, o.spec_ns));

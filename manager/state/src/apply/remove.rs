@@ -30,6 +30,7 @@ impl State {
             | ObjectKind::AccessToken
             | ObjectKind::StackGrants
             | ObjectKind::AuditEntry
+            | ObjectKind::NotificationTarget
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => self.record(kind, id),
         };
@@ -61,6 +62,7 @@ impl State {
             | ObjectKind::AccessToken
             | ObjectKind::StackGrants
             | ObjectKind::AuditEntry
+            | ObjectKind::NotificationTarget
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => self.remove_record(kind, id),
         }
@@ -80,6 +82,7 @@ impl State {
             | ObjectKind::AccessToken
             | ObjectKind::StackGrants
             | ObjectKind::AuditEntry
+            | ObjectKind::NotificationTarget
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => Ok(()),
             ObjectKind::Node => match self.tasks_of_node(NodeId::new(id)).next() {

@@ -1,3 +1,4 @@
 //! What a cluster measures, and what it does with the figures.
 
 mod metrics;
+mod reactions;

@@ -111,7 +111,7 @@ pub(crate) fn skep(cluster: &Cluster, node: &str, line: &str) -> Result<String> 
 }
 
 /// Fails unless a command fails with this text.
-fn refused(cluster: &Cluster, node: &str, line: &str, text: &str) -> Result<()> {
+pub(crate) fn refused(cluster: &Cluster, node: &str, line: &str, text: &str) -> Result<()> {
     match skep(cluster, node, line) {
         Err(error) if format!("{error:#}").contains(text) => Ok(()),
         other => bail!("{line}: expected \"{text}\", got {other:?}"),

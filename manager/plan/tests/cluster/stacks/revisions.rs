@@ -376,3 +376,23 @@ fn a_rollback_asks_before_a_service_leaves_its_data() {
         assert!(shop.run(&DeployStackRequest { confirmed: true, ..rollback(0) }).is_good());
     }
 }
+
+#[test]
+fn deployments_and_rollbacks_keep_the_replicas_of_autoscaling() {
+    let labels = crate::world::map(&[("skep.replicas", "2..5"), ("skep.scale-on", "cpu=70")]);
+    let file =
+        |image| document([with(service("web", image), |it| it.annotations.as_mut().unwrap().labels = labels.clone())]);
+    let mut shop = Shop::new();
+    shop.deploy(file("1"));
+    let mut scaled = Arc::unwrap_or_clone(shop.service("web").unwrap());
+    scaled.spec.as_mut().unwrap().set_replicas(4);
+    scaled.scaling_steps.push(ScalingStep::default());
+    shop.commit(vec![Action::put(scaled)]);
+    shop.w.rest(4);
+    assert_eq!(shop.send(&request(file("1"))).unwrap().decision(), DeployDecision::Unchanged);
+    for next in [request(file("2")), request(file(BROKEN)), rollback(1)] {
+        shop.run(&next);
+        assert_eq!(shop.service("web").unwrap().spec().replicas(), Some(4));
+    }
+    assert_eq!(shop.image("web"), "1");
+}

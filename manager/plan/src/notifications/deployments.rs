@@ -1,0 +1,89 @@
+//! Finds the deployments that have failed: the newest one of each stack, and of each service that was updated by itself.
+
+use std::collections::BTreeMap;
+
+use skep_common::{shortened, text};
+use skep_proto::id::{ServiceId, StackId};
+use skep_proto::v1::{
+    Condition, ConditionSubject, DeploymentResult, Service, Severity, Stack, SubjectKind, UpdateState, UpdateStatus,
+};
+use skep_state::State;
+
+use crate::conditions::{MAX_MESSAGE_CHARS, listed_services, subjects};
+use crate::orchestrate::update::waits_for_nodes;
+
+pub(super) struct FailedDeployment {
+    /// Distinguishes it from other deployments of its object.
+    pub(super) started_ns: i64,
+    pub(super) condition: Condition,
+}
+
+impl FailedDeployment {
+    fn new(subject: ConditionSubject, started_ns: i64, message: &str, hint: String) -> Self {
+        let message = shortened(&text::line(message, usize::MAX), MAX_MESSAGE_CHARS);
+        let (subject, severity) = (Some(subject), Severity::Warning.into());
+        Self { started_ns, condition: Condition { subject, severity, message, hint, ..Condition::default() } }
+    }
+}
+
+pub(super) fn failures(state: &State) -> Vec<FailedDeployment> {
+    let of_services = listed_services(state).filter_map(|service| of_service(state, service));
+    state.stacks().filter_map(|stack| of_stack(stack)).chain(of_services).collect()
+}
+
+/// `NotificationTarget.failed_deployments` for a target that knows all failures so far.
+pub(crate) fn starts(state: &State) -> BTreeMap<String, i64> {
+    failures(state).into_iter().map(|failure| (failure.condition.subject().id.clone(), failure.started_ns)).collect()
+}
+
+/// Whether the managers are deploying, updating or rolling back a stack or service.
+pub(super) fn is_in_progress(state: &State, subject: &ConditionSubject) -> bool {
+    let stack_is_deploying = || state.stack(StackId::new(&subject.stack)).is_some_and(|it| it.deploying().is_some());
+    let update = || state.service(ServiceId::new(&subject.id)).map(|service| service.update_status().state());
+    match subject.kind() {
+        SubjectKind::Stack => stack_is_deploying(),
+        SubjectKind::Service => {
+            stack_is_deploying() || matches!(update(), Some(UpdateState::Updating | UpdateState::RollbackStarted))
+        }
+        SubjectKind::Swarm | SubjectKind::Node | SubjectKind::Volume => false,
+    }
+}
+
+fn of_stack(stack: &Stack) -> Option<FailedDeployment> {
+    let mut deployments = stack.deployments.iter();
+    let failed =
+        deployments.find(|it| matches!(it.result(), DeploymentResult::Failed | DeploymentResult::RolledBack))?;
+    let (name, number) = (&stack.id, failed.number);
+    let what = if failed.undoes == 0 { format!("revision {number}") } else { "the rollback".to_owned() };
+    let is_undone = stack.deployments.iter().any(|later| later.undoes == number);
+    let reaction = if is_undone { ", and the managers roll it back" } else { "" };
+    let message = format!("{what} of stack {name} has failed{reaction}: {}", failed.cause);
+    Some(FailedDeployment::new(
+        subjects::stack(name),
+        failed.started_ns,
+        &message,
+        format!("skep stack history {name}"),
+    ))
+}
+
+fn of_service(state: &State, service: &Service) -> Option<FailedDeployment> {
+    let status = failed_update(service)?;
+    let subject = subjects::service(service);
+    let stack = state.stack(StackId::new(&subject.stack));
+    let is_step_of_stack = stack.iter().flat_map(|stack| &stack.deployments).any(|deployment| {
+        let has_ended = deployment.result() != DeploymentResult::Deploying && deployment.ended_ns < status.started_ns;
+        deployment.started_ns <= status.started_ns && !has_ended
+    });
+    let message = format!("an update of service {} has failed: {}", subject.name, status.message);
+    let hint = format!("skep service failures {}", subject.name);
+    (!is_step_of_stack).then(|| FailedDeployment::new(subject, status.started_ns, &message, hint))
+}
+
+fn failed_update(service: &Service) -> Option<&UpdateStatus> {
+    if service.failed_revision != 0 {
+        // The service's own status is that of the rollback.
+        return service.history.first()?.result.as_ref();
+    }
+    let is_paused = |status: &UpdateStatus| matches!(status.state(), UpdateState::Paused | UpdateState::RollbackPaused);
+    service.update_status.as_ref().filter(|status| is_paused(status) && !waits_for_nodes(status))
+}

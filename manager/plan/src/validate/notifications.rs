@@ -1,0 +1,39 @@
+//! Validates a new target of notifications. The manager checks its address.
+
+use skep_common::Hinted;
+use skep_proto::v1::{NotificationTarget, Severity};
+use skep_state::State;
+
+use super::{Error, check_name, invalid};
+use crate::cluster::wire_version::has_notifications;
+use crate::notifications::failed_deployments;
+
+/// The most targets. Each has its own copy of each message.
+const MAX_TARGETS: usize = 10;
+const MAX_NAME: usize = 63;
+
+/// The record of a new target. It gets the conditions that last, but no deployments that have failed before.
+pub fn notification_target(state: &State, request: &NotificationTarget) -> Result<NotificationTarget, Error> {
+    if !has_notifications(state) {
+        let why = "a manager runs a version of Skep that does not know notifications";
+        return Err(invalid("URL", Hinted::new(why, "complete the upgrade with `skep upgrade`")));
+    }
+    check_name("Name", &request.id, MAX_NAME, "-_")?;
+    if state.notification_target(request.id()).is_some() {
+        return Err(Error::NameInUse { kind: "target", name: request.id.clone() });
+    }
+    if state.notification_targets().count() >= MAX_TARGETS {
+        return Err(invalid("Name", format!("a swarm has at most {MAX_TARGETS} targets: remove one first")));
+    }
+    if request.severity() == Severity::Notice {
+        return Err(invalid("Severity", "notices are not sent: use warning or critical"));
+    }
+    Ok(NotificationTarget {
+        id: request.id.clone(),
+        url: request.url.clone(),
+        format: request.format,
+        severity: request.severity,
+        failed_deployments: failed_deployments(state),
+        ..NotificationTarget::default()
+    })
+}
