@@ -42,8 +42,8 @@ release: setup-build ## make packages and archives in target/dist; PROFILE=dev t
 	@$(SETUP) release
 	@CARGO="$(CARGO)" deploy/release/release.sh
 
-demo: build ## demonstrate a cluster of three nodes on this machine (root)
-	./target/skep lab demo
+demo: build ## demonstrate a cluster of three nodes on this machine; KEEP=1 leaves one with its page (root)
+	./target/skep lab demo $(if $(KEEP),--keep)
 
 test: setup-test compile-tests ## run every test (root)
 	@$(SCRIPT)/test.sh
@@ -113,6 +113,10 @@ book: setup-build ## build the book of docs/ in target/book
 screenshot: build ## record the terminal session of the README (root)
 	@$(SETUP) packages busybox-static python3-pyte
 	scripts/screenshot.py target/skep docs/images/session.svg
+
+page-screenshots: setup-test build ## photograph each screen of the web page, for the README and in target/screenshots (root)
+	@$(SETUP) packages fonts-inter
+	scripts/page-screenshots.sh
 
 # The router is measured as a program of its own, so PART=router needs no optimised `skep`.
 bench: setup-test $(if $(filter router%,$(PART)),,dist compile-tests) ## measure beside Docker Swarm, for docs/benchmarks.md (root)

@@ -2,7 +2,7 @@
 # Installs what the targets of the Makefile need on Debian or Ubuntu, if it is missing. Packages need root; everything else is
 # unpacked below the build directory.
 #
-#   setup.sh build              a C compiler, two C libraries and Rust; RUSTUP=no leaves Rust to you
+#   setup.sh build              a C compiler, two C libraries, the libraries of the web page, and Rust; RUSTUP=no leaves Rust to you
 #   setup.sh test               packages, target/test-kernel and target/test-clients
 #   setup.sh programs           the larger clients of `make test-programs`
 #   setup.sh bench              load generators, and the proxies that the router is compared with
@@ -17,6 +17,11 @@ traefik=3.7.1
 
 setup_build() {
     packages ca-certificates curl gcc libc6-dev libseccomp-dev libzstd-dev make pkg-config
+    has npm || packages npm
+    if [ ! cli/web/node_modules/.package-lock.json -nt cli/web/package-lock.json ]; then
+        echo "installing the libraries of the web page"
+        (cd cli/web && npm ci --include=dev --loglevel=error)
+    fi
     if ! has "$cargo"; then
         install="curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain none"
         if [ "${RUSTUP:-}" = no ]; then
@@ -37,7 +42,8 @@ setup_test() {
     # Installing Debian's Docker package would remove another installed one.
     has dockerd || set -- "$@" docker.io
     has pip3 || set -- "$@" python3-pip
-    has npm || set -- "$@" npm
+    # Ubuntu has Chromium only as a snap; without one, the tests of the web page say UNTESTED.
+    has chromium || ! grep -q '^ID=debian' /etc/os-release || set -- "$@" chromium
     [ "$arch" != x86_64 ] || has qemu-system-x86_64 || set -- "$@" qemu-system-x86
     packages "$@"
     [ "$arch" != x86_64 ] || test_kernel

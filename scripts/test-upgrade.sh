@@ -14,7 +14,7 @@ earlier=$(realpath -m "$out/earlier")
 rm -rf "$sources"
 git worktree prune
 git worktree add --quiet --detach "$sources" "$from"
-(cd "$sources" && CARGO_TARGET_DIR=$earlier CARGO_PROFILE_DEV_DEBUG=0 "$cargo" build --locked -p skep)
+(cd "$sources" && scripts/setup.sh build && CARGO_TARGET_DIR=$earlier CARGO_PROFILE_DEV_DEBUG=0 "$cargo" build --locked -p skep)
 git worktree remove --force "$sources"
 
 "$cargo" build --locked -p skep -p skep-whoami -p skep-image -p skep-tests

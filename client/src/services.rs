@@ -1,5 +1,6 @@
 //! Services.
 
+use skep_common::labels::{REPLICAS, SCALE_ON};
 use skep_model::conditions::TaskFailure;
 use skep_model::docker::{ServiceSpec, TaskSpec, TaskSpecContainerSpec};
 use skep_model::service::{
@@ -16,6 +17,11 @@ impl<'a> Services<'a> {
     /// Lists services, with the numbers of their tasks.
     pub async fn list(self, filters: &Filters) -> Result<Vec<Service>> {
         self.0.get("/services").filters(filters).query("status", true).json().await
+    }
+
+    /// Lists all services for a table. A spec may have only its name, labels, mode and image, so it must not be sent back.
+    pub async fn list_briefly(self) -> Result<Vec<Service>> {
+        self.0.get("/services").query("status", true).query("brief", true).json().await
     }
 
     /// Reads a service.
@@ -136,6 +142,8 @@ pub trait ServiceSpecExt {
     fn label(&self, name: &str) -> Option<&str>;
     /// A spec without a mode has one replica.
     fn mode(&self) -> Mode;
+    /// Removes the labels of autoscaling, so that a number of replicas has an effect. Returns the range that the service had.
+    fn end_autoscaling(&mut self) -> Option<String>;
 }
 
 impl ServiceSpecExt for ServiceSpec {
@@ -145,6 +153,12 @@ impl ServiceSpecExt for ServiceSpec {
 
     fn label(&self, name: &str) -> Option<&str> {
         self.labels.as_ref()?.get(name).map(String::as_str)
+    }
+
+    fn end_autoscaling(&mut self) -> Option<String> {
+        let labels = self.labels.as_mut()?;
+        labels.remove(SCALE_ON.name);
+        labels.remove(REPLICAS.name)
     }
 
     fn mode(&self) -> Mode {

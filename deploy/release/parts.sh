@@ -3,7 +3,7 @@
 #
 #   parts.sh TARGET DIRECTORY
 #
-# cargo-cyclonedx and cargo-about know the crates. This script adds the C libraries, and the NOTICE files that Apache-2.0 requires.
+# cargo-cyclonedx and cargo-about know the crates. This script adds the C libraries, those of the web page, and the NOTICE files that Apache-2.0 requires.
 set -eu
 target=$1 parts=$(realpath "$2")
 cd "$(dirname "$0")/../.."
@@ -12,6 +12,12 @@ cd "$(dirname "$0")/../.."
 c_libraries='libc6-dev LGPL-2.1-or-later
 libseccomp-dev LGPL-2.1-only
 libzstd-dev BSD-3-Clause OR GPL-2.0-only'
+
+# Name, version and licence of each npm package that is embedded.
+page_libraries() {
+    jq --raw-output '.packages | to_entries[] | select(.key != "" and (.value.dev | not))
+        | "\(.key | ltrimstr("node_modules/")) \(.value.version) \(.value.license)"' cli/web/package-lock.json
+}
 
 version_of() {
     dpkg-query --show --showformat='${Version}' "$1"
@@ -33,6 +39,11 @@ bill_of_materials() {
             "pkg:deb/debian/\($name)@\($version | @uri)" as $purl
             | {type: "library", "bom-ref": $purl, $name, $version, $purl, licenses: [{expression: $licence}]}'
     done > "$parts/libraries.json"
+    page_libraries | while read -r name version licence; do
+        jq --null-input --arg name "$name" --arg version "$version" --arg licence "$licence" '
+            "pkg:npm/\($name | sub("@"; "%40"))@\($version)" as $purl
+            | {type: "library", "bom-ref": $purl, $name, $version, $purl, licenses: [{expression: $licence}]}'
+    done >> "$parts/libraries.json"
     # The ids of our own crates contain the directory of the checkout, which differs between machines.
     jq --slurpfile libraries "$parts/libraries.json" --arg checkout "file://$(pwd -P)" '
         .components += $libraries | (.. | strings) |= (split($checkout) | join("file:///skep"))' "$parts/crates.json"
@@ -46,6 +57,10 @@ licences() {
         version=$(version_of "$name")
         heading "$name $version: $licence"
         cat "/usr/share/doc/$name/copyright"
+    done
+    page_libraries | while read -r name version licence; do
+        heading "$name $version: $licence"
+        cat "cli/web/node_modules/$name/LICENSE"
     done
     jq --raw-output '.licenses[] | "", "=" * 80, "\([.used_by[].crate | "\(.name) \(.version)"] | join(", ")): \(.id)", "", .text' \
         "$parts/licences.json"

@@ -1,6 +1,7 @@
 //! `skep lab`: clusters of many nodes on one machine. The crate `skep-lab` implements them.
 
 use std::collections::BTreeSet;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -167,6 +168,9 @@ pub(crate) enum Args {
         /// Archive of the whoami image [default: whoami.tar beside this program]
         #[arg(long, value_name = "FILE")]
         image: Option<PathBuf>,
+        /// Leave a lab with a stack and traffic running instead, and serve its web page
+        #[arg(long)]
+        keep: bool,
     },
 }
 
@@ -239,13 +243,22 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
             }
             Lab::down_reporting(&lab.name, &mut |line| output::note(line))?;
         }
-        Args::Demo { nodes, image } => {
+        Args::Demo { nodes, image, keep } => {
             let exe = std::env::current_exe()?;
             let image = image.unwrap_or_else(|| exe.with_file_name("whoami.tar"));
-            demo::run(&exe, &image, "demo", nodes, &mut |text| {
-                // If the reader has closed standard output, the demonstration continues, and removes its lab.
-                let _ = output::line(text);
-            })?;
+            // If the reader has closed standard output, the demonstration continues, and removes its lab.
+            let mut say = |text: &str| drop(output::line(text));
+            if keep {
+                let host =
+                    format!("unix://{}", demo::start(&exe, &image, "demo", nodes, &mut say)?.socket("n1").display());
+                let program = exe.display();
+                say(&format!(
+                    "\nThe lab stays until: {program} lab down --name demo\nAnother login: {program} -H {host} ui"
+                ));
+                say("Its page, until Ctrl-C:");
+                return Err(std::process::Command::new(&exe).args(["--host", &host, "ui", "--no-open"]).exec().into());
+            }
+            demo::run(&exe, &image, "demo", nodes, &mut say)?;
         }
     }
     Ok(ExitCode::SUCCESS)

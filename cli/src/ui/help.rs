@@ -25,7 +25,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("skep stack deploy -c compose.yml shop", "Create or update the stack shop"),
     ("skep stack deploy -c compose.yml --plan shop", "Only show what would change"),
     ("skep stack diff -c compose.yml shop", "Compare a file with what runs"),
-    ("skep notify add ops --type slack - < url.txt", "Send problems and failed deployments to a channel"),
+    ("skep notify add ops --type ntfy https://ntfy.sh/TOPIC", "Send problems and failed deployments to a channel"),
     ("skep notify test ops", "Check that messages arrive"),
     ("skep notify ls", "List the targets, and why deliveries fail"),
     ("skep notify rm ops", "Send no more messages to a target"),

@@ -15,8 +15,9 @@ use skep_model::history::HistoryQuery;
 use skep_model::usage::{ContainerUsage, UsageQuery};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::logs::{LineDecoder, LogEvent, LogOrigin};
+use crate::logs::{LogEvent, LogOrigin};
 use crate::observed::{Fetched, GRAPH_SPAN, Inventory, LiveUsage, NodeRole, Trends, Update};
+use skep_client::lines::LineDecoder;
 
 /// The pause after a request for states and present figures.
 const LIVE_PAUSE: Duration = Duration::from_secs(2);

@@ -12,10 +12,11 @@ use skep_model::usage::{ContainerUsage, Reading};
 use tokio::time::Instant;
 
 use crate::app::{App, Effect};
-use crate::logs::{LineDecoder, LogEvent, LogOrigin};
+use crate::logs::{LogEvent, LogOrigin};
 use crate::observed::{LiveUsage, NodeRole, Trends, Update};
 use crate::shell::ShellTarget;
 use crate::{SortKey, draw, keys, observed};
+use skep_client::lines::LineDecoder;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 

@@ -1,62 +1,246 @@
-// Keeps the screen current, and sends actions.
-const DEBOUNCE_MS = 400;
-const RETRY_MS = 3000;
-// Not every change has an event.
-const RESYNC_MS = 15000;
+// What all screens share: live updates, the dialogs for actions and search, and times in the reader's zone.
+"use strict";
 
-let stream, refreshTimer, retryTimer;
-let lastHtml = document.querySelector("main").innerHTML;
+const $ = (selector, root = document) => root.querySelector(selector);
 
-function showConnection(isLost) {
-  document.body.classList.toggle("stale", isLost);
-  document.getElementById("connection").textContent = isLost ? "Connection lost: this data is old" : "";
-}
+const skep = (() => {
+  // Figures and ages change without an event.
+  const REFRESH_MS = 10_000;
+  const PAUSE_MS = 300;
+  const RETRY_MS = 2000;
+  // Each stream has a message at least every 5 s.
+  const SILENCE_MS = 12_000;
+  const REQUEST_MS = 20_000;
 
-async function refresh() {
-  try {
-    const response = await fetch(location.href, { signal: AbortSignal.timeout(20000) });
-    const fresh = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("main");
-    const main = document.querySelector("main");
-    const isInUse = document.activeElement.matches("main input") || !getSelection().isCollapsed;
-    if (fresh.innerHTML !== lastHtml && !isInUse) {
-      lastHtml = fresh.innerHTML;
-      main.replaceChildren(...fresh.childNodes);
-    }
-    showConnection(response.status >= 500);
-  } catch {
-    showConnection(true);
-  }
-}
-
-function scheduleRefresh() {
-  if (document.hidden) return;
-  refreshTimer ??= setTimeout(() => refresh().finally(() => (refreshTimer = undefined)), DEBOUNCE_MS);
-}
-
-function connect() {
-  stream?.close();
-  clearTimeout(retryTimer);
-  if (document.hidden) return;
-  stream = new EventSource("/changes");
-  stream.onopen = stream.onmessage = scheduleRefresh;
-  stream.onerror = () => {
-    showConnection(true);
-    stream.close();
-    retryTimer = setTimeout(connect, RETRY_MS);
+  const clock = (date, more = {}) => {
+    const day = date.toDateString() === new Date().toDateString() ? {} : { month: "short", day: "numeric" };
+    return date.toLocaleString([], { ...day, hour: "2-digit", minute: "2-digit", hourCycle: "h23", ...more });
   };
-}
 
-document.addEventListener("submit", async (event) => {
-  const form = event.target;
-  if (form.method !== "post" || form.id === "login") return;
-  event.preventDefault();
-  const query = new URLSearchParams(new FormData(form));
-  document.activeElement.blur();
-  document.getElementById("result").textContent = await fetch(`${form.action}?${query}`, { method: "POST" })
-    .then((response) => response.text())
-    .catch(() => "No answer. The change may have been made.");
-  scheduleRefresh();
-});
-document.addEventListener("visibilitychange", connect);
-setInterval(scheduleRefresh, RESYNC_MS);
-connect();
+  function localiseTimes(root) {
+    for (const time of root.querySelectorAll("time")) {
+      const date = new Date(time.dateTime);
+      time.title = date.toLocaleString();
+      if ("clock" in time.dataset) time.textContent = clock(date, time.closest(".axis") ? {} : { second: "2-digit" });
+    }
+  }
+
+  // The stream and the requests can fail separately, and either failure makes the screen old.
+  const problems = new Map();
+  let currentAt = new Date();
+
+  function report(source, problem) {
+    if (problem) problems.set(source, problem);
+    else problems.delete(source);
+    const [first] = problems.values();
+    if (!first) currentAt = new Date();
+    const text = first ? `${first} What you see is from ${clock(currentAt, { second: "2-digit" })}.` : "";
+    if ($("#connection").textContent !== text) $("#connection").textContent = text;
+    document.body.classList.toggle("stale", Boolean(first));
+  }
+
+  // Holds the one stream of this tab while it is visible. `url` is called for each connection.
+  function stream(url, handlers) {
+    let source, timer;
+    const close = () => {
+      source?.close();
+      clearTimeout(timer);
+    };
+    const lose = () => {
+      close();
+      report("stream", "The connection is lost.");
+      timer = setTimeout(open, RETRY_MS);
+      handlers.lost?.();
+    };
+    const watch = () => {
+      clearTimeout(timer);
+      timer = setTimeout(lose, SILENCE_MS);
+    };
+    function open() {
+      close();
+      if (document.hidden) return;
+      source = new EventSource(url());
+      source.onerror = lose;
+      source.onopen = handlers.open;
+      watch();
+      for (const name of ["alive", "changed", "lines", "end"]) {
+        source.addEventListener(name, (event) => {
+          watch();
+          report("stream");
+          if (name === "end") close();
+          handlers[name]?.(event.data);
+        });
+      }
+    }
+    document.addEventListener("visibilitychange", open);
+    addEventListener("pageshow", (event) => event.persisted && open());
+    addEventListener("pagehide", close);
+    open();
+    return open;
+  }
+
+  const parse = (html) => new DOMParser().parseFromString(html, "text/html");
+
+  async function fetchScreen() {
+    const response = await fetch(location.href, { signal: AbortSignal.timeout(REQUEST_MS) });
+    if (response.status === 401 || response.redirected) return location.reload();
+    const next = parse(await response.text());
+    if (response.status >= 500) return report("screen", `${$("[role=alert]", next)?.textContent ?? "No answer"}.`);
+    localiseTimes(next);
+    document.title = next.title;
+    // What the user types or has selected stays.
+    const selection = getSelection();
+    const isKept = (node) => node instanceof HTMLInputElement || (node instanceof Text && !selection.isCollapsed && selection.containsNode(node));
+    Idiomorph.morph($("#screen"), $("#screen", next), { callbacks: { beforeNodeMorphed: (node) => !isKept(node) } });
+    report("screen");
+  }
+
+  let [isFetching, isDue, nextMs, refreshTimer] = [false, false, REFRESH_MS];
+
+  async function refresh(next = REFRESH_MS) {
+    [isDue, nextMs] = [true, Math.min(nextMs, next)];
+    if (isFetching) return;
+    isFetching = true;
+    while (isDue && !document.hidden) {
+      isDue = false;
+      const start = performance.now();
+      await fetchScreen().catch(() => report("screen", "The connection is lost."));
+      // A busy swarm must not keep a manager busy with screens.
+      await new Promise((resume) => setTimeout(resume, Math.min(REFRESH_MS, Math.max(PAUSE_MS, 2 * (performance.now() - start)))));
+    }
+    isFetching = false;
+    clearTimeout(refreshTimer);
+    refreshTimer = setTimeout(refresh, nextMs);
+    nextMs = REFRESH_MS;
+  }
+
+  localiseTimes(document);
+  // The event of a container comes a moment before the managers know of it, so the screen is fetched twice.
+  const handlers = { open: () => refresh(), lost: () => refresh(), changed: () => refresh(PAUSE_MS) };
+  if ("live" in $("#screen").dataset) stream(() => "/changes", handlers);
+
+  // The markup of an answer, or of the reason why there is none.
+  async function fragment(url, options, otherwise) {
+    const response = await fetch(url, options).catch(() => null);
+    if (response?.redirected) location.reload();
+    const text = await response?.text().catch(() => null);
+    if (text && response.headers.get("content-type")?.startsWith("text/html")) return [response.ok, ...parse(text).body.childNodes];
+    return [false, Object.assign(document.createElement("p"), { className: "note bad", role: "alert", textContent: text || otherwise })];
+  }
+
+  const action = $("#action");
+  const quote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+  function showCommand() {
+    for (const part of action.querySelectorAll("var")) {
+      const { value } = $("form", action).elements[part.dataset.field];
+      part.textContent = value ? quote(value) : part.dataset.field.toUpperCase();
+    }
+  }
+
+  async function ask(url) {
+    const [isOk, ...nodes] = await fragment(url, { signal: AbortSignal.timeout(REQUEST_MS) }, "The connection is lost.");
+    action.replaceChildren(...nodes);
+    if (!isOk) {
+      const form = Object.assign(document.createElement("form"), { method: "dialog" });
+      form.append(...nodes, Object.assign(document.createElement("button"), { textContent: "Close" }));
+      action.replaceChildren(form);
+    }
+    showCommand();
+    action.showModal();
+  }
+
+  action.addEventListener("input", showCommand);
+  action.addEventListener("submit", async (event) => {
+    const form = event.target;
+    if (!form.dataset.post) return;
+    event.preventDefault();
+    const url = new URL(form.dataset.post, location);
+    for (const [name, value] of new FormData(form)) url.searchParams.set(name, value);
+    const [submit, close] = [$(".primary", form), $("[data-close]", form)];
+    submit.disabled = true;
+    close.textContent = "Close";
+    const [isOk, ...nodes] = await fragment(url, { method: "POST" }, "The connection is lost. The change may have been made.");
+    $(".outcome", form).replaceChildren(...nodes);
+    submit.disabled = false;
+    if (isOk) submit.remove();
+    close.focus();
+    refresh();
+  });
+
+  const search = $("#search");
+  let searching;
+
+  async function find() {
+    searching?.abort();
+    const { signal } = (searching = new AbortController());
+    await new Promise((resume) => setTimeout(resume, 80));
+    if (signal.aborted) return;
+    const query = new URLSearchParams({ text: $("input", search).value });
+    const [, ...nodes] = await fragment(`/search?${query}`, { signal }, "The connection is lost.");
+    if (!signal.aborted) $(".results", search).replaceChildren(...nodes);
+  }
+
+  let found = Promise.resolve();
+
+  function openSearch() {
+    search.showModal();
+    $("input", search).select();
+    found = find();
+  }
+
+  search.addEventListener("input", () => (found = find()));
+  search.addEventListener("keydown", async (event) => {
+    const items = [...search.querySelectorAll("input, a")];
+    const position = items.indexOf(document.activeElement);
+    // While the field has the focus, the first result is marked.
+    const next = { ArrowDown: Math.max(position, 1) + 1, ArrowUp: position - 1 }[event.key];
+    if (next !== undefined) {
+      event.preventDefault();
+      items[next]?.focus();
+    } else if (event.key === "Escape") {
+      search.close();
+    } else if (event.key === "Enter" && position === 0) {
+      await found;
+      $("a", search)?.click();
+    }
+  });
+
+  document.addEventListener("keydown", (event) => {
+    const isTyping = event.target.closest("input, select, textarea");
+    const isShortcut = event.key === "k" && (event.ctrlKey || event.metaKey);
+    if (!$("dialog[open]") && (isShortcut || (event.key === "/" && !isTyping))) {
+      event.preventDefault();
+      openSearch();
+    }
+  });
+
+  document.addEventListener("click", (event) => {
+    const target = event.target.closest("button, a") ?? event.target;
+    if (target.id === "find") openSearch();
+    else if (target.dataset.action) ask(target.dataset.action);
+    else if (target.matches("[data-close], #search, #search a")) target.closest("dialog").close();
+    else if ("inPlace" in target.dataset) {
+      event.preventDefault();
+      history.replaceState(null, "", target.href);
+      refresh();
+    }
+  });
+
+  // Shows the value of a chart under the pointer.
+  const pointer = document.body.appendChild(Object.assign(document.createElement("div"), { id: "pointer", hidden: true }));
+  const reading = pointer.appendChild(document.createElement("span"));
+  document.addEventListener("scroll", () => (pointer.hidden = true));
+  document.addEventListener("pointermove", (event) => {
+    const plot = event.target.closest?.(".plot");
+    pointer.hidden = !plot;
+    if (!plot) return;
+    const [{ start, step, values }, box] = [plot.parentNode.dataset, plot.getBoundingClientRect()];
+    const all = values.split("|");
+    const index = Math.round(((event.clientX - box.left) / box.width) * (all.length - 1));
+    reading.textContent = `${clock(new Date((Number(start) + index * step) * 1000))} · ${all[index] || "no figure"}`;
+    Object.assign(pointer.style, { top: `${box.top}px`, left: `${event.clientX}px` });
+  });
+
+  return { clock, stream };
+})();

@@ -1,30 +1,29 @@
 //! The web page: a client of the API that renders on the server. It has no rights and decides nothing.
+//!
+//! A handler in `screens` reads the API and returns markup. The browser holds one stream for each tab (`live`), fetches its screen
+//! again after a change, and merges it into the document. `actions` has all that changes the swarm.
 #![forbid(unsafe_code)]
 
 mod actions;
-mod hosted;
+mod assets;
+mod error;
 mod live;
 mod login;
 mod logs;
 mod screens;
+mod terminal;
 mod view;
 
 use std::io;
 use std::sync::Arc;
 
-use axum::response::Response;
-use axum::routing::{get, post};
+use axum::routing::get;
 use axum::{Extension, Router, middleware};
-use http::{HeaderValue, header};
 use skep_client::Client;
 use tokio::net::TcpListener;
 
-const SCRIPT: &str = include_str!("../assets/page.js");
-const STYLE: &str = include_str!("../assets/page.css");
-const POLICY: &str = "default-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
-
 /// How a browser logs in.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// On loopback, with a one-time login and the rights of the client.
     Local,
@@ -33,42 +32,47 @@ pub enum Mode {
 }
 
 /// Serves the page. In local mode, `announce` gets the address with the one-time login.
+///
+/// # Errors
+/// In local mode, the listener is not on loopback.
 pub async fn serve(listener: TcpListener, client: Client, mode: Mode, announce: impl FnOnce(&str)) -> io::Result<()> {
-    let router = match mode {
-        Mode::Hosted => routes().layer(middleware::from_fn_with_state(client, hosted::guard)),
+    let guarded = match mode {
+        Mode::Hosted => routes(mode).layer(middleware::from_fn_with_state(client, login::hosted::guard)),
         Mode::Local => {
             let address = listener.local_addr()?;
             if !address.ip().is_loopback() {
                 return Err(io::Error::other(format!("the page listens on loopback only, not on {address}")));
             }
-            let (login, url) = login::Login::new(address);
+            let (login, url) = login::local::Login::new(address);
             announce(&url);
-            routes().layer(Extension(client)).layer(middleware::from_fn_with_state(Arc::new(login), login::guard))
+            let guard = middleware::from_fn_with_state(Arc::new(login), login::local::guard);
+            routes(mode).layer(Extension(client)).layer(guard)
         }
     };
-    axum::serve(listener, router.layer(middleware::map_response(async |response| with_policy(response)))).await
+    let router = guarded.route("/assets/{name}", get(assets::file)).layer(middleware::from_fn(assets::finish));
+    axum::serve(listener, router).await
 }
 
-fn routes() -> Router {
-    Router::new()
-        .route("/", get(screens::overview))
-        .route("/stacks/{name}", get(screens::stack))
-        .route("/services/{name}", get(screens::service))
-        .route("/nodes", get(screens::nodes))
-        .route("/traffic", get(screens::traffic))
-        .route("/data", get(screens::data))
-        .route("/activity", get(screens::activity))
-        .route("/logs/{name}", get(logs::service))
-        .route("/services/{name}/scale", post(actions::scale))
-        .route("/services/{name}/restart", post(actions::restart))
-        .route("/services/{name}/rollback", post(actions::roll_back))
+fn routes(mode: Mode) -> Router {
+    let screens = Router::new()
+        .route("/", get(screens::overview::show))
+        .route("/services", get(screens::services::show))
+        .route("/services/{name}", get(screens::service::show))
+        .route("/stacks/{name}", get(screens::stack::show))
+        .route("/nodes", get(screens::nodes::show))
+        .route("/nodes/{name}", get(screens::node::show))
+        .route("/traffic", get(screens::traffic::show))
+        .route("/data", get(screens::data::show))
+        .route("/logs", get(screens::logs::show))
+        .route("/activity", get(screens::activity::show))
+        .route("/shell/{task}", get(screens::shell::show))
+        .fallback(async || error::Error::NoScreen)
+        .layer(middleware::from_fn_with_state(mode, view::layout::frame));
+    screens
+        .route("/search", get(screens::search::results))
+        .route("/action", get(actions::ask).post(actions::perform))
         .route("/changes", get(live::changes))
-        .route("/page.js", get(async || ([("content-type", "text/javascript")], SCRIPT)))
-        .route("/page.css", get(async || ([("content-type", "text/css")], STYLE)))
-}
-
-fn with_policy(mut response: Response) -> Response {
-    response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
-    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
+        .route("/logs/lines", get(logs::follow))
+        .route("/logs/download", get(logs::download))
+        .route("/shell/{task}/socket", get(terminal::connect))
 }

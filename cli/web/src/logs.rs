@@ -1,46 +1,172 @@
-//! The last lines of all tasks of a service.
+//! The lines of all tasks of a service or a stack, as a live stream or as a file.
 
-use axum::extract::{Extension, Path, Query};
-use futures::TryStreamExt as _;
-use maud::html;
-use serde::Deserialize;
-use skep_client::{Client, LogOptions};
+use std::collections::{BTreeSet, HashMap};
+use std::convert::Infallible;
+use std::time::Duration;
 
-use crate::view::{Screen, screen};
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::Query;
+use axum::response::IntoResponse;
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::header;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_with::{NoneAsEmptyString, serde_as};
+use skep_client::lines::{LineDecoder, LogEntry};
+use skep_client::services::{ContainerSpecExt as _, ServiceSpecExt as _};
+use skep_client::{Client, LogOptions, Output};
+use skep_model::service::Service;
 
+use crate::error::{Error, Result, optional, required};
+use crate::live::{message, until_lost};
+use crate::screens::services::of_stack;
+use crate::view::health::is_away;
+use crate::view::link::task_name;
+use crate::view::range::Range;
+
+/// The earlier lines of each task, unless the user searches.
 const TAIL: u64 = 500;
-const MAX_BYTES: usize = 2 << 20;
+const MAX_BATCH: usize = 500;
+/// The names of tasks that a stream remembers.
+const MAX_NAMES: usize = 4096;
+/// A quiet log must not look like a lost connection.
+const ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-#[derive(Deserialize)]
-pub(crate) struct Search {
-    #[serde(default)]
-    text: String,
+/// Selects lines. `of` is `stack/NAME` or `service/NAME`.
+#[serde_as]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Selection {
+    pub(crate) of: String,
+    /// A part of the line, in any case.
+    pub(crate) text: String,
+    pub(crate) range: Range,
+    /// The end of the range in Unix seconds. Without it, new lines follow.
+    #[serde_as(as = "NoneAsEmptyString")]
+    pub(crate) until: Option<i64>,
 }
 
-pub(crate) async fn service(
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Item {
+    Line {
+        time: String,
+        task: String,
+        text: String,
+        stderr: bool,
+    },
+    /// Why lines are missing.
+    Gap {
+        gap: String,
+    },
+}
+
+pub(crate) async fn follow(
     Extension(client): Extension<Client>,
-    Path(name): Path<String>,
-    Query(search): Query<Search>,
-) -> Screen {
-    screen(&format!("Logs of {name}"), async {
-        let service = client.services().get(&name).await?;
-        let options = LogOptions { timestamps: true, tail: Some(TAIL), ..LogOptions::default() };
-        let mut frames = client.services().logs(&service, &options).await?;
-        let mut bytes = Vec::new();
-        while bytes.len() < MAX_BYTES
-            && let Some(frame) = frames.try_next().await?
-        {
-            bytes.extend_from_slice(&frame.bytes);
+    Query(selection): Query<Selection>,
+) -> Result<impl IntoResponse> {
+    let tail = (selection.text.is_empty() && selection.until.is_none()).then_some(TAIL);
+    let is_live = selection.until.is_none();
+    let items =
+        required(open(&client, &selection, LogOptions { follow: is_live, tail, ..LogOptions::default() })).await?;
+    let batches =
+        items.ready_chunks(MAX_BATCH).map(|batch| Some(message("lines", serde_json::to_string(&batch).ok()?)));
+    let end = stream::iter([(!is_live).then(|| message("end", "-")), None]);
+    let alive = stream::unfold((client, Duration::ZERO), async |(client, pause)| {
+        tokio::time::sleep(pause).await;
+        Some((absent_nodes(&client).await.map(|names| message("alive", names)), (client, ALIVE_INTERVAL)))
+    });
+    Ok(until_lost(stream::select(batches.chain(end), alive)))
+}
+
+/// A JSON list of names. The API waits silently for the lines of these nodes. `None`: the manager does not answer.
+async fn absent_nodes(client: &Client) -> Option<String> {
+    let conditions = required(client.swarm().health()).await.ok()?.conditions;
+    let names: BTreeSet<_> = conditions.iter().filter(|it| is_away(it)).map(|it| &it.object.name).collect();
+    serde_json::to_string(&names).ok()
+}
+
+pub(crate) async fn download(
+    Extension(client): Extension<Client>,
+    Query(selection): Query<Selection>,
+) -> Result<impl IntoResponse> {
+    let lines = required(open(&client, &selection, LogOptions::default())).await?.map(|item| match item {
+        Item::Line { time, task, text, .. } => format!("{time} {task} {text}\n"),
+        Item::Gap { gap } => format!("Lines are missing: {gap}\n"),
+    });
+    let name = selection.of.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let headers = [
+        (header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned()),
+        (header::CONTENT_DISPOSITION, format!("attachment; filename=\"{name}.log\"")),
+    ];
+    Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))))
+}
+
+/// The services that `of` names.
+pub(crate) async fn services(client: &Client, of: &str) -> Result<Vec<Service>> {
+    match of.split_once('/') {
+        Some(("service", name)) => Ok(vec![client.services().get(name).await?]),
+        Some(("stack", name)) => of_stack(client, &client.stacks().get(name).await?.name).await,
+        _ => Err(Error::Refused("choose a stack or a service".to_owned())),
+    }
+}
+
+async fn open(client: &Client, selection: &Selection, options: LogOptions) -> Result<BoxStream<'static, Item>> {
+    let end = selection.until.unwrap_or_else(|| Timestamp::now().as_second());
+    let since = Some(end.saturating_sub(selection.range.seconds().into()).to_string());
+    let until = selection.until.map(|until| until.to_string());
+    let options = LogOptions { timestamps: true, details: true, since, until, ..options };
+    let mut streams = Vec::new();
+    for service in services(client, &selection.of).await? {
+        streams.push(of_service(client, &service, &options, selection.text.to_lowercase()).await?);
+    }
+    Ok(stream::select_all(streams).boxed())
+}
+
+async fn of_service(
+    client: &Client,
+    service: &Service,
+    options: &LogOptions,
+    wanted: String,
+) -> Result<BoxStream<'static, Item>> {
+    let mut decoder = LineDecoder::new(true, service.spec.has_tty());
+    let entries = client.services().logs(service, options).await?.map_ok(move |frame| {
+        let mut entries = decoder.decode(&frame.bytes);
+        entries.retain(|entry| entry.text.to_lowercase().contains(&wanted));
+        stream::iter(entries.into_iter().map(move |entry| Ok((frame.output, entry))))
+    });
+    let names = TaskNames { client: client.clone(), service: service.spec.name().to_owned(), known: HashMap::new() };
+    let items = stream::unfold((entries.try_flatten().boxed(), names), async |(mut entries, mut names)| {
+        let item = match entries.next().await? {
+            Ok((output, LogEntry { time, task, text })) => {
+                Item::Line { time, task: names.of(task).await, text, stderr: output == Output::Stderr }
+            }
+            Err(error) => Item::Gap { gap: format!("{}: {}", names.service, Error::Api(error).text()) },
+        };
+        Some((item, (entries, names)))
+    });
+    Ok(items.boxed())
+}
+
+/// A line has only the id of its task.
+struct TaskNames {
+    client: Client,
+    service: String,
+    known: HashMap<String, String>,
+}
+
+impl TaskNames {
+    async fn of(&mut self, id: String) -> String {
+        if let Some(name) = self.known.get(&id) {
+            return name.clone();
         }
-        let text = String::from_utf8_lossy(&bytes);
-        let mut lines: Vec<_> = text.lines().filter(|line| line.contains(&search.text)).collect();
-        // Each line starts with its time.
-        lines.sort_by_key(|line| line.split(' ').next());
-        Ok(html! {
-            form { input type="search" name="text" value=(search.text) aria-label="Text"; button { "Search" } }
-            @if bytes.len() >= MAX_BYTES { p.bad { "The log is too long. Use `skep service logs` for all of it." } }
-            @if lines.is_empty() { p { "No recent lines match." } } @else { pre { (lines.join("\n")) } }
-        })
-    })
-    .await
+        if self.known.len() >= MAX_NAMES {
+            self.known.clear();
+        }
+        let task = optional(self.client.tasks().get(&id)).await;
+        let name = task.map_or_else(|_| self.service.clone(), |task| task_name(&task, &self.service));
+        self.known.entry(id).or_insert(name).clone()
+    }
 }

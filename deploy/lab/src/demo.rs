@@ -18,21 +18,11 @@ const STEP: Duration = Duration::from_secs(60);
 const REQUEST: Duration = Duration::from_secs(2);
 /// Requests per node: enough for every task to answer.
 const REQUESTS: usize = 12;
+const STACK: &str = include_str!("../demo.yaml");
 
 /// Runs the demonstration. `say` gets one line a step.
 pub fn run(exe: &Path, image: &Path, name: &str, nodes: usize, say: &mut dyn FnMut(&str)) -> Result<()> {
-    let left = leftovers(name);
-    if !left.is_empty() {
-        bail!("a lab named {name} is here already, and this would end it: skep lab down --name {name}");
-    }
-    let plan = Plan {
-        name: name.to_owned(),
-        nodes,
-        managers: nodes.min(3),
-        stage: Stage::Swarm,
-        disk: None,
-        virtual_machines: false,
-    };
+    let plan = plan(name, nodes)?;
     let begun = Instant::now();
     let shown = Lab::up(&plan, exe, say).and_then(|lab| {
         say(&line(begun, &format!("lab up: {nodes} nodes in namespaces, swarm initialised and joined")));
@@ -48,6 +38,32 @@ pub fn run(exe: &Path, image: &Path, name: &str, nodes: usize, say: &mut dyn FnM
     }
     say(&line(begun, "lab down: no process, namespace, mount, cgroup or file is left"));
     Ok(())
+}
+
+/// Creates a lab that stays, with the stack `shop` and visitors for it.
+pub fn start(exe: &Path, image: &Path, name: &str, nodes: usize, say: &mut dyn FnMut(&str)) -> Result<Lab> {
+    let lab = Lab::up(&plan(name, nodes)?, exe, say)?;
+    lab.skep_ok("n1", &["image", "load", "--input", &image.to_string_lossy()])?;
+    let file = lab.settings("n1").with_file_name("shop.yaml");
+    std::fs::write(&file, STACK).with_context(|| format!("cannot write {}", file.display()))?;
+    let begun = Instant::now();
+    lab.skep_ok("n1", &["stack", "deploy", "--compose-file", &file.to_string_lossy(), "shop"])?;
+    say(&line(begun, &format!("stack shop deployed from {}", file.display())));
+    Ok(lab)
+}
+
+fn plan(name: &str, nodes: usize) -> Result<Plan> {
+    if !leftovers(name).is_empty() {
+        bail!("a lab named {name} is here already, and this would end it: skep lab down --name {name}");
+    }
+    Ok(Plan {
+        name: name.to_owned(),
+        nodes,
+        managers: nodes.min(3),
+        stage: Stage::Swarm,
+        disk: None,
+        virtual_machines: false,
+    })
 }
 
 fn line(begun: Instant, what: &str) -> String {

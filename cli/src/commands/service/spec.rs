@@ -1,7 +1,7 @@
 //! Changes and reads parts of a service's spec, in which every member is optional.
 
 use anyhow::{Result, bail};
-use skep_common::labels::{REPLICAS, SCALE_ON};
+use skep_client::services::ServiceSpecExt as _;
 use skep_compose::NewPort;
 use skep_model::docker::{EndpointPortConfig, ServiceSpec, ServiceSpecMode, TaskSpecContainerSpec};
 
@@ -75,10 +75,7 @@ pub(super) fn set_replicas(spec: &mut ServiceSpec, replicas: u64) -> Result<()> 
         _ => bail!("replicas can only be used with replicated or replicated-job mode"),
     };
     *member = Some(signed(replicas));
-    if let Some(labels) = &mut spec.labels
-        && let Some(range) = labels.remove(REPLICAS.name)
-    {
-        labels.remove(SCALE_ON.name);
+    if let Some(range) = spec.end_autoscaling() {
         note(format!("A fixed number of replicas ends the autoscaling within {range}."));
     }
     Ok(())

@@ -8,9 +8,10 @@ use skep_client::nodes::NodeExt;
 use skep_client::services::ServiceSpecExt;
 
 use super::{foreign, marked, shortened};
-use crate::logs::{LogEntry, LogPane, LogStatus};
+use crate::logs::{LogPane, LogStatus};
 use crate::observed::Inventory;
 use crate::rows::{Mark, task_name};
+use skep_client::lines::LogEntry;
 
 pub(super) fn title(pane: &LogPane) -> Line<'static> {
     let status = match &pane.status {

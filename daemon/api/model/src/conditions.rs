@@ -29,6 +29,9 @@ pub struct HealthReport {
     pub omitted: u64,
     /// The numbers of objects in the whole swarm.
     pub totals: SwarmTotals,
+    /// How many more managers may fail while the others keep their quorum. Absent: it is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spare_managers: Option<u32>,
     /// The objects that the parameter `name` selects.
     pub selected: Vec<ObjectState>,
     /// The newest failure of the selected services; without a name, of all services within the last day. It has no `Output`.

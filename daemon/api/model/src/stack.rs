@@ -1,5 +1,6 @@
 //! Stacks: the document that a client sends, the plan of its deployment, and the revisions.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -252,6 +253,9 @@ pub struct StackDetails {
     /// The first ten addresses of each service. Not in a list.
     #[serde(rename = "URLs", skip_serializing_if = "Vec::is_empty")]
     pub urls: Vec<String>,
+    /// The services that each service depends on, in the newest revision. Not in a list.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub dependencies: BTreeMap<String, Vec<String>>,
 }
 
 /// A revision of a stack, and how its deployment has ended.

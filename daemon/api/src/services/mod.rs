@@ -31,14 +31,31 @@ const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<SortedJson<Vec<Service>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("mode", &["replicated", "global", "replicated-job", "global-job"])?;
-    let counts = params.flag("status");
+    let (counts, is_brief) = (params.flag("status"), params.flag("brief"));
     let views = swarm.list_services().await?;
     let networks = networks::by_id(&swarm).await?;
     let chosen = views.iter().filter_map(|view| {
         let service = view.service.as_ref().filter(|s| matches_filters(s, &filters))?;
-        Some(convert::service::service_out(service, &networks, false, counts.then_some(view)))
+        let brief = is_brief.then(|| brief(service));
+        Some(convert::service::service_out(brief.as_ref().unwrap_or(service), &networks, false, counts.then_some(view)))
     });
     Ok(SortedJson(chosen.collect()))
+}
+
+/// What a table shows of a service. Most of the time of a long list goes into the JSON of whole specs.
+fn brief(service: &v1::Service) -> v1::Service {
+    let whole = service.spec();
+    let container = v1::ContainerSpec { image: whole.task().container().image.clone(), ..Default::default() };
+    let task = v1::TaskSpec { container: Some(container), ..Default::default() };
+    let (annotations, mode) = (whole.annotations.clone(), whole.mode);
+    v1::Service {
+        id: service.id.clone(),
+        meta: service.meta,
+        spec: Some(v1::ServiceSpec { annotations, task: Some(task), mode, ..Default::default() }),
+        endpoint: service.endpoint.clone(),
+        update_status: service.update_status.clone(),
+        ..Default::default()
+    }
 }
 
 fn matches_filters(service: &v1::Service, filters: &Filters) -> bool {

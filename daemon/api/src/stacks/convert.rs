@@ -92,7 +92,7 @@ pub(super) fn change_out(change: v1::StackChange) -> StackChange {
 }
 
 pub(super) fn stack_out(view: v1::StackView) -> StackDetails {
-    let v1::StackView { name, services, removing, deployments, progress, mut logs, urls } = view;
+    let v1::StackView { name, services, removing, deployments, progress, mut logs, urls, dependencies } = view;
     let revision = |deployment: v1::StackDeployment| {
         let failed_task_log = logs.remove(&deployment.number).unwrap_or_default().lines;
         RevisionDetails { failed_task_log, ..revision_out(deployment) }
@@ -101,7 +101,8 @@ pub(super) fn stack_out(view: v1::StackView) -> StackDetails {
         StackProgress { service, waits_for, wanted, running, error }
     });
     let revisions = deployments.into_iter().map(revision).collect();
-    StackDetails { name, services, removing, revisions, progress: progress.collect(), urls }
+    let dependencies = dependencies.into_iter().map(|(service, all)| (service, all.services)).collect();
+    StackDetails { name, services, removing, revisions, progress: progress.collect(), urls, dependencies }
 }
 
 fn revision_out(deployment: v1::StackDeployment) -> RevisionDetails {

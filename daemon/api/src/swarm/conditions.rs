@@ -41,6 +41,7 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Json<HealthRepo
         conditions: report.conditions.into_iter().map(condition_out).collect(),
         omitted: report.omitted,
         totals: SwarmTotals { nodes, managers, services, running_tasks },
+        spare_managers: report.spare_managers,
         selected: selected.collect(),
         last_failure: report.last_failure.map(failure_out),
     }))

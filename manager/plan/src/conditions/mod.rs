@@ -147,6 +147,7 @@ fn report(state: &State, observed: &Observations, findings: Findings) -> HealthR
         conditions,
         omitted,
         totals: Some(totals),
+        spare_managers: swarm::spare_managers(state, observed),
         ..HealthReport::default()
     }
 }

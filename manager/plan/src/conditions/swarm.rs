@@ -92,13 +92,24 @@ fn stalled(is_disk_full: bool) -> Finding {
     finding(ConditionKind::NotStoring, message).critical().hint(hint)
 }
 
-/// Finds that the failure of one more manager would end the quorum. A single manager is the user's choice.
-fn fragile_quorum(state: &State, observed: &Observations, nodes: &NodeCauses) -> Option<Finding> {
+/// The voters that the leader does not reach.
+fn missing_voters<'a>(state: &'a State, observed: &Observations) -> Vec<&'a Arc<Node>> {
     let is_missing = |node: &&Arc<Node>| {
         let manager = observed.listed_nodes.get(node.id()).and_then(|listed| listed.manager.as_ref());
         manager.is_some_and(|manager| !manager.reachable && observed.voters.contains(&manager.raft_id))
     };
-    let missing: Vec<&Arc<Node>> = state.managers().filter(is_missing).collect();
+    state.managers().filter(is_missing).collect()
+}
+
+/// How many more managers may fail while the others keep their quorum.
+pub(super) fn spare_managers(state: &State, observed: &Observations) -> Option<u32> {
+    let spare = observed.voters.len().saturating_sub(missing_voters(state, observed).len() + quorum(observed));
+    u32::try_from(spare).ok().filter(|_| observed.consensus == Consensus::Working)
+}
+
+/// Finds that the failure of one more manager would end the quorum. A single manager is the user's choice.
+fn fragile_quorum(state: &State, observed: &Observations, nodes: &NodeCauses) -> Option<Finding> {
+    let missing = missing_voters(state, observed);
     let voters = observed.voters.len();
     let reachable = voters.saturating_sub(missing.len());
     if voters < 2 || reachable > quorum(observed) {

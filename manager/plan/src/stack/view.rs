@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_proto::id::{ServiceFailuresId, StackId};
 use skep_proto::v1::StackObjectKind as Kind;
-use skep_proto::v1::{Stack, StackDeployment, StackFailureLog, StackProgress, StackStep, StackView};
+use skep_proto::v1::{Stack, StackDependencies, StackDeployment, StackFailureLog, StackProgress, StackStep, StackView};
 use skep_state::State;
 
 use super::{Error, content, jobs};
@@ -40,10 +40,20 @@ pub fn view(state: &State, name: &str) -> Result<StackView, Error> {
             removing: stack.removing,
             deployments: stack.deployments.clone(),
             progress: progress_of(state, &stack),
+            dependencies: stack.newest().map(|newest| dependencies(state, newest)).unwrap_or_default(),
             logs: stack.deployments.iter().filter_map(|it| Some((it.number, log_of(state, it)?))).collect(),
             ..view
         }),
     }
+}
+
+fn dependencies(state: &State, deployment: &StackDeployment) -> BTreeMap<String, StackDependencies> {
+    let dependent = content::of(state, deployment).services.into_iter().filter(|it| !it.depends_on.is_empty());
+    let entries = dependent.map(|service| {
+        let services = service.depends_on.iter().map(|other| other.service.clone()).collect();
+        (service.name().to_owned(), StackDependencies { services })
+    });
+    entries.collect()
 }
 
 /// The end of the log of the task that has failed a deployment. The rollback may have removed the task with its service.

@@ -11,6 +11,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program that prints what it measures")]
 
 mod images;
+mod page;
 mod router;
 mod throughput;
 mod volumes;
@@ -91,15 +92,17 @@ fn main() -> Result<()> {
         None => compare()
             .and_then(|()| images::compare())
             .and_then(|()| volumes::measure())
+            .and_then(|()| page::measure())
             .and_then(|()| router::compare_speed())
             .and_then(|()| router::compare_memory()),
         Some("router") => router::compare_speed(),
         Some("router-memory") => router::compare_memory(),
+        Some("page") => page::measure(),
         Some("volumes") => volumes::measure(),
         Some("networks") => throughput::compare(),
         Some("images") => images::compare(),
         Some(other) => {
-            bail!("there is no part {other:?}; the parts are networks, images, volumes, router and router-memory")
+            bail!("there is no part {other:?}; the parts are networks, images, volumes, page, router and router-memory")
         }
     }
 }

@@ -1,4 +1,5 @@
 //! What a cluster measures, and what it does with the figures.
 
 mod metrics;
+mod page;
 mod reactions;

@@ -161,7 +161,7 @@ fn other_containers_cannot_bypass_the_router(cluster: &Cluster, visitor: &Visito
 fn the_page_has_a_name_and_tokens_as_logins(cluster: &Cluster, visitor: &Visitor<'_>) -> Result<()> {
     skep(cluster, "n1", "ui --publish first.test")?;
     skep(cluster, "n1", "ui --publish page.test")?;
-    visitor.expect("n2", "https://page.test", 401, "token")?;
+    visitor.expect("n2", "https://page.test", 303, "location: /login")?;
     let token = skep(cluster, "n1", "token create visitor --role view")?;
     let login = format!("-c {} -H Origin:https://page.test -d token={}", visitor.write("cookies", "")?, token.trim());
     visitor.expect("n2", &format!("{login} https://page.test/login"), 303, "set-cookie")?;

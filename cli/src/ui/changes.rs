@@ -1,14 +1,12 @@
 //! Shows texts and the differences between two specifications in lines that fit on a terminal.
 
-mod difference;
-
 use console::measure_text_width;
 
 use skep_image::reference::Parts;
 
 use crate::ui::output;
 use crate::ui::style::Tone;
-pub(crate) use difference::{Difference, differences};
+pub(crate) use skep_client::difference::{Difference, differences};
 
 /// The fewest columns that a text is wrapped to.
 const MIN_WIDTH: usize = 5;

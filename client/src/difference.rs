@@ -16,13 +16,13 @@ const MOUNTED: [&str; 3] = [".Mounts", ".Configs", ".Secrets"];
 
 /// A value that differs between two specifications.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Difference {
+pub struct Difference {
     /// Its path, such as `TaskTemplate.ContainerSpec.Image`.
-    pub(crate) path: String,
+    pub path: String,
     /// The value before; empty: there was none.
-    pub(crate) before: String,
+    pub before: String,
     /// The value afterwards; empty: there will be none.
-    pub(crate) after: String,
+    pub after: String,
 }
 
 impl std::fmt::Display for Difference {
@@ -36,7 +36,7 @@ impl std::fmt::Display for Difference {
 }
 
 /// The differences between two specifications. Null, false, zero and empty values are the same as no value.
-pub(crate) fn differences(before: &Value, after: &Value) -> Vec<Difference> {
+pub fn differences(before: &Value, after: &Value) -> Vec<Difference> {
     let mut found = Vec::new();
     compare("", before, after, &mut found);
     found

@@ -6,9 +6,14 @@ use std::time::{Duration, Instant};
 
 use axum::extract::{Request, State};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use http::{StatusCode, header};
+use maud::html;
 use parking_lot::Mutex;
+use subtle::ConstantTimeEq as _;
+
+use super::{cookies, refuse_other_origin, text};
+use crate::view::layout::entrance;
 
 const CODE_LIFETIME: Duration = Duration::from_mins(1);
 
@@ -36,23 +41,23 @@ impl Login {
 }
 
 pub(crate) async fn guard(State(login): State<Arc<Login>>, request: Request, next: Next) -> Response {
-    let headers = request.headers();
     // Another name for this address is DNS rebinding.
-    if headers.get(header::HOST).is_none_or(|host| host != login.host.as_str()) {
+    if text(request.headers(), header::HOST) != login.host {
         return (StatusCode::MISDIRECTED_REQUEST, "Use the address that `skep ui` printed.").into_response();
     }
-    // `SameSite` does not separate the ports of one address.
-    let own_origin = format!("http://{}", login.host);
-    if !request.method().is_safe() && headers.get(header::ORIGIN).is_none_or(|origin| origin != own_origin.as_str()) {
-        return (StatusCode::FORBIDDEN, "The request came from another site.").into_response();
+    if let Some(refusal) = refuse_other_origin(&request, "http://") {
+        return refusal;
     }
-    if request.uri().path() == "/login" && login.redeem(request.uri().query().unwrap_or_default()) {
+    let is_known = cookies(request.headers()).any(|cookie| is_equal(cookie, &login.cookie));
+    let is_login = request.uri().path() == "/login";
+    if is_login && (is_known || login.redeem(request.uri().query().unwrap_or_default())) {
         let cookie = format!("{}; Path=/; HttpOnly; SameSite=Strict", login.cookie);
-        return (StatusCode::SEE_OTHER, [("set-cookie", cookie.as_str()), ("location", "/")]).into_response();
+        return ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response();
     }
-    let cookies = headers.get(header::COOKIE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if !cookies.split(';').any(|cookie| is_equal(cookie.trim(), &login.cookie)) {
-        return (StatusCode::UNAUTHORIZED, "A login is valid once, for a minute. Run `skep ui` again.").into_response();
+    if !is_known {
+        let advice =
+            html! { p { "A login is valid once, for a minute. Run " code { "skep ui" } " again for a new one." } };
+        return (StatusCode::UNAUTHORIZED, entrance("Not logged in", &advice)).into_response();
     }
     next.run(request).await
 }
@@ -61,7 +66,6 @@ fn secret() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// Compares without stopping at the first difference.
 fn is_equal(left: &str, right: &str) -> bool {
-    left.len() == right.len() && left.bytes().zip(right.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b)) == 0
+    left.as_bytes().ct_eq(right.as_bytes()).into()
 }

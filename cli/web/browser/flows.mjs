@@ -1,0 +1,168 @@
+// Uses the page as a person does, on a lab of three managers that has the images whoami and busybox. The test `figures::page` runs it.
+import assert from "node:assert/strict";
+import { request } from "node:http";
+import axe from "axe-core";
+import { deploy, lab, launch, serve, skep, visit } from "./harness.mjs";
+
+const HOSTILE = `<img src=x onerror="window.hacked=1"><script>window.hacked=1</script>`;
+const errors = [];
+
+async function step(name, work) {
+  const start = Date.now();
+  await work();
+  assert.deepEqual(errors, [], `errors in the console during: ${name}`);
+  console.log(`${name}: ${Date.now() - start} ms`);
+}
+
+async function open(url, options) {
+  const page = await visit(browser, url, options);
+  page.on("pageerror", (error) => errors.push(String(error)));
+  page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
+  return page;
+}
+
+const see = (page, text, within = "body") => page.locator(within).getByText(text).first().waitFor();
+const press = (page, name, within = "main") => page.locator(within).getByRole("button", { name, exact: true }).first().click();
+
+/** The screen passes axe-core, fits its window, and has run no markup of a container or a label. */
+async function inspect(page) {
+  await page.evaluate(axe.source);
+  const { violations } = await page.evaluate(() => window.axe.run({ resultTypes: ["violations"] }));
+  assert.deepEqual(violations.map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`), [], page.url());
+  const state = () => ({ hacked: window.hacked, images: document.images.length, tooWide: document.documentElement.scrollWidth > innerWidth });
+  assert.deepEqual(await page.evaluate(state), { hacked: undefined, images: 0, tooWide: false }, page.url());
+}
+
+const status = (url, options) => new Promise((done, fail) => request(url, options, (answer) => done(answer.resume().statusCode)).on("error", fail).end());
+
+const browser = await launch();
+const { url, server } = await serve();
+const { origin } = new URL(url);
+const page = await open(url);
+
+await step("the login is valid once, and other sites are refused", async () => {
+  await see(page, "Nothing runs yet");
+  const [{ name, value, httpOnly, sameSite }] = await page.context().cookies();
+  assert.deepEqual([httpOnly, sameSite], [true, "Strict"]);
+  const cookie = `${name}=${value}`;
+  for (const [expected, address, options] of [
+    [401, url, {}],
+    [401, `${origin}/changes`, {}],
+    [421, origin, { headers: { cookie, host: "rebound.test" } }],
+    [403, `${origin}/action?action=restart&service=web`, { method: "POST", headers: { cookie, origin: "http://127.0.0.1:1" } }],
+    [403, `${origin}/shell/x/socket`, { headers: { cookie, origin: "http://other.test", connection: "upgrade", upgrade: "websocket" } }],
+  ]) {
+    assert.equal(await status(address, options), expected, address);
+  }
+});
+
+await step("a deployment is seen without reloading", async () => {
+  await Promise.all([deploy("2.4.0"), see(page, "revision 1", "#section-In-progress")]);
+  await see(page, "9/9", "#stack-shop");
+  await see(page, "Everything works");
+  await see(page, "1 of 3 managers may fail");
+});
+
+await step("a rollback shows its plan, and happens", async () => {
+  await page.keyboard.press("/");
+  await page.keyboard.type("shop");
+  await page.keyboard.press("Enter");
+  await page.waitForURL("/stacks/shop");
+  await deploy("2.5.0", "--note", HOSTILE);
+  await see(page, "RELEASE=2.5.0", "#revision-2");
+  await see(page, HOSTILE, "#revision-2");
+  assert.equal(await page.locator(".diagram .arrow").count(), 8);
+  await press(page, "Roll back");
+  await see(page, "RELEASE=2.4.0", "#action ins");
+  await see(page, "skep stack rollback shop", "#action");
+  await inspect(page);
+  await press(page, "Roll back", "#action");
+  await page.locator("#revision-3 .badge.good").waitFor();
+  assert.match(await skep("service inspect shop_web --format {{.Spec.TaskTemplate.ContainerSpec.Env}}"), /RELEASE=2\.4\.0/);
+});
+
+await step("logs are searched across a restart, and stay text", async () => {
+  const script = `echo '${HOSTILE}'; printf '\\033[2Jneedle %s\\n' "$HOSTNAME"; echo hay; exec sleep 9999`;
+  await skep("service create --name tools --stop-grace-period 0s --constraint node.hostname==n2 --detach busybox sh -c", script);
+  await page.goto("/logs?of=service/tools");
+  await see(page, HOSTILE, "#lines");
+  await page.getByRole("searchbox", { name: "Search the lines" }).fill("NEEDLE");
+  await see(page, /^1 line\./, "#count");
+  await skep("service update --force --detach tools");
+  await see(page, /^2 lines\./, "#count");
+  await see(page, "\ufffd[2Jneedle", "#lines");
+  await inspect(page);
+  const [download] = await Promise.all([page.waitForEvent("download"), page.locator("#download").click()]);
+  assert.match((await (await download.createReadStream()).toArray()).join(""), /^(\S+ tools\.1 \S+needle \w+\n){2}$/);
+});
+
+await step("a shell runs on another node", async () => {
+  await page.goto("/services/tools");
+  await page.getByRole("link", { name: "Shell" }).click();
+  await see(page, "#", ".xterm-rows");
+  await page.keyboard.type("echo $((6 * 7))x\n");
+  await see(page, "42x", ".xterm-rows");
+  await inspect(page);
+  await page.keyboard.type("exit 3\n");
+  await see(page, "exit code 3", "#connection");
+});
+
+await step("a label stays text, and a drain has a preview", async () => {
+  await page.goto("/nodes/n2");
+  await press(page, "Add a label");
+  await page.getByRole("textbox", { name: "Label" }).fill(`note=${HOSTILE}`);
+  await see(page, `skep node update --label-add 'note=${HOSTILE}' n2`, "#action");
+  await press(page, "Add", "#action");
+  await see(page, HOSTILE, "#section-Labels");
+  await press(page, "Close", "#action");
+  await press(page, "Drain");
+  await see(page, "tools.1 stays down", "#action");
+  await press(page, "Cancel", "#action");
+  await inspect(page);
+});
+
+await step("the role view is refused under a host name, and a revoked token is logged out", async () => {
+  const token = (await skep("token create reader --role view")).match(/\S{40,}/)[0];
+  await skep("ui --publish page.test");
+  const reader = await open("https://page.test/", { ignoreHTTPSErrors: true });
+  await inspect(reader);
+  await reader.getByLabel("Token").fill(token);
+  await press(reader, "Log in");
+  await see(reader, "token:reader");
+  await reader.goto("/services/shop_web");
+  assert.doesNotMatch(await reader.content(), /2\.4\.0/, "the values of variables are hidden");
+  await press(reader, "Scale");
+  await reader.getByLabel("Replicas").fill("0");
+  await press(reader, "Scale", "#action");
+  await see(reader, /deploy/, "#action [role=alert]");
+  assert.equal(await skep("service inspect shop_web --format {{.Spec.Mode.Replicated.Replicas}}"), "3");
+  await skep("token rm reader");
+  await reader.waitForURL("/login");
+  await reader.close();
+  // The browser reports each refused request.
+  errors.splice(0, Infinity, ...errors.filter((error) => !/40[13]|MIME type/.test(error)));
+});
+
+await step("a killed node is seen without reloading", async () => {
+  await page.goto("/");
+  await lab("kill", "n3");
+  await see(page, /n3 is (down|disconnected)/, "#conditions");
+  await see(page, "No manager may fail");
+  await page.goto("/logs?of=stack/shop");
+  await see(page, "away: n3", "#absent");
+});
+
+await step("each screen is accessible, on a desktop by day and on a telephone at night", async () => {
+  for (const path of ["/", "/services", "/stacks/shop", "/services/shop_web", "/nodes", "/traffic", "/data", "/activity?object=tools"]) {
+    await page.goto(path);
+    for (const [width, colorScheme] of [[1280, "light"], [390, "dark"]]) {
+      await page.setViewportSize({ width, height: 800 });
+      await page.emulateMedia({ colorScheme });
+      await inspect(page);
+    }
+  }
+});
+
+server.kill();
+await see(page, /The connection is lost\. What you see is from/, "#connection");
+await browser.close();

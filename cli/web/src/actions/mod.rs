@@ -1,0 +1,109 @@
+//! All changes of the swarm. `GET /action` asks the user, and `POST /action` sends the request. The API decides whether the caller
+//! may make a change.
+
+mod question;
+mod request;
+
+use axum::extract::{Extension, Query};
+use maud::{Markup, html};
+use serde::{Deserialize, Serialize};
+use serde_with::{DisplayFromStr, serde_as};
+use skep_client::Client;
+use skep_model::volume::SwarmVolume;
+
+use crate::error::{Result, required};
+
+/// The query of both requests. The dialog's fields add what a button leaves open.
+#[serde_as]
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "action", rename_all = "kebab-case")]
+pub(crate) enum Action {
+    Scale {
+        service: String,
+        #[serde_as(as = "Option<DisplayFromStr>")]
+        replicas: Option<u32>,
+    },
+    Restart {
+        service: String,
+    },
+    RollBackService {
+        service: String,
+        #[serde_as(as = "Option<DisplayFromStr>")]
+        to: Option<u64>,
+    },
+    RollBackStack {
+        stack: String,
+        #[serde_as(as = "Option<DisplayFromStr>")]
+        to: Option<u64>,
+        /// The newest revision when the user saw the plan.
+        #[serde_as(as = "Option<DisplayFromStr>")]
+        seen: Option<u64>,
+    },
+    Drain {
+        node: String,
+        /// Whether the preview has announced moves.
+        #[serde_as(as = "Option<DisplayFromStr>")]
+        move_volumes: Option<bool>,
+    },
+    Activate {
+        node: String,
+    },
+    AddLabel {
+        node: String,
+        label: String,
+    },
+    RemoveLabel {
+        node: String,
+        key: String,
+    },
+    BackUp {
+        volume: String,
+        node: String,
+        /// Absent: the volume's plan has the target.
+        target: Option<String>,
+        env_file: Option<String>,
+    },
+    Move {
+        volume: String,
+        node: String,
+    },
+}
+
+impl Action {
+    pub(crate) fn back_up(volume: &SwarmVolume) -> Self {
+        let target = (!volume.has_backup_plan).then(String::new);
+        Self::BackUp { volume: volume.name.clone(), node: volume.node_id.clone(), target, env_file: None }
+    }
+
+    pub(crate) fn button(&self, text: &str) -> Markup {
+        html! { button type="button" data-action=(self.url()) { (text) } }
+    }
+
+    pub(crate) fn small_button(&self, text: &str) -> Markup {
+        html! { button.small type="button" data-action=(self.url()) { (text) } }
+    }
+
+    fn url(&self) -> String {
+        format!("/action?{}", serde_urlencoded::to_string(self).unwrap_or_default())
+    }
+}
+
+pub(crate) async fn ask(Extension(client): Extension<Client>, Query(action): Query<Action>) -> Result<Markup> {
+    let question = required(question::of(&client, &action)).await?;
+    Ok(html! {
+        form data-post=(action.url()) {
+            h2 { (question.title) }
+            div.fields { (question.body) }
+            div.equivalent { span.faint { "The same in a terminal" } code.command { (question.command) } }
+            div.outcome aria-live="polite" {}
+            footer {
+                button type="button" data-close { "Cancel" }
+                button.primary { (question.verb) }
+            }
+        }
+    })
+}
+
+pub(crate) async fn perform(Extension(client): Extension<Client>, Query(action): Query<Action>) -> Result<Markup> {
+    Box::pin(request::send(&client, action)).await
+}

@@ -1,0 +1,166 @@
+//! The dialog of each action: what will happen, its fields, and the command that does the same.
+
+use maud::{Markup, html};
+use skep_client::Client;
+use skep_client::nodes::NodeExt as _;
+use skep_client::services::{Mode, ServiceSpecExt as _};
+use skep_model::docker::{NodeSpecAvailabilityEnum as Availability, NodeState};
+use skep_model::stack::{DeployOptions, RollbackRequest};
+use skep_model::volume::VolumeState;
+
+use super::Action;
+use crate::error::{Error, Result};
+use crate::screens::ALL;
+use crate::view::changes;
+use crate::view::link::node_name;
+use crate::view::parts::{Tone, note};
+
+const ENV_FILE: &str = "/etc/skep/backup.env";
+
+pub(super) struct Question {
+    pub(super) title: String,
+    pub(super) body: Markup,
+    /// A `var` element shows the value of the field that it names.
+    pub(super) command: Markup,
+    pub(super) verb: &'static str,
+}
+
+pub(super) async fn of(client: &Client, action: &Action) -> Result<Question> {
+    let host = async |node: &str| Ok::<_, Error>(node_name(&client.nodes().get(node).await?).to_owned());
+    Ok(match action {
+        Action::Scale { service, .. } => scale(client, service).await?,
+        Action::Restart { service } => Question {
+            title: format!("Restart {service}"),
+            body: html! { p { "A rolling update replaces all tasks, with the service's settings for updates." } },
+            command: html! { "skep service update --force " (word(service)) },
+            verb: "Restart",
+        },
+        Action::RollBackService { service, to } => roll_back_service(client, service, *to).await?,
+        Action::RollBackStack { stack, to, .. } => roll_back_stack(client, stack, *to).await?,
+        Action::Drain { node, .. } => drain(client, node).await?,
+        Action::Activate { node } => {
+            let node = host(node).await?;
+            let body = html! { p { "The node accepts tasks again. Tasks that run elsewhere stay there." } };
+            let command = html! { "skep node update --availability active " (word(&node)) };
+            Question { title: format!("Activate {node}"), body, command, verb: "Activate" }
+        }
+        Action::AddLabel { node, .. } => {
+            let node = host(node).await?;
+            let body = html! { label { "Label" input name="label" required placeholder="zone=east" autofocus; } };
+            let command = html! { "skep node update --label-add " var data-field="label" {} " " (word(&node)) };
+            Question { title: format!("Add a label to {node}"), body, command, verb: "Add" }
+        }
+        Action::RemoveLabel { node, key } => {
+            let node = host(node).await?;
+            let body = html! { p { "Tasks whose constraints need " code { (key) } " leave the node." } };
+            let command = html! { "skep node update --label-rm " (word(key)) " " (word(&node)) };
+            Question { title: format!("Remove a label from {node}"), body, command, verb: "Remove" }
+        }
+        Action::BackUp { volume, node, target, .. } => back_up(volume, &host(node).await?, target.is_none()),
+        Action::Move { volume, .. } => move_volume(client, volume).await?,
+    })
+}
+
+/// Quotes a text for a shell.
+fn word(text: &str) -> String {
+    shlex::try_quote(text).unwrap_or_default().into_owned()
+}
+
+async fn scale(client: &Client, service: &str) -> Result<Question> {
+    let mut spec = client.services().get(service).await?.spec;
+    let Mode::Replicated { replicas } = spec.mode() else {
+        return Err(Error::Refused(format!("service {service} has no number of replicas")));
+    };
+    Ok(Question {
+        title: format!("Scale {service}"),
+        body: html! {
+            label { "Replicas" input type="number" name="replicas" min="0" required value=(replicas) autofocus; }
+            @if let Some(range) = spec.end_autoscaling() { (note(Tone::Warning, &format!("a fixed number ends the autoscaling within {range}"))) }
+        },
+        command: html! { "skep service scale " (word(service)) "=" var data-field="replicas" {} },
+        verb: "Scale",
+    })
+}
+
+async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Result<Question> {
+    let (service, history) = tokio::try_join!(client.services().get(name), client.services().history(name))?;
+    let wanted = match to {
+        Some(to) => history.into_iter().find(|it| it.revision == to).and_then(|it| it.spec),
+        None => service.previous_spec,
+    };
+    let wanted =
+        wanted.ok_or_else(|| Error::Refused(format!("service {name} does not have this revision any more")))?;
+    Ok(Question {
+        title: format!("Roll back {name}"),
+        body: html! { p { "The service returns to an earlier specification." } (changes::between(&service.spec, &wanted)) },
+        command: html! { "skep service rollback " @if let Some(to) = to { "--to " (to) " " } (word(name)) },
+        verb: "Roll back",
+    })
+}
+
+async fn roll_back_stack(client: &Client, stack: &str, to: Option<u64>) -> Result<Question> {
+    let options = DeployOptions { dry_run: true, ..DeployOptions::default() };
+    let plan = client.stacks().rollback(stack, &RollbackRequest { to, confirmed: false, options }).await?;
+    let body = html! {
+        input type="hidden" name="seen" value=(plan.revision);
+        @if plan.changes.is_empty() { p { "The stack has this content already." } }
+        (changes::objects(&plan.changes, |change| change.before.as_ref().zip(change.after.as_ref())))
+        @for text in plan.notes.iter().chain(&plan.problems) { (note(Tone::Warning, text)) }
+    };
+    let command = html! { "skep stack rollback " @if let Some(to) = to { "--to " (to) " " } (word(stack)) };
+    Ok(Question { title: format!("Roll back {stack}"), body, command, verb: "Roll back" })
+}
+
+async fn drain(client: &Client, node: &str) -> Result<Question> {
+    let node = client.nodes().get(node).await?;
+    let outlook = client.nodes().forecast_drain(&node, &[]).await?;
+    let (has_moves, does_harm) =
+        (!outlook.moves.is_empty(), !outlook.stranded.is_empty() || !outlook.arriving.is_empty());
+    let body = html! {
+        input type="hidden" name="move_volumes" value=(has_moves);
+        p { @if outlook.services.is_empty() { "No task has to leave." } @else { "Tasks of these services leave: " (outlook.services.join(", ")) "." } }
+        @for needed in &outlook.moves {
+            (note(Tone::Busy, &format!("first, {} moves to {}; {} stops for the last changes", needed.volumes.join(" and "), needed.target, needed.tasks.join(" and "))))
+        }
+        @for it in &outlook.stranded { (note(Tone::Bad, &format!("{} stays down until the node is active again: {}", it.task, it.reason))) }
+        @for volume in &outlook.arriving { (note(Tone::Bad, &format!("the move of volume {volume} to this node fails"))) }
+    };
+    let command = html! {
+        "skep node drain " @if has_moves { "--move-volumes " } @if does_harm { "--force " } (word(node_name(&node)))
+    };
+    let verb = if does_harm { "Drain anyway" } else { "Drain" };
+    Ok(Question { title: format!("Drain {}", node_name(&node)), body, command, verb })
+}
+
+fn back_up(volume: &str, node: &str, has_plan: bool) -> Question {
+    let body = html! {
+        @if has_plan { p { "The backup goes to the repository of the volume's schedule." } } @else {
+            label { "Repository: a directory of " (node) ", or s3://BUCKET/PATH" input name="target" required autofocus; }
+            label { "File of " (node) " with RESTIC_PASSWORD" input name="env_file" required value=(ENV_FILE); }
+        }
+        p.faint { "Keep this tab open until the backup has ended." }
+    };
+    let command = html! {
+        "skep volume backup --node " (word(node)) " "
+        @if has_plan { (word(volume)) } @else { "--env-file " var data-field="env_file" {} " " (word(volume)) " " var data-field="target" {} }
+    };
+    Question { title: format!("Back up {volume}"), body, command, verb: "Back up" }
+}
+
+async fn move_volume(client: &Client, volume: &str) -> Result<Question> {
+    let (nodes, volumes) = tokio::try_join!(client.nodes().list(&ALL), client.volumes().of_swarm())?;
+    let source =
+        volumes.iter().find(|it| it.name == volume && it.state == VolumeState::Ready).map(|it| it.node_id.as_str());
+    let usable = nodes.iter().filter(|it| it.state() == NodeState::READY && it.availability() == Availability::ACTIVE);
+    let mut names: Vec<_> = usable.filter(|node| Some(node.id()) != source).map(node_name).collect();
+    names.sort_unstable();
+    if names.is_empty() {
+        return Err(Error::Refused(format!("no other active node can take volume {volume}")));
+    }
+    let body = html! {
+        p { "The files are copied while the services run. The services stop for the last changes." }
+        label { "To the node" select name="node" autofocus { @for name in names { option { (name) } } } }
+    };
+    let command = html! { "skep volume move " (word(volume)) " " var data-field="node" {} };
+    Ok(Question { title: format!("Move {volume}"), body, command, verb: "Move" })
+}

@@ -1,0 +1,85 @@
+//! What keeps a handler from answering, and the deadlines of calls.
+
+use std::time::Duration;
+
+use axum::response::{IntoResponse, Response};
+use futures::FutureExt as _;
+use http::StatusCode;
+use maud::{Markup, Render};
+
+use crate::view::layout::{Screen, Section};
+use crate::view::parts::failure;
+
+/// Longer than an election.
+pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(15);
+/// A screen is shown without a part that takes longer: what is wrong matters most while the managers are slow.
+const PART_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Api(#[from] skep_client::Error),
+    #[error("the managers have not answered in time")]
+    Timeout,
+    #[error("the managers have not answered in time; the change may have been made")]
+    Uncertain,
+    #[error("there is no screen at this address")]
+    NoScreen,
+    /// The request makes no sense, or its work has failed.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl Error {
+    fn status(&self) -> StatusCode {
+        match self {
+            Self::Api(error) => error.status().filter(|it| it.as_u16() >= 400).unwrap_or(StatusCode::BAD_GATEWAY),
+            Self::Timeout | Self::Uncertain => StatusCode::GATEWAY_TIMEOUT,
+            Self::NoScreen => StatusCode::NOT_FOUND,
+            Self::Refused(_) => StatusCode::BAD_REQUEST,
+        }
+    }
+
+    /// The message with its causes and hints.
+    pub(crate) fn text(&self) -> String {
+        skep_common::inline_hints(&skep_common::error_chain(self))
+    }
+}
+
+impl Render for Error {
+    fn render(&self) -> Markup {
+        failure(&self.text())
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        let title = match self.status() {
+            StatusCode::NOT_FOUND => "Not found",
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => "Not allowed",
+            StatusCode::BAD_REQUEST => "Not possible",
+            _ => "No answer",
+        };
+        (self.status(), Screen::new(Section::None, title, self.render())).into_response()
+    }
+}
+
+/// Waits for a call without which there is no answer.
+pub(crate) fn required<T, E: Into<Error>>(call: impl Future<Output = Result<T, E>>) -> impl Future<Output = Result<T>> {
+    within(API_TIMEOUT, call)
+}
+
+/// Waits for a call whose failure costs one part of a screen.
+pub(crate) fn optional<T, E: Into<Error>>(call: impl Future<Output = Result<T, E>>) -> impl Future<Output = Result<T>> {
+    within(PART_TIMEOUT, call)
+}
+
+/// The call moves to the heap, because a handler holds many of them.
+fn within<T, E: Into<Error>>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, E>>,
+) -> impl Future<Output = Result<T>> {
+    tokio::time::timeout(limit, Box::pin(call)).map(|result| result.map_err(|_| Error::Timeout)?.map_err(Into::into))
+}

@@ -1,0 +1,24 @@
+//! One module for each screen. A handler reads the API, and pure functions turn the answers into markup.
+
+pub(crate) mod activity;
+pub(crate) mod data;
+pub(crate) mod logs;
+pub(crate) mod node;
+pub(crate) mod nodes;
+pub(crate) mod overview;
+pub(crate) mod search;
+pub(crate) mod service;
+pub(crate) mod services;
+pub(crate) mod shell;
+pub(crate) mod stack;
+mod tasks;
+pub(crate) mod traffic;
+
+use std::sync::LazyLock;
+
+use skep_client::Filters;
+
+/// Selects all objects of a list.
+pub(crate) static ALL: LazyLock<Filters> = LazyLock::new(Filters::default);
+/// Selects the tasks that should run.
+static WANTED: LazyLock<Filters> = LazyLock::new(|| Filters::by("desired-state", "running"));

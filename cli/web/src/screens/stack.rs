@@ -1,0 +1,166 @@
+//! `/stacks/{name}`: the services of a stack with their dependencies, and its revisions.
+
+use std::collections::BTreeMap;
+
+use axum::extract::{Extension, Path};
+use futures::{StreamExt as _, stream};
+use jiff::Timestamp;
+use maud::{Markup, html};
+use skep_client::Client;
+use skep_client::services::ServiceSpecExt as _;
+use skep_model::docker::ServiceSpec;
+use skep_model::routes::HttpRoute;
+use skep_model::service::{Revision, Service};
+use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails};
+
+use super::services;
+use crate::actions::Action;
+use crate::error::{Result, optional};
+use crate::view::diagram::{self, Vertex};
+use crate::view::health::Health;
+use crate::view::layout::{Screen, Section};
+use crate::view::link::{self, Place};
+use crate::view::parts::{Badge, Tone, ago, bar, count, empty, output, section, sentence};
+use crate::view::{changes, range};
+
+/// A larger diagram can't be read, and each service's history is a request.
+const MAX_SERVICES: usize = 40;
+const PARALLEL_REQUESTS: usize = 8;
+
+/// The revisions of each service, by its name.
+type Histories = BTreeMap<String, Vec<Revision>>;
+
+pub(crate) async fn show(Extension(client): Extension<Client>, Path(name): Path<String>) -> Result<Screen> {
+    let recent = range::recent();
+    let (stack, report, services, routes, history) = tokio::join!(
+        client.stacks().get(&name),
+        client.swarm().health(),
+        services::of_stack(&client, &name),
+        optional(client.routes().list()),
+        optional(client.system().history(&recent)),
+    );
+    let (stack, report, services, routes) = (stack?, report?, services?, routes.unwrap_or_default());
+    let (health, histories) = (Health::new(&report), histories(&client, &services).await);
+    let content = html! {
+        (health.list(|condition| condition.object.stack == name))
+        @if stack.revisions.first().is_some_and(|newest| newest.result == DeploymentResult::Deploying) {
+            (section("In progress", progress(&stack)))
+        }
+        @if (1..=MAX_SERVICES).contains(&services.len()) { (section("Dependencies", dependencies(&stack, &services, &routes, &health))) }
+        (section("Services", services::table(services.iter().collect(), services::MAX_ROWS, &health, &routes, history.as_ref().ok())))
+        (section("Revisions", html! {
+            @if stack.revisions.is_empty() {
+                (empty("A stack of `docker stack deploy` has no revisions. It gets them from:", &format!("skep stack deploy -c compose.yaml {name}")))
+            } @else {
+                ol.panel.timeline { @for one in &stack.revisions { (revision(&stack, one, &histories)) } }
+            }
+        }))
+    };
+    let summary = html! {
+        span { (count(services.len(), "service")) }
+        @if let Some(newest) = stack.revisions.first() { span { "Revision " (newest.revision) ", " (ago(&newest.started_at)) } }
+        @for url in stack.urls.iter().take(3) { span { (link::site(url)) } }
+    };
+    let buttons = html! {
+        (link::logs_and_activity("stack", &name))
+        @if stack.revisions.len() > 1 { (Action::RollBackStack { stack: name.clone(), to: None, seen: None }.button("Roll back")) }
+    };
+    let screen = Screen::new(Section::Services, &name, content).above(html! { "Stack" });
+    Ok(screen.state(health.of_stack(&name)).summary(summary).buttons(buttons))
+}
+
+async fn histories(client: &Client, services: &[Service]) -> Histories {
+    let read = |service: &Service| {
+        let name = service.spec.name().to_owned();
+        async move { (name.clone(), optional(client.services().history(&name)).await.unwrap_or_default()) }
+    };
+    let requests: Vec<_> = services.iter().take(MAX_SERVICES).map(read).collect();
+    stream::iter(requests).buffer_unordered(PARALLEL_REQUESTS).collect().await
+}
+
+/// How far the deployment of a stack has come.
+pub(super) fn progress(stack: &StackDetails) -> Markup {
+    html! { div.panel.deployment {
+        @if let Some(newest) = stack.revisions.first() {
+            p { (Tone::Busy.mark()) strong { (link::stack(&stack.name)) } " revision " (newest.revision) (origin(newest)) }
+        }
+        @for one in &stack.progress {
+            @let waits = (!one.waits_for.is_empty()).then(|| format!("waits for {}", one.waits_for.join(", ")));
+            (step(&one.service, one.running, one.wanted, waits.as_ref().unwrap_or(&one.error)))
+        }
+    } }
+}
+
+pub(super) fn step(service: &str, running: u64, wanted: u64, remark: &str) -> Markup {
+    html! { div.step {
+        (link::service(service))
+        span.meter { (bar(running as f32, wanted as f32)) span { @if wanted > 0 { (running) "/" (wanted) } } }
+        span.faint { (remark) }
+    } }
+}
+
+fn dependencies(stack: &StackDetails, services: &[Service], routes: &[HttpRoute], health: &Health<'_>) -> Markup {
+    let position = |name: &str| services.iter().position(|service| service.spec.name() == name);
+    let vertex = |service: &Service| {
+        let name = service.spec.name();
+        let short = name.strip_prefix(&stack.name).and_then(|rest| rest.strip_prefix('_')).unwrap_or(name);
+        Vertex { name: short.to_owned(), url: Place::Service(name).url(), state: Some(health.of_service(service)) }
+    };
+    let mut vertices: Vec<_> = services.iter().map(vertex).collect();
+    let pairs = stack.dependencies.iter().flat_map(|(from, all)| all.iter().map(move |to| (from, to)));
+    let mut arrows: Vec<_> = pairs.filter_map(|(from, to)| position(from).zip(position(to))).collect();
+    for (index, service) in services.iter().enumerate() {
+        let own = routes.iter().filter(|route| route.service_id == service.id && route.redirects_to.is_none());
+        let names = own.map(|route| route.url.split_once("://").unwrap_or_default().1.to_owned());
+        for name in names.chain(service.endpoint.ports.iter().map(services::port)).take(3) {
+            arrows.push((vertices.len(), index));
+            vertices.push(Vertex { name, url: "/traffic".to_owned(), state: None });
+        }
+    }
+    diagram::draw(&vertices, &arrows)
+}
+
+fn revision(stack: &StackDetails, revision: &RevisionDetails, histories: &Histories) -> Markup {
+    let is_newest = stack.revisions.first().is_some_and(|newest| newest.revision == revision.revision);
+    html! { li id={ "revision-" (revision.revision) } {
+        div.line {
+            strong { "Revision " (revision.revision) }
+            (result(revision.result))
+            span.faint { (origin(revision)) }
+            @if !is_newest && revision.result == DeploymentResult::Deployed {
+                (Action::RollBackStack { stack: stack.name.clone(), to: Some(revision.revision), seen: None }.small_button("Roll back to this"))
+            }
+        }
+        @if !revision.note.is_empty() { p { (revision.note) } }
+        @if let Some(restored) = revision.restores { p.faint { "Has the content of revision " (restored) "." } }
+        @for text in [&revision.cause].into_iter().chain(&revision.problems).chain(&revision.notes).filter(|it| !it.is_empty()) {
+            p { (sentence(text)) }
+        }
+        (output(&revision.failed_task_log))
+        (changes::objects(&revision.changes, |change| specs(histories.get(&change.name)?, revision)))
+        @if revision.more_changes > 0 { p.faint { (count(revision.more_changes, "further change")) } }
+    } }
+}
+
+fn origin(revision: &RevisionDetails) -> Markup {
+    html! { " " (ago(&revision.started_at)) @if !revision.author.is_empty() { " by " (revision.author) } }
+}
+
+/// The specs of a service before and after its first change during a deployment.
+fn specs<'a>(history: &'a [Revision], deployment: &RevisionDetails) -> Option<(&'a ServiceSpec, &'a ServiceSpec)> {
+    let time = |text: &str| text.parse::<Timestamp>().ok();
+    let during =
+        time(&deployment.started_at)?..=deployment.ended_at.as_deref().and_then(time).unwrap_or(Timestamp::MAX);
+    let pair = history.windows(2).rfind(|pair| time(&pair[0].at).is_some_and(|at| during.contains(&at)))?;
+    pair[1].spec.as_ref().zip(pair[0].spec.as_ref())
+}
+
+fn result(result: DeploymentResult) -> Badge {
+    match result {
+        DeploymentResult::Deploying => Tone::Busy.badge("deploying"),
+        DeploymentResult::Deployed => Tone::Good.badge("deployed"),
+        DeploymentResult::Failed => Tone::Bad.badge("failed"),
+        DeploymentResult::RolledBack => Tone::Bad.badge("failed, and rolled back"),
+        DeploymentResult::Replaced => Tone::Idle.badge("replaced"),
+    }
+}

@@ -1,0 +1,179 @@
+//! The document around each screen: navigation, heading, and the dialogs for search and actions.
+
+use axum::Extension;
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use maud::{DOCTYPE, Markup, Render, html};
+use skep_client::Client;
+use skep_model::access::CallerIdentity;
+
+use crate::error::{Error, optional, required};
+use crate::{Mode, assets};
+
+/// An entry of the navigation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Section {
+    Overview,
+    Services,
+    Nodes,
+    Traffic,
+    Data,
+    Logs,
+    Activity,
+    None,
+}
+
+/// Each with its name, its address, and the path of its icon on a grid of 16.
+const NAVIGATION: [(Section, &str, &str, &str); 7] = [
+    (Section::Overview, "Overview", "/", "M1.5 8.5h3l2-5 3 9 2-4h3"),
+    (Section::Services, "Services", "/services", "M8 2l6 3-6 3-6-3zM2 8l6 3 6-3M2 11l6 3 6-3"),
+    (Section::Nodes, "Nodes", "/nodes", "M2.5 2.5h11v4.5h-11zM2.5 9h11v4.5h-11zM5 4.75h.1M5 11.25h.1"),
+    (Section::Traffic, "Traffic", "/traffic", "M2 5h11M10.5 2.5l2.5 2.5-2.5 2.5M14 11h-11M5.5 8.5l-2.5 2.5 2.5 2.5"),
+    (Section::Data, "Data", "/data", "M3 4a5 2 0 1 0 10 0a5 2 0 1 0-10 0v8a5 2 0 0 0 10 0v-8M3 8a5 2 0 0 0 10 0"),
+    (Section::Logs, "Logs", "/logs", "M2.5 3.5h11M2.5 6.5h7M2.5 9.5h10M2.5 12.5h5"),
+    (Section::Activity, "Activity", "/activity", "M8 2a6 6 0 1 0 0 12a6 6 0 1 0 0-12M8 5v3l2 1.5"),
+];
+
+/// What a handler shows. As a response, it is only its content; [`frame`] makes a document of it.
+#[derive(Clone, Debug)]
+pub(crate) struct Screen {
+    section: Section,
+    title: String,
+    /// The kind of the object, and what it belongs to.
+    above: Markup,
+    state: Markup,
+    summary: Markup,
+    buttons: Markup,
+    content: Markup,
+    /// Styles and scripts that only this screen needs. Such a screen has a stream of its own.
+    assets: &'static [&'static str],
+}
+
+impl Screen {
+    pub(crate) fn new(section: Section, title: impl Into<String>, content: Markup) -> Self {
+        let [above, state, summary, buttons] = Default::default();
+        Self { section, title: title.into(), above, state, summary, buttons, content, assets: &[] }
+    }
+
+    pub(crate) fn above(self, above: Markup) -> Self {
+        Self { above, ..self }
+    }
+
+    pub(crate) fn state(self, state: impl Render) -> Self {
+        Self { state: state.render(), ..self }
+    }
+
+    /// Short facts below the title, each in a `span`.
+    pub(crate) fn summary(self, summary: Markup) -> Self {
+        Self { summary, ..self }
+    }
+
+    pub(crate) fn buttons(self, buttons: Markup) -> Self {
+        Self { buttons, ..self }
+    }
+
+    pub(crate) fn assets(self, assets: &'static [&'static str]) -> Self {
+        Self { assets, ..self }
+    }
+
+    fn document(&self, caller: Option<&CallerIdentity>, mode: Mode) -> Markup {
+        let body = html! {
+            a.skip href="#screen" { "Skip to the content" }
+            (navigation(self.section, caller, mode))
+            main {
+                p #connection role="status" {}
+                div #screen data-live[self.assets.is_empty()] {
+                    header.heading {
+                        div {
+                            p.above { (self.above) }
+                            div.title { h1 { (self.title) } (self.state) }
+                            p.summary { (self.summary) }
+                        }
+                        div.buttons { (self.buttons) }
+                    }
+                    (self.content)
+                }
+            }
+            dialog #action aria-label="Action" {}
+            dialog #search aria-label="Search" {
+                input type="search" placeholder="Find a stack, service, task, node, name or volume" aria-label="Search" autocomplete="off";
+                div.results {}
+            }
+        };
+        document(&self.title, &[&["idiomorph.js", "page.js"], self.assets].concat(), &body)
+    }
+}
+
+impl IntoResponse for Screen {
+    fn into_response(self) -> Response {
+        let content = self.content.clone();
+        (Extension(self), content).into_response()
+    }
+}
+
+/// Puts the document around the screen of a handler, and limits the handler's time.
+pub(crate) async fn frame(
+    State(mode): State<Mode>,
+    Extension(client): Extension<Client>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let handler = required(async { Ok::<_, Error>(next.run(request).await) });
+    let (response, caller) = tokio::join!(handler, optional(client.access().whoami()));
+    let mut response = response.into_response();
+    match response.extensions_mut().remove::<Screen>() {
+        Some(screen) => (response.status(), screen.document(caller.as_ref().ok(), mode)).into_response(),
+        None => response,
+    }
+}
+
+/// A document for somebody who is not logged in.
+pub(crate) fn entrance(title: &str, content: &Markup) -> Markup {
+    document(title, &[], &html! { main.entrance { (logo()) h1 { (title) } (content) } })
+}
+
+fn document(title: &str, own_assets: &[&str], body: &Markup) -> Markup {
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                title { (title) " · Skep" }
+                link rel="icon" href=(assets::url("icon.svg"));
+                @for name in ["tokens.css", "page.css"].iter().chain(own_assets) {
+                    @if name.ends_with(".css") { link rel="stylesheet" href=(assets::url(name)); }
+                    @else { script defer src=(assets::url(name)) {} }
+                }
+            }
+            body { (body) }
+        }
+    }
+}
+
+fn navigation(current: Section, caller: Option<&CallerIdentity>, mode: Mode) -> Markup {
+    html! {
+        header.side {
+            a.brand href="/" { (logo()) "Skep" }
+            button #find type="button" { (icon("M7 2.5a4.5 4.5 0 1 0 0 9a4.5 4.5 0 1 0 0-9M10.5 10.5l3 3")) "Search" kbd { "/" } }
+            nav aria-label="Screens" {
+                @for (section, name, address, path) in NAVIGATION {
+                    a href=(address) aria-current=[(section == current).then_some("page")] { (icon(path)) span { (name) } }
+                }
+            }
+            div.caller {
+                @if let Some(caller) = caller { span.who { (caller.name) } span.tag { (caller.rights.role) } }
+                @if mode == Mode::Hosted { form method="post" action="/logout" { button.small { "Log out" } } }
+            }
+        }
+    }
+}
+
+fn logo() -> Markup {
+    html! { svg.logo viewBox="0 0 16 16" aria-hidden="true" { path d="M6.25 2.5h3.5M4 5.5h8M2.75 8.5h10.5M2 11.5h3.75M10.25 11.5h3.75M2 14.5h3.5M10.5 14.5h3.5" {} } }
+}
+
+fn icon(path: &str) -> Markup {
+    html! { svg.icon viewBox="0 0 16 16" aria-hidden="true" { path d=(path) {} } }
+}

@@ -1,0 +1,10 @@
+//! The elements of which screens are made: pure functions from values of the API to markup.
+
+pub(crate) mod changes;
+pub(crate) mod chart;
+pub(crate) mod diagram;
+pub(crate) mod health;
+pub(crate) mod layout;
+pub(crate) mod link;
+pub(crate) mod parts;
+pub(crate) mod range;

@@ -1,0 +1,12 @@
+#!/bin/sh
+# Photographs each screen of the web page in a lab: three widths, light and dark, healthy and broken. Copies those of the README.
+# shellcheck source=scripts/common.sh
+. "$(dirname "$0")/common.sh"
+
+lab=screenshots-$$
+trap 'target/skep lab down --name "$lab"' EXIT
+target/skep lab up --name "$lab" --nodes 3 --managers 3 >/dev/null
+target/skep -H "unix:///run/skep-lab/$lab/n1/skep.sock" image load --input target/whoami.tar
+unshare --net sh -c 'ip link set lo up && exec "$@"' - node cli/web/browser/screenshots.mjs target/skep "$lab" "$out/screenshots"
+cp "$out/screenshots/broken-overview-1024-dark.png" docs/images/page-overview.png
+cp "$out/screenshots/healthy-service-1024-light.png" docs/images/page-service.png
