@@ -42,7 +42,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Config {
     /// The first list. `None`: services on a manager, and containers on other nodes.
     pub tab: Option<Tab>,
-    /// The first order.
+    /// How the rows are sorted at the start.
     pub sort: SortKey,
     /// Whether the terminal gets colours.
     pub colors: bool,

@@ -37,7 +37,7 @@ pub enum SortKey {
     Memory,
     /// Received and sent bytes together.
     Network,
-    /// The name.
+    /// Sorts by name.
     Name,
 }
 

@@ -69,7 +69,7 @@ impl Field {
     fn cell(self, row: &ListRow, width: u16) -> Line<'static> {
         let figure = |value: Option<f64>, text: fn(f64) -> String| value.map_or("–".dim(), |it| text(it).into());
         let graph = |series, min_scale| sparkline(series, width.into(), min_scale).dim();
-        // Without room above it, constant memory would be a solid block.
+        // The top is above the highest value, or constant memory would fill the whole graph.
         let peak_memory = row.trends.memory.values().fold(0.0, f32::max);
         let (cpu_scale, memory_scale) = row.capacity.unwrap_or((MIN_CPU_SCALE, 1.5 * peak_memory));
         Line::from(match self {
