@@ -42,13 +42,27 @@ impl LineDecoder {
     }
 
     fn take_line(&mut self) -> LogEntry {
-        let line = skep_common::text::line(String::from_utf8_lossy(&self.partial).trim_end(), MAX_LINE);
+        let line =
+            skep_common::text::line(without_colours(&String::from_utf8_lossy(&self.partial)).trim_end(), MAX_LINE);
         self.partial.clear();
         let (time, rest) = line.split_once(' ').unwrap_or((&line, ""));
         let (details, text) = if self.has_details { rest.split_once(' ').unwrap_or((rest, "")) } else { ("", rest) };
         let task = details.split(',').find_map(|pair| pair.strip_prefix("com.docker.swarm.task.id="));
         LogEntry { time: time.to_owned(), task: task.unwrap_or_default().to_owned(), text: text.to_owned() }
     }
+}
+
+/// Many programs colour their logs. Other escape sequences stay visible, because they are unusual.
+fn without_colours(text: &str) -> String {
+    let mut pieces = text.split("\x1b[");
+    let mut plain = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        match piece.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';' || c == ':').strip_prefix('m') {
+            Some(rest) => plain.push_str(rest),
+            None => plain.extend(["\x1b[", piece]),
+        }
+    }
+    plain
 }
 
 #[cfg(test)]
@@ -60,6 +74,7 @@ mod tests {
         for (has_details, has_tty, frames, expected) in [
             (false, false, &["1 a b\n", "2 \n", "3 no end"][..], &["1||a b", "2||", "3||no end"][..]),
             (true, false, &["1 x=y,com.docker.swarm.task.id=t a\tb\n"], &["1|t|a b"]),
+            (false, false, &["1 \x1b[1;31mred\x1b[m\n"], &["1||red"]),
             (false, true, &["1 a", "b\r\n2 \x1b[2J\r\n3 "], &["1||ab", "2||\u{fffd}[2J"]),
         ] {
             let mut decoder = LineDecoder::new(has_details, has_tty);

@@ -6,7 +6,7 @@ use skep_model::docker::{
     TlsInfo,
 };
 use skep_model::moves::{DrainOutlook, ForecastQuery, NeededMove};
-use skep_model::swarm::DrainQuery;
+use skep_model::swarm::{DrainQuery, NodeCertificate};
 
 use crate::{Client, Filters, Result, escape};
 
@@ -23,6 +23,11 @@ impl Nodes<'_> {
     /// Reads a node.
     pub async fn get(self, node: &str) -> Result<Node> {
         self.0.get(path(node)).json().await
+    }
+
+    /// Asks a node about its certificate.
+    pub async fn certificate(self, node: &Node) -> Result<NodeCertificate> {
+        self.0.get("/certificate").filters(&Filters::by("node", node.id())).json().await
     }
 
     /// Replaces the spec of a node. Fails if the node has changed since `current` was read.

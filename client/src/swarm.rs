@@ -3,9 +3,9 @@
 use skep_model::conditions::{HealthQuery, HealthReport};
 use skep_model::docker::{self, LocalNodeState, NodeSpecRoleEnum as Role, SwarmInfo, SwarmSpec};
 use skep_model::import::{ImportRequest, Imported};
-use skep_model::swarm::{InitRequest, JoinRequest, RestoreQuery, Restored, SwarmSettings, UnlockKey};
+use skep_model::swarm::{InitRequest, JoinRequest, RestoreQuery, Restored, StateSignal, SwarmSettings, UnlockKey};
 
-use crate::{Client, Request, Response, Result};
+use crate::{Client, Messages, Request, Response, Result};
 
 /// The calls for the swarm.
 #[derive(Debug, Clone, Copy)]
@@ -46,6 +46,11 @@ impl<'a> Swarm<'a> {
     /// What is wrong with a node, service, stack or volume.
     pub async fn health_of(self, name: &str) -> Result<HealthReport> {
         self.0.get("/conditions").params(&HealthQuery { name: name.to_owned() }).json().await
+    }
+
+    /// Follows the changes of the swarm's objects. It does not say what has changed.
+    pub async fn changes(self) -> Result<Messages<StateSignal>> {
+        self.0.get("/swarm/changes").messages().await.map_err(|error| error.or_without_route("report changes"))
     }
 
     /// Creates a swarm. Returns the id of the node.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use prost::Message;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, Command, CommandReply, Refusal, RefusalReason};
+use skep_proto::v1::{Action, Command, CommandReply, ObjectKind, Refusal, RefusalReason};
 use skep_state::{Change, State};
 use tokio::sync::{broadcast, watch};
 
@@ -46,6 +46,7 @@ pub struct View {
 pub struct Store {
     current: RwLock<View>,
     applied: watch::Sender<u64>,
+    changed: watch::Sender<()>,
     events: RwLock<broadcast::Sender<Applied>>,
 }
 
@@ -54,6 +55,7 @@ impl Default for Store {
         Self {
             current: RwLock::new(View { index: 0, state: State::default() }),
             applied: watch::Sender::new(0),
+            changed: watch::Sender::new(()),
             events: RwLock::new(broadcast::Sender::new(EVENT_BACKLOG)),
         }
     }
@@ -68,6 +70,11 @@ impl Store {
     /// Wakes after each applied command, and has its index.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
+    }
+
+    /// Wakes after a change of an object. Entries of the audit log don't count, because a client that only reads can cause them.
+    pub fn changed(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
     }
 
     /// The changes from now on, in order. A reader that is too slow gets `Lagged`. The stream ends when this manager
@@ -101,6 +108,9 @@ impl raft::StateMachine for Store {
             outcome
         };
         self.applied.send_replace(index);
+        if changes.iter().any(|change| change.kind != ObjectKind::AuditEntry) {
+            self.changed.send_replace(());
+        }
         if !changes.is_empty() {
             let applied = Applied { index, at_ns: command.at_ns, changes: Arc::new(changes) };
             // Fails if there is no reader.
@@ -120,6 +130,7 @@ impl raft::StateMachine for Store {
         *self.current.write() = View { index, state };
         *self.events.write() = broadcast::Sender::new(EVENT_BACKLOG);
         self.applied.send_replace(index);
+        self.changed.send_replace(());
         Ok(())
     }
 }

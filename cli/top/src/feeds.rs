@@ -16,7 +16,7 @@ use skep_model::usage::{ContainerUsage, UsageQuery};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::logs::{LogEvent, LogOrigin};
-use crate::observed::{Fetched, GRAPH_SPAN, Inventory, LiveUsage, NodeRole, Trends, Update};
+use crate::observed::{FetchError, Fetched, GRAPH_SPAN, Inventory, LiveUsage, NodeRole, Trends, Update};
 use skep_client::lines::LineDecoder;
 
 /// The pause after a request for states and present figures.
@@ -103,14 +103,9 @@ fn repeat<T, F: Future<Output = Result<T>>>(
 
 async fn fetch<T>(deadline: Duration, request: impl Future<Output = Result<T>>) -> Fetched<T> {
     match timeout(deadline, request).await {
-        Ok(result) => result.map_err(|error| message(&error)),
-        Err(_) => Err(format!("no answer within {} seconds", deadline.as_secs())),
+        Ok(result) => result.map_err(FetchError::Client),
+        Err(_) => Err(FetchError::Timeout(deadline)),
     }
-}
-
-/// An error with its causes, and without hints: it has to fit on one line.
-fn message(error: &Error) -> String {
-    skep_common::error_chain(error).lines().next().unwrap_or_default().to_owned()
 }
 
 async fn inventory(client: &Client) -> Result<Inventory> {
@@ -140,7 +135,7 @@ pub(crate) fn log(client: &Client, origin: LogOrigin) -> LocalBoxStream<'_, LogE
             for frame in frames {
                 match frame {
                     Ok(frame) => lines.extend(decoder.decode(&frame.bytes)),
-                    Err(error) => failure = Some(LogEvent::Failed(message(&error))),
+                    Err(error) => failure = Some(LogEvent::Failed(FetchError::Client(error))),
                 }
             }
             stream::iter([LogEvent::Lines(lines)].into_iter().chain(failure))

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 
 use skep_client::lines::{LogEntry, MAX_LINE};
 
+use crate::observed::FetchError;
+
 /// With 2 kB for a line, a log needs at most 30 MB: a byte that is replaced becomes three.
 const MAX_LINES: usize = 5000;
 
@@ -19,18 +21,18 @@ pub(crate) enum LogOrigin {
 #[derive(Debug)]
 pub(crate) enum LogEvent {
     Lines(Vec<LogEntry>),
-    Failed(String),
+    Failed(FetchError),
     Ended,
 }
 
 /// The state of a log's stream.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(crate) enum LogStatus {
     #[default]
     Opening,
     Live,
     Ended,
-    Failed(String),
+    Failed(FetchError),
 }
 
 /// The newest lines of a log, sorted by time.
@@ -58,7 +60,7 @@ impl LogPane {
                 lines.into_iter().for_each(|line| self.insert(line));
             }
             LogEvent::Failed(failure) => self.status = LogStatus::Failed(failure),
-            LogEvent::Ended if self.status == LogStatus::Live => self.status = LogStatus::Ended,
+            LogEvent::Ended if matches!(self.status, LogStatus::Live) => self.status = LogStatus::Ended,
             LogEvent::Ended => {}
         }
     }

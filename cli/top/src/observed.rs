@@ -84,8 +84,16 @@ impl Trends {
     }
 }
 
-/// An answer, or the message of a failed request.
-pub(crate) type Fetched<T> = Result<T, String>;
+/// Why a request has no answer. The text has no hints, because it has to fit on one line.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error("{}", skep_common::error_chain(.0).lines().next().unwrap_or_default())]
+    Client(skep_client::Error),
+    #[error("no answer within {} seconds", .0.as_secs())]
+    Timeout(Duration),
+}
+
+pub(crate) type Fetched<T> = Result<T, FetchError>;
 
 /// The result of one request.
 #[derive(Debug)]
@@ -113,7 +121,7 @@ pub(crate) struct Latest<T> {
     /// When the value arrived. `None`: it is the default.
     pub(crate) at: Option<Instant>,
     /// Why the last attempt has failed. The value is old then.
-    pub(crate) failure: Option<String>,
+    pub(crate) failure: Option<FetchError>,
 }
 
 impl<T> Latest<T> {
@@ -166,8 +174,8 @@ impl Observed {
     }
 
     /// Why the lists are not up to date.
-    pub(crate) fn failure(&self) -> Option<&str> {
-        [&self.role.failure, &self.inventory.failure, &self.usage.failure].into_iter().find_map(Option::as_deref)
+    pub(crate) fn failure(&self) -> Option<&FetchError> {
+        [&self.role.failure, &self.inventory.failure, &self.usage.failure].into_iter().find_map(Option::as_ref)
     }
 
     /// When the oldest part of the lists arrived.

@@ -137,7 +137,9 @@ pub(crate) fn sort(rows: &mut [ListRow], key: SortKey) {
         let stem = row.name.trim_end_matches(|c: char| c.is_ascii_digit());
         (stem.to_owned(), row.name[stem.len()..].parse::<u64>().ok(), row.id.clone())
     });
-    rows.sort_by(|a, b| figure(b).total_cmp(&figure(a)));
+    // What has failed has no figures, and would be below the screen.
+    let is_first = |row: &ListRow| key != SortKey::Name && row.mark == Mark::Bad;
+    rows.sort_by(|a, b| is_first(b).cmp(&is_first(a)).then(figure(b).total_cmp(&figure(a))));
 }
 
 /// The first among the worst conditions of each object, by its id.

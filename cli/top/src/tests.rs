@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::app::{App, Effect};
 use crate::logs::{LogEvent, LogOrigin};
-use crate::observed::{LiveUsage, NodeRole, Trends, Update};
+use crate::observed::{FetchError, LiveUsage, NodeRole, Trends, Update};
 use crate::shell::ShellTarget;
 use crate::{SortKey, draw, keys, observed};
 use skep_client::lines::LineDecoder;
@@ -21,6 +21,10 @@ use skep_client::lines::LineDecoder;
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const HOSTILE: &str = "\x1b[2J\u{9b}\u{202e}日本";
+
+fn refusal(text: &str) -> FetchError {
+    FetchError::Client(skep_client::Error::Stream(text.to_owned()))
+}
 
 fn service(name: &str, running: u64, desired: u64) -> Value {
     let spec = json!({"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": format!("{name}:1@sha256:0")}}});
@@ -79,7 +83,7 @@ fn app(role: NodeRole, now: Instant) -> App {
     let containers = containers(role == NodeRole::Manager);
     app.update(Update::Usage(Ok(LiveUsage { containers, warning: None })), now);
     app.update(Update::Trends(Ok(HashMap::from([("c-t2".to_owned(), trends)]))), now);
-    app.update(Update::History(Err("the daemon is too old to keep a history".to_owned())), now);
+    app.update(Update::History(Err(refusal("the daemon is too old to keep a history"))), now);
     app
 }
 
@@ -146,23 +150,23 @@ fn add_log(app: &mut App) {
 #[test]
 fn keys_choose_the_rows() -> Result {
     for (input, expected) in [
-        ("", "[web] db mail"),
-        ("jjjk", "web [db] mail"),
-        ("Gg", "[web] db mail"),
-        ("o", "[db] web mail"),
-        ("jooo", "[db] mail web"),
-        ("\r", "[web.1] web.10"),
+        ("", "[mail] web db"),
+        ("jjjk", "mail [web] db"),
+        ("Gg", "[mail] web db"),
+        ("o", "[mail] db web"),
+        ("jooo", "db mail [web]"),
+        ("j\r", "[web.1] web.10"),
         ("/DB\r\r", "[db.1]"),
         ("/DB\r\r\x1b", "[db]"),
-        ("/DB\r\r\x1b\x1b", "web [db] mail"),
+        ("/DB\r\r\x1b\x1b", "mail web [db]"),
         ("/crash", "[mail]"),
         ("/qx\x7f\x7fw", "[web]"),
         ("/none\rj\rls", ""),
         ("\t/mail", "[mail.1]"),
-        ("3", "[n2] n1 n3"),
-        ("\x1b[Z\r", "[db.1] web.10"),
-        ("?j", "[web] db mail"),
-        ("lj2\x1b", "[web] db mail"),
+        ("3", "[n3] n2 n1"),
+        ("\x1b[Zj\r", "[db.1] web.10"),
+        ("?j", "[mail] web db"),
+        ("lj2\x1b", "[mail] web db"),
     ] {
         let mut app = manager(Instant::now())?;
         type_keys(&mut app, input);
@@ -182,16 +186,16 @@ fn keys_have_effects() -> Result {
         ("q", Some(Effect::Quit)),
         ("/q", None),
         ("/\x03", Some(Effect::Quit)),
-        ("l", log(LogOrigin::Service, "id-web")),
+        ("jl", log(LogOrigin::Service, "id-web")),
         ("l\x1b", Some(Effect::CloseLog)),
         ("l/x\r\x1b", None),
-        ("G\r\r", log(LogOrigin::Task, "t6")),
+        ("\r\r", log(LogOrigin::Task, "t6")),
         ("2/2J\rl", log(LogOrigin::Container, "n1/c-x")),
         ("3l", None),
-        ("s", shell("web.1", "c-t2")),
-        ("\rjs", shell("web.10", "c-t3")),
+        ("js", shell("web.1", "c-t2")),
+        ("j\rjs", shell("web.10", "c-t3")),
         ("2/2J\rs", shell("\u{fffd}[2J\u{fffd}\u{fffd}日本", "n1/c-x")),
-        ("Gs", None),
+        ("s", None),
     ] {
         assert_eq!(type_keys(&mut manager(Instant::now())?, input), expected, "{input:?}");
     }
@@ -241,9 +245,9 @@ fn only_a_current_report_is_called_healthy() -> Result {
     for (update, expected) in [
         (Update::Role(Ok(NodeRole::Manager)), "● healthy  3 nodes, 1 service, 2 tasks"),
         (report(false)?, "▲ health unknown  the managers have not confirmed the state"),
-        (Update::Health(Err("refused".to_owned())), "▲ health unknown  refused"),
-        (Update::Role(Err("closed".to_owned())), "✗ no connection  the list is 42 seconds old  trying again"),
-        (Update::Usage(Err("closed".to_owned())), "● healthy  the list is 42 seconds old  3 nodes, 1 service, 2 tasks"),
+        (Update::Health(Err(refusal("refused"))), "▲ health unknown  refused"),
+        (Update::Role(Err(refusal("closed"))), "✗ no connection  the list is 42 seconds old  trying again"),
+        (Update::Usage(Err(refusal("closed"))), "● healthy  the list is 42 seconds old  3 nodes, 1 service, 2 tasks"),
     ] {
         let mut app = manager(now)?;
         app.update(report(true)?, now);

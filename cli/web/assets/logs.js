@@ -77,7 +77,7 @@
     const date = new Date(until.dataset.seconds * 1000);
     until.value = new Date(date - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
   }
-  const reopen = skep.stream(url, { open: clear, lines: add, alive: showAbsent });
+  const reopen = skep.stream(url, { open: clear, lines: add, alive: showAbsent, lost: () => skep.load().catch(() => {}) });
   let typing;
   form.addEventListener("submit", (event) => event.preventDefault());
   form.addEventListener("input", () => {

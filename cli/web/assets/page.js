@@ -6,6 +6,8 @@ const $ = (selector, root = document) => root.querySelector(selector);
 const skep = (() => {
   // Figures and ages change without an event.
   const REFRESH_MS = 10_000;
+  // The nodes have not sent their figures yet.
+  const LOADING_MS = 500;
   const PAUSE_MS = 300;
   const RETRY_MS = 2000;
   // Each stream has a message at least every 5 s.
@@ -81,9 +83,16 @@ const skep = (() => {
 
   const parse = (html) => new DOMParser().parseFromString(html, "text/html");
 
-  async function fetchScreen() {
+  // A login that has ended leads to the login screen.
+  async function load() {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(REQUEST_MS) });
-    if (response.status === 401 || response.redirected) return location.reload();
+    if (response.status === 401 || response.redirected) location.reload();
+    else return response;
+  }
+
+  async function fetchScreen() {
+    const response = await load();
+    if (!response) return;
     const next = parse(await response.text());
     if (response.status >= 500) return report("screen", `${$("[role=alert]", next)?.textContent ?? "No answer"}.`);
     localiseTimes(next);
@@ -95,10 +104,10 @@ const skep = (() => {
     report("screen");
   }
 
-  let [isFetching, isDue, nextMs, refreshTimer] = [false, false, REFRESH_MS];
+  let [isFetching, isDue, refreshTimer] = [false, false];
 
-  async function refresh(next = REFRESH_MS) {
-    [isDue, nextMs] = [true, Math.min(nextMs, next)];
+  async function refresh() {
+    isDue = true;
     if (isFetching) return;
     isFetching = true;
     while (isDue && !document.hidden) {
@@ -110,14 +119,11 @@ const skep = (() => {
     }
     isFetching = false;
     clearTimeout(refreshTimer);
-    refreshTimer = setTimeout(refresh, nextMs);
-    nextMs = REFRESH_MS;
+    refreshTimer = setTimeout(refresh, $("[data-loading]") ? LOADING_MS : REFRESH_MS);
   }
 
   localiseTimes(document);
-  // The event of a container comes a moment before the managers know of it, so the screen is fetched twice.
-  const handlers = { open: () => refresh(), lost: () => refresh(), changed: () => refresh(PAUSE_MS) };
-  if ("live" in $("#screen").dataset) stream(() => "/changes", handlers);
+  if ("live" in $("#screen").dataset) stream(() => "/changes", { open: refresh, lost: refresh, changed: refresh });
 
   // The markup of an answer, or of the reason why there is none.
   async function fragment(url, options, otherwise) {
@@ -163,7 +169,7 @@ const skep = (() => {
     const [isOk, ...nodes] = await fragment(url, { method: "POST" }, "The connection is lost. The change may have been made.");
     $(".outcome", form).replaceChildren(...nodes);
     submit.disabled = false;
-    if (isOk) submit.remove();
+    if (isOk) for (const done of [submit, $(".fields", form)]) done.remove();
     close.focus();
     refresh();
   });
@@ -242,5 +248,5 @@ const skep = (() => {
     Object.assign(pointer.style, { top: `${box.top}px`, left: `${event.clientX}px` });
   });
 
-  return { clock, stream };
+  return { clock, load, stream };
 })();

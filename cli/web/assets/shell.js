@@ -21,13 +21,13 @@
     fit.fit();
     send(JSON.stringify([terminal.cols, terminal.rows]));
   };
-  let reason = "The connection is lost.";
+  let reason = "The connection is lost. Reload the page for a new shell.";
   socket.onopen = () => {
     resize();
     terminal.focus();
   };
   socket.onmessage = ({ data }) => (typeof data === "string" ? (reason = data) : terminal.write(new Uint8Array(data)));
-  socket.onclose = () => ($("#connection").textContent = `${reason.replace(/\.?$/, ".")} Reload the page for a new shell.`);
+  socket.onclose = () => ($("#connection").textContent = reason);
   terminal.onData((text) => {
     const bytes = new TextEncoder().encode(text);
     for (let at = 0; at < bytes.length; at += MAX_MESSAGE) send(bytes.subarray(at, at + MAX_MESSAGE));

@@ -46,6 +46,7 @@ await step("the login is valid once, and other sites are refused", async () => {
   assert.deepEqual([httpOnly, sameSite], [true, "Strict"]);
   const cookie = `${name}=${value}`;
   for (const [expected, address, options] of [
+    [400, `${origin}/logs?range=never`, { headers: { cookie } }],
     [401, url, {}],
     [401, `${origin}/changes`, {}],
     [421, origin, { headers: { cookie, host: "rebound.test" } }],
@@ -105,10 +106,18 @@ await step("a shell runs on another node", async () => {
   await inspect(page);
   await page.keyboard.type("exit 3\n");
   await see(page, "exit code 3", "#connection");
+  // A shell ends with its tab.
+  await page.reload();
+  await see(page, "#", ".xterm-rows");
+  await page.keyboard.type("echo $$ > /pid; echo $((2 * 4))y; cat\n");
+  await see(page, "8y", ".xterm-rows");
+  await page.goto("/");
+  await skep("exec tools sh -c", "while [ -e /proc/$(cat /pid) ]; do sleep 0.1; done");
 });
 
 await step("a label stays text, and a drain has a preview", async () => {
   await page.goto("/nodes/n2");
+  await see(page, /expires in \d+ days/, "#section-Machine");
   await press(page, "Add a label");
   await page.getByRole("textbox", { name: "Label" }).fill(`note=${HOSTILE}`);
   await see(page, `skep node update --label-add 'note=${HOSTILE}' n2`, "#action");
@@ -124,20 +133,26 @@ await step("a label stays text, and a drain has a preview", async () => {
 await step("the role view is refused under a host name, and a revoked token is logged out", async () => {
   const token = (await skep("token create reader --role view")).match(/\S{40,}/)[0];
   await skep("ui --publish page.test");
-  const reader = await open("https://page.test/", { ignoreHTTPSErrors: true });
+  const reader = await open("https://page.test/services/shop_web", { ignoreHTTPSErrors: true });
   await inspect(reader);
   await reader.getByLabel("Token").fill(token);
   await press(reader, "Log in");
   await see(reader, "token:reader");
-  await reader.goto("/services/shop_web");
+  await see(reader, "shop_web", "h1");
   assert.doesNotMatch(await reader.content(), /2\.4\.0/, "the values of variables are hidden");
+  await reader.goto("/activity");
+  await reader.goto("/nodes/n1");
+  assert.doesNotMatch(await skep("audit"), /token:reader/, "looking at screens causes no refusal");
+  await reader.goto("/logs?of=stack/shop");
+  await see(reader, /logs/, "#gaps");
+  await reader.goto("/services/shop_web");
   await press(reader, "Scale");
   await reader.getByLabel("Replicas").fill("0");
   await press(reader, "Scale", "#action");
   await see(reader, /deploy/, "#action [role=alert]");
   assert.equal(await skep("service inspect shop_web --format {{.Spec.Mode.Replicated.Replicas}}"), "3");
   await skep("token rm reader");
-  await reader.waitForURL("/login");
+  await reader.waitForURL(/login/);
   await reader.close();
   // The browser reports each refused request.
   errors.splice(0, Infinity, ...errors.filter((error) => !/40[13]|MIME type/.test(error)));
@@ -150,6 +165,8 @@ await step("a killed node is seen without reloading", async () => {
   await see(page, "No manager may fail");
   await page.goto("/logs?of=stack/shop");
   await see(page, "away: n3", "#absent");
+  await page.goto("/nodes");
+  await see(page, /figures are incomplete: .*n3/);
 });
 
 await step("each screen is accessible, on a desktop by day and on a telephone at night", async () => {

@@ -13,14 +13,24 @@ const SCREENS = {
   traffic: "/traffic",
   data: "/data",
   activity: "/activity",
+  shell: "/services/tools",
 };
 // Charts need figures.
 const TRAFFIC_MS = 5 * 60_000;
+
+async function useShell(page) {
+  await page.getByRole("link", { name: "Shell" }).click();
+  await page.locator(".xterm-rows").getByText("#").first().waitFor();
+  await page.keyboard.type("nslookup shop_web; uptime\n");
+  await page.locator(".xterm-rows").getByText("load average").waitFor();
+}
 
 async function photograph(page, state) {
   for (const [name, path] of Object.entries(SCREENS)) {
     await page.goto(path);
     if (name === "logs") await page.locator("#lines > div").first().waitFor();
+    if (name === "shell") await useShell(page);
+    await page.locator("[data-loading]").waitFor({ state: "detached" });
     for (const width of [390, 1024, 1600]) {
       for (const colorScheme of ["light", "dark"]) {
         await page.setViewportSize({ width, height: width < 500 ? 844 : 860 });
@@ -32,6 +42,7 @@ async function photograph(page, state) {
 }
 
 await deploy("2.4.0");
+await skep("service create --name tools --network shop_default --constraint node.hostname==n2 busybox sleep 1d");
 await sleep(TRAFFIC_MS);
 await deploy("2.5.0", "--note", "Faster checkout");
 await sleep(TRAFFIC_MS);

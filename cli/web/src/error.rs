@@ -7,6 +7,7 @@ use futures::FutureExt as _;
 use http::StatusCode;
 use maud::{Markup, Render};
 
+use crate::extract::Need;
 use crate::view::layout::{Screen, Section};
 use crate::view::parts::failure;
 
@@ -27,6 +28,10 @@ pub(crate) enum Error {
     Uncertain,
     #[error("there is no screen at this address")]
     NoScreen,
+    #[error("this address is not valid")]
+    Address(#[source] serde_urlencoded::de::Error),
+    #[error("this needs {0}")]
+    Lacks(Need),
     /// The request makes no sense, or its work has failed.
     #[error("{0}")]
     Refused(String),
@@ -38,8 +43,14 @@ impl Error {
             Self::Api(error) => error.status().filter(|it| it.as_u16() >= 400).unwrap_or(StatusCode::BAD_GATEWAY),
             Self::Timeout | Self::Uncertain => StatusCode::GATEWAY_TIMEOUT,
             Self::NoScreen => StatusCode::NOT_FOUND,
-            Self::Refused(_) => StatusCode::BAD_REQUEST,
+            Self::Lacks(_) => StatusCode::FORBIDDEN,
+            Self::Address(_) | Self::Refused(_) => StatusCode::BAD_REQUEST,
         }
+    }
+
+    /// Whether the same request would fail again.
+    pub(crate) fn is_final(&self) -> bool {
+        matches!(self.status(), StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND)
     }
 
     /// The message with its causes and hints.
@@ -77,7 +88,7 @@ pub(crate) fn optional<T, E: Into<Error>>(call: impl Future<Output = Result<T, E
 }
 
 /// The call moves to the heap, because a handler holds many of them.
-fn within<T, E: Into<Error>>(
+pub(crate) fn within<T, E: Into<Error>>(
     limit: Duration,
     call: impl Future<Output = Result<T, E>>,
 ) -> impl Future<Output = Result<T>> {

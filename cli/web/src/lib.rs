@@ -7,6 +7,8 @@
 mod actions;
 mod assets;
 mod error;
+mod extract;
+mod figures;
 mod live;
 mod login;
 mod logs;
@@ -22,6 +24,8 @@ use axum::{Extension, Router, middleware};
 use skep_client::Client;
 use tokio::net::TcpListener;
 
+use crate::figures::FigureSource;
+
 /// How a browser logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
@@ -36,8 +40,9 @@ pub enum Mode {
 /// # Errors
 /// In local mode, the listener is not on loopback.
 pub async fn serve(listener: TcpListener, client: Client, mode: Mode, announce: impl FnOnce(&str)) -> io::Result<()> {
+    let figures = FigureSource { client: client.clone(), caller: None, cache: Arc::default() };
     let guarded = match mode {
-        Mode::Hosted => routes(mode).layer(middleware::from_fn_with_state(client, login::hosted::guard)),
+        Mode::Hosted => routes(mode).layer(middleware::from_fn_with_state(figures, login::hosted::guard)),
         Mode::Local => {
             let address = listener.local_addr()?;
             if !address.ip().is_loopback() {
@@ -46,7 +51,7 @@ pub async fn serve(listener: TcpListener, client: Client, mode: Mode, announce: 
             let (login, url) = login::local::Login::new(address);
             announce(&url);
             let guard = middleware::from_fn_with_state(Arc::new(login), login::local::guard);
-            routes(mode).layer(Extension(client)).layer(guard)
+            routes(mode).layer(Extension(client)).layer(Extension(figures)).layer(guard)
         }
     };
     let router = guarded.route("/assets/{name}", get(assets::file)).layer(middleware::from_fn(assets::finish));

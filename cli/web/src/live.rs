@@ -7,47 +7,42 @@ use axum::Extension;
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, Sse};
 use futures::{Stream, StreamExt as _, stream};
-use skep_client::system::{EventOptions, ObjectEvent};
-use skep_client::{Client, Filters};
+use skep_client::{Client, Messages};
+use skep_model::swarm::StateSignal;
+use tokio::time::{sleep, timeout};
 
 use crate::error::{Result, required};
 
-/// Conditions have no events: the managers derive them when they are asked.
+/// Some conditions begin without a change of the state, such as the loss of the quorum.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
-/// Events that arrive together cause one message.
-const MAX_BATCH: usize = 1024;
-
-/// The events that change a screen. Tasks have none of their own, so those of containers stand for them.
-pub(crate) fn visible_events() -> EventOptions {
-    let kinds = ["node", "service", "network", "secret", "config", "container"].map(|kind| ("type", kind));
-    let actions = ["create", "update", "remove", "start", "die", "oom", "health_status"].map(|it| ("event", it));
-    let filters = kinds
-        .into_iter()
-        .chain(actions)
-        .fold(Filters::by("scope", "cluster"), |all, (name, value)| all.with(name, value));
-    EventOptions { filters, ..EventOptions::default() }
-}
+/// A manager that is silent for this long counts as lost.
+const MAX_SILENCE: Duration = StateSignal::INTERVAL.saturating_mul(4);
 
 pub(crate) async fn changes(Extension(client): Extension<Client>) -> Result<impl IntoResponse> {
-    let events = required(client.system().events(&visible_events())).await?;
-    let as_message =
-        |batch: Vec<skep_client::Result<ObjectEvent>>| batch.iter().all(Result::is_ok).then_some("changed");
-    let events = events.ready_chunks(MAX_BATCH).map(as_message).chain(stream::iter([None]));
-    Ok(until_lost(stream::select(events, health(client)).map(|name| Some(message(name?, "-")))))
+    let signals = required(client.swarm().changes()).await?;
+    let as_message = |has_changed: Option<bool>| Some(message(if has_changed? { "changed" } else { "alive" }, "-"));
+    Ok(until_lost(stream::select(state(signals), health(client)).map(as_message)))
 }
 
-/// A message for each check of the health, and `None` if the node does not answer.
-fn health(client: Client) -> impl Stream<Item = Option<&'static str>> {
+/// For each signal, whether the state has changed. `None`: the manager is silent, or has ended the stream.
+fn state(signals: Messages<StateSignal>) -> impl Stream<Item = Option<bool>> {
+    stream::unfold(signals, async |mut signals| {
+        let signal = timeout(MAX_SILENCE, signals.next()).await.ok().flatten().and_then(|signal| signal.ok());
+        Some((signal.map(|signal| signal.changed), signals))
+    })
+}
+
+/// For each check, whether the conditions have changed. `None`: the manager does not answer.
+fn health(client: Client) -> impl Stream<Item = Option<bool>> {
     stream::unfold((client, None), async |(client, before)| {
         if before.is_some() {
-            tokio::time::sleep(HEALTH_INTERVAL).await;
+            sleep(HEALTH_INTERVAL).await;
         }
         let now = required(client.swarm().health()).await.ok().map(|report| {
             let kinds = report.conditions.into_iter().map(|it| (it.object.id, it.kind, it.severity));
             (report.current, report.totals, kinds.collect::<Vec<_>>())
         });
-        let name = now.as_ref().map(|_| if before.is_none() || before == now { "alive" } else { "changed" });
-        Some((name, (client, now)))
+        Some((now.as_ref().map(|_| before.is_some() && before != now), (client, now)))
     })
 }
 

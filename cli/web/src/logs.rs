@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::body::Body;
-use axum::extract::Query;
 use axum::response::IntoResponse;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -20,10 +19,12 @@ use skep_client::{Client, LogOptions, Output};
 use skep_model::service::Service;
 
 use crate::error::{Error, Result, optional, required};
+use crate::extract::Query;
 use crate::live::{message, until_lost};
 use crate::screens::services::of_stack;
 use crate::view::health::is_away;
 use crate::view::link::task_name;
+use crate::view::parts::sentence;
 use crate::view::range::Range;
 
 /// The earlier lines of each task, unless the user searches.
@@ -69,8 +70,14 @@ pub(crate) async fn follow(
 ) -> Result<impl IntoResponse> {
     let tail = (selection.text.is_empty() && selection.until.is_none()).then_some(TAIL);
     let is_live = selection.until.is_none();
-    let items =
-        required(open(&client, &selection, LogOptions { follow: is_live, tail, ..LogOptions::default() })).await?;
+    let opened =
+        required(open(&client, &selection, LogOptions { follow: is_live, tail, ..LogOptions::default() })).await;
+    let (items, is_live) = match opened {
+        Ok(items) => (items, is_live),
+        // A browser does not read the answer of a stream that is refused. It would only connect again.
+        Err(error) if error.is_final() => (stream::iter([Item::Gap { gap: sentence(&error.text()) }]).boxed(), false),
+        Err(error) => return Err(error),
+    };
     let batches =
         items.ready_chunks(MAX_BATCH).map(|batch| Some(message("lines", serde_json::to_string(&batch).ok()?)));
     let end = stream::iter([(!is_live).then(|| message("end", "-")), None]);

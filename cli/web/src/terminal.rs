@@ -16,6 +16,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::error::{Error, Result, required};
 
 const SCRIPT: &str = "command -v bash >/dev/null && exec bash; exec sh";
+/// Ctrl-C and Ctrl-D, for a program, the shell around it, and one more level.
+const HANG_UP: [u8; 6] = [3, 4, 3, 4, 3, 4];
+/// Ctrl-C discards the input that is not read yet.
+const KEY_PAUSE: Duration = Duration::from_millis(200);
 /// The browser divides a longer paste.
 const MAX_MESSAGE: usize = 64 << 10;
 /// Keeps proxies from closing a quiet connection, and finds a browser that is gone.
@@ -39,6 +43,7 @@ async fn relay(client: &Client, task: &str, socket: &mut WebSocket) -> Result<St
     let process = required(create(client, task)).await?;
     let (mut output, mut input) = tokio::io::split(required(client.execs().start(&process, true)).await?);
     let (mut buffer, mut pings) = (BytesMut::new(), tokio::time::interval(PING_INTERVAL));
+    let mut has_input = false;
     loop {
         buffer.reserve(MAX_MESSAGE);
         let is_open = tokio::select! {
@@ -47,6 +52,7 @@ async fn relay(client: &Client, task: &str, socket: &mut WebSocket) -> Result<St
             }
             message = socket.recv() => match message {
                 Some(Ok(Message::Binary(bytes))) => {
+                    has_input = true;
                     required(async { Ok::<_, Error>(input.write_all(&bytes).await.is_ok()) }).await?
                 }
                 Some(Ok(Message::Text(size))) => {
@@ -65,10 +71,20 @@ async fn relay(client: &Client, task: &str, socket: &mut WebSocket) -> Result<St
             break;
         }
     }
-    let state = required(client.execs().get(&process)).await?;
+    let mut state = required(client.execs().get(&process)).await?;
+    // The API can't signal a process, and a terminal has no end of input. So a shell that has lost its browser gets these keys.
+    for key in HANG_UP {
+        if state.running != Some(true) {
+            break;
+        }
+        required(async { Ok::<_, Error>(input.write_all(&[key]).await.is_ok()) }).await?;
+        tokio::time::sleep(KEY_PAUSE).await;
+        state = required(client.execs().get(&process)).await?;
+    }
     Ok(match state.exit_code.filter(|_| state.running != Some(true)) {
-        Some(code) => format!("The shell has ended with exit code {code}."),
-        None => "The connection to the shell has ended.".to_owned(),
+        Some(126 | 127) if !has_input => "This task has no shell: its image lacks the program sh.".to_owned(),
+        Some(code) => format!("The shell has ended with exit code {code}. Reload the page for a new one."),
+        None => "The connection to the shell has ended. Reload the page for a new one.".to_owned(),
     })
 }
 

@@ -18,6 +18,7 @@ pub use skep_model::swarm::Restored;
 use skep_plan::access::Permit;
 use skep_plan::access::tokens::{Credential, Principal};
 use skep_proto::id::{NetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     self, Availability, ClusterEvent, ClusterSpec, LogBatch, LogOptions, NetworkAssignment, PortConfig, Resources,
     control_server,
@@ -151,6 +152,8 @@ pub struct SwarmFacts {
     pub error: String,
     /// Known managers: node id and `host:port`.
     pub managers: Vec<(OwnedNodeId, String)>,
+    /// When the certificate of a member expires.
+    pub certificate_expiry: Option<UnixTime>,
 }
 
 // ---- cluster ------------------------------------------------------------------------------------------------
@@ -162,6 +165,9 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Returns when [`Cluster::control`] has an API: at once on a manager.
     fn until_manager(&self) -> BoxFuture<'_, ()>;
+
+    /// Has an item when objects of the swarm have changed since the item before. Empty on workers.
+    fn changes(&self) -> BoxStream<()>;
 
     /// Marks a call of [`Cluster::control`] as local, for services that check who calls.
     fn mark(&self, extensions: &mut tonic::Extensions);

@@ -8,12 +8,13 @@ use skep_image::Digest;
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::{ImageNameChange, NamedImage, NetworkAssignment, PortConfig};
 use skep_registry::Distribution;
+use tokio_stream::wrappers::WatchStream;
 
 use crate::node::Node;
 use skep_api::ApiError;
 use skep_api::facilities::{
-    Cluster, Control, EngineNode, Import, Init, Join, NodeConnection, OtherNodes, Refused, Restore, Restored,
-    TaskContainer,
+    BoxStream, Cluster, Control, EngineNode, Import, Init, Join, NodeConnection, OtherNodes, Refused, Restore,
+    Restored, TaskContainer,
 };
 
 /// Provides the swarm membership to the API.
@@ -26,6 +27,13 @@ impl Cluster for ClusterFacility {
 
     fn until_manager(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.0.until_manager())
+    }
+
+    fn changes(&self) -> BoxStream<()> {
+        match self.0.manager() {
+            Some(manager) => Box::pin(WatchStream::from_changes(manager.store().changed())),
+            None => Box::pin(futures::stream::empty()),
+        }
     }
 
     fn mark(&self, extensions: &mut tonic::Extensions) {

@@ -520,6 +520,7 @@ impl Node {
             manager: manager.is_some(),
             error: refusal.or(group_error).or_else(|| member.clock_error()).unwrap_or_default(),
             managers,
+            certificate_expiry: Some(member.identity().current().not_after.into()),
         }
     }
 

@@ -19,7 +19,7 @@ pub(super) fn title(pane: &LogPane) -> Line<'static> {
         LogStatus::Live if pane.below > 0 => marked(Mark::Neutral, &format!("newer lines: {}", pane.below)),
         LogStatus::Live => marked(Mark::Good, "live"),
         LogStatus::Ended => marked(Mark::Neutral, "ended"),
-        LogStatus::Failed(failure) => marked(Mark::Bad, failure),
+        LogStatus::Failed(failure) => marked(Mark::Bad, &failure.to_string()),
     };
     let name = ["Log of ".bold(), foreign(&pane.title).bold(), " (UTC)   ".dim()];
     Line::from_iter(name.into_iter().chain(status).chain([Span::raw("   ")]))

@@ -27,7 +27,7 @@ pub(super) fn headline(observed: &Observed, now: Instant) -> Line<'static> {
         (NodeRole::Standalone, _) => own("not in a swarm"),
         (NodeRole::Manager, Some(report)) => verdict(report),
         (NodeRole::Manager, None) => match (&observed.health.failure, observed.health.at) {
-            (Some(failure), _) => (Mark::Warning, "health unknown", failure.clone()),
+            (Some(failure), _) => (Mark::Warning, "health unknown", failure.to_string()),
             (None, Some(_)) => (Mark::Neutral, "health unknown", "this manager does not report it".to_owned()),
             (None, None) => (Mark::Neutral, "reading", String::new()),
         },
@@ -70,7 +70,7 @@ pub(super) fn notes(app: &App, width: u16) -> Vec<Line<'static>> {
     };
     let without_history = observed.history.failure.as_ref().filter(|_| app.tab != Tab::Tasks);
     let figures = match (observed.failure(), missing, without_history) {
-        (Some(failure), ..) => wrapped(Mark::Bad, failure, width),
+        (Some(failure), ..) => wrapped(Mark::Bad, &failure.to_string(), width),
         _ if app.log.is_some() => Vec::new(),
         (None, Some(missing), _) => vec![marked(Mark::Warning, &missing)],
         (None, None, Some(failure)) => vec![marked(Mark::Neutral, &format!("sums of containers only: {failure}"))],

@@ -4,7 +4,7 @@
 mod question;
 mod request;
 
-use axum::extract::{Extension, Query};
+use axum::Extension;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 use serde_with::{DisplayFromStr, serde_as};
@@ -12,6 +12,7 @@ use skep_client::Client;
 use skep_model::volume::SwarmVolume;
 
 use crate::error::{Result, required};
+use crate::extract::Query;
 
 /// The query of both requests. The dialog's fields add what a button leaves open.
 #[serde_as]

@@ -4,7 +4,9 @@ use maud::{Markup, html};
 use skep_client::Client;
 use skep_client::nodes::NodeExt as _;
 use skep_client::services::{Mode, ServiceSpecExt as _};
-use skep_model::docker::{NodeSpecAvailabilityEnum as Availability, NodeState};
+use skep_model::docker::{
+    NodeSpecAvailabilityEnum as Availability, NodeState, ServiceUpdateStatusStateEnum as UpdateState,
+};
 use skep_model::stack::{DeployOptions, RollbackRequest};
 use skep_model::volume::VolumeState;
 
@@ -85,14 +87,24 @@ async fn scale(client: &Client, service: &str) -> Result<Question> {
 async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Result<Question> {
     let (service, history) = tokio::try_join!(client.services().get(name), client.services().history(name))?;
     let wanted = match to {
-        Some(to) => history.into_iter().find(|it| it.revision == to).and_then(|it| it.spec),
+        Some(to) => history.iter().find(|it| it.revision == to).and_then(|it| it.spec.clone()),
         None => service.previous_spec,
     };
     let wanted =
         wanted.ok_or_else(|| Error::Refused(format!("service {name} does not have this revision any more")))?;
+    let revision = history.iter().find(|it| to.map_or(it.spec.as_ref() == Some(&wanted), |to| it.revision == to));
+    let failure = revision.and_then(|it| it.result.as_ref()).filter(|result| {
+        !matches!(result.state, None | Some(UpdateState::EMPTY | UpdateState::UPDATING | UpdateState::COMPLETED))
+    });
     Ok(Question {
         title: format!("Roll back {name}"),
-        body: html! { p { "The service returns to an earlier specification." } (changes::between(&service.spec, &wanted)) },
+        body: html! {
+            p { "The service returns to " @match revision { Some(it) => { "revision " (it.revision) } None => "an earlier specification" } "." }
+            @if let Some(result) = failure {
+                (note(Tone::Bad, &format!("the update to this revision has failed: {}", result.message.as_deref().unwrap_or("no reason is known"))))
+            }
+            (changes::between(&service.spec, &wanted))
+        },
         command: html! { "skep service rollback " @if let Some(to) = to { "--to " (to) " " } (word(name)) },
         verb: "Roll back",
     })

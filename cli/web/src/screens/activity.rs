@@ -2,22 +2,23 @@
 
 use std::collections::VecDeque;
 
-use axum::extract::{Extension, Query};
+use axum::Extension;
 use futures::TryStreamExt as _;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use serde::Deserialize;
-use skep_client::Client;
 use skep_client::system::{EventOptions, ObjectEvent};
+use skep_client::{Client, Filters};
 use skep_model::access::{AuditQuery, AuditRecord};
 
 use crate::error::{Result, optional};
-use crate::live::visible_events;
+use crate::extract::{Need, Query, Viewer};
 use crate::view::layout::{Screen, Section};
 use crate::view::link::with_query;
 use crate::view::parts::{Tone, clock, empty, table};
 
 const MAX_ROWS: usize = 150;
+const SETUP_NS: i64 = 1_000_000_000;
 const AUDIT_RANGE: &str = "168h";
 
 #[derive(Debug, Default, Deserialize)]
@@ -41,13 +42,20 @@ struct ActivityRow {
     actor: String,
 }
 
-pub(crate) async fn show(Extension(client): Extension<Client>, Query(subject): Query<Subject>) -> Result<Screen> {
+pub(crate) async fn show(
+    Extension(client): Extension<Client>,
+    Extension(viewer): Extension<Viewer>,
+    Query(subject): Query<Subject>,
+) -> Result<Screen> {
     let query = AuditQuery { since: AUDIT_RANGE.to_owned(), ..AuditQuery::default() };
     let mut events = VecDeque::new();
-    let (read, audit) =
-        tokio::join!(optional(read_events(&client, &subject, &mut events)), optional(client.access().audit(&query)));
+    let (read, audit) = tokio::join!(
+        optional(read_events(&client, &subject, &mut events)),
+        viewer.ask(Need::Admin, optional(client.access().audit(&query)))
+    );
     let records = audit.iter().flatten().filter(|it| subject.includes(&it.object) || subject.includes(&it.stack));
-    let mut entries: Vec<_> = events.iter().map(of_event).chain(records.rev().take(MAX_ROWS).map(of_record)).collect();
+    let notable = events.iter().filter(|event| !is_bookkeeping(event, &events)).map(|event| of_event(event, &events));
+    let mut entries: Vec<_> = notable.chain(records.rev().take(MAX_ROWS).map(of_record)).collect();
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.at));
     let rows = html! { @for entry in entries.iter().take(MAX_ROWS) { tr {
         td.faint.when { (clock(entry.at)) }
@@ -70,7 +78,12 @@ pub(crate) async fn show(Extension(client): Extension<Client>, Query(subject): Q
 
 /// Collects the newest of the events that the nodes have kept. Those that have arrived stay if a node does not answer.
 async fn read_events(client: &Client, subject: &Subject, newest: &mut VecDeque<ObjectEvent>) -> Result<()> {
-    let options = EventOptions { since: "1".to_owned(), until: "0s".to_owned(), ..visible_events() };
+    // Tasks have no events of their own, so those of containers stand for them.
+    let kinds = ["node", "service", "network", "secret", "config", "container"].map(|kind| ("type", kind));
+    let actions = ["create", "update", "remove", "start", "die", "oom", "health_status"].map(|it| ("event", it));
+    let add = |all: Filters, (name, value)| all.with(name, value);
+    let filters = kinds.into_iter().chain(actions).fold(Filters::by("scope", "cluster"), add);
+    let options = EventOptions { filters, since: "1".to_owned(), until: "0s".to_owned() };
     let mut stream = client.system().events(&options).await?;
     while let Some(event) = stream.try_next().await? {
         // The start of a container says enough about its creation.
@@ -89,7 +102,17 @@ fn name(event: &ObjectEvent) -> &str {
     slot.map_or_else(|| attribute("name").unwrap_or(&event.actor.id).as_str(), |(slot, _)| slot)
 }
 
-fn of_event(event: &ObjectEvent) -> ActivityRow {
+/// The managers change an object right after its creation, and a node whenever it joins a network.
+fn is_bookkeeping(event: &ObjectEvent, all: &VecDeque<ObjectEvent>) -> bool {
+    let is_creation = |other: &ObjectEvent| {
+        other.action == "create" && other.actor.id == event.actor.id && event.time_ns - other.time_ns < SETUP_NS
+    };
+    event.action == "update"
+        && !event.actor.attributes.keys().any(|key| key.ends_with(".new"))
+        && (event.kind == "node" || all.iter().any(is_creation))
+}
+
+fn of_event(event: &ObjectEvent, all: &VecDeque<ObjectEvent>) -> ActivityRow {
     let attributes = &event.actor.attributes;
     let changes = attributes.iter().filter_map(|(key, new)| Some((key.strip_suffix(".new")?, new)));
     let verb = match event.action.as_str() {
@@ -109,7 +132,9 @@ fn of_event(event: &ObjectEvent) -> ActivityRow {
         }
     };
     let at = Timestamp::from_nanosecond(event.time_ns.into()).unwrap_or_default();
-    ActivityRow { at, object: name(event).to_owned(), what, actor: String::new() }
+    // A secret or config of a stack gets its name after its creation.
+    let named = all.iter().find(|other| other.actor.id == event.actor.id).filter(|_| name(event) == event.actor.id);
+    ActivityRow { at, object: name(named.unwrap_or(event)).to_owned(), what, actor: String::new() }
 }
 
 /// Leaves out the digest of an image.
@@ -117,9 +142,22 @@ fn short(value: &str) -> String {
     skep_common::text::line(value.split("@sha256:").next().unwrap_or_default(), 100)
 }
 
+/// `update service` for `POST /services/{id}/update`.
+fn in_words(request: &str) -> String {
+    let (method, path) = request.split_once(" /").unwrap_or_default();
+    let mut words = path.split(['/', '?']).filter(|word| !word.is_empty() && !word.starts_with('{'));
+    let Some(kind) = words.next().map(|kind| kind.trim_end_matches('s')) else { return request.to_owned() };
+    match (method, words.next_back()) {
+        ("POST", Some(verb)) => format!("{verb} {kind}"),
+        ("POST", None) if matches!(kind, "token" | "notification") => format!("create {kind}"),
+        ("DELETE", None) => format!("remove {kind}"),
+        _ => request.to_owned(),
+    }
+}
+
 fn of_record(record: &AuditRecord) -> ActivityRow {
     let what = html! {
-        code { (record.request) } " "
+        span title=(record.request) { span.faint { "request " } (in_words(&record.request)) } " "
         @match record.status {
             0 => (Tone::Warning.badge("no answer")),
             1..=399 => {}

@@ -58,7 +58,9 @@ fn volume_table(volumes: &[SwarmVolume], health: &Health<'_>) -> Markup {
             td.wide { (link::services(volume.services.iter().map(String::as_str))) }
             td.number.wide { (volume.size.map_or_else(nothing, |size| html! { (Unit::Disk.format(size as f32)) })) }
             td {
-                @if let Some(time) = &volume.last_backup { (ago(time)) " " } @else { span.faint { "none from this node " } }
+                @if let Some(time) = &volume.last_backup { (ago(time)) " " }
+                @else if volume.state == VolumeState::Kept { (nothing()) }
+                @else { span.faint { "none " } }
                 @if volume.last_backup_failed { (Tone::Bad.badge("failed")) }
             }
             td.number { div.buttons {

@@ -1,11 +1,12 @@
 //! `/logs`: the form that selects lines. `logs.js` fills the list from the stream of [`crate::logs`].
 
-use axum::extract::{Extension, Query};
+use axum::Extension;
 use maud::html;
 use skep_client::Client;
 use skep_client::services::ServiceSpecExt as _;
 
 use crate::error::Result;
+use crate::extract::Query;
 use crate::logs::Selection;
 use crate::view::layout::{Screen, Section};
 use crate::view::parts::empty;

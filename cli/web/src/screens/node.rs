@@ -1,17 +1,21 @@
 //! `/nodes/{name}`: what a node uses and runs, its version, certificate and labels.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use axum::extract::{Extension, Path, Query};
+use axum::extract::{Extension, Path};
 use maud::{Markup, html};
 use skep_client::nodes::NodeExt as _;
 use skep_client::{Client, Filters};
 use skep_model::docker::{Node, NodeSpecAvailabilityEnum as Availability, TlsInfo};
 use skep_model::history::{History, HistoryQuery, Series};
+use skep_model::swarm::NodeCertificate;
 
 use super::{nodes, tasks};
 use crate::actions::Action;
-use crate::error::{Result, optional};
+use crate::error::{Result, optional, within};
+use crate::extract::{Need, Query, Viewer};
+use crate::figures::FigureSource;
 use crate::view::chart::{Timeline, Unit};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
@@ -19,31 +23,37 @@ use crate::view::link::{self, node_name};
 use crate::view::parts::{ago, count, empty, nothing, part, section, section_with};
 use crate::view::range::Window;
 
+/// The screen of a node that hangs must not wait for it.
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_millis(400);
+
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
+    Extension(source): Extension<FigureSource>,
+    Extension(viewer): Extension<Viewer>,
     Path(reference): Path<String>,
     Query(Window { range }): Query<Window>,
 ) -> Result<Screen> {
     let node = client.nodes().get(&reference).await?;
     let (id, name) = (node.id(), node_name(&node));
     let (query, on_node) = (HistoryQuery { node: id.to_owned(), ..range.query() }, Filters::by("node", id));
-    let (report, swarm, placed, history) = tokio::join!(
+    let (report, swarm, certificate, placed, figures) = tokio::join!(
         client.swarm().health_of(id),
-        optional(client.swarm().get()),
+        viewer.ask(Need::SwarmAdmin, optional(client.swarm().get())),
+        viewer.ask(Need::AllStacks, within(CERTIFICATE_TIMEOUT, client.nodes().certificate(&node))),
         optional(async { tokio::try_join!(client.services().list_briefly(), client.tasks().list(&on_node)) }),
-        optional(client.system().history(&query)),
+        source.get(query),
     );
     let report = report?;
     let health = Health::new(&report);
     let content = html! {
         (health.list(|_| true))
-        (section_with("Usage", range.chooser(), part(&history, charts)))
+        (section_with("Usage", range.chooser(), figures.charts(charts)))
         (section("Tasks", part(&placed, |(services, tasks)| {
             let current: Vec<_> = tasks.iter().filter(|task| tasks::is_current(task)).collect();
             if current.is_empty() { empty("No task runs on this node.", "") } else { tasks::table(&current, services, std::slice::from_ref(&node), &health) }
         })))
         div.columns {
-            (section("Machine", facts(&node, swarm.ok().and_then(|swarm| swarm.tls_info).as_ref())))
+            (section("Machine", facts(&node, swarm.ok().and_then(|swarm| swarm.tls_info).as_ref(), certificate.ok())))
             (section_with("Labels", Action::AddLabel { node: id.to_owned(), label: String::new() }.small_button("Add a label"), labels(&node)))
         }
     };
@@ -59,7 +69,7 @@ pub(crate) async fn show(
 
 fn charts(history: &History) -> Markup {
     let timeline = Timeline { history, marks: Vec::new() };
-    timeline.grid(html! { @if let Some(used) = history.nodes.first() {
+    html! { div.charts { @if let Some(used) = history.nodes.first() {
         @let all = |total: f32| Series(vec![Some(total); used.cpu.0.len()]);
         @let share = Series(used.cpu.0.iter().map(|percent| Some((*percent)? / used.cpus.max(1.0))).collect());
         (timeline.chart("CPU", Unit::Percent, &share, Some(&all(100.0))))
@@ -67,11 +77,11 @@ fn charts(history: &History) -> Markup {
         (timeline.chart("Disk", Unit::Disk, &used.disk, Some(&all(used.disk_total))))
         (timeline.chart("Containers receive", Unit::BytesPerSecond, &used.received, None))
         (timeline.chart("Containers send", Unit::BytesPerSecond, &used.sent, None))
-    } })
+    } } }
 }
 
 /// `ca`: that of the swarm. A certificate that is not renewed in time is a condition.
-fn facts(node: &Node, ca: Option<&TlsInfo>) -> Markup {
+fn facts(node: &Node, ca: Option<&TlsInfo>, certificate: Option<NodeCertificate>) -> Markup {
     let description = node.description.clone().unwrap_or_default();
     let (platform, resources) = (description.platform.unwrap_or_default(), description.resources.unwrap_or_default());
     html! { dl.panel.facts {
@@ -81,11 +91,12 @@ fn facts(node: &Node, ca: Option<&TlsInfo>) -> Markup {
             (count(resources.nano_cpus.unwrap_or_default() / 1_000_000_000, "CPU")) ", "
             (Unit::Memory.format(resources.memory_bytes.unwrap_or_default() as f32))
         }
-        dt { "Certificate" } dd { @match node.tls().zip(ca) {
-            Some((own, ca)) if own.cert_issuer_public_key == ca.cert_issuer_public_key => "signed by the swarm's current CA",
-            Some(_) => "signed by another CA of a rotation",
-            None => (nothing()),
-        } }
+        dt { "Certificate" } dd {
+            @if let Some(certificate) = certificate { "expires " (ago(&certificate.expires_at)) } @else { (nothing()) }
+            @if node.tls().zip(ca).is_some_and(|(own, ca)| own.cert_issuer_public_key != ca.cert_issuer_public_key) {
+                " " span.tag { "signed by another CA of a rotation" }
+            }
+        }
         dt { "Joined" } dd { (ago(&node.created_at.clone().unwrap_or_default())) }
         dt { "Id" } dd { code { (node.id()) } }
     } }

@@ -15,11 +15,12 @@ use skep_model::task::Task;
 
 use super::{ALL, WANTED};
 use crate::error::{Result, optional};
+use crate::figures::FigureSource;
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place, node_name, task_name};
 use crate::view::parts::{self, Tone, count, empty, meter, more, part, section};
-use crate::view::{chart, range};
+use crate::view::range;
 
 const MAX_ROWS: usize = 200;
 const MAX_GRID_NODES: usize = 30;
@@ -27,21 +28,23 @@ const MAX_GRID_SERVICES: usize = 100;
 /// A cell with more tasks shows their number.
 const MAX_MARKS: usize = 6;
 
-pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen> {
-    let recent = range::recent();
-    let (report, nodes, placed, history) = tokio::join!(
+pub(crate) async fn show(
+    Extension(client): Extension<Client>,
+    Extension(source): Extension<FigureSource>,
+) -> Result<Screen> {
+    let (report, nodes, placed, figures) = tokio::join!(
         client.swarm().health(),
         client.nodes().list(&ALL),
         optional(async { tokio::try_join!(client.services().list_briefly(), client.tasks().list(&WANTED)) }),
-        optional(client.system().history(&recent)),
+        source.get(range::recent()),
     );
     let (report, mut nodes) = (report?, nodes?);
     nodes.sort_by(|a, b| node_name(a).cmp(node_name(b)));
     let health = Health::new(&report);
     let content = html! {
         (health.list(|condition| matches!(condition.object.kind, SubjectKind::Node | SubjectKind::Swarm)))
-        (table(&nodes, MAX_ROWS, &health, history.as_ref().ok()))
-        (part(&history, chart::missing))
+        (table(&nodes, MAX_ROWS, &health, figures.history()))
+        (figures.remarks())
         @if nodes.len() == 1 { (empty("This node is alone. Add another one:", "skep node add user@host")) }
         (section("Tasks by node", part(&placed, |(services, tasks)| grid(&nodes, services, tasks, &health))))
     };

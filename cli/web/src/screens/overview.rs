@@ -17,6 +17,7 @@ use skep_model::stack::{DeploymentResult, StackDetails};
 use super::services::{addresses, stack_of, task_count};
 use super::{ALL, nodes, services, stack};
 use crate::error::{Result, optional};
+use crate::figures::FigureSource;
 use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::{self, Health};
 use crate::view::layout::{Screen, Section};
@@ -28,18 +29,20 @@ use crate::view::range;
 const MAX_ROWS: usize = 30;
 const MAX_DEPLOYMENTS: usize = 5;
 
-pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen> {
-    let recent = range::recent();
-    let (report, nodes, stacks, services, routes, history) = tokio::join!(
+pub(crate) async fn show(
+    Extension(client): Extension<Client>,
+    Extension(source): Extension<FigureSource>,
+) -> Result<Screen> {
+    let (report, nodes, stacks, services, routes, figures) = tokio::join!(
         client.swarm().health(),
         optional(client.nodes().list(&ALL)),
         optional(client.stacks().list()),
         optional(client.services().list_briefly()),
         optional(client.routes().list()),
-        optional(client.system().history(&recent)),
+        source.get(range::recent()),
     );
     let report = report?;
-    let (health, routes, figures) = (Health::new(&report), routes.unwrap_or_default(), history.as_ref().ok());
+    let (health, routes, history) = (Health::new(&report), routes.unwrap_or_default(), figures.history());
     let deployments =
         deployments(&client, stacks.as_deref().unwrap_or_default(), services.as_deref().unwrap_or_default()).await;
     let applications = part(&services, |services| {
@@ -48,10 +51,10 @@ pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen>
             @if services.is_empty() {
                 (section("Stacks", empty("Nothing runs yet. Deploy the Compose file of an application:", "skep stack deploy -c compose.yaml shop")))
             } @else if single.len() < services.len() {
-                (section("Stacks", part(&stacks, |stacks| stack_table(stacks, services, &health, &routes, figures))))
+                (section("Stacks", part(&stacks, |stacks| stack_table(stacks, services, &health, &routes, history))))
             }
             @if !single.is_empty() {
-                (section("Services without a stack", services::table(single, MAX_ROWS, &health, &routes, figures)))
+                (section("Services without a stack", services::table(single, MAX_ROWS, &health, &routes, history)))
             }
         }
     });
@@ -59,8 +62,8 @@ pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen>
         (health.list(|_| true))
         (deployments)
         (applications)
-        (section_with("Nodes", html! { a href="/nodes" { "Tasks by node" } }, part(&nodes, |nodes| nodes::table(nodes, MAX_ROWS, &health, figures))))
-        (part(&history, chart::missing))
+        (section_with("Nodes", html! { a href="/nodes" { "Tasks by node" } }, part(&nodes, |nodes| nodes::table(nodes, MAX_ROWS, &health, history))))
+        (figures.remarks())
     };
     let (tone, verdict) = verdict(&report);
     Ok(Screen::new(Section::Overview, verdict, content)

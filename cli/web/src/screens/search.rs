@@ -1,6 +1,6 @@
 //! `/search`: the objects whose names contain a text, for the dialog that each screen has.
 
-use axum::extract::{Extension, Query};
+use axum::Extension;
 use maud::{Markup, html};
 use serde::Deserialize;
 use skep_client::nodes::NodeExt as _;
@@ -10,6 +10,7 @@ use skep_client::{Client, Filters};
 use super::data::file_name;
 use super::{ALL, WANTED};
 use crate::error::{Result, required};
+use crate::extract::Query;
 use crate::view::link::{Place, node_name, task_name};
 
 const MAX_RESULTS: usize = 12;

@@ -1,6 +1,6 @@
 //! `/services/{name}`: the tasks of a service, what they use, how they have failed, and its revisions.
 
-use axum::extract::{Extension, Path, Query};
+use axum::extract::{Extension, Path};
 use maud::{Markup, html};
 use skep_client::services::{ContainerSpecExt as _, Mode, ServiceSpecExt as _};
 use skep_client::{Client, Filters};
@@ -15,6 +15,8 @@ use super::services::{addresses, stack_of, task_count};
 use super::{ALL, tasks};
 use crate::actions::Action;
 use crate::error::{Result, optional};
+use crate::extract::{Need, Query, Viewer};
+use crate::figures::FigureSource;
 use crate::view::chart::{self, Timeline, Unit};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
@@ -26,6 +28,8 @@ const MAX_FAILURES: usize = 3;
 
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
+    Extension(source): Extension<FigureSource>,
+    Extension(viewer): Extension<Viewer>,
     Path(reference): Path<String>,
     Query(Window { range }): Query<Window>,
 ) -> Result<Screen> {
@@ -33,14 +37,14 @@ pub(crate) async fn show(
     let (id, name) = (service.id.clone(), service.spec.name().to_owned());
     let (by_id, of_service) = (Filters::by("id", &id), Filters::by("service", &id));
     let query = HistoryQuery { service: name.clone(), ..range.query() };
-    let (report, listed, tasks, nodes, routes, history, failures, revisions) = tokio::join!(
+    let (report, listed, tasks, nodes, routes, figures, failures, revisions) = tokio::join!(
         client.swarm().health(),
         client.services().list(&by_id),
         client.tasks().list(&of_service),
         client.nodes().list(&ALL),
         optional(client.routes().list()),
-        optional(client.system().history(&query)),
-        optional(client.services().failures(&id)),
+        source.get(query),
+        viewer.ask(Need::Logs, optional(client.services().failures(&id))),
         optional(client.services().history(&id)),
     );
     // Only a list has the numbers of tasks.
@@ -62,7 +66,7 @@ pub(crate) async fn show(
         } else {
             tasks::table(&shown, std::slice::from_ref(&service), &nodes, &health)
         }))
-        (section_with("Usage of all tasks", range.chooser(), part(&history, |history| charts(&service, history, known, has_route))))
+        (section_with("Usage of all tasks", range.chooser(), figures.charts(|history| charts(&service, history, known, has_route))))
         (scaling_steps(known))
         (section("Revisions", part(&revisions, |all| revision_list(&name, all))))
     };
@@ -103,7 +107,7 @@ fn charts(service: &Service, history: &History, revisions: &[Revision], has_rout
         let each = limit.filter(|limit| *limit > 0)? as f32 * factor;
         Some(Series(used.tasks.0.iter().map(|tasks| Some((*tasks)? * each)).collect()))
     };
-    timeline.grid(html! {
+    html! { div.charts {
         (timeline.chart("CPU", Unit::Percent, &used.cpu, of_all_tasks(limits.nano_cpus, 1e-7).as_ref()))
         (timeline.chart("Memory", Unit::Memory, &used.memory, of_all_tasks(limits.memory_bytes, 1.0).as_ref()))
         (timeline.chart("Tasks", Unit::Number, &used.tasks, None))
@@ -114,7 +118,7 @@ fn charts(service: &Service, history: &History, revisions: &[Revision], has_rout
         }
         (timeline.chart("Received", Unit::BytesPerSecond, &used.received, None))
         (timeline.chart("Sent", Unit::BytesPerSecond, &used.sent, None))
-    })
+    } }
 }
 
 fn failure_list(failures: &[TaskFailure]) -> Markup {

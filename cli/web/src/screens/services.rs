@@ -9,6 +9,7 @@ use skep_model::routes::HttpRoute;
 use skep_model::service::{Port, Service};
 
 use crate::error::{Result, optional};
+use crate::figures::FigureSource;
 use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
@@ -20,13 +21,15 @@ const STACK_LABEL: &str = "com.docker.stack.namespace";
 pub(super) const MAX_ROWS: usize = 200;
 const MAX_ADDRESSES: usize = 2;
 
-pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen> {
-    let recent = range::recent();
-    let (report, services, routes, history) = tokio::join!(
+pub(crate) async fn show(
+    Extension(client): Extension<Client>,
+    Extension(source): Extension<FigureSource>,
+) -> Result<Screen> {
+    let (report, services, routes, figures) = tokio::join!(
         client.swarm().health(),
         client.services().list_briefly(),
         optional(client.routes().list()),
-        optional(client.system().history(&recent)),
+        source.get(range::recent()),
     );
     let (report, services) = (report?, services?);
     let health = Health::new(&report);
@@ -35,7 +38,8 @@ pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen>
         @if services.is_empty() {
             (empty("There is no service yet. Start one:", "skep service create --name web --publish 8080:80 nginx"))
         } @else {
-            (table(services.iter().collect(), MAX_ROWS, &health, &routes.unwrap_or_default(), history.as_ref().ok()))
+            (table(services.iter().collect(), MAX_ROWS, &health, &routes.unwrap_or_default(), figures.history()))
+            (figures.remarks())
         }
     };
     Ok(Screen::new(Section::Services, "Services", content)

@@ -16,6 +16,7 @@ use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails};
 use super::services;
 use crate::actions::Action;
 use crate::error::{Result, optional};
+use crate::figures::FigureSource;
 use crate::view::diagram::{self, Vertex};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
@@ -30,14 +31,17 @@ const PARALLEL_REQUESTS: usize = 8;
 /// The revisions of each service, by its name.
 type Histories = BTreeMap<String, Vec<Revision>>;
 
-pub(crate) async fn show(Extension(client): Extension<Client>, Path(name): Path<String>) -> Result<Screen> {
-    let recent = range::recent();
-    let (stack, report, services, routes, history) = tokio::join!(
+pub(crate) async fn show(
+    Extension(client): Extension<Client>,
+    Extension(source): Extension<FigureSource>,
+    Path(name): Path<String>,
+) -> Result<Screen> {
+    let (stack, report, services, routes, figures) = tokio::join!(
         client.stacks().get(&name),
         client.swarm().health(),
         services::of_stack(&client, &name),
         optional(client.routes().list()),
-        optional(client.system().history(&recent)),
+        source.get(range::recent()),
     );
     let (stack, report, services, routes) = (stack?, report?, services?, routes.unwrap_or_default());
     let (health, histories) = (Health::new(&report), histories(&client, &services).await);
@@ -47,7 +51,8 @@ pub(crate) async fn show(Extension(client): Extension<Client>, Path(name): Path<
             (section("In progress", progress(&stack)))
         }
         @if (1..=MAX_SERVICES).contains(&services.len()) { (section("Dependencies", dependencies(&stack, &services, &routes, &health))) }
-        (section("Services", services::table(services.iter().collect(), services::MAX_ROWS, &health, &routes, history.as_ref().ok())))
+        (section("Services", services::table(services.iter().collect(), services::MAX_ROWS, &health, &routes, figures.history())))
+        (figures.remarks())
         (section("Revisions", html! {
             @if stack.revisions.is_empty() {
                 (empty("A stack of `docker stack deploy` has no revisions. It gets them from:", &format!("skep stack deploy -c compose.yaml {name}")))

@@ -15,6 +15,7 @@ use skep_model::service::Service;
 use super::ALL;
 use super::services::port;
 use crate::error::{Result, optional};
+use crate::figures::FigureSource;
 use crate::view::chart::{self, Unit, sparkline};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
@@ -25,16 +26,19 @@ use crate::view::range;
 const MAX_ROWS: usize = 200;
 const MAX_MARKS: u64 = 8;
 
-pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen> {
-    let (recent, of_swarm) = (range::recent(), Filters::by("scope", "swarm"));
-    let (report, services, routes, networks, history) = tokio::join!(
+pub(crate) async fn show(
+    Extension(client): Extension<Client>,
+    Extension(source): Extension<FigureSource>,
+) -> Result<Screen> {
+    let of_swarm = Filters::by("scope", "swarm");
+    let (report, services, routes, networks, figures) = tokio::join!(
         client.swarm().health(),
         client.services().list(&ALL),
         client.routes().list(),
         optional(client.networks().list(&of_swarm)),
-        optional(client.system().history(&recent)),
+        source.get(range::recent()),
     );
-    let (report, services, routes, history) = (report?, services?, routes?, history.ok());
+    let (report, services, routes) = (report?, services?, routes?);
     let health = Health::new(&report);
     let is_exposed = |id: &str| {
         routes.iter().any(|it| it.service_id == id)
@@ -42,8 +46,9 @@ pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen>
     };
     let content = html! {
         (health.list(|it| is_exposed(&it.object.id) || matches!(it.kind, ConditionKind::RouterError | ConditionKind::OverlayDown | ConditionKind::NetworkError)))
-        (section("Host names", names(&routes, history.as_ref())))
-        (section("Published ports", ports(&services, history.as_ref())))
+        (section("Host names", names(&routes, figures.history())))
+        (section("Published ports", ports(&services, figures.history())))
+        (figures.remarks())
         @if routes.iter().any(|route| route.certificate.is_some()) { (section("Certificates", certificates(&routes))) }
         (section("Networks", part(&networks, |networks| network_table(networks, &services))))
     };
@@ -84,7 +89,7 @@ fn names(routes: &[HttpRoute], history: Option<&History>) -> Markup {
             } @else {
                 (targets(&route.service, route.ready_tasks))
                 td.number.wide { (sparkline(Unit::PerSecond, &used.requests)) }
-                td.number.wide { (sparkline(Unit::PerSecond, &used.errors)) }
+                td.number.wide.errors[used.errors.current() > Some(0.0)] { (sparkline(Unit::PerSecond, &used.errors)) }
                 td.number.wide { (Unit::Seconds.current(&used.latency())) }
             }
         }

@@ -18,12 +18,14 @@ pub(crate) fn between(before: &ServiceSpec, after: &ServiceSpec) -> Markup {
         // A secret or config gets a new id with its content.
         if let Some(file) = [".SecretID", ".ConfigID"].iter().find_map(|end| difference.path.strip_suffix(end)) {
             *difference = Difference { path: file.to_owned(), before: String::new(), after: "new content".to_owned() };
+        } else if difference.path.ends_with("ForceUpdate") {
+            *difference = Difference { path: "Tasks".to_owned(), before: String::new(), after: "restarted".to_owned() };
         }
     }
     let value = |text: &str| (!matches!(text, "" | "null")).then(|| skep_common::text::line(text, 200));
     html! { @if !found.is_empty() { dl.differences {
         @for difference in found.iter().take(MAX_SHOWN) {
-            dt { (difference.path.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.")) }
+            dt { (difference.path.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.").trim_start_matches("Mode.Replicated.")) }
             dd {
                 @if let Some(text) = value(&difference.before) { del { (text) } }
                 @if let Some(text) = value(&difference.after) { ins { (text) } }

@@ -122,18 +122,6 @@ impl Timeline<'_> {
             }
         }
     }
-
-    /// Puts charts into a grid, and names the nodes whose figures they lack.
-    pub(crate) fn grid(&self, charts: Markup) -> Markup {
-        html! { (missing(self.history)) div.charts { (charts) } }
-    }
-}
-
-pub(crate) fn missing(history: &History) -> Markup {
-    html! { @if let Some(first) = history.missing.first() {
-        @let others = if history.missing.len() > 1 { " Other nodes are missing as well." } else { "" };
-        p.faint.more { "The figures are incomplete: " (first.trim_end_matches('.')) "." (others) }
-    } }
 }
 
 /// The recent course of a series, with its present value.

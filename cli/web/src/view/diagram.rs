@@ -60,10 +60,15 @@ fn arrange(vertices: usize, arrows: &[(usize, usize)]) -> Vec<(usize, usize)> {
         let nearest = arrows.iter().filter(|(from, _)| *from == vertex).map(|(_, to)| columns[*to]).min();
         columns[vertex] = nearest.map_or(0, |column| column.saturating_sub(1));
     }
-    let mut order: Vec<usize> = (0..vertices).collect();
-    order.sort_by_key(|&vertex| (columns[vertex], !arrows.iter().any(|(from, _)| *from == vertex)));
+    let mut waiting: Vec<usize> = (0..vertices).collect();
     let (mut rows, mut taken) = (vec![0; vertices], Vec::new());
-    for vertex in order {
+    // Fewer arrows cross if the vertices of a column have the order of their lowest callers.
+    let rank = |vertex: usize, rows: &[usize]| {
+        let lowest_caller = arrows.iter().filter(|(_, to)| *to == vertex).map(|(from, _)| rows[*from]).max();
+        (columns[vertex], !arrows.iter().any(|(from, _)| *from == vertex), lowest_caller.unwrap_or(usize::MAX))
+    };
+    while let Some(next) = (0..waiting.len()).min_by_key(|&index| rank(waiting[index], &rows)) {
+        let vertex = waiting.remove(next);
         let callers = arrows.iter().filter(|(_, to)| *to == vertex).map(|(from, _)| rows[*from]);
         let targets = arrows.iter().filter(|(from, _)| *from == vertex).map(|(_, to)| columns[*to]);
         let needed = columns[vertex]..targets.max().unwrap_or_default().max(columns[vertex] + 1);
@@ -82,5 +87,7 @@ mod tests {
     fn no_box_lies_on_an_arrow() {
         // A web server, an API, a database that both use, and a service without dependencies.
         assert_eq!(arrange(4, &[(0, 1), (1, 2), (0, 2)]), [(0, 0), (1, 1), (2, 0), (0, 1)]);
+        // The cache comes first, because the API has a second caller below.
+        assert_eq!(arrange(4, &[(0, 1), (0, 2), (3, 1)]), [(0, 0), (1, 1), (1, 0), (0, 1)]);
     }
 }

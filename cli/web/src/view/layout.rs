@@ -9,6 +9,7 @@ use skep_client::Client;
 use skep_model::access::CallerIdentity;
 
 use crate::error::{Error, optional, required};
+use crate::extract::Viewer;
 use crate::{Mode, assets};
 
 /// An entry of the navigation.
@@ -116,14 +117,14 @@ impl IntoResponse for Screen {
 pub(crate) async fn frame(
     State(mode): State<Mode>,
     Extension(client): Extension<Client>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
-    let handler = required(async { Ok::<_, Error>(next.run(request).await) });
-    let (response, caller) = tokio::join!(handler, optional(client.access().whoami()));
-    let mut response = response.into_response();
+    let caller = optional(client.access().whoami()).await.ok();
+    request.extensions_mut().insert(Viewer(caller.clone()));
+    let mut response = required(async { Ok::<_, Error>(next.run(request).await) }).await.into_response();
     match response.extensions_mut().remove::<Screen>() {
-        Some(screen) => (response.status(), screen.document(caller.as_ref().ok(), mode)).into_response(),
+        Some(screen) => (response.status(), screen.document(caller.as_ref(), mode)).into_response(),
         None => response,
     }
 }

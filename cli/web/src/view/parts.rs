@@ -147,8 +147,11 @@ pub(crate) fn bar(part: f32, whole: f32) -> Markup {
 
 /// A share in percent, with its bar.
 pub(crate) fn meter(used: Option<f32>, whole: f32) -> Markup {
+    const HIGH_SHARE: f32 = 0.9;
     match used.filter(|_| whole > 0.0) {
-        Some(used) => html! { span.meter { (bar(used, whole)) span { (format!("{:.0}%", 100.0 * used / whole)) } } },
+        Some(used) => {
+            html! { span.meter.high[used >= whole * HIGH_SHARE] { (bar(used, whole)) span { (format!("{:.0}%", 100.0 * used / whole)) } } }
+        }
         None => nothing(),
     }
 }

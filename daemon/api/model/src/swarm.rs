@@ -1,5 +1,7 @@
 //! The membership of a node, drains, and the settings and backups of the swarm.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -108,4 +110,25 @@ pub struct Restored {
     pub node_id: String,
     /// What the user has to check, because the backup may be outdated.
     pub warnings: Vec<String>,
+}
+
+/// A line of `GET /swarm/changes`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StateSignal {
+    /// An object has changed since the line before. False: the line only shows that the manager answers.
+    pub changed: bool,
+}
+
+impl StateSignal {
+    /// The longest time between two lines.
+    pub const INTERVAL: Duration = Duration::from_secs(1);
+}
+
+/// The answer to `GET /certificate`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeCertificate {
+    /// RFC 3339. The node renews the certificate long before.
+    pub expires_at: String,
 }

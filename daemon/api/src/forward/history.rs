@@ -26,6 +26,19 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The most services in the answer of a node.
 const MAX_SERVICES: usize = 1000;
 
+/// Why the figures of a node are missing.
+#[derive(Debug, thiserror::Error)]
+enum Gap {
+    #[error("node {} is down", .0.name)]
+    Down(EngineNode),
+    #[error("node {} has an older version, which keeps no history", .0.name)]
+    TooOld(EngineNode),
+    #[error("node {} did not answer within {TIMEOUT:?}", .0.name)]
+    Late(EngineNode),
+    #[error("{}", failure(.0, .1))]
+    Failed(EngineNode, ApiError),
+}
+
 /// The history of the node in the query, or of all `nodes`.
 pub(super) async fn of_nodes(forwarder: &Forwarder, nodes: Vec<EngineNode>, uri: &Uri) -> Result<History, ApiError> {
     let (HistoryQuery { range, points, service, node, now }, window) = figures::selection(uri)?;
@@ -44,7 +57,7 @@ pub(super) async fn of_nodes(forwarder: &Forwarder, nodes: Vec<EngineNode>, uri:
                     add(services.entry(service.name.clone()).or_default(), service);
                 }
             }
-            Err(why) => all.missing.push(why),
+            Err(why) => all.missing.push(why.to_string()),
         }
     }
     all.nodes.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
@@ -52,15 +65,14 @@ pub(super) async fn of_nodes(forwarder: &Forwarder, nodes: Vec<EngineNode>, uri:
     Ok(History { services: services.into_values().collect(), ..all })
 }
 
-/// The error is a sentence for [`History::missing`].
 async fn ask(
     forwarder: &Forwarder,
     node: EngineNode,
     uri: &Uri,
     window: Window,
-) -> Result<(NodeHistory, Vec<ServiceHistory>), String> {
+) -> Result<(NodeHistory, Vec<ServiceHistory>), Gap> {
     if node.is_down {
-        return Err(format!("node {} is down", node.name));
+        return Err(Gap::Down(node));
     }
     let read = async {
         let answer = if node.is_self {
@@ -74,11 +86,9 @@ async fn ask(
         history.ok_or_else(|| invalid(&node, format_args!("it is not the history that was asked for")))
     };
     match tokio::time::timeout(TIMEOUT, read).await {
-        Ok(Err(error)) if error.status == http::StatusCode::NOT_FOUND => {
-            Err(format!("node {} has an older version, which keeps no history", node.name))
-        }
-        Ok(result) => result.map_err(|error| failure(&node, &error)),
-        Err(_) => Err(format!("node {} did not answer within {TIMEOUT:?}", node.name)),
+        Ok(Err(error)) if error.status == http::StatusCode::NOT_FOUND => Err(Gap::TooOld(node)),
+        Ok(result) => result.map_err(|error| Gap::Failed(node, error)),
+        Err(_) => Err(Gap::Late(node)),
     }
 }
 

@@ -22,8 +22,8 @@ use crate::facilities::NodeInfo;
 use crate::images::{commit, registries};
 use crate::secrets_configs::{configs, secrets};
 use crate::services::host_names;
-use crate::swarm::{backup, conditions, import, notifications};
-use crate::system::{figures, info, ping, program, unsupported, usage, version};
+use crate::swarm::{backup, changes, conditions, import, notifications};
+use crate::system::{certificate, figures, info, ping, program, unsupported, usage, version};
 use crate::volumes::backups;
 use crate::{
     EventHub, Figures, Program, build, buildkit, containers, events, images, networks, nodes, services, stacks, swarm,
@@ -34,6 +34,7 @@ pub(super) fn node() -> Vec<Row<Arc<dyn NodeInfo>>> {
     vec![
         docker(Get, "/_ping", ping::ping, Read(On::Nothing), Never),
         docker(Get, "/version", version::version, Read(On::Nothing), Never),
+        skep(Get, "/certificate", certificate::inspect, Read(On::AllStacks), Node(Json, Quick)),
     ]
 }
 
@@ -85,6 +86,7 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
         skep(Post, "/swarm/restore", backup::restore, Administration, Never),
         skep(Post, "/swarm/follow", backup::follow, Administration, Never),
         skep(Get, "/swarm/volumes", volumes::swarm::list, Read(On::Swarm), Never),
+        skep(Get, "/swarm/changes", changes::follow, Read(On::Health), Never),
         skep(Get, "/conditions", conditions::list, Read(On::Health), Never),
         skep(Post, "/swarm/rebalance", services::rebalance_all, Change(On::Machine), Never),
 

@@ -1,6 +1,7 @@
 //! `/swarm`: creates, joins and leaves a swarm; its settings and tokens.
 
 pub(crate) mod backup;
+pub(crate) mod changes;
 pub(crate) mod conditions;
 pub mod import;
 pub(crate) mod notifications;

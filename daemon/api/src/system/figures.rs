@@ -40,6 +40,7 @@ pub(crate) async fn metrics(State(figures): State<Figures>) -> Result<Response, 
     let NodeFacts { engine_id, hostname, software, swarm, .. } = figures.node.facts().await;
     let node = NodeIdentity {
         node_id: swarm.node_id.to_string(),
+        certificate_expiry: swarm.certificate_expiry,
         engine_id,
         hostname,
         version: software.version,

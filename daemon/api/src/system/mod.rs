@@ -1,5 +1,6 @@
 //! `/system/df`: disk usage of images, containers, volumes and the build cache.
 
+pub(crate) mod certificate;
 pub(crate) mod figures;
 pub(crate) mod info;
 pub(crate) mod ping;

@@ -24,6 +24,10 @@ impl Cluster for Membership {
         Box::pin(async {})
     }
 
+    fn changes(&self) -> skep_api::facilities::BoxStream<()> {
+        Box::pin(futures::stream::pending())
+    }
+
     fn init(&self, request: Init) -> BoxFuture<'_, Result<OwnedNodeId, ApiError>> {
         Box::pin(async move {
             let mut state = self.0.state();

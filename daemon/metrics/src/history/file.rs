@@ -4,13 +4,14 @@
 //! a checksum and its time: one that is damaged, or left from an earlier turn of its ring, is a gap. Nothing is synced, and a slot uses
 //! only the blocks that it fills.
 
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use parking_lot::RwLock;
 use prost::Message as _;
+use rustix::fs::OFlags;
 
 use super::frame::Frame;
 
@@ -71,6 +72,13 @@ impl Ring {
     }
 }
 
+/// Opening must not wait, even if the path has become a FIFO.
+fn options() -> OpenOptions {
+    let mut options = File::options();
+    options.read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed());
+    options
+}
+
 /// The file is opened for each access, so an administrator may remove it at any time.
 #[derive(Debug)]
 pub(crate) struct HistoryFile {
@@ -91,7 +99,7 @@ impl HistoryFile {
     /// Adds a measurement to the frames that contain the time `at`, in Unix seconds.
     pub(crate) fn add(&self, at: u64, measured: &Frame) -> io::Result<()> {
         let _writing = self.access.write();
-        let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(&self.path)?;
+        let file = options().write(true).create(true).truncate(false).mode(0o600).open(&self.path)?;
         // On a full disk, the slots that have their blocks can still be written.
         let written = RINGS.map(|ring| {
             let start = at - at % u64::from(ring.step);
@@ -105,7 +113,7 @@ impl HistoryFile {
     /// Calls `visit` with the frames of a ring that begin at these times. Gaps are left out.
     pub(crate) fn read(&self, ring: Ring, starts: impl Iterator<Item = u64>, visit: impl FnMut(Frame)) {
         let _reading = self.access.read();
-        if let Ok(file) = File::open(&self.path) {
+        if let Ok(file) = options().open(&self.path) {
             starts.filter_map(|start| ring.read(&file, start)).for_each(visit);
         }
     }

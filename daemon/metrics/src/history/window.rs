@@ -2,13 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use skep_model::history::{History, HistoryQuery, NodeHistory, Series, ServiceHistory};
+use skep_model::history::{History, HistoryQuery, MAX_POINTS, NodeHistory, Series, ServiceHistory};
 
 use super::file::{HistoryFile, INTERVAL, RINGS, Ring};
 use super::frame::{Frame, NodeFrame, ServiceFrame};
 
-/// The most points of a series: an hour in the finest resolution.
-const MAX_POINTS: u32 = 360;
 /// The most services in the answer of a node. Its frames may have many more names, if services come and go.
 const MAX_SERVICES: usize = 1000;
 

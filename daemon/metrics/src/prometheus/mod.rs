@@ -27,6 +27,8 @@ use families::Families;
 pub struct NodeIdentity {
     /// Its id in the swarm. Empty outside of one.
     pub node_id: String,
+    /// When its certificate for the swarm expires.
+    pub certificate_expiry: Option<UnixTime>,
     /// The id of the installation.
     pub engine_id: String,
     /// Its host name.
@@ -66,7 +68,8 @@ pub(crate) fn text(figures: &NodeFigures, manager: Option<&ManagerFigures>) -> R
 }
 
 fn identity(families: &mut Families, figures: &NodeFigures) {
-    let NodeIdentity { node_id, engine_id, hostname, version, commit, operating_system } = &figures.node;
+    let NodeIdentity { node_id, certificate_expiry, engine_id, hostname, version, commit, operating_system } =
+        &figures.node;
     let uname = rustix::system::uname();
     let [kernel, machine] = [uname.release(), uname.machine()].map(|text| text.to_string_lossy().into_owned());
     let engine = [
@@ -83,6 +86,10 @@ fn identity(families: &mut Families, figures: &NodeFigures) {
     let states = families.gauge("engine_daemon_container_states_containers", "Containers by state");
     states.add(&[("state", "running")], figures.containers.len() as f64);
     states.add(&[("state", "stopped")], figures.stopped_containers as f64);
+    if let Some(expiry) = certificate_expiry {
+        let help = "When the node's certificate for the swarm expires";
+        families.gauge("skep_node_certificate_expiry_timestamp_seconds", help).add(&[], expiry.as_secs() as f64);
+    }
     if !node_id.is_empty() {
         let meta = [
             ("container_label_com_docker_swarm_node_id", node_id.as_str()),

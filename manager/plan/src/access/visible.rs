@@ -205,6 +205,10 @@ impl Visible for v1::HealthReport {
             (0..).zip(&self.conditions).filter(|(_, it)| sees(&it.subject)).map(|(position, _)| position).collect();
         self.conditions.retain(|it| sees(&it.subject));
         for condition in &mut self.conditions {
+            if condition.kind() == v1::ConditionKind::NotNotified {
+                "a target gets no notifications".clone_into(&mut condition.message);
+                "tell an administrator".clone_into(&mut condition.hint);
+            }
             condition.cause = condition.cause.and_then(|cause| u32::try_from(kept.binary_search(&cause).ok()?).ok());
         }
         let running_tasks = permit.tasks().filter(|task| task.is_ready()).count() as u64;

@@ -44,7 +44,7 @@ pub fn has_routes_and_tokens(state: &State) -> bool {
 /// The version that adds notifications and autoscaling.
 pub const NOTIFICATIONS_AND_SCALING: u32 = 5;
 
-/// Whether all managers know the targets of notifications.
+/// Whether all managers know the targets of notifications, and the other fields of that version.
 pub fn has_notifications(state: &State) -> bool {
     state.cluster().is_some_and(|cluster| cluster.wire_version >= NOTIFICATIONS_AND_SCALING)
 }

@@ -26,6 +26,7 @@ pub(crate) use orders::{affected_nodes, needs_image};
 pub use request::{MoveError, MoveMode, cancel, start};
 pub use views::{find, view};
 
+use crate::cluster::wire_version::has_notifications;
 use crate::defaults;
 use crate::nodes::node_state;
 use crate::retire::drain::stop;
@@ -88,7 +89,9 @@ fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
         MovePhase::Done | MovePhase::Failed | MovePhase::Cancelled => (None, Some(record.clone())),
         _ => (Some(record.clone()), None),
     };
-    Volume { node_id: owner.clone(), moving, last_move, ..volume.clone() }
+    // The backups were those of other content.
+    let moved_backup_ns = if record.adopt { 0 } else { volume.moved_backup_ns };
+    Volume { node_id: owner.clone(), moving, last_move, moved_backup_ns, ..volume.clone() }
 }
 
 /// Advances all moves by one step. There are few, so no changes are tracked.
@@ -109,7 +112,12 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
             }
         };
         for volume in active.volumes.iter().filter(|volume| volume.moving.as_ref() != Some(&next)) {
-            draft.put_record(with_record(volume, &next));
+            let mut moved = with_record(volume, &next);
+            if !next.adopt && has_notifications(&view) {
+                let on_source = volumes::copy_on(&view, &next.source_node_id, volume.name()).unwrap_or_default();
+                moved.moved_backup_ns = moved.moved_backup_ns.max(on_source.backup_ns);
+            }
+            draft.put_record(moved);
         }
         match next.phase() {
             MovePhase::Stopping => users.iter().for_each(|task| stop(draft, task, "its volume moves to another node")),

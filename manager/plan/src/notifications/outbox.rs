@@ -56,7 +56,9 @@ pub fn record(target: &mut NotificationTarget, id: &str, result: Result<(), &Del
     status.dropped += (waiting - target.outbox.len()) as u64;
 }
 
-/// Whether users have to be told that the target gets no messages.
+/// Whether users have to be told that the target gets no messages: it keeps failing, or has demanded a long pause.
 pub(crate) fn is_failing(target: &NotificationTarget) -> bool {
-    target.status().failures >= FAILURES_OF_CONDITION
+    let status = target.status();
+    let outage = UnixTime::from_ns(status.retry_ns).since(UnixTime::from_ns(status.failing_ns));
+    status.failures >= FAILURES_OF_CONDITION || (status.failures > 0 && outage >= MAX_PAUSE)
 }

@@ -45,9 +45,12 @@ pub fn list(state: &State) -> Vec<VolumeView> {
     let mut views = Vec::new();
     for node in state.nodes() {
         let present = read_report(state, &node.id, |report| report.present.clone()).unwrap_or_default();
-        for (name, facts) in present {
+        for (name, mut facts) in present {
             let mut view = match state.volume(VolumeId::new(&name)) {
-                Some(volume) if volume.node_id == node.id => view_of(state, &volume),
+                Some(volume) if volume.node_id == node.id => {
+                    facts.backup_ns = facts.backup_ns.max(volume.moved_backup_ns);
+                    view_of(state, &volume)
+                }
                 other => {
                     let mut users = mounters.of(&name);
                     // The other services use the volume of its own node.

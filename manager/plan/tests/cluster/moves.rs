@@ -89,7 +89,7 @@ fn obey(w: &mut World, node: &str) {
     let specs = specs.filter_map(|task| w.state.spec_of(task));
     installed.extend(specs.flat_map(|spec| spec.container().mounts.clone()).map(|mount| mount.source));
     let NodeVolumes { present, kept, .. } = facts.volumes.get_or_insert_default();
-    present.extend(installed.into_iter().map(|name| (name, with_files())));
+    installed.into_iter().for_each(|name| _ = present.entry(name).or_insert_with(with_files));
     present.retain(|name, _| !orders.retire.contains(name));
     kept.extend(orders.retire.into_iter().map(|name| (name, 0)));
     kept.retain(|name, _| !present.contains_key(name));
@@ -142,6 +142,8 @@ fn assert_on(w: &mut World, node: &str, what: &str) {
 #[test]
 fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
     let mut w = world();
+    let backed_up = VolumeFacts { backup_ns: 9, ..with_files() };
+    change_facts(&mut w, "node0", |it| _ = it.volumes.get_or_insert_default().present.insert("data".into(), backed_up));
     start(&mut w, "node1", MoveMode::Copy).unwrap();
     assert_eq!((orders(&w, "node0").outgoing.len(), orders(&w, "node1").incoming[0].volumes.len()), (1, 2));
     assert_eq!(moves::orders(&w.state, NodeId::new("node2")), None);
@@ -151,6 +153,8 @@ fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
     run_until(&mut w, MovePhase::Done);
     assert_eq!(orders(&w, "node0").retire, ["data", "log"]);
     assert_on(&mut w, "node1", "moved");
+    let listed = skep_plan::volumes::list(&w.state).into_iter().find(|it| it.name == "data" && it.node_id == "node1");
+    assert_eq!(listed.and_then(|it| it.facts).unwrap().backup_ns, 9, "the last backup is still known");
     assert_eq!(w.plan().actions, []);
 }
 

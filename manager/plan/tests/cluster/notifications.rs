@@ -246,9 +246,13 @@ fn a_failed_delivery_is_repeated_after_growing_pauses() {
 #[test]
 fn a_target_that_keeps_failing_is_a_condition() {
     let mut watched = Watched::new(World::new(0), Severity::Warning);
-    for expected in [0, 0, 1] {
+    let failure = DeliveryFailure::default();
+    let limited = DeliveryFailure { retry_after: Duration::MAX, ..failure.clone() };
+    for (result, expected) in
+        [(Err(&limited), 1), (Ok(()), 0), (Err(&failure), 0), (Err(&failure), 0), (Err(&failure), 1)]
+    {
         let mut target = watched.target();
-        outbox::record(&mut target, "", Err(&DeliveryFailure::default()), UnixTime::EPOCH);
+        outbox::record(&mut target, "", result, UnixTime::EPOCH);
         watched.world.must(vec![Action::put(target)]);
         assert_eq!(conditions::of_swarm(&watched.world.state, &Observations::default()).conditions.len(), expected);
     }

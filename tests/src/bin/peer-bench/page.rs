@@ -3,11 +3,11 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use skep_lab::{Lab, Plan, Stage};
 use skep_tests::{api, released, request, retry};
 
@@ -33,10 +33,13 @@ pub(crate) fn measure() -> Result<()> {
         rows += &format!("| {nodes} nodes, {services} services | {} |\n", row?);
     }
     let text = format!(
-        "Made by `make bench PART=page`, with all nodes on one machine and one task for each service. The time of the overview is the \
-         median of {REFRESHES} requests; its size includes styles and scripts. The other columns are of the leader's daemon, with the \
-         history on. The budgets: 100 ms and 150 kB; 0.5 % for an idle manager of three nodes; 1 % and 10 MB more with an open page.\n\n\
-         | cluster | overview (ms) | transferred (kB) | idle (% of a core) | with an open page | more memory (MB) |\n|---|---|---|---|---|---|\n{rows}"
+        "Made by `make bench PART=page`, with all nodes on one machine and one task for each service. The overview is fetched \
+         {REFRESHES} times, as a browser does it; its size includes styles and scripts. An event is a new config, and its time ends when \
+         the page has announced it and sent the overview again (the longest of {REFRESHES}). CPU time and memory are those of the \
+         leader's daemon, with the history on. The budgets: 100 ms, 150 kB and 1 s; 0.5 % for an idle manager of three nodes; 1 % and \
+         10 MB more with an open page.\n\n\
+         | cluster | overview: median (ms) | the first (ms) | transferred (kB) | an event (ms) | idle (% of a core) | page open | closed again | more memory while open (MB) |\n\
+         |---|---|---|---|---|---|---|---|---|\n{rows}"
     );
     replace_section("## The web page\n", &text)
 }
@@ -47,14 +50,41 @@ fn row(lab: &Lab, services: u64) -> Result<String> {
     // The first minute after a deployment is not idle.
     watch(daemon, || Ok(()))?;
     let (idle, idle_memory) = watch(daemon, || Ok(()))?;
-    let tab = Tab::open(lab)?;
+    let mut tab = Tab::open(lab)?;
+    let _changes = tab.follow()?;
     let mut times = Vec::new();
     let (open, open_memory) = watch(daemon, || tab.get("/").map(|(milliseconds, _)| times.push(milliseconds)))?;
+    let first = times[0];
     times.sort_by(f64::total_cmp);
     let paths = ASSETS.iter().map(|name| format!("/assets/{name}")).chain(["/".to_owned()]);
     let kilobytes: f64 = paths.map(|path| Ok(tab.get(&path)?.1)).sum::<Result<_>>()?;
     let (time, memory) = (times[times.len() / 2], open_memory - idle_memory);
-    Ok(format!("{time:.0} | {kilobytes:.0} | {idle:.2} | {open:.2} | {memory:.1}"))
+    let event = slowest_event(lab, &mut tab)?.as_millis();
+    drop(tab);
+    let (closed, _) = watch(daemon, || Ok(()))?;
+    Ok(format!("{time:.0} | {first:.0} | {kilobytes:.0} | {event} | {idle:.2} | {open:.2} | {closed:.2} | {memory:.1}"))
+}
+
+fn slowest_event(lab: &Lab, tab: &mut Tab) -> Result<Duration> {
+    let mut slowest = Duration::ZERO;
+    for number in 0..REFRESHES {
+        // A new stream has no message about an earlier change.
+        let mut messages = tab.follow()?.lines().map_while(Result::ok);
+        messages.next().context("the stream has ended")?;
+        let start = Instant::now();
+        create(lab, "/configs/create", &json!({"Name": format!("config{number}"), "Data": "eA=="}))?;
+        messages.find(|line| line == "event: changed").context("the stream has ended")?;
+        tab.get("/")?;
+        slowest = slowest.max(start.elapsed());
+    }
+    Ok(slowest)
+}
+
+fn create(lab: &Lab, path: &str, spec: &Value) -> Result<()> {
+    let connection = UnixStream::connect(lab.socket("n1"))?;
+    let (status, answer) = request(connection, "POST", path, Some(spec), Duration::from_mins(1))?;
+    ensure!(status == 201, "{answer}");
+    Ok(())
 }
 
 fn deploy(lab: &Lab, services: u64) -> Result<()> {
@@ -66,9 +96,7 @@ fn deploy(lab: &Lab, services: u64) -> Result<()> {
             "Labels": {"com.docker.stack.namespace": stack},
             "TaskTemplate": {"ContainerSpec": {"Image": "whoami"}},
         });
-        let connection = UnixStream::connect(lab.socket("n1"))?;
-        let (status, answer) = request(connection, "POST", "/services/create", Some(&spec), Duration::from_mins(1))?;
-        ensure!(status == 201, "{answer}");
+        create(lab, "/services/create", &spec)?;
     }
     retry(Duration::from_mins(10), Duration::from_secs(2), "all tasks", || {
         let report = api(&lab.socket("n1"), "/conditions")?;
@@ -92,7 +120,7 @@ fn watch(pid: i32, mut refresh: impl FnMut() -> Result<()>) -> Result<(f64, f64)
     Ok(((stat(13, 2)? - ticks) / start.elapsed().as_secs_f64(), stat(23, 1)? * 4096.0 / 1e6))
 }
 
-/// `skep ui`, and a client that is logged in and holds the stream of changes.
+/// `skep ui`, and a client that is logged in.
 struct Tab {
     processes: Vec<Child>,
     origin: String,
@@ -107,16 +135,22 @@ impl Tab {
         let login =
             BufReader::new(server.stdout.take().context("no output")?).lines().next().context("no address")??;
         let (origin, query) = login.split_once("/login").context("no login")?;
-        let mut tab =
-            Self { processes: vec![server], origin: origin.to_owned(), cookies: tempfile::NamedTempFile::new()? };
+        let tab = Self { processes: vec![server], origin: origin.to_owned(), cookies: tempfile::NamedTempFile::new()? };
         tab.get(&format!("/login{query}"))?;
-        tab.processes.push(tab.curl("/changes").spawn()?);
         Ok(tab)
+    }
+
+    /// Opens a stream of changes.
+    fn follow(&mut self) -> Result<BufReader<ChildStdout>> {
+        let mut curl = self.curl("/changes").arg("--no-buffer").stdout(Stdio::piped()).spawn()?;
+        let output = curl.stdout.take();
+        self.processes.push(curl);
+        Ok(BufReader::new(output.context("no output")?))
     }
 
     fn curl(&self, path: &str) -> Command {
         let mut command = Command::new("curl");
-        command.args(["-sSf", "--noproxy", "*", "--compressed", "-m", "600", "-o", "/dev/null"]);
+        command.args(["-sSf", "--noproxy", "*", "--compressed", "-m", "600"]);
         command
             .arg("-b")
             .arg(self.cookies.path())
@@ -128,7 +162,7 @@ impl Tab {
 
     /// Returns milliseconds and kilobytes.
     fn get(&self, path: &str) -> Result<(f64, f64)> {
-        let output = self.curl(path).args(["-w", "%{time_total} %{size_download}"]).output()?;
+        let output = self.curl(path).args(["-o", "/dev/null", "-w", "%{time_total} %{size_download}"]).output()?;
         ensure!(output.status.success(), "{path}: {}", String::from_utf8_lossy(&output.stderr));
         let text = String::from_utf8(output.stdout)?;
         let (seconds, bytes) = text.split_once(' ').context("curl has printed no figures")?;

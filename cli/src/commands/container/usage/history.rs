@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use skep_client::Client;
-use skep_model::history::{History, HistoryQuery, Series};
+use skep_model::history::{History, HistoryQuery, MAX_POINTS, Series, ServiceHistory};
 use skep_model::usage::{ContainerUsage, Reading, UsageQuery};
 
 use super::view::{Group, Metric, Order, View};
@@ -40,15 +40,15 @@ pub(super) async fn show(client: &Client, view: &View, metric: Metric) -> Result
             "single containers have the last hour only: leave --since out, or use --by service"
         );
         let containers = client.system().usage(UsageQuery { history: true }).await?;
-        of_containers(&containers, metric, jiff::Timestamp::now().as_second(), columns)
+        of_containers(&containers, metric, jiff::Timestamp::now().as_second())
     } else {
         let range = view.since.map_or(SPAN as u32, |since| since.as_secs().try_into().unwrap_or(u32::MAX));
-        let query = HistoryQuery { range, points: columns as u32, ..HistoryQuery::default() };
+        let query = HistoryQuery { range, points: MAX_POINTS, ..HistoryQuery::default() };
         let history = client.system().history(&query).await?;
         history.missing.iter().for_each(|why| output::warning(&format!("the figures are not complete: {why}")));
         of_history(history, view.group(), metric)
     };
-    table(&rows(series, view, metric), view, metric).print_as(view.format.as_deref())
+    table(&rows(series, view, metric, columns), view, metric).print_as(view.format.as_deref())
 }
 
 fn table<'a>(rows: &'a [HistoryRow], view: &View, metric: Metric) -> Table<'a, HistoryRow> {
@@ -83,12 +83,18 @@ fn of_history(history: History, group: Group, metric: Metric) -> Vec<(String, Se
     if group == Group::Node {
         history.nodes.into_iter().map(|it| (it.name, choose(it.cpu, it.memory, it.received, it.sent))).collect()
     } else {
-        history.services.into_iter().map(|it| (it.name, choose(it.cpu, it.memory, it.received, it.sent))).collect()
+        let of_service = |it: ServiceHistory| {
+            // The time before a service was created is not part of its minimum and its average.
+            let figures = choose(it.cpu, it.memory, it.received, it.sent).0.into_iter().zip(it.tasks.0);
+            (it.name, Series(figures.map(|(value, tasks)| value.filter(|_| tasks > Some(0.0))).collect()))
+        };
+        history.services.into_iter().map(of_service).collect()
     }
 }
 
-/// Each of the `columns` points has the average of its time. `now`: Unix seconds.
-fn of_containers(containers: &[ContainerUsage], metric: Metric, now: i64, columns: usize) -> Vec<(String, Series)> {
+/// Each point has the average of its time. `now`: Unix seconds.
+fn of_containers(containers: &[ContainerUsage], metric: Metric, now: i64) -> Vec<(String, Series)> {
+    let columns = MAX_POINTS as usize;
     let of_container = |container: &ContainerUsage| {
         let mut sums: Vec<(f64, u32)> = vec![(0.0, 0); columns];
         for (at, value) in values(container.history.as_deref().unwrap_or_default(), metric) {
@@ -104,8 +110,8 @@ fn of_containers(containers: &[ContainerUsage], metric: Metric, now: i64, column
     containers.iter().map(of_container).collect()
 }
 
-fn rows(series: Vec<(String, Series)>, view: &View, metric: Metric) -> Vec<HistoryRow> {
-    let mut rows: Vec<_> = series.into_iter().map(|(name, series)| row(name, &series, metric)).collect();
+fn rows(series: Vec<(String, Series)>, view: &View, metric: Metric, columns: usize) -> Vec<HistoryRow> {
+    let mut rows: Vec<_> = series.into_iter().map(|(name, series)| row(name, &series, metric, columns)).collect();
     rows.sort_by(|a, b| a.name.cmp(&b.name));
     if view.sort != Order::Name {
         rows.sort_by(|a, b| b.average.total_cmp(&a.average));
@@ -113,11 +119,20 @@ fn rows(series: Vec<(String, Series)>, view: &View, metric: Metric) -> Vec<Histo
     rows
 }
 
-fn row(name: String, series: &Series, metric: Metric) -> HistoryRow {
+/// The numbers come from all points, so they do not depend on the width of the terminal.
+fn row(name: String, series: &Series, metric: Metric, columns: usize) -> HistoryRow {
     let known = || series.values().map(f64::from);
     let (minimum, maximum) = (known().reduce(f64::min).unwrap_or(0.0), known().fold(0.0, f64::max));
     let average = known().fold(0.0, |sum, value| sum + value) / known().count().max(1) as f64;
-    let graph = series.0.iter().map(|value| value.map_or(' ', |value| bar(value.into(), maximum, metric))).collect();
+    let (points, columns) = (&series.0, columns.min(series.0.len()));
+    let peaks = (0..columns).map(|column| {
+        points[column * points.len() / columns..(column + 1) * points.len() / columns]
+            .iter()
+            .flatten()
+            .copied()
+            .reduce(f32::max)
+    });
+    let graph = peaks.map(|peak| peak.map_or(' ', |value| bar(value.into(), maximum, metric))).collect();
     HistoryRow { name, minimum, average, maximum, graph }
 }
 
@@ -183,7 +198,7 @@ mod tests {
         let mut text = String::new();
         for (metric, columns) in [(Metric::Cpu, 20), (Metric::Memory, 20), (Metric::Network, 60)] {
             let view = View { by: Some(Group::Container), ..View::default() };
-            let rows = rows(of_containers(&entries, metric, 3600, columns), &view, metric);
+            let rows = rows(of_containers(&entries, metric, 3600), &view, metric, columns);
             text.push_str(&format!("{}\n", table(&rows, &view, metric).render(None)));
         }
         insta::assert_snapshot!(text);

@@ -16,10 +16,10 @@ const OPENED: [(&str, &str); 6] = [
         "GET /_ping /version /info /whoami /grants /events /conditions /usage /history /nodes /nodes/{id} /routes /routes/ca /services
          /services/{id} /services/{id}/progress /services/{id}/history /services/{id}/runs /stacks /stacks/{name} /tasks
          /tasks/{id} /secrets /secrets/{id} /configs /configs/{id} /networks /networks/ /networks/{id} /volumes /volumes/{name}
-         /swarm/volumes /containers/json /containers/{id}/json /containers/{id}/top /containers/{id}/stats
+         /swarm/changes /swarm/volumes /containers/json /containers/{id}/json /containers/{id}/top /containers/{id}/stats
          POST /containers/{id}/wait",
     ),
-    ("all", "GET /program /metrics /nodes/{id}/drain /swarm/moves/{name} /images/json /plugins"),
+    ("all", "GET /program /certificate /metrics /nodes/{id}/drain /swarm/moves/{name} /images/json /plugins"),
     ("logs", "GET /services/{id}/logs /services/{id}/failures /tasks/{id}/logs /containers/{id}/logs"),
     (
         "exec",
@@ -128,7 +128,8 @@ fn send(cluster: &Cluster, token: &str, (method, path): (&str, &str), object: &s
         &format!("{} {path}?{query}", method.replace("ANY", "PATCH")),
         if method == "POST" { "?" } else { "" },
     )?;
-    let is_endless = status < 300 && ["/wait", "/attach", "/export"].iter().any(|end| path.ends_with(end));
+    let is_endless =
+        status < 300 && ["/wait", "/attach", "/export", "/swarm/changes"].iter().any(|end| path.ends_with(end));
     Ok((status, if is_endless { String::new() } else { body(stream)? }))
 }
 

@@ -1,0 +1,139 @@
+//! The figures of screens. To read them, a manager asks every node: that takes long if one hangs, and costs much if there are many.
+//!
+//! So a screen waits only briefly, and otherwise shows the figures that were read before, with their time. The request goes on, and
+//! the browser fetches the screen again.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use maud::{Markup, html};
+use parking_lot::Mutex;
+use skep_client::Client;
+use skep_model::history::{History, HistoryQuery};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use crate::error::{Error, required};
+use crate::view::parts::{clock, empty};
+
+/// How long a screen waits for new figures. A small swarm answers in this time.
+const PATIENCE: Duration = Duration::from_millis(50);
+/// Nodes measure every ten seconds.
+const MIN_LIFETIME: Duration = Duration::from_secs(5);
+/// With a hundred nodes, a manager asks them about once a minute.
+const LIFETIME_PER_NODE: Duration = Duration::from_millis(550);
+/// Older figures are shown with their time.
+const MAX_UNMARKED_SECONDS: i64 = 20;
+/// The most answers that are kept, each with up to some megabytes.
+const MAX_ENTRIES: usize = 32;
+
+/// The newest answer to a query.
+#[derive(Clone, Default)]
+pub(crate) struct Figures {
+    answer: Option<Arc<Answer>>,
+    is_loading: bool,
+}
+
+struct Answer {
+    history: Result<History, Error>,
+    read_at: Timestamp,
+    valid_until: Instant,
+}
+
+impl Figures {
+    pub(crate) fn history(&self) -> Option<&History> {
+        self.answer.as_ref()?.history.as_ref().ok()
+    }
+
+    /// Says why figures are missing or old. Each screen with figures needs it.
+    pub(crate) fn remarks(&self) -> Markup {
+        html! {
+            @if self.is_loading { span data-loading hidden {} }
+            @if let Some(answer) = &self.answer { @match &answer.history {
+                Err(error) => p.faint.more { "Figures are not shown: " (error.text()) },
+                Ok(history) => {
+                    @if let [first, others @ ..] = history.missing.as_slice() { p.faint.more {
+                        "The figures are incomplete: " (first.trim_end_matches('.')) "."
+                        @if !others.is_empty() { " Other nodes are missing as well." }
+                    } }
+                    @if Timestamp::now().duration_since(answer.read_at).as_secs() > MAX_UNMARKED_SECONDS {
+                        p.faint.more { "The figures are from " (clock(answer.read_at)) "." }
+                    }
+                }
+            } }
+        }
+    }
+
+    /// A section that has nothing but figures.
+    pub(crate) fn charts(&self, draw: impl FnOnce(&History) -> Markup) -> Markup {
+        html! {
+            (self.remarks())
+            @if let Some(history) = self.history() { (draw(history)) }
+            @else if self.is_loading { (empty("The nodes are asked for their figures.", "")) }
+        }
+    }
+
+    fn is_due(&self) -> bool {
+        !self.is_loading && self.answer.as_ref().is_none_or(|answer| answer.valid_until <= Instant::now())
+    }
+}
+
+/// Reads figures with the rights of one caller.
+#[derive(Clone)]
+pub(crate) struct FigureSource {
+    pub(crate) client: Client,
+    /// The digest of the caller's token. `None`: the page has only one caller.
+    pub(crate) caller: Option<String>,
+    pub(crate) cache: Arc<FigureCache>,
+}
+
+impl FigureSource {
+    pub(crate) async fn get(&self, query: HistoryQuery) -> Figures {
+        let mut figures = self.cache.request(self, query);
+        // Ignored: the figures say that they are still loading.
+        let _ = timeout(PATIENCE, figures.wait_for(|figures| !figures.is_loading)).await;
+        figures.borrow().clone()
+    }
+}
+
+/// The answers for all callers, the most recently used first.
+#[derive(Default)]
+pub(crate) struct FigureCache(Mutex<VecDeque<Entry>>);
+
+struct Entry {
+    key: (Option<String>, HistoryQuery),
+    figures: watch::Sender<Figures>,
+    /// The last request. It ends with the entry.
+    request: JoinSet<()>,
+}
+
+impl FigureCache {
+    /// Starts a request unless one is running, or the last answer is still valid.
+    fn request(&self, source: &FigureSource, query: HistoryQuery) -> watch::Receiver<Figures> {
+        let (mut entries, key) = (self.0.lock(), (source.caller.clone(), query));
+        let known = entries.iter().position(|entry| entry.key == key).and_then(|index| entries.remove(index));
+        let mut entry =
+            known.unwrap_or_else(|| Entry { key, figures: watch::Sender::default(), request: JoinSet::new() });
+        if entry.figures.borrow().is_due() {
+            entry.figures.send_modify(|figures| figures.is_loading = true);
+            entry.request = JoinSet::new();
+            entry.request.spawn(read(source.client.clone(), entry.key.1.clone(), entry.figures.clone()));
+        }
+        let figures = entry.figures.subscribe();
+        entries.push_front(entry);
+        entries.truncate(MAX_ENTRIES);
+        figures
+    }
+}
+
+async fn read(client: Client, query: HistoryQuery, figures: watch::Sender<Figures>) {
+    let read_at = Timestamp::now();
+    let history = required(client.system().history(&query)).await;
+    let nodes = history.as_ref().map_or(0, |history| history.nodes.len() as u32);
+    let valid_until = Instant::now() + MIN_LIFETIME.max(LIFETIME_PER_NODE * nodes);
+    figures
+        .send_replace(Figures { answer: Some(Arc::new(Answer { history, read_at, valid_until })), is_loading: false });
+}
