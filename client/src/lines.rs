@@ -1,5 +1,7 @@
 //! Splits a log into lines that are safe to show.
 
+use skep_common::text;
+
 /// Bytes of a line, with its time and details. The rest is dropped.
 pub const MAX_LINE: usize = 2048;
 
@@ -42,27 +44,13 @@ impl LineDecoder {
     }
 
     fn take_line(&mut self) -> LogEntry {
-        let line =
-            skep_common::text::line(without_colours(&String::from_utf8_lossy(&self.partial)).trim_end(), MAX_LINE);
+        let line = text::line(text::without_colours(&String::from_utf8_lossy(&self.partial)).trim_end(), MAX_LINE);
         self.partial.clear();
         let (time, rest) = line.split_once(' ').unwrap_or((&line, ""));
         let (details, text) = if self.has_details { rest.split_once(' ').unwrap_or((rest, "")) } else { ("", rest) };
         let task = details.split(',').find_map(|pair| pair.strip_prefix("com.docker.swarm.task.id="));
         LogEntry { time: time.to_owned(), task: task.unwrap_or_default().to_owned(), text: text.to_owned() }
     }
-}
-
-/// Many programs colour their logs. Other escape sequences stay visible, because they are unusual.
-fn without_colours(text: &str) -> String {
-    let mut pieces = text.split("\x1b[");
-    let mut plain = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        match piece.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';' || c == ':').strip_prefix('m') {
-            Some(rest) => plain.push_str(rest),
-            None => plain.extend(["\x1b[", piece]),
-        }
-    }
-    plain
 }
 
 #[cfg(test)]

@@ -22,6 +22,19 @@ pub fn line(text: &str, max_chars: usize) -> String {
     text.chars().take(max_chars).map(replace).collect()
 }
 
+/// Removes the colours of a log. Other escape sequences stay, because they are unusual and should be seen.
+pub fn without_colours(text: &str) -> String {
+    let mut pieces = text.split("\x1b[");
+    let mut plain = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        match piece.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';' || c == ':').strip_prefix('m') {
+            Some(rest) => plain.push_str(rest),
+            None => plain.extend(["\x1b[", piece]),
+        }
+    }
+    plain
+}
+
 /// Like [`line()`], for an error message: its hint keeps a line of its own.
 pub fn message(text: &str, max_chars: usize) -> String {
     match text.split_once(SEPARATOR) {

@@ -40,7 +40,8 @@
     if (follows) list.scrollTop = list.scrollHeight;
     const shown = total > lines.length ? `The newest ${lines.length} of ${total} lines.` : `${total || "No"} ${total === 1 ? "line" : "lines"}.`;
     const tail = form.elements.text.value || until.value ? "" : " Each task begins with its last 500; a search and a download read all.";
-    $("#count").textContent = `${shown}${until.value ? "" : " New ones appear here."}${tail}`;
+    const isRefused = total === 0 && $("#gaps").children.length > 0;
+    $("#count").textContent = isRefused ? "" : `${shown}${until.value ? "" : " New ones appear here."}${tail}`;
   }
 
   function add(data) {

@@ -31,6 +31,9 @@ pub(crate) enum Action {
         service: String,
         #[serde_as(as = "Option<DisplayFromStr>")]
         to: Option<u64>,
+        /// The newest revision when the user saw the differences.
+        #[serde_as(as = "Option<DisplayFromStr>")]
+        seen: Option<u64>,
     },
     RollBackStack {
         stack: String,

@@ -37,7 +37,7 @@ pub(super) async fn of(client: &Client, action: &Action) -> Result<Question> {
             command: html! { "skep service update --force " (word(service)) },
             verb: "Restart",
         },
-        Action::RollBackService { service, to } => roll_back_service(client, service, *to).await?,
+        Action::RollBackService { service, to, .. } => roll_back_service(client, service, *to).await?,
         Action::RollBackStack { stack, to, .. } => roll_back_stack(client, stack, *to).await?,
         Action::Drain { node, .. } => drain(client, node).await?,
         Action::Activate { node } => {
@@ -85,7 +85,8 @@ async fn scale(client: &Client, service: &str) -> Result<Question> {
 }
 
 async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Result<Question> {
-    let (service, history) = tokio::try_join!(client.services().get(name), client.services().history(name))?;
+    // In this order, a change between the two requests makes the rollback fail.
+    let (history, service) = (client.services().history(name).await?, client.services().get(name).await?);
     let wanted = match to {
         Some(to) => history.iter().find(|it| it.revision == to).and_then(|it| it.spec.clone()),
         None => service.previous_spec,
@@ -99,6 +100,7 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
     Ok(Question {
         title: format!("Roll back {name}"),
         body: html! {
+            input type="hidden" name="seen" value=[history.first().map(|it| it.revision)];
             p { "The service returns to " @match revision { Some(it) => { "revision " (it.revision) } None => "an earlier specification" } "." }
             @if let Some(result) = failure {
                 (note(Tone::Bad, &format!("the update to this revision has failed: {}", result.message.as_deref().unwrap_or("no reason is known"))))

@@ -39,11 +39,8 @@ pub(super) async fn send(client: &Client, action: Action) -> Result<Markup> {
                 |spec: &mut ServiceSpec| *spec.task_template.get_or_insert_default().force_update.get_or_insert(0) += 1;
             change(update_service(client, &service, force)).await
         }
-        Action::RollBackService { service, to } => {
-            change(async {
-                Ok(stored(&client.services().rollback(&client.services().get(&service).await?, to).await?))
-            })
-            .await
+        Action::RollBackService { service, to, seen } => {
+            change(roll_back_service(client, &service, to, seen.ok_or_else(incomplete)?)).await
         }
         Action::RollBackStack { stack, to, seen } => {
             change(roll_back_stack(client, &stack, to, seen.ok_or_else(incomplete)?)).await
@@ -111,6 +108,15 @@ async fn update_node(client: &Client, id: &str, edit: impl FnOnce(&mut NodeSpec)
     edit(&mut spec);
     client.nodes().update(&node, &spec).await?;
     Ok(note(Tone::Good, "The node is changed."))
+}
+
+async fn roll_back_service(client: &Client, name: &str, to: Option<u64>, seen: u64) -> Result<Markup> {
+    // The managers refuse the rollback if the service changes after this request.
+    let service = client.services().get(name).await?;
+    if client.services().history(&service.id).await?.first().is_some_and(|newest| newest.revision != seen) {
+        return Err(Error::Refused(format!("service {name} has changed since this dialog was opened; open it again")));
+    }
+    Ok(stored(&client.services().rollback(&service, to).await?))
 }
 
 async fn roll_back_stack(client: &Client, stack: &str, to: Option<u64>, seen: u64) -> Result<Markup> {

@@ -150,6 +150,7 @@ fn in_words(request: &str) -> String {
     match (method, words.next_back()) {
         ("POST", Some(verb)) => format!("{verb} {kind}"),
         ("POST", None) if matches!(kind, "token" | "notification") => format!("create {kind}"),
+        ("POST", None) if kind == "page" => "publish the page".to_owned(),
         ("DELETE", None) => format!("remove {kind}"),
         _ => request.to_owned(),
     }

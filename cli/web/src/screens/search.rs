@@ -1,13 +1,14 @@
-//! `/search`: the objects whose names contain a text, for the dialog that each screen has.
+//! `/search`: the objects whose names, ports, images or addresses contain a text, for the dialog that each screen has.
 
 use axum::Extension;
 use maud::{Markup, html};
 use serde::Deserialize;
 use skep_client::nodes::NodeExt as _;
-use skep_client::services::ServiceSpecExt as _;
+use skep_client::services::{ContainerSpecExt as _, ServiceSpecExt as _};
 use skep_client::{Client, Filters};
 
 use super::data::file_name;
+use super::services::port;
 use super::{ALL, WANTED};
 use crate::error::{Result, required};
 use crate::extract::Query;
@@ -61,6 +62,20 @@ pub(crate) async fn results(Extension(client): Extension<Client>, Query(search):
             continue;
         };
         offer("task", &task_name(task, service), &task.id, Place::Task { service, id: &task.id });
+    }
+    // Other properties rank below names, and an empty text matches only names.
+    let mut offer_by = |kind: &'static str, property: &str, name: &str, place: Place<'_>| {
+        if !text.is_empty() && property.to_lowercase().contains(&text) && !name.to_lowercase().contains(&text) {
+            found.push((true, kind, format!("{property} of {name}"), place.url()));
+        }
+    };
+    for (service, name) in services.iter().map(|it| (it, it.spec.name())) {
+        service.endpoint.ports.iter().for_each(|it| offer_by("port", &port(it), name, Place::Service(name)));
+        offer_by("image", service.spec.image_name(), name, Place::Service(name));
+    }
+    for node in &nodes {
+        let address = node.status.as_ref().and_then(|status| status.addr.as_deref()).unwrap_or_default();
+        offer_by("address", address, node_name(node), Place::Node(node.id()));
     }
     found.dedup();
     found.sort_by_key(|(is_inner, _, name, _)| (name.to_lowercase() != text, *is_inner));

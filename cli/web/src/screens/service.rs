@@ -89,7 +89,7 @@ fn buttons(service: &Service) -> Markup {
         (link::logs_and_activity("service", &name()))
         @if matches!(service.spec.mode(), Mode::Replicated { .. }) { (Action::Scale { service: name(), replicas: None }.button("Scale")) }
         (Action::Restart { service: name() }.button("Restart"))
-        @if service.previous_spec.is_some() { (Action::RollBackService { service: name(), to: None }.button("Roll back")) }
+        @if service.previous_spec.is_some() { (Action::RollBackService { service: name(), to: None, seen: None }.button("Roll back")) }
     }
 }
 
@@ -166,7 +166,7 @@ fn revision_list(service: &str, revisions: &[Revision]) -> Markup {
                 }
                 span.faint { (ago(&revision.at)) @if !revision.changed_by.is_empty() { " by " (revision.changed_by) } }
                 @if index > 0 {
-                    (Action::RollBackService { service: service.to_owned(), to: Some(revision.revision) }.small_button("Roll back to this"))
+                    (Action::RollBackService { service: service.to_owned(), to: Some(revision.revision), seen: None }.small_button("Roll back to this"))
                 }
             }
             @if let Some((before, after)) = revisions.get(index + 1).and_then(|it| it.spec.as_ref().zip(revision.spec.as_ref())) {

@@ -118,7 +118,7 @@ impl Timeline<'_> {
                     } }
                     @if series.values().next().is_none() { span.none { "No figures in this range" } }
                 }
-                div.axis { (time(start)) (time(start + seconds)) }
+                div.axis { @if !series.0.is_empty() { (time(start)) (time(start + seconds)) } }
             }
         }
     }

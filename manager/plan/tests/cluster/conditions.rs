@@ -269,6 +269,17 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "scheduling constraints not satisfied on 3 nodes",
         ),
         (
+            "the only suitable node is paused",
+            |w| {
+                change_node(w, "node2", |node| node.spec.as_mut().unwrap().availability = Availability::Pause.into());
+                let mut pinned = spec("pinned", 1);
+                constrain(&mut pinned, "node.id==node2");
+                w.start("pinned", pinned);
+            },
+            &["node2 paused.", ">pinned unplaced!"],
+            "can't place task pinned.1",
+        ),
+        (
             "a health check fails",
             |w| {
                 let task = live(w, "web");

@@ -11,6 +11,7 @@ use super::{ExaminedService, serves};
 use crate::conditions::explained;
 use crate::conditions::finding::{Finding, FindingId};
 use crate::conditions::subjects::{node_name, task_name};
+use crate::constraint::Class;
 use crate::nodes::{is_lost, node_problem};
 use crate::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
 use crate::progress::shown_state;
@@ -136,9 +137,20 @@ impl ExaminedService<'_> {
             return None;
         }
         let predicate = format!("can't place task {}: {}; {}", self.name_of(task), self.count(), task.status().error);
-        let cause = self.volumes.obstacle(self.service).or_else(|| self.nodes.obstacle(task.node_id()?));
+        let cause = self.volumes.obstacle(self.service).or_else(|| match task.node_id() {
+            Some(node) => self.nodes.obstacle(node),
+            None => self.obstacle_of_all_candidates(),
+        });
         let found = self.finding(ConditionKind::Unplaced, &predicate).critical_if(self.is_out());
         Some(found.since(task.meta().created_at()).hint(self.command("ps")).caused_by(cause))
+    }
+
+    /// Why the first node that satisfies the constraints gets no tasks, if none of these nodes does.
+    fn obstacle_of_all_candidates(&self) -> Option<FindingId> {
+        let class = Class::of(self.service.spec().task().placement());
+        let candidates = self.state.nodes().filter(|node| class.check(node).is_ok());
+        let obstacles: Option<Vec<_>> = candidates.map(|node| self.nodes.obstacle(node.id())).collect();
+        obstacles?.first().copied()
     }
 
     fn crash_loop(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
