@@ -169,7 +169,7 @@ times! {
     NodeStatus { since: since_ns }
     Task { drained_at: drain_ns, not_before: not_before_ns }
     TaskStatus { at: at_ns }
-    RestartHistory { failed_at: failed_ns }
+    RestartHistory { failed_at: failed_ns, first_short_run_at: first_short_run_ns }
     UpdateStatus { started_at: started_ns }
     RemovedNode { until: until_ns }
     StackDeployment { started_at: started_ns, ended_at: ended_ns }

@@ -232,7 +232,7 @@ impl App {
     fn open_log(&mut self) -> Option<Effect> {
         let row = self.choose()?;
         let Some(origin) = row.log else { return self.refuse("Enter lists the tasks, and each of them has a log.") };
-        self.log = Some(LogPane::new(row.name));
+        self.log = Some(LogPane::new(row.name, row.id));
         Some(Effect::OpenLog(origin))
     }
 

@@ -39,6 +39,8 @@ pub(crate) enum LogStatus {
 #[derive(Debug, Default)]
 pub(crate) struct LogPane {
     pub(crate) title: String,
+    /// The id of the service or task.
+    pub(crate) object_id: String,
     pub(crate) status: LogStatus,
     pub(crate) filter: String,
     /// The number of matching lines below the screen. 0: the screen follows new lines.
@@ -49,8 +51,8 @@ pub(crate) struct LogPane {
 }
 
 impl LogPane {
-    pub(crate) fn new(title: String) -> Self {
-        Self { title, ..Self::default() }
+    pub(crate) fn new(title: String, object_id: String) -> Self {
+        Self { title, object_id, ..Self::default() }
     }
 
     pub(crate) fn apply(&mut self, event: LogEvent) {

@@ -15,7 +15,7 @@ use skep_model::task::Task;
 use skep_model::usage::ContainerUsage;
 
 use crate::logs::LogOrigin;
-use crate::observed::{NodeRole, Observed, Trends};
+use crate::observed::{Inventory, NodeRole, Observed, Trends};
 
 /// One of the lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -225,6 +225,7 @@ fn tasks(observed: &Observed) -> Vec<ListRow> {
     let mut by_age: Vec<_> = inventory.tasks.iter().collect();
     by_age.sort_by_key(|task| &task.created_at);
     let newest: BTreeMap<_, _> = by_age.iter().map(|task| ((&task.service_id, task.slot()), &task.id)).collect();
+    let absent: Vec<_> = absent_nodes(inventory).map(NodeExt::id).collect();
     let mut rows = Vec::new();
     for task in by_age {
         let used = container_id(task).and_then(|id| containers.remove(id));
@@ -233,6 +234,9 @@ fn tasks(observed: &Observed) -> Vec<ListRow> {
         if used.is_some() || (is_newest && (!is_retired || task_mark(task) == Mark::Bad)) {
             let service = services.get(task.service_id.as_str()).copied().unwrap_or(&task.service_id);
             let mut row = task_row(task, service, nodes.get(task.node_id.as_str()).copied().unwrap_or_default());
+            if matches!(row.mark, Mark::Good | Mark::Warning) && absent.contains(&task.node_id.as_str()) {
+                row.set_state(Mark::Warning, "unknown");
+            }
             used.into_iter().for_each(|used| row.add_usage(used, observed));
             rows.push(row);
         }
@@ -245,6 +249,11 @@ fn tasks(observed: &Observed) -> Vec<ListRow> {
         rows.push(row);
     }
     rows
+}
+
+/// The nodes that do not answer. Their tasks have the state that was last reported.
+pub(crate) fn absent_nodes(inventory: &Inventory) -> impl Iterator<Item = &Node> {
+    inventory.nodes.iter().filter(|node| matches!(node.state(), NodeState::DOWN | NodeState::DISCONNECTED))
 }
 
 fn container_id(task: &Task) -> Option<&str> {

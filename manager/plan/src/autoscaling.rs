@@ -10,11 +10,11 @@ use std::time::Duration;
 use skep_common::labels::{Autoscaling, LoadGoals};
 use skep_proto::id::{NodeId, OwnedNodeId, StackId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeState, ScalingStep, Service, ServiceSpec, Task, UpdateState};
+use skep_proto::v1::{ScalingStep, Service, ServiceSpec, Task, UpdateState};
 use skep_state::State;
 
 use crate::conditions::listed_services;
-use crate::nodes::is_lost;
+use crate::nodes::{is_lost, is_unreachable};
 
 /// The length of a period: the interval at which nodes measure.
 pub const PERIOD: Duration = Duration::from_secs(10);
@@ -122,8 +122,8 @@ fn loads(
     let since = tasks.iter().map(|task| task.meta().updated_at()).chain(changes).max().unwrap_or_default();
     let mut nodes: BTreeSet<&NodeId> = tasks.iter().filter_map(|task| task.node_id()).collect();
     if goals.requests.is_some() {
-        // Each router counts the requests that enter the swarm at its node.
-        nodes.extend(state.nodes().filter(|node| node.status().state() != NodeState::Down).map(|node| node.id()));
+        // Each router counts the requests that enter the swarm at its node. It outlives its daemon.
+        nodes.extend(state.nodes().filter(|node| !is_unreachable(node)).map(|node| node.id()));
     }
     let load = |period: &PeriodFigures| {
         let is_complete = period.start >= since && nodes.iter().all(|node| period.nodes.contains(*node));

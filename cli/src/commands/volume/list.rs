@@ -27,8 +27,9 @@ impl VolumeRow<'_> {
     }
 
     fn last_backup(&self) -> Option<String> {
-        match self.local {
-            Some(volume) => volume.status.as_ref().map(|status| backup::summary(&status.backup)),
+        // After a move, only the swarm knows the last backup.
+        match self.local.and_then(|volume| volume.status.as_ref()) {
+            Some(status) => Some(backup::summary(&status.backup)),
             None => self
                 .known
                 .filter(|known| known.has_backup_plan || known.last_backup.is_some() || known.last_backup_failed)

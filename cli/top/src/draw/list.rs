@@ -122,7 +122,8 @@ fn columns(app: &App, room: u16) -> Vec<(Field, u16)> {
         SortKey::Network => [MemoryGraph, CpuGraph, NetworkGraph],
     };
     let traffic = if app.sort == SortKey::Network { Memory } else { Network };
-    for field in [first, second, traffic, Name, last, Requests, Disk, place] {
+    // A column that does not fit would lose the first digits of its figures.
+    for field in [first, second, traffic, Name, last, Requests, Disk, place, Network, Memory, Cpu] {
         let excess = needed(&columns).saturating_sub(room);
         if field == Name {
             columns[0].1 = columns[0].1.saturating_sub(excess).max(MIN_NAME);

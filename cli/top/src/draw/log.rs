@@ -10,11 +10,21 @@ use skep_client::services::ServiceSpecExt;
 use super::{foreign, marked, shortened};
 use crate::logs::{LogPane, LogStatus};
 use crate::observed::Inventory;
-use crate::rows::{Mark, task_name};
+use crate::rows::{Mark, absent_nodes, task_name};
 use skep_client::lines::LogEntry;
 
-pub(super) fn title(pane: &LogPane) -> Line<'static> {
+/// The names of the nodes that have a part of the log, and do not answer.
+fn missing_nodes<'a>(pane: &LogPane, inventory: &'a Inventory) -> Vec<&'a str> {
+    let own = || inventory.tasks.iter().filter(|task| [&task.id, &task.service_id].contains(&&pane.object_id));
+    absent_nodes(inventory).filter(|node| own().any(|task| task.node_id == node.id())).map(NodeExt::hostname).collect()
+}
+
+pub(super) fn title(pane: &LogPane, inventory: &Inventory) -> Line<'static> {
+    let missing = missing_nodes(pane, inventory);
     let status = match &pane.status {
+        LogStatus::Live | LogStatus::Ended if !missing.is_empty() => {
+            marked(Mark::Warning, &format!("no lines from {}", missing.join(", ")))
+        }
         LogStatus::Opening => marked(Mark::Neutral, "opening"),
         LogStatus::Live if pane.below > 0 => marked(Mark::Neutral, &format!("newer lines: {}", pane.below)),
         LogStatus::Live => marked(Mark::Good, "live"),
@@ -28,7 +38,11 @@ pub(super) fn title(pane: &LogPane) -> Line<'static> {
 pub(super) fn lines(frame: &mut Frame<'_>, pane: &LogPane, inventory: &Inventory, area: Rect) {
     let entries = pane.visible(area.height.into());
     if entries.is_empty() && matches!(pane.status, LogStatus::Live | LogStatus::Ended) {
-        let text = if pane.filter.is_empty() { "The log is empty." } else { "No line matches the filter." };
+        let text = match pane.filter.is_empty() {
+            false => "No line matches the filter.",
+            true if missing_nodes(pane, inventory).is_empty() => "The log is empty.",
+            true => "A node with this log does not answer.",
+        };
         return frame.render_widget(text.dim(), area);
     }
     let names: Vec<_> = entries.iter().map(|entry| origin(&entry.task, inventory)).collect();

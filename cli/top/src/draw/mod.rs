@@ -49,7 +49,7 @@ pub(crate) fn frame(frame: &mut Frame<'_>, app: &mut App, now: Instant, has_colo
             frame.render_widget(Text::from_iter(HELP.map(line)), content);
         }
         (_, Some(pane)) => {
-            put(frame, with_filter(log::title(pane), app), title);
+            put(frame, with_filter(log::title(pane, &app.observed.inventory.value), app), title);
             log::lines(frame, pane, &app.observed.inventory.value, content);
         }
         (_, None) => {

@@ -4,11 +4,15 @@
 mod question;
 mod request;
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
 use axum::Extension;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 use serde_with::{DisplayFromStr, serde_as};
 use skep_client::Client;
+use skep_model::service::Revision;
+use skep_model::stack::{DeployAnswer, DeployOptions, RollbackRequest};
 use skep_model::volume::SwarmVolume;
 
 use crate::error::{Result, required};
@@ -31,7 +35,7 @@ pub(crate) enum Action {
         service: String,
         #[serde_as(as = "Option<DisplayFromStr>")]
         to: Option<u64>,
-        /// The newest revision when the user saw the differences.
+        /// The [`fingerprint`] of the newest revision when the user saw the differences.
         #[serde_as(as = "Option<DisplayFromStr>")]
         seen: Option<u64>,
     },
@@ -39,7 +43,7 @@ pub(crate) enum Action {
         stack: String,
         #[serde_as(as = "Option<DisplayFromStr>")]
         to: Option<u64>,
-        /// The newest revision when the user saw the plan.
+        /// The [`fingerprint`] of the plan that the user saw.
         #[serde_as(as = "Option<DisplayFromStr>")]
         seen: Option<u64>,
     },
@@ -90,6 +94,26 @@ impl Action {
     fn url(&self) -> String {
         format!("/action?{}", serde_urlencoded::to_string(self).unwrap_or_default())
     }
+}
+
+/// Changes with the content of a dialog, so that a confirmation applies only to what was shown.
+fn fingerprint(shown: &impl Serialize) -> u64 {
+    // A `Value` has its members sorted.
+    let text = serde_json::to_value(shown).unwrap_or_default().to_string();
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(text)
+}
+
+fn revision_fingerprint(history: &[Revision]) -> u64 {
+    fingerprint(&history.first().map(|newest| (newest.revision, &newest.at)))
+}
+
+fn plan_fingerprint(plan: &DeployAnswer) -> u64 {
+    fingerprint(&(plan.revision, &plan.changes))
+}
+
+async fn plan_rollback(client: &Client, stack: &str, to: Option<u64>) -> Result<DeployAnswer> {
+    let options = DeployOptions { dry_run: true, ..DeployOptions::default() };
+    Ok(client.stacks().rollback(stack, &RollbackRequest { to, confirmed: false, options }).await?)
 }
 
 pub(crate) async fn ask(Extension(client): Extension<Client>, Query(action): Query<Action>) -> Result<Markup> {

@@ -7,10 +7,9 @@ use skep_client::services::{Mode, ServiceSpecExt as _};
 use skep_model::docker::{
     NodeSpecAvailabilityEnum as Availability, NodeState, ServiceUpdateStatusStateEnum as UpdateState,
 };
-use skep_model::stack::{DeployOptions, RollbackRequest};
 use skep_model::volume::VolumeState;
 
-use super::Action;
+use super::{Action, plan_fingerprint, plan_rollback, revision_fingerprint};
 use crate::error::{Error, Result};
 use crate::screens::ALL;
 use crate::view::changes;
@@ -100,7 +99,7 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
     Ok(Question {
         title: format!("Roll back {name}"),
         body: html! {
-            input type="hidden" name="seen" value=[history.first().map(|it| it.revision)];
+            input type="hidden" name="seen" value=(revision_fingerprint(&history));
             p { "The service returns to " @match revision { Some(it) => { "revision " (it.revision) } None => "an earlier specification" } "." }
             @if let Some(result) = failure {
                 (note(Tone::Bad, &format!("the update to this revision has failed: {}", result.message.as_deref().unwrap_or("no reason is known"))))
@@ -113,10 +112,9 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
 }
 
 async fn roll_back_stack(client: &Client, stack: &str, to: Option<u64>) -> Result<Question> {
-    let options = DeployOptions { dry_run: true, ..DeployOptions::default() };
-    let plan = client.stacks().rollback(stack, &RollbackRequest { to, confirmed: false, options }).await?;
+    let plan = plan_rollback(client, stack, to).await?;
     let body = html! {
-        input type="hidden" name="seen" value=(plan.revision);
+        input type="hidden" name="seen" value=(plan_fingerprint(&plan));
         @if plan.changes.is_empty() { p { "The stack has this content already." } }
         (changes::objects(&plan.changes, |change| change.before.as_ref().zip(change.after.as_ref())))
         @for text in plan.notes.iter().chain(&plan.problems) { (note(Tone::Warning, text)) }

@@ -13,7 +13,7 @@ use skep_model::stack::{DeployDecision, DeployOptions, RollbackRequest};
 use skep_model::swarm::DrainQuery;
 use skep_model::volume::{BackupMessage, BackupRequest};
 
-use super::Action;
+use super::{Action, plan_fingerprint, plan_rollback, revision_fingerprint};
 use crate::error::{Error, Result, required};
 use crate::view::chart::Unit;
 use crate::view::parts::{Tone, note};
@@ -54,7 +54,7 @@ pub(super) async fn send(client: &Client, action: Action) -> Result<Markup> {
         Action::AddLabel { node, label } => {
             let (key, value) = label.split_once('=').unwrap_or((&label, ""));
             change(update_node(client, &node, |spec| {
-                drop(spec.labels.get_or_insert_default().insert(key.into(), value.into()))
+                drop(spec.labels.get_or_insert_default().insert(key.trim().into(), value.trim().into()))
             }))
             .await
         }
@@ -110,17 +110,25 @@ async fn update_node(client: &Client, id: &str, edit: impl FnOnce(&mut NodeSpec)
     Ok(note(Tone::Good, "The node is changed."))
 }
 
+fn outdated(kind: &str, name: &str) -> Error {
+    Error::Refused(format!("{kind} {name} has changed since this dialog was opened; open it again"))
+}
+
 async fn roll_back_service(client: &Client, name: &str, to: Option<u64>, seen: u64) -> Result<Markup> {
     // The managers refuse the rollback if the service changes after this request.
     let service = client.services().get(name).await?;
-    if client.services().history(&service.id).await?.first().is_some_and(|newest| newest.revision != seen) {
-        return Err(Error::Refused(format!("service {name} has changed since this dialog was opened; open it again")));
+    if revision_fingerprint(&client.services().history(&service.id).await?) != seen {
+        return Err(outdated("service", name));
     }
     Ok(stored(&client.services().rollback(&service, to).await?))
 }
 
 async fn roll_back_stack(client: &Client, stack: &str, to: Option<u64>, seen: u64) -> Result<Markup> {
-    let options = DeployOptions { expected_revision: Some(seen), ..DeployOptions::default() };
+    let plan = plan_rollback(client, stack, to).await?;
+    if plan_fingerprint(&plan) != seen {
+        return Err(outdated("stack", stack));
+    }
+    let options = DeployOptions { expected_revision: Some(plan.revision), ..DeployOptions::default() };
     let answer = client.stacks().rollback(stack, &RollbackRequest { to, confirmed: true, options }).await?;
     Ok(html! {
         @match answer.decision {

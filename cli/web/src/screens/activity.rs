@@ -72,7 +72,8 @@ pub(crate) async fn show(
         @if let Err(error) = &audit { p.faint.more { "The audit log is not shown: " (error.text()) } }
         @if entries.is_empty() { (empty("Nothing has happened here recently.", "")) } @else { (table(&["Time", "Object", "What", "~By"], rows)) }
     };
-    let summary = html! { span { "Events since the nodes have started" } span { "Requests of the last 7 days" } };
+    let summary =
+        html! { span { "Events of the nodes that answer, since their start" } span { "Requests of the last 7 days" } };
     Ok(Screen::new(Section::Activity, "Activity", content).summary(summary))
 }
 

@@ -103,7 +103,7 @@ impl Timeline<'_> {
                 figcaption {
                     span { (title) }
                     strong { (unit.current(series)) }
-                    @if let Some(limit) = limit.and_then(Series::current) { span.limit { "limit " (unit.format(limit)) } }
+                    @if let Some(limit) = limit.and_then(Series::current).filter(|limit| *limit > 0.0) { span.limit { "limit " (unit.format(limit)) } }
                 }
                 div.plot {
                     span.top { (unit.format(top)) }

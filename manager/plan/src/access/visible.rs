@@ -206,6 +206,7 @@ impl Visible for v1::HealthReport {
         self.conditions.retain(|it| sees(&it.subject));
         for condition in &mut self.conditions {
             if condition.kind() == v1::ConditionKind::NotNotified {
+                condition.subject = Some(v1::ConditionSubject::default());
                 "a target gets no notifications".clone_into(&mut condition.message);
                 "tell an administrator".clone_into(&mut condition.hint);
             }

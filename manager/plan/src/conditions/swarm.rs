@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ConditionKind, ConditionSubject, Node, NodeState};
+use skep_proto::v1::{ConditionKind, ConditionSubject, Node, NodeState, NotificationTarget};
 use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings};
@@ -51,7 +51,8 @@ pub(super) fn derive(state: &State, observed: &Observations, nodes: &NodeCauses,
         Consensus::Unconfirmed(reason) => Some(no_leader(state, observed, reason)),
         Consensus::Stalled { is_disk_full } => Some(stalled(*is_disk_full)),
     };
-    for found in [conflict, consensus, rotation(state, observed, nodes), not_notified(state)].into_iter().flatten() {
+    let targets = state.notification_targets().filter(|target| outbox::is_failing(target)).map(|it| not_notified(it));
+    for found in [conflict, consensus, rotation(state, observed, nodes)].into_iter().flatten().chain(targets) {
         findings.add(found);
     }
 }
@@ -148,13 +149,11 @@ fn rotation(state: &State, observed: &Observations, nodes: &NodeCauses) -> Optio
     Some(finding(ConditionKind::CaRotation, message).since(since).hint(hint).caused_by(nodes.harm(stuck.id())))
 }
 
-fn not_notified(state: &State) -> Option<Finding> {
-    let failing: Vec<_> = state.notification_targets().filter(|target| outbox::is_failing(target)).collect();
-    let first = failing.first()?;
-    let message = match failing.len() {
-        1 => format!("target {} gets no notifications: {}", first.id, first.status().error),
-        _ => format!("the targets {} get no notifications", names(failing.iter().map(|target| &target.id))),
-    };
-    let found = finding(ConditionKind::NotNotified, message).since(UnixTime::from_ns(first.status().failing_ns));
-    Some(found.hint(format!("skep notify test {}", first.id)))
+/// Each target has a condition of its own, which begins and ends by itself.
+fn not_notified(target: &NotificationTarget) -> Finding {
+    let (name, status) = (&target.id, target.status());
+    let subject = ConditionSubject { id: name.clone(), name: name.clone(), ..ConditionSubject::default() };
+    let message = format!("target {name} gets no notifications: {}", status.error);
+    let found = Finding::new(&subject, ConditionKind::NotNotified, message);
+    found.since(UnixTime::from_ns(status.failing_ns)).hint(format!("skep notify test {name}"))
 }

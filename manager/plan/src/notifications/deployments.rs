@@ -70,10 +70,14 @@ fn of_service(state: &State, service: &Service) -> Option<FailedDeployment> {
     let status = failed_update(service)?;
     let subject = subjects::service(service);
     let stack = state.stack(StackId::new(&subject.stack));
-    let is_step_of_stack = stack.iter().flat_map(|stack| &stack.deployments).any(|deployment| {
-        let has_ended = deployment.result() != DeploymentResult::Deploying && deployment.ended_ns < status.started_ns;
-        deployment.started_ns <= status.started_ns && !has_ended
-    });
+    let deployments = || stack.iter().flat_map(|stack| &stack.deployments);
+    // The stack may have forgotten the deployment of an old update.
+    let is_older = deployments().map(|deployment| deployment.started_ns).min() > Some(status.started_ns);
+    let is_step_of_stack = is_older
+        || deployments().any(|deployment| {
+            let is_over = deployment.result() != DeploymentResult::Deploying && deployment.ended_ns < status.started_ns;
+            deployment.started_ns <= status.started_ns && !is_over
+        });
     let message = format!("an update of service {} has failed: {}", subject.name, status.message);
     let hint = format!("skep service failures {}", subject.name);
     (!is_step_of_stack).then(|| FailedDeployment::new(subject, status.started_ns, &message, hint))
@@ -85,5 +89,7 @@ fn failed_update(service: &Service) -> Option<&UpdateStatus> {
         return service.history.first()?.result.as_ref();
     }
     let is_paused = |status: &UpdateStatus| matches!(status.state(), UpdateState::Paused | UpdateState::RollbackPaused);
-    service.update_status.as_ref().filter(|status| is_paused(status) && !waits_for_nodes(status))
+    // A script may roll a service back before the next round.
+    let earlier = service.history.iter().flat_map(|revision| &revision.result);
+    service.update_status.iter().chain(earlier).find(|status| is_paused(status) && !waits_for_nodes(status))
 }

@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Condition, HealthReport, Notification, NotificationEvent, NotificationTarget};
+use skep_proto::v1::{
+    Condition, ConditionSubject, HealthReport, Notification, NotificationEvent, NotificationTarget, SubjectKind,
+};
 use skep_state::State;
 
 use causes::{Cause, Causes, Topic};
@@ -26,6 +28,11 @@ const DEPLOYMENT_HOLD: Duration = Duration::from_mins(5);
 const END_HOLD: Duration = Duration::from_secs(15);
 /// The most conditions that a target knows. Its record has to fit into a log entry.
 const MAX_ANNOUNCED: usize = 200;
+/// The most of them about services, stacks and volumes. Nodes and the swarm keep the rest, and a part of the outbox.
+const MAX_OF_APPLICATIONS: usize = 150;
+const OUTBOX_RESERVE: usize = 10;
+/// The most of them about one stack, whose token must not silence the others.
+const MAX_OF_STACK: usize = 20;
 
 /// Remembers for how long conditions have been present or absent. A new one waits again, and then comes to the same decisions.
 #[derive(Debug, Default)]
@@ -124,7 +131,8 @@ impl TargetRound<'_> {
         self.target.failed_deployments.retain(|id, _| is_listed(id));
         for failure in failures {
             let subject = failure.condition.subject();
-            if self.target.failed_deployments.get(&subject.id) == Some(&failure.started_ns) || !self.has_room() {
+            let known = self.target.failed_deployments.get(&subject.id);
+            if known.is_some_and(|started_ns| *started_ns >= failure.started_ns) || !self.has_room(subject) {
                 continue;
             }
             self.target.failed_deployments.insert(subject.id.clone(), failure.started_ns);
@@ -144,14 +152,14 @@ impl TargetRound<'_> {
 
     fn announce_conditions(&mut self, due: &DueChanges<'_>) {
         for condition in std::mem::take(&mut self.target.announced) {
-            if due.ended.contains(&Topic::of(&condition)) && self.has_room() {
+            if due.ended.contains(&Topic::of(&condition)) && self.has_room(condition.subject()) {
                 self.queue(NotificationEvent::Ended, Condition { hint: String::new(), ..condition }, Vec::new());
             } else {
                 self.target.announced.push(condition);
             }
         }
         for cause in &due.lasting {
-            if self.has_room()
+            if self.has_room(cause.condition.subject())
                 && let Some(event) = self.record(cause)
             {
                 self.queue(event, cause.condition.clone(), cause.effects.clone());
@@ -171,7 +179,7 @@ impl TargetRound<'_> {
                 announced[at].clone_from(&cause.condition);
                 Some(NotificationEvent::Worsened)
             }
-            None if announced.len() < MAX_ANNOUNCED => {
+            None if may_add(announced, cause.condition.subject()) => {
                 announced.push(cause.condition.clone());
                 Some(NotificationEvent::Began)
             }
@@ -179,12 +187,25 @@ impl TargetRound<'_> {
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.target.outbox.len() < outbox::CAPACITY
+    fn has_room(&self, subject: &ConditionSubject) -> bool {
+        let reserve = if is_application(subject) { OUTBOX_RESERVE } else { 0 };
+        self.target.outbox.len() + reserve < outbox::CAPACITY
     }
 
     fn queue(&mut self, event: NotificationEvent, condition: Condition, effects: Vec<String>) {
         let (id, at_ns) = ((self.ids)(), self.now.as_ns());
         self.target.outbox.push(Notification { id, at_ns, event: event.into(), condition: Some(condition), effects });
     }
+}
+
+fn is_application(subject: &ConditionSubject) -> bool {
+    !matches!(subject.kind(), SubjectKind::Swarm | SubjectKind::Node)
+}
+
+/// Whether a target may know one more condition of this subject.
+fn may_add(announced: &[Condition], subject: &ConditionSubject) -> bool {
+    let applications = || announced.iter().map(Condition::subject).filter(|known| is_application(known));
+    let of_stack = applications().filter(|known| !known.stack.is_empty() && known.stack == subject.stack);
+    announced.len() < MAX_ANNOUNCED
+        && (!is_application(subject) || applications().count() < MAX_OF_APPLICATIONS && of_stack.count() < MAX_OF_STACK)
 }

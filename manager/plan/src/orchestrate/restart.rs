@@ -59,6 +59,11 @@ pub(crate) fn history(service: &Service, last: &Task, now: UnixTime) -> Option<R
         restarts: attempts(policy, last).saturating_add(1),
         at_ns,
         short_runs: short_runs(last),
+        first_short_run_ns: match short_runs(last) {
+            0 => 0,
+            1 => last.status().at_ns,
+            _ => last.history().first_short_run_ns,
+        },
         failed_ns: failed_at(service, last).map_or(0, UnixTime::as_ns),
     })
 }

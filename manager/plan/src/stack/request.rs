@@ -120,7 +120,7 @@ fn target(state: &State, stack: &Stack, requested: u64) -> Result<u64, Error> {
     let found = if requested == 0 { history::rollback_target(stack).map(|it| it.number) } else { Some(requested) };
     found.ok_or_else(|| {
         let hint = format!("\"skep stack history {name}\" lists the revisions for \"skep stack rollback --to\"");
-        Error::refused(format!("stack {name} has no good revision before the current one"), hint)
+        Error::refused(format!("stack {name} has no good revision before the one that it runs"), hint)
     })
 }
 

@@ -176,9 +176,22 @@ fn a_full_outbox_postpones_messages_and_loses_none() {
         watched.plan(&report);
         watched.world.now += 5 * SECOND;
     }
-    assert_eq!(watched.target().outbox.len(), outbox::CAPACITY);
+    assert_eq!(watched.target().outbox.len(), outbox::CAPACITY - 10, "room remains for nodes and the swarm");
     watched.show(60, conditions);
     assert_eq!(watched.messages.len(), 70);
+}
+
+#[test]
+fn many_broken_services_do_not_silence_nodes_or_other_stacks() {
+    for (stack, expected) in [("shop", "Began n1 down, Began db failed"), ("", "Began n1 down")] {
+        let mut watched = Watched::new(World::new(0), Severity::Warning);
+        let mut conditions: Vec<_> = (0..250).flat_map(|number| parse(&format!("web{number} failed!"))).collect();
+        conditions.iter_mut().flat_map(|it| &mut it.subject).for_each(|subject| subject.stack = stack.into());
+        watched.show(60, conditions.clone());
+        watched.messages.clear();
+        watched.show(20, [conditions, parse("n1 down!, db failed!")].concat());
+        assert_eq!(watched.outline(), expected);
+    }
 }
 
 #[test]
@@ -203,6 +216,20 @@ fn a_failed_update_has_one_message() {
         let later = validate::notification_target(&watched.world.state, &request).unwrap();
         assert_eq!(later.failed_deployments, watched.target().failed_deployments, "a new target gets no old failures");
     }
+}
+
+#[test]
+fn a_failed_update_is_announced_although_it_is_replaced_at_once() {
+    let mut watched = Watched::new(crate::world(2), Severity::Warning);
+    watched.world.start("web", crate::web(2));
+    let good = container(&mut watched.world.service("web").spec().clone()).image.clone();
+    watched.world.failing_images.insert("bad".into());
+    watched.world.update("web", |spec| container(spec).image = "bad".into());
+    watched.world.rest(20);
+    assert_eq!(watched.world.service("web").update_status().state(), UpdateState::Paused);
+    watched.world.update("web", |spec| container(spec).image = good);
+    watched.run(40);
+    assert_eq!(watched.outline(), "DeploymentFailed web -");
 }
 
 #[test]

@@ -86,7 +86,11 @@ fn of_history(history: History, group: Group, metric: Metric) -> Vec<(String, Se
         let of_service = |it: ServiceHistory| {
             // The time before a service was created is not part of its minimum and its average.
             let figures = choose(it.cpu, it.memory, it.received, it.sent).0.into_iter().zip(it.tasks.0);
-            (it.name, Series(figures.map(|(value, tasks)| value.filter(|_| tasks > Some(0.0))).collect()))
+            // Less than one task on average: it ran for that share of the period.
+            let while_running = |(value, tasks): (Option<f32>, Option<f32>)| {
+                Some(value? / tasks.filter(|tasks| *tasks > 0.0)?.min(1.0))
+            };
+            (it.name, Series(figures.map(while_running).collect()))
         };
         history.services.into_iter().map(of_service).collect()
     }

@@ -163,11 +163,14 @@ impl ExaminedService<'_> {
         };
         let place = last.map(|task| format!(", last on {}", node_name(self.state, task))).unwrap_or_default();
         let predicate = format!("keeps failing: task {} has ended {ends} times in a row{place}", self.name_of(live));
-        let first = slot.ended.iter().take(ends).next_back();
+        // The oldest tasks of a long loop are reaped.
+        let oldest_kept = slot.ended.iter().take(ends).next_back().map(|task| task.status().at());
+        let recorded = Some(live.history().first_short_run_at()).filter(|at| *at != UnixTime::EPOCH);
+        let since = oldest_kept.into_iter().chain(recorded).min().unwrap_or(UnixTime::EPOCH);
         let found = self.finding(ConditionKind::CrashLoop, &explained(&predicate, &error));
         let found =
             found.critical_if(self.counts.running <= u64::from(live.counts_as_running()) && !self.service.is_job());
-        let found = found.since(first.map_or(UnixTime::EPOCH, |task| task.status().at())).hint(self.command(verb));
+        let found = found.since(since).hint(self.command(verb));
         Some(found.caused_by(self.cause_on_node(last.unwrap_or(live))))
     }
 

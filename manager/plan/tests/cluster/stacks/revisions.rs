@@ -46,7 +46,7 @@ fn a_request_with_any_error_changes_nothing() {
             "waits for the end of service a",
         ),
         (DeployStackRequest { expected_revision: Some(0), ..request(last(|_| {})) }, "has revision 1, not 0"),
-        (rollback(0), "has no good revision before the current one"),
+        (rollback(0), "has no good revision before the one that it runs"),
         (rollback(7), "does not have revision 7"),
     ];
     let index = shop.w.index;
