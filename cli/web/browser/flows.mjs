@@ -82,7 +82,7 @@ await step("a rollback shows its plan, and happens", async () => {
   await see(page, /has changed since/, "#action [role=alert]");
   // The browser reports the refused request.
   errors.splice(0, Infinity, ...errors.filter((error) => !/status of 4/.test(error)));
-  await press(page, "Cancel", "#action");
+  await page.keyboard.press("Escape");
   await press(page, "Roll back");
   await see(page, "hotfix", "#action del");
   await press(page, "Roll back", "#action");

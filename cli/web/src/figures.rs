@@ -20,7 +20,7 @@ use crate::error::{Error, required};
 use crate::view::parts::{clock, empty};
 
 /// How long a screen waits for new figures. A small swarm answers in this time.
-const PATIENCE: Duration = Duration::from_millis(50);
+const MAX_WAIT: Duration = Duration::from_millis(50);
 /// Nodes measure every ten seconds.
 const MIN_LIFETIME: Duration = Duration::from_secs(5);
 /// With a hundred nodes, a manager asks them about once a minute.
@@ -94,16 +94,16 @@ impl FigureSource {
     pub(crate) async fn get(&self, query: HistoryQuery) -> Figures {
         let mut figures = self.cache.request(self, query);
         // Ignored: the figures say that they are still loading.
-        let _ = timeout(PATIENCE, figures.wait_for(|figures| !figures.is_loading)).await;
+        let _ = timeout(MAX_WAIT, figures.wait_for(|figures| !figures.is_loading)).await;
         figures.borrow().clone()
     }
 }
 
 /// The answers for all callers, the most recently used first.
 #[derive(Default)]
-pub(crate) struct FigureCache(Mutex<VecDeque<Entry>>);
+pub(crate) struct FigureCache(Mutex<VecDeque<CachedFigures>>);
 
-struct Entry {
+struct CachedFigures {
     key: (Option<String>, HistoryQuery),
     figures: watch::Sender<Figures>,
     /// The last request. It ends with the entry.
@@ -116,7 +116,7 @@ impl FigureCache {
         let (mut entries, key) = (self.0.lock(), (source.caller.clone(), query));
         let known = entries.iter().position(|entry| entry.key == key).and_then(|index| entries.remove(index));
         let mut entry =
-            known.unwrap_or_else(|| Entry { key, figures: watch::Sender::default(), request: JoinSet::new() });
+            known.unwrap_or_else(|| CachedFigures { key, figures: watch::Sender::default(), request: JoinSet::new() });
         if entry.figures.borrow().is_due() {
             entry.figures.send_modify(|figures| figures.is_loading = true);
             entry.request = JoinSet::new();

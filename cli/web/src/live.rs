@@ -15,6 +15,9 @@ use crate::error::{Result, required};
 
 /// Some conditions begin without a change of the state, such as the loss of the quorum.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
+/// A manager examines each service for an answer, so a large swarm is asked less often.
+const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(10);
+const MAX_HEALTH_INTERVAL: Duration = Duration::from_secs(10);
 /// A manager that is silent for this long counts as lost.
 const MAX_SILENCE: Duration = StateSignal::INTERVAL.saturating_mul(4);
 
@@ -34,15 +37,16 @@ fn state(signals: Messages<StateSignal>) -> impl Stream<Item = Option<bool>> {
 
 /// For each check, whether the conditions have changed. `None`: the manager does not answer.
 fn health(client: Client) -> impl Stream<Item = Option<bool>> {
-    stream::unfold((client, None), async |(client, before)| {
-        if before.is_some() {
-            sleep(HEALTH_INTERVAL).await;
-        }
-        let now = required(client.swarm().health()).await.ok().map(|report| {
+    stream::unfold((client, None, Duration::ZERO), async |(client, before, pause)| {
+        sleep(pause).await;
+        let report = required(client.swarm().health()).await.ok();
+        let services = report.as_ref().map_or(0, |report| report.totals.services as u32);
+        let pause = (INTERVAL_PER_SERVICE * services).clamp(HEALTH_INTERVAL, MAX_HEALTH_INTERVAL);
+        let now = report.map(|report| {
             let kinds = report.conditions.into_iter().map(|it| (it.object.id, it.kind, it.severity));
             (report.current, report.totals, kinds.collect::<Vec<_>>())
         });
-        Some((now.as_ref().map(|_| before.is_some() && before != now), (client, now)))
+        Some((now.as_ref().map(|_| before.is_some() && before != now), (client, now, pause)))
     })
 }
 

@@ -6,6 +6,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 const IN_MODEL: &str = "HealthCheck";
 const ON_WIRE: &str = "Healthcheck";
@@ -17,7 +18,12 @@ pub(crate) fn serialize<T: Serialize, S: Serializer>(spec: &T, serializer: S) ->
 }
 
 pub(crate) fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
-    let mut spec = Value::deserialize(deserializer)?;
+    let text = Box::<RawValue>::deserialize(deserializer)?;
+    // A `Value` in between doubles the time of a long list.
+    if !text.get().contains(ON_WIRE) {
+        return serde_json::from_str(text.get()).map_err(de::Error::custom);
+    }
+    let mut spec: Value = serde_json::from_str(text.get()).map_err(de::Error::custom)?;
     rename(&mut spec, ON_WIRE, IN_MODEL);
     serde_json::from_value(spec).map_err(de::Error::custom)
 }

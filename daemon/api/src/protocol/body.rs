@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::{FromRequest, Request};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use http::{StatusCode, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Body;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
 use super::json::{self, UnknownFields};
@@ -166,15 +165,30 @@ fn no_body() -> ApiError {
     ApiError::bad_request("invalid JSON: the request has no body")
 }
 
+/// A JSON array. Each item is written and dropped before the next one is made, so a long list needs only the memory of its text.
+pub(crate) fn json_list(items: impl Iterator<Item = impl Serialize>) -> Result<Response, ApiError> {
+    let mut text = Vec::new();
+    let written = serde_json::Serializer::new(&mut text).collect_seq(items);
+    json_text(written.map(|()| text))
+}
+
+fn json_text(text: serde_json::Result<Vec<u8>>) -> Result<Response, ApiError> {
+    let text = text.map_err(|error| ApiError::internal(format!("the answer can't be written as JSON: {error}")))?;
+    Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
+}
+
 /// A JSON answer whose members are sorted by name, so that its text does not depend on the order of a hash map.
 pub(crate) struct SortedJson<T>(pub(crate) T);
 
+impl<T: Serialize> Serialize for SortedJson<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serde_json::to_value(&self.0).map_err(serde::ser::Error::custom)?.serialize(serializer)
+    }
+}
+
 impl<T: Serialize> IntoResponse for SortedJson<T> {
     fn into_response(self) -> Response {
-        match serde_json::to_value(self.0) {
-            Ok(sorted) => Json(sorted).into_response(),
-            Err(error) => ApiError::internal(format!("the answer can't be written as JSON: {error}")).into_response(),
-        }
+        json_text(serde_json::to_vec(&self)).into_response()
     }
 }
 

@@ -20,7 +20,7 @@ use skep_proto::v1;
 use super::facilities::ImageResolver;
 use super::{ApiError, Swarm, convert, networks};
 use crate::access::admission;
-use crate::protocol::body::{JsonBody, OptionalJson, SortedJson};
+use crate::protocol::body::{JsonBody, OptionalJson, SortedJson, json_list};
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::warning::with_warning;
@@ -28,7 +28,7 @@ use crate::services::image::{self as service_image, NameLookup};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
-pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<SortedJson<Vec<Service>>, ApiError> {
+pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let (counts, is_brief) = (params.flag("status"), params.flag("brief"));
@@ -39,7 +39,7 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<SortedJson<Vec<
         let brief = is_brief.then(|| brief(service));
         Some(convert::service::service_out(brief.as_ref().unwrap_or(service), &networks, false, counts.then_some(view)))
     });
-    Ok(SortedJson(chosen.collect()))
+    if is_brief { json_list(chosen) } else { json_list(chosen.map(SortedJson)) }
 }
 
 /// What a table shows of a service. Most of the time of a long list goes into the JSON of whole specs.
@@ -60,7 +60,7 @@ fn brief(service: &v1::Service) -> v1::Service {
 
 fn matches_filters(service: &v1::Service, filters: &Filters) -> bool {
     let spec = service.spec.as_ref();
-    let annotations = spec.and_then(|s| s.annotations.clone()).unwrap_or_default();
+    let annotations = service.spec().annotations();
     filters.prefix("id", &service.id)
         && filters.prefix("name", &annotations.name)
         && filters.exact("mode", convert::service::mode_word(spec))
