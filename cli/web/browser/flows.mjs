@@ -77,14 +77,14 @@ await step("a rollback shows its plan, and happens", async () => {
   await see(page, "RELEASE=2.4.0", "#action ins");
   await see(page, "skep stack rollback shop", "#action");
   await inspect(page);
-  await skep("service update --detach --label-add hotfix=1 shop_web");
+  await skep("service update --detach --env-add HOTFIX=1 shop_web");
   await press(page, "Roll back", "#action");
   await see(page, /has changed since/, "#action [role=alert]");
   // The browser reports the refused request.
   errors.splice(0, Infinity, ...errors.filter((error) => !/status of 4/.test(error)));
   await page.keyboard.press("Escape");
   await press(page, "Roll back");
-  await see(page, "hotfix", "#action del");
+  await see(page, "HOTFIX", "#action del");
   await press(page, "Roll back", "#action");
   await page.locator("#revision-3 .badge.good").waitFor();
   assert.match(await skep("service inspect shop_web --format {{.Spec.TaskTemplate.ContainerSpec.Env}}"), /RELEASE=2\.4\.0/);
