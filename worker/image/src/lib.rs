@@ -39,6 +39,7 @@ mod limits;
 mod load;
 mod manifest;
 mod pack;
+mod parallel;
 pub mod reference;
 mod snapshot;
 mod store;

@@ -19,6 +19,7 @@ use crate::digest::{Digest, chain_ids};
 use crate::error::{Error, Result, io_at};
 use crate::limits::{Budget, LimitExceeded, Limits};
 use crate::manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_MANIFEST, layer_media_type};
+use crate::parallel;
 use crate::reference::Reference;
 use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
@@ -267,20 +268,16 @@ impl Installer<'_, '_> {
         let target = new_layer(&dir)?;
         let parents = below.iter().rev().map(|parent| self.open_layer(&parent.chain_id)).collect::<Result<_>>()?;
         let before = self.budgets.bytes.used();
-        let stream = decompress(blob.open()?).map_err(Error::reading)?;
-        let mut content = Metered { inner: stream, budget: &mut self.raw };
-        let unpack_from = |tar: &mut dyn std::io::Read| {
+        blob.diff_id().map_or(Ok(()), |known| same(&layer.diff_id, known.clone()))?;
+        let unpack_from = |content: &mut dyn std::io::Read| {
+            let tar = Metered { inner: content, budget: &mut self.raw };
             unpack(tar, self.require_end, target, parents, self.limits, &mut self.budgets)
                 .map_err(|error| Error::layer(layer.diff_id.as_str(), error))
         };
-        if let Some(known) = blob.diff_id() {
-            same(&layer.diff_id, known.clone())?;
-            unpack_from(&mut content)?;
-        } else {
-            let mut content = Hashing::new(content);
-            unpack_from(&mut content)?;
-            same(&layer.diff_id, content.finish().1)?;
-        }
+        let (unpacked, digest) =
+            parallel::decompressed(blob.open()?, blob.diff_id().is_none(), unpack_from).map_err(Error::reading)?;
+        unpacked?;
+        digest.map_or(Ok(()), |digest| same(&layer.diff_id, digest))?;
         let size = self.budgets.bytes.used() - before;
         let file = LayerFile { chain_id: layer.chain_id.clone(), diff_id: layer.diff_id.clone(), size };
         write_json(&dir.join(LAYER_FILE), &file)?;

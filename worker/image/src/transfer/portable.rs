@@ -5,13 +5,14 @@
 
 use std::io::Read;
 
-use flate2::{Compression as Level, GzBuilder};
+use flate2::Compression as Level;
 
 use crate::codec::{Compression, sniff};
 use crate::digest::Digest;
 use crate::error::{Error, Result, io_at};
 use crate::load::stage_document;
 use crate::manifest::{Descriptor, Manifest, OCI_MANIFEST, layer_media_type};
+use crate::parallel::ParallelGzip;
 use crate::reference::Reference;
 use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
@@ -19,7 +20,7 @@ use crate::store::{Compressed, Image, Record, Store, write_json};
 use crate::transfer::fetched::Fetched;
 
 /// Compression level: faster than the default, with a few percent more bytes.
-const LEVEL: u32 = 4;
+const LEVEL: u32 = 2;
 
 /// The manifest and the blobs to send.
 #[derive(Clone, Debug)]
@@ -156,10 +157,7 @@ impl Store {
 
     fn gzip(&self, digest: &Digest, staging: &mut Staging) -> Result<Staged> {
         let path = staging.fresh();
-        // Without time and name in the header, the same content always has the same digest.
-        let plain = self.blobs.open(digest)?;
-        let packed =
-            GzBuilder::new().mtime(0).read(std::io::BufReader::with_capacity(1 << 16, plain), Level::new(LEVEL));
+        let packed = ParallelGzip::new(self.blobs.open(digest)?, Level::new(LEVEL));
         blob::stage(packed, path.clone()).map_err(|error| match error {
             Error::Archive { source: Some(source), .. } => io_at("compress", &path)(source),
             other => other,

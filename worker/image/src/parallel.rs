@@ -1,0 +1,154 @@
+//! Uses several cores for the compression and the digest of one layer. Each takes about as long as writing its files.
+
+use std::io::{self, Cursor, Read, Write};
+use std::num::NonZero;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::thread::{self, Builder, ScopedJoinHandle};
+
+use flate2::{Compression as Level, GzBuilder};
+
+use crate::codec::decompress;
+use crate::digest::{Digest, Digester};
+
+/// What passes between two threads at once, and how many such chunks wait.
+const CHUNK_BYTES: usize = 256 << 10;
+const QUEUED_CHUNKS: usize = 16;
+/// The input of one member of a gzip stream. A member starts without a dictionary, which costs 0.3 % at this size.
+const MEMBER_BYTES: usize = 4 << 20;
+/// Limits the memory for members.
+const MAX_THREADS: usize = 8;
+
+/// Decompresses a stream on a second thread while `consume` reads it. With `is_hashed`, a third one computes the digest of the content.
+/// That covers at least what `consume` has read.
+pub(crate) fn decompressed<T>(
+    stream: impl Read + Send,
+    is_hashed: bool,
+    consume: impl FnOnce(&mut dyn Read) -> T,
+) -> io::Result<(T, Option<Digest>)> {
+    let ((to_reader, chunks), (to_hasher, unhashed)) = (sync_channel(QUEUED_CHUNKS), sync_channel(QUEUED_CHUNKS));
+    let to_hasher = is_hashed.then_some(to_hasher);
+    let produce = move || {
+        let copied = decompress(stream).and_then(|mut content| {
+            loop {
+                let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+                let read = content.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+                let chunk = Chunk(Arc::new(chunk));
+                to_hasher.iter().for_each(|to_hasher| drop(to_hasher.send(chunk.clone())));
+                if to_reader.send(Ok(chunk)).is_err() || read? == 0 {
+                    return Ok(());
+                }
+            }
+        });
+        copied.unwrap_or_else(|error| drop(to_reader.send(Err(error))));
+    };
+    let hash = move || {
+        let mut digester = Digester::default();
+        unhashed.into_iter().for_each(|chunk: Chunk| digester.update(chunk));
+        digester.finish()
+    };
+    thread::scope(|scope| {
+        let mut reader = ChunkReader { chunks, current: Cursor::default() };
+        let hasher = is_hashed.then(|| Builder::new().spawn_scoped(scope, hash)).transpose()?;
+        let producer = Builder::new().spawn_scoped(scope, produce)?;
+        let result = consume(&mut reader);
+        // Ends the producer if the consumer has stopped early.
+        drop(reader);
+        join(producer);
+        Ok((result, hasher.map(join)))
+    })
+}
+
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+#[derive(Clone, Default)]
+struct Chunk(Arc<Vec<u8>>);
+
+impl AsRef<[u8]> for Chunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+struct ChunkReader {
+    chunks: Receiver<io::Result<Chunk>>,
+    current: Cursor<Chunk>,
+}
+
+impl Read for ChunkReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let count = self.current.read(buffer)?;
+            if count > 0 || buffer.is_empty() {
+                return Ok(count);
+            }
+            let Ok(next) = self.chunks.recv() else { return Ok(0) };
+            self.current = Cursor::new(next?);
+        }
+    }
+}
+
+/// Compresses a stream as a series of gzip members (RFC 1952, 2.2). The result does not depend on the number of cores or on the time,
+/// so the same content always has the same digest.
+pub(crate) struct ParallelGzip<R> {
+    plain: R,
+    level: Level,
+    output: Cursor<Vec<u8>>,
+}
+
+impl<R: Read> ParallelGzip<R> {
+    pub(crate) fn new(plain: R, level: Level) -> Self {
+        Self { plain, level, output: Cursor::default() }
+    }
+
+    /// The next members, two for each core: their times differ, and the first ones are compressed while the others are read.
+    fn compress(&mut self) -> io::Result<Vec<u8>> {
+        let (level, members) =
+            (self.level, MAX_THREADS.min(2 * thread::available_parallelism().map_or(1, NonZero::get)));
+        thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for _ in 0..members {
+                let mut input = Vec::with_capacity(MEMBER_BYTES);
+                if self.plain.by_ref().take(MEMBER_BYTES as u64).read_to_end(&mut input)? == 0 {
+                    break;
+                }
+                threads.push(Builder::new().spawn_scoped(scope, move || {
+                    let mut encoder = GzBuilder::new().mtime(0).write(Vec::new(), level);
+                    encoder.write_all(&input)?;
+                    encoder.finish()
+                })?);
+            }
+            Ok(threads.into_iter().map(join).collect::<io::Result<Vec<_>>>()?.concat())
+        })
+    }
+}
+
+impl<R: Read> Read for ParallelGzip<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.output.position() == self.output.get_ref().len() as u64 {
+            self.output = Cursor::new(self.compress()?);
+        }
+        self.output.read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn content_of_several_members_returns_with_its_digest_and_a_cut_stream_fails() -> io::Result<()> {
+        let plain: Vec<u8> = (0..=250).cycle().take(2 * MEMBER_BYTES + 7).collect();
+        let mut packed = Vec::new();
+        ParallelGzip::new(plain.as_slice(), Level::fast()).read_to_end(&mut packed)?;
+        let mut unpacked = Vec::new();
+        let (read, digest) = decompressed(packed.as_slice(), true, |content| content.read_to_end(&mut unpacked))?;
+        assert!(read.is_ok() && unpacked == plain && digest == Some(Digest::of(&plain)));
+        let cut = decompressed(&packed[..packed.len() - 3], false, |content| content.read_to_end(&mut unpacked))?;
+        assert!(cut.0.is_err() && cut.1.is_none());
+        decompressed(packed.as_slice(), true, |_| ()).map(drop)
+    }
+}
