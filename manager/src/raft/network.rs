@@ -45,6 +45,9 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 const STREAM_ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline for opening an append stream. Long, because a TLS handshake takes seconds on a busy machine.
 const STREAM_OPEN_DEADLINE: Duration = Duration::from_secs(10);
+/// The pause after a stream could not be opened. The library pauses only inside the stream of requests, which nothing reads then. So
+/// the leader would connect to a dead manager in a loop, with most of a core.
+const REOPEN_DELAY: Duration = Duration::from_millis(50);
 /// Deadline for sending a snapshot, plus [`SNAPSHOT_DEADLINE_PER_MIB`] for each MiB.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
 const SNAPSHOT_DEADLINE_PER_MIB: Duration = Duration::from_secs(1);
@@ -249,7 +252,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let opened = tokio::time::timeout(STREAM_OPEN_DEADLINE, client.append_stream(requests)).await;
             let responses = match opened {
                 Ok(Ok(response)) => response.into_inner(),
-                Ok(Err(status)) => return Err(self.failed(&status)),
+                Ok(Err(status)) => {
+                    let error = self.failed(&status);
+                    tokio::time::sleep(REOPEN_DELAY).await;
+                    return Err(error);
+                }
                 Err(_) => {
                     health.record_timeout();
                     return Err(self.stream_timeout());
