@@ -53,7 +53,7 @@ impl ReportHandler {
         }
         // A new leader may not have applied the latest tasks yet. It would drop their reports, because it does not know them.
         let term = self.raft.leadership().borrow().term;
-        if self.caught_up_term.load(Ordering::Acquire) != term {
+        if self.caught_up_term.load(Ordering::Acquire) != term || is_ahead(&request, &self.store.view().state) {
             self.raft.read_barrier(DEADLINE).await.map_err(control::raft_error)?;
             self.caught_up_term.store(term, Ordering::Release);
         }
@@ -75,6 +75,13 @@ impl ReportHandler {
         self.liveness.record(now, &request.beats);
         Ok(leadership)
     }
+}
+
+/// Whether a batch names a task or node that is not in the state. It may have been removed. But a follower can also apply an entry
+/// before a busy leader does, and its nodes answer at once.
+fn is_ahead(request: &RelayRequest, state: &State) -> bool {
+    request.reports.iter().any(|report| state.task(report.task_id()).is_none())
+        || request.registrations.iter().any(|change| state.node(change.id()).is_none())
 }
 
 /// The heartbeats, without the generations that they acknowledge.
