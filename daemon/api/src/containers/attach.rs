@@ -1,5 +1,6 @@
 //! `attach` and `exec`: connections that are upgraded to the streams of a process.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -33,6 +34,8 @@ const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PYTHON_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of one frame of a container's output, in bytes.
 const MAX_FRAME: usize = 1 << 20;
+/// The sizes of a buffer between a client and a process.
+const COPY_BYTES: RangeInclusive<usize> = 8 << 10..=256 << 10;
 
 /// A client's request to use its connection for the streams of a process.
 pub(crate) struct Upgrade {
@@ -174,13 +177,13 @@ pub(crate) async fn copy_streams<T>(
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut output, mut input) = tokio::io::split(program);
     let input = async {
-        let copied = tokio::io::copy(&mut from_client, &mut input).await;
+        let copied = copy(&mut from_client, &mut input).await;
         // The process sees the end of its input, and may continue to write output.
         let _ = input.shutdown().await;
         copied.is_ok()
     };
     let output = async {
-        let _ = tokio::io::copy(&mut output, &mut to_client).await;
+        let _ = copy(&mut output, &mut to_client).await;
         let _ = to_client.shutdown().await;
         drop(guard);
     };
@@ -189,6 +192,19 @@ pub(crate) async fn copy_streams<T>(
         () = &mut output => drop(tokio::time::timeout(CLIENT_CLOSE_TIMEOUT, input).await),
         connected = &mut input => if connected { output.await },
     }
+}
+
+/// Like `tokio::io::copy`, with a buffer that grows while reads fill it. A terminal needs little memory, and a large stream few calls.
+async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> std::io::Result<()> {
+    let mut buffer = Vec::with_capacity(*COPY_BYTES.start());
+    while from.read_buf(&mut buffer).await? > 0 {
+        to.write_all(&buffer).await?;
+        to.flush().await?;
+        let wanted = (buffer.len() * 2).min(*COPY_BYTES.end());
+        buffer.clear();
+        buffer.reserve(wanted);
+    }
+    Ok(())
 }
 
 pub(crate) async fn websocket(

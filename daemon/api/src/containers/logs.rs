@@ -27,6 +27,8 @@ use crate::{ApiError, ApiVersion, Swarm};
 
 /// Since this version, multiplexed and raw logs have different media types.
 const MEDIA_TYPES_SINCE: ApiVersion = ApiVersion(1, 42);
+/// The lines that are ready are sent together, up to this size: a message for each line takes most of the time.
+const BATCH_BYTES: usize = 32 << 10;
 
 /// How lines are formatted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,7 +188,7 @@ pub(crate) fn read(
     }
     let log = ContainerLog::open(engine.runtime(), &container.id, options);
     Ok(Box::pin(futures::stream::unfold(log, |mut log| async move {
-        let batch = log.next().await?.map(|line| LogBatch { lines: vec![line], ..LogBatch::default() });
+        let batch = log.next_lines(BATCH_BYTES).await?.map(|lines| LogBatch { lines, ..LogBatch::default() });
         Some((batch.map_err(ApiError::internal), log))
     })))
 }

@@ -13,6 +13,7 @@
 mod images;
 mod page;
 mod router;
+mod streams;
 mod throughput;
 mod volumes;
 
@@ -91,18 +92,22 @@ fn main() -> Result<()> {
     match arguments.get(1).map(String::as_str) {
         None => compare()
             .and_then(|()| images::compare())
+            .and_then(|()| streams::compare())
             .and_then(|()| volumes::measure())
             .and_then(|()| page::measure())
             .and_then(|()| router::compare_speed())
             .and_then(|()| router::compare_memory()),
         Some("router") => router::compare_speed(),
         Some("router-memory") => router::compare_memory(),
+        Some("streams") => streams::compare(),
         Some("page") => page::measure(),
         Some("volumes") => volumes::measure(),
         Some("networks") => throughput::compare(),
         Some("images") => images::compare(),
         Some(other) => {
-            bail!("there is no part {other:?}; the parts are networks, images, volumes, page, router and router-memory")
+            bail!(
+                "there is no part {other:?}; the parts are networks, images, streams, volumes, page, router and router-memory"
+            )
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use skep_common::frames::{self, Output};
 use skep_lifecycle::Request;
 use skep_proto::v1::LocalContainer;
 use skep_runtime::{Exec, ExecProcess, ExecSpec, resize_terminal};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
 use tokio::time::Instant;
@@ -35,8 +35,8 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(3600);
 const PROCESS_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of checks for the process id.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Bytes read from a program at once.
-const CHUNK: usize = 32 << 10;
+/// Bytes read from a program at once, and the size of its pipes. The kernel provides this memory only when it is used.
+const CHUNK: usize = 256 << 10;
 
 /// A program that a user wants to run in a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -275,6 +275,10 @@ impl Containers {
             }
         } else if !detached {
             let (stdout, stderr) = (exec.stdout.take(), exec.stderr.take());
+            for pipe in stdout.iter().map(AsFd::as_fd).chain(exec.stdin.iter().map(AsFd::as_fd)) {
+                // The default size works too, with more switches between the processes.
+                let _ = rustix::pipe::fcntl_setpipe_size(pipe, CHUNK);
+            }
             work = Box::pin(output(stdout, stderr, to, raw, late));
             if let Some(stdin) = exec.stdin.take().filter(|_| config.stdin) {
                 run(Box::pin(input(from, stdin)));
@@ -387,9 +391,9 @@ async fn read(stream: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [u8]) ->
     count
 }
 
-async fn input(mut client: OwnedReadHalf, mut program: impl AsyncWrite + Unpin) {
+async fn input(client: OwnedReadHalf, mut program: impl AsyncWrite + Unpin) {
     // The copy ends when either side closes. The process then reads end of file.
-    let _ = tokio::io::copy(&mut client, &mut program).await;
+    let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(CHUNK, client), &mut program).await;
     let _ = program.shutdown().await;
 }
 

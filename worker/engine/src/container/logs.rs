@@ -1,6 +1,8 @@
 //! Reads the log of a container as log lines of the API.
 
+use futures::FutureExt as _;
 use jiff::Timestamp;
+use skep_common::frames;
 use skep_proto::v1::{LogLine, LogOptions};
 use skep_runtime::{LogReader, Runtime, Stream};
 
@@ -9,6 +11,8 @@ pub struct ContainerLog {
     reader: LogReader,
     stdout: bool,
     stderr: bool,
+    /// The error after the lines that [`ContainerLog::next_lines`] has returned.
+    error: Option<std::io::Error>,
 }
 
 impl std::fmt::Debug for ContainerLog {
@@ -27,7 +31,25 @@ impl ContainerLog {
             .until(time(options.until_ns))
             .tail(options.tail.and_then(|n| usize::try_from(n).ok()))
             .follow(options.follow);
-        Self { reader, stdout: options.stdout, stderr: options.stderr }
+        Self { reader, stdout: options.stdout, stderr: options.stderr, error: None }
+    }
+
+    /// The next line, and those after it that are ready, until they have `max_bytes`; `None` at the end.
+    pub async fn next_lines(&mut self, max_bytes: usize) -> Option<std::io::Result<Vec<LogLine>>> {
+        let (mut lines, mut bytes) = (Vec::new(), 0);
+        let mut next = if let Some(error) = self.error.take() { Some(Err(error)) } else { self.next().await };
+        while let Some(line) = next {
+            match line {
+                Ok(line) => {
+                    bytes += line.data.len() + frames::HEADER;
+                    lines.push(line);
+                }
+                Err(error) if lines.is_empty() => return Some(Err(error)),
+                Err(error) => self.error = Some(error),
+            }
+            next = (bytes < max_bytes && self.error.is_none()).then(|| self.next().now_or_never()?).flatten();
+        }
+        (!lines.is_empty()).then_some(Ok(lines))
     }
 
     /// The next line, without a task and node; `None` at the end.

@@ -1,0 +1,58 @@
+//! Measures the output of `exec`, and the logs of a container. Docker's client reads them from both engines.
+
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+
+use crate::{Contestant, WAIT_TIMEOUT, on_stage, replace_section, table};
+
+/// The number of rounds for each engine.
+const ROUNDS: usize = 3;
+const ROWS: [&str; 3] =
+    ["1 GB out of `docker exec` (s)", "1 GB into `docker exec` (s)", "2 million lines of `docker logs` (s)"];
+
+/// Measures both engines in turns, and writes the results into the document.
+pub(crate) fn compare() -> Result<()> {
+    let (mut peer, mut ours) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        peer.push(on_stage("peer", true, 1, |contestant| contestant.streams())?);
+        ours.push(on_stage("skep", false, 1, |contestant| contestant.streams())?);
+    }
+    let text = format!(
+        "Made by `make bench PART=streams`, with `wc` at the other end. Medians of {ROUNDS} rounds in turns, with minimum and \
+         maximum.\n\n{}",
+        table(&ROWS, &ours, &peer)?
+    );
+    replace_section("## Streams\n", &text)
+}
+
+impl Contestant {
+    fn streams(&self) -> Result<Vec<f64>> {
+        self.pipeline("docker run -d --name idle --network none busybox sleep 600 | wc -l", 1)?;
+        self.pipeline(
+            "docker run -d --name lines --network none --log-opt max-size=1g busybox seq 2000000 | wc -l",
+            1,
+        )?;
+        self.pipeline("docker wait lines", 0)?;
+        Ok(vec![
+            self.pipeline("docker exec idle dd if=/dev/zero bs=1000000 count=1000 | wc -c", 1_000_000_000)?,
+            self.pipeline(
+                "head -c 1000000000 /dev/zero | docker exec -i idle sh -c 'dd of=/dev/null bs=1M && echo 1'",
+                1,
+            )?,
+            self.pipeline("docker logs lines | wc -l", 2_000_000)?,
+        ])
+    }
+
+    /// The seconds of a shell command that has to print `expected`.
+    fn pipeline(&self, line: &str, expected: u64) -> Result<f64> {
+        let mut shell = Command::new("timeout");
+        shell.args([&WAIT_TIMEOUT.as_secs().to_string(), "sh", "-c", line]).stdin(Stdio::null());
+        shell.env("PATH", "/usr/bin:/bin").env("DOCKER_HOST", format!("unix://{}", self.socket("n1").display()));
+        let begun = Instant::now();
+        let output = shell.output()?;
+        ensure!(String::from_utf8_lossy(&output.stdout).trim().parse() == Ok(expected), "{line}: {output:?}");
+        Ok(begun.elapsed().as_secs_f64())
+    }
+}
