@@ -16,6 +16,9 @@ CLUSTER_TESTS := "$(CARGO)" test --locked -p skep-tests --test clusters
 MINUTES  ?= 10
 DURATION ?= 60
 SECONDS  ?= 300
+NODES    ?= 1000
+TASKS    ?= $(NODES)00
+WAITING  ?= 0
 
 # The commit that the built programs show. An archive of the sources has it in a file.
 COMMIT = $(shell grep -v Format deploy/release/commit || git describe --always --dirty=+ --abbrev=12 --exclude='*' 2>/dev/null)
@@ -58,6 +61,11 @@ compile-tests: setup-build ## compile all tests, and the program and image for c
 sim: setup-build ## simulate managers under faults: SEEDS=100, or SEED=123 repeats one
 	SKEP_SIM_SEED="$(SEED)" SKEP_SIM_SEEDS="$(or $(SEEDS),100)" \
 		"$(CARGO)" test --profile simulation --locked -p skep-manager --lib -- --nocapture raft::sim::
+
+sim-scale: setup-test dist ## measure three managers with NODES=1000 simulated nodes and TASKS=100000; WAITING adds tasks without a node (root)
+	"$(CARGO)" build --locked --release -p skep-scale
+	SKEP_TESTED=target "$(TESTED)/../release/sim-scale" run --nodes $(NODES) --tasks $(TASKS) --waiting $(WAITING) \
+		--output docs/benchmarks/scale-$(NODES)-$(TASKS)-$(WAITING).json
 
 chaos: setup-test compile-tests ## inject faults into a cluster for MINUTES=10; SEED repeats a run (root)
 	@"$(TESTED)/chaos" --minutes "$(MINUTES)" $(if $(SEED),--seed "$(SEED)")
@@ -125,6 +133,10 @@ bench: setup-test $(if $(filter router%,$(PART)),,dist compile-tests) ## measure
 	"$(CARGO)" build --locked -p skep-tests --bin peer-bench
 	unshare --mount "$(TESTED)/peer-bench" $(PART)
 	@rmdir /run/skep-lab /var/lib/skep-lab 2>/dev/null || true
+
+bench-guard: setup-build ## fail if planner, state, diff or DNS need 10 % more instructions; ACCEPT=1 stores the new figures
+	@$(SETUP) packages valgrind
+	"$(CARGO)" run --locked --release -p skep-scale --bin bench-guard $(if $(ACCEPT),accept)
 
 bench-net: ## the same for the throughput of networks (root)
 	$(MAKE) bench PART=networks

@@ -115,7 +115,7 @@ pub(crate) fn plan(
         let name = spec.annotations().name.clone();
         let valid = validate::service(&draft.state, spec, None);
         let service = |spec: validate::Valid<ServiceSpec>| {
-            object::Kind::Service(Service { endpoint, volume_nodes, ..spec.into_service(ServiceId::new(&id), "") })
+            object::Kind::from(Service { endpoint, volume_nodes, ..spec.into_service(ServiceId::new(&id), "") })
         };
         draft.add_valid(ObjectKind::Service, name, valid.map(service));
     }

@@ -99,14 +99,15 @@ impl raft::StateMachine for Store {
                 return Ok(reply.encode_to_vec());
             }
         };
-        let (reply, changes) = {
-            let mut current = self.current.write();
-            debug_assert!(outdated::reason(&current.state).is_none(), "an outdated manager applies entry {index}");
-            let outcome = current.state.apply(index, &command);
-            outdated::check(&current.state)?;
-            current.index = index;
-            outcome
-        };
+        // On a copy, so that readers do not wait for a large command. Raft applies one command at a time.
+        let mut state = self.view().state;
+        debug_assert!(outdated::reason(&state).is_none(), "an outdated manager applies entry {index}");
+        let (reply, changes) = state.apply(index, &command);
+        let is_current = outdated::check(&state);
+        let index_of_view = if is_current.is_ok() { index } else { self.view().index };
+        let replaced = std::mem::replace(&mut *self.current.write(), View { index: index_of_view, state });
+        drop(replaced);
+        is_current?;
         self.applied.send_replace(index);
         if changes.iter().any(|change| change.kind != ObjectKind::AuditEntry) {
             self.changed.send_replace(());

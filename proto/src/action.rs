@@ -1,7 +1,16 @@
 //! Constructors of the actions in the managers' log.
 
 use crate::id::{Id, Stored};
-use crate::v1::{Action, Object, action, object};
+use crate::v1::{Action, Object, Service, Task, action, object};
+
+impl From<Service> for object::Kind {
+    fn from(service: Service) -> Self {
+        Self::Service(Box::new(service))
+    }
+}
+
+/// With this, `Arc` compares the addresses first. Two states share most of their tasks, so their difference reads only changed ones.
+impl Eq for Task {}
 
 impl Action {
     /// The action for a `TaskChange` or a `NodeChange`.

@@ -11,6 +11,7 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use arrayvec::ArrayString;
 use rand::Rng;
 use ref_cast::{RefCastCustom, ref_cast_custom};
 use sha2::{Digest as _, Sha256};
@@ -34,8 +35,27 @@ use crate::v1::{
 #[repr(transparent)]
 pub struct Id<T>(PhantomData<fn() -> T>, str);
 
-/// An owned [`Id`]. Clones share their memory. The default value is empty, and sorts before all ids.
-pub struct OwnedId<T>(PhantomData<fn() -> T>, Arc<str>);
+/// An owned [`Id`]. The default value is empty, and sorts before all ids.
+pub struct OwnedId<T>(PhantomData<fn() -> T>, IdText);
+
+/// Generated ids are inline, so a search in a large table follows no pointers. Some records have longer names as their keys.
+#[derive(Clone)]
+enum IdText {
+    Inline(ArrayString<32>),
+    Shared(Arc<str>),
+}
+
+impl Deref for IdText {
+    type Target = str;
+
+    #[inline]
+    fn deref(&self) -> &str {
+        match self {
+            Self::Inline(text) => text,
+            Self::Shared(text) => text,
+        }
+    }
+}
 
 /// A type of object that has a table in the replicated state.
 pub trait Stored {
@@ -100,7 +120,7 @@ macro_rules! by_text {
     ($($id:ident)*) => {$(
         impl<T> PartialEq for $id<T> {
             fn eq(&self, other: &Self) -> bool {
-                self.1 == other.1
+                self.as_str() == other.as_str()
             }
         }
 
@@ -114,25 +134,25 @@ macro_rules! by_text {
 
         impl<T> Ord for $id<T> {
             fn cmp(&self, other: &Self) -> Ordering {
-                self.1.cmp(&other.1)
+                self.as_str().cmp(other.as_str())
             }
         }
 
         impl<T> Hash for $id<T> {
             fn hash<H: Hasher>(&self, state: &mut H) {
-                self.1.hash(state);
+                self.as_str().hash(state);
             }
         }
 
         impl<T> Display for $id<T> {
             fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-                Display::fmt(&self.1, f)
+                Display::fmt(self.as_str(), f)
             }
         }
 
         impl<T> Debug for $id<T> {
             fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-                Debug::fmt(&self.1, f)
+                Debug::fmt(self.as_str(), f)
             }
         }
     )*};
@@ -164,13 +184,13 @@ impl<T> Borrow<Id<T>> for OwnedId<T> {
 
 impl<T> Clone for OwnedId<T> {
     fn clone(&self) -> Self {
-        Self(PhantomData, Arc::clone(&self.1))
+        Self(PhantomData, self.1.clone())
     }
 }
 
 impl<T> Default for OwnedId<T> {
     fn default() -> Self {
-        Self(PhantomData, Arc::default())
+        "".into()
     }
 }
 
@@ -182,7 +202,7 @@ impl<T> PartialEq<&Id<T>> for OwnedId<T> {
 
 impl<T> From<&str> for OwnedId<T> {
     fn from(text: &str) -> Self {
-        Self(PhantomData, text.into())
+        Self(PhantomData, ArrayString::from(text).map_or_else(|_| IdText::Shared(text.into()), IdText::Inline))
     }
 }
 
@@ -231,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_map_with_owned_ids_is_searched_with_borrowed_ones() {
-        let owned = ["b", "a"].map(OwnedNodeId::from);
+        let owned = ["b", "a", &"a".repeat(99)].map(OwnedNodeId::from);
         assert!(std::collections::HashSet::from(owned.clone()).contains(NodeId::new("a")));
         assert!(std::collections::BTreeSet::from(owned).contains(NodeId::new("a")));
     }

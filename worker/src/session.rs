@@ -145,7 +145,7 @@ async fn run_session(worker: &WorkerState, address: &str) -> Result<Duration, St
     link.set_known(true);
     link.set_refusal(None);
     worker.statuses.report_all();
-    let heartbeat = skep_proto::time::duration(registered.heartbeat_ns).max(Duration::from_millis(100));
+    let heartbeat = heartbeat_period(registered.heartbeat_ns);
     let ended = tokio::select! {
         ended = receive_messages(worker, messages, &client) => ended,
         ended = send_reports(worker, client.clone(), &route, &registered.session_id, heartbeat) => ended,
@@ -155,6 +155,10 @@ async fn run_session(worker: &WorkerState, address: &str) -> Result<Duration, St
     update_known(worker, &ended);
     tracing::info!(why = ended.message(), "session ended");
     Ok(begun.elapsed())
+}
+
+fn heartbeat_period(nanoseconds: i64) -> Duration {
+    skep_proto::time::duration(nanoseconds).max(Duration::from_millis(100))
 }
 
 /// Waits for a manager's answer until the deadline, or until the manager's host is not reachable. So a slow manager
@@ -268,7 +272,7 @@ async fn send_reports(
     mut client: DispatcherClient<Channel>,
     address: &str,
     session_id: &str,
-    heartbeat: Duration,
+    mut heartbeat: Duration,
 ) -> Status {
     let mut changes = worker.statuses.changes();
     let mut applied = worker.applied.clone();
@@ -300,6 +304,9 @@ async fn send_reports(
             Ok(answer) => answer.into_inner(),
             Err(status) => return status,
         };
+        if answer.heartbeat_ns != 0 {
+            heartbeat = heartbeat_period(answer.heartbeat_ns);
+        }
         worker.facts.compare_clock(sent, UnixTime::from_ns(answer.now_ns));
         let pause = unsent_facts.answered(answer.facts_pending).map_or(heartbeat, |soon| soon.min(heartbeat));
         if leaving {

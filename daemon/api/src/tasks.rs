@@ -2,6 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::header;
 use skep_model::task::Task;
 use skep_plan::orchestrate::update;
 use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
@@ -10,15 +14,43 @@ use tonic::Code;
 
 use super::facilities::Control;
 use super::{ApiError, Swarm, convert, networks};
-use crate::protocol::body::SortedJson;
+use crate::convert::network::Networks;
+use crate::convert::task::TaskWriter;
+use crate::protocol::body::{SortedJson, json_list};
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 
 const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "label", "runtime", "_up-to-date"];
 /// The label with the name of a service's stack.
 const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// The list of all tasks is read and sent in pages of this size, so its memory does not grow with the cluster.
+const PAGE_SIZE: u32 = 1000;
 
-pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<SortedJson<Vec<Task>>, ApiError> {
+/// Which tasks a client wants.
+struct TaskSelection {
+    filters: Filters,
+    services: Option<BTreeSet<OwnedServiceId>>,
+    nodes: Option<BTreeSet<OwnedNodeId>>,
+    /// For the tasks of a stack: the services that exist.
+    existing: Option<BTreeMap<OwnedServiceId, v1::Service>>,
+}
+
+impl TaskSelection {
+    fn includes(&self, view: &v1::TaskView) -> bool {
+        let Some(task) = &view.task else { return false };
+        // `docker stack rm --detach=false` counts ended tasks again in each poll, and never returns once that sum exceeds the length
+        // of the list. Without the ended tasks of removed services, it returns when the last task has ended.
+        let is_over =
+            |existing: &BTreeMap<_, _>| task.observed().is_terminal() && !existing.contains_key(task.service_id());
+        self.services.as_ref().is_none_or(|s| s.contains(task.service_id()))
+            && self.nodes.as_ref().is_none_or(|n| task.node_id().is_some_and(|id| n.contains(id)))
+            && matches_filters(task, view, &self.filters)
+            && !self.existing.as_ref().is_some_and(is_over)
+    }
+}
+
+/// A task that exists during the whole request is listed once. With several pages, later ones show a later state.
+pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("desired-state", &["running", "shutdown", "accepted", "ready", "remove"])?;
     let control = swarm.control().await?;
@@ -30,47 +62,91 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<SortedJson<Vec<
     let request = v1::ListTasksRequest {
         service_id: single(services.as_ref()),
         node_id: single(nodes.as_ref()),
-        attachments: false,
+        limit: if watched.is_some() { 0 } else { PAGE_SIZE },
+        ..v1::ListTasksRequest::default()
     };
-    let views = swarm.list_tasks(request).await?;
+    let page = control.list_tasks(swarm.call(request.clone())).await?.into_inner();
     let networks = networks::by_id(&swarm).await?;
-    let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id());
-    let current = |services: &BTreeMap<OwnedServiceId, v1::Service>, task: &v1::Task, spec: Option<&v1::TaskSpec>| {
-        services.get(task.service_id()).is_some_and(|service| update::is_current(service, task, spec, ingress))
-    };
-    let chosen = views.iter().filter(|view| {
-        let Some(task) = &view.task else { return false };
-        services.as_ref().is_none_or(|s| s.contains(task.service_id()))
-            && nodes.as_ref().is_none_or(|n| task.node_id().is_some_and(|id| n.contains(id)))
-            && watched.as_ref().is_none_or(|w| current(w, task, view.spec.as_ref()))
-            && matches_filters(task, view, &filters)
-    });
-    let mut chosen: Vec<v1::TaskView> = chosen.cloned().collect();
-    // `docker stack rm --detach=false` counts ended tasks again in each poll, and never returns once that sum exceeds the length
-    // of the list. Without the ended tasks of removed services, it returns when the last task has ended.
-    if filters.get("label").iter().any(|label| label.starts_with(STACK_LABEL)) {
-        let existing = services_by_id(&swarm).await?;
-        let is_over = |task: &v1::Task| task.observed().is_terminal() && !existing.contains_key(task.service_id());
-        chosen.retain(|view| !view.task.as_ref().is_some_and(is_over));
-    }
+    let is_of_stack = filters.get("label").iter().any(|label| label.starts_with(STACK_LABEL));
+    let existing = if is_of_stack { Some(services_by_id(&swarm).await?) } else { None };
+    let selection = TaskSelection { filters, services, nodes, existing };
     if let Some(services) = &watched {
-        inherit_errors(&mut chosen);
-        // Clients that watch a job expect slots that start at 0.
-        for task in chosen.iter_mut().filter_map(|view| view.task.as_mut()).filter(|task| task.job) {
-            task.slot = task.slot.saturating_sub(1);
-        }
-        let global = |s: &&v1::Service| matches!(s.spec().mode, Some(Mode::Global(_)));
-        let global: BTreeSet<_> = services.values().filter(global).map(v1::Service::id).collect();
-        let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|t| global.contains(t.service_id()));
-        if views.iter().any(|view| awaited(&view)) {
-            let nodes = swarm.list_nodes().await?;
-            let ready = |node: &v1::Node| node.status.as_ref().is_some_and(|s| s.state() == v1::NodeState::Ready);
-            let ready = nodes.into_iter().filter(ready).map(|node| node.id.into()).collect();
-            let to_come = successors(views.iter().filter(awaited), &chosen, &ready);
-            chosen.extend(to_come);
-        }
+        let chosen = up_to_date(&swarm, &page.tasks, &selection, services, &networks).await?;
+        return json_list(chosen.iter().map(|view| SortedJson(convert::task::task_out(view, &networks))));
     }
-    Ok(SortedJson(chosen.iter().map(|view| convert::task::task_out(view, &networks)).collect()))
+    let mut list = TaskList { selection, writer: TaskWriter::new(networks), is_empty: true };
+    let first = list.text(b"[", &page)?;
+    let body = match page.next_id.is_empty() {
+        true => Body::from(first),
+        false => {
+            let rest = stream::try_unfold((list, swarm, page.next_id), move |(mut list, swarm, from_id)| {
+                let request = v1::ListTasksRequest { from_id, ..request.clone() };
+                async move {
+                    if request.from_id.is_empty() {
+                        return Ok(None);
+                    }
+                    let page = swarm.control().await?.list_tasks(swarm.call(request)).await?.into_inner();
+                    Ok::<_, ApiError>(Some((list.text(b"", &page)?, (list, swarm, page.next_id))))
+                }
+            });
+            // After an error, the connection ends without the last chunk, and the JSON is incomplete.
+            let rest = rest.map_err(|error| std::io::Error::other(error.to_string()));
+            Body::from_stream(stream::iter([Ok(first)]).chain(rest))
+        }
+    };
+    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+/// A JSON array that is being written.
+struct TaskList {
+    selection: TaskSelection,
+    writer: TaskWriter,
+    is_empty: bool,
+}
+
+impl TaskList {
+    fn text(&mut self, start: &[u8], page: &v1::ListTasksResponse) -> Result<Vec<u8>, ApiError> {
+        let mut text = start.to_vec();
+        for view in page.tasks.iter().filter(|view| self.selection.includes(view)) {
+            text.extend((!std::mem::take(&mut self.is_empty)).then_some(b','));
+            self.writer.write(view, &mut text).map_err(ApiError::internal)?;
+        }
+        text.extend(page.next_id.is_empty().then_some(b']'));
+        Ok(text)
+    }
+}
+
+/// The tasks with the current specifications of their services, as clients expect them who watch an update.
+async fn up_to_date(
+    swarm: &Swarm,
+    views: &[v1::TaskView],
+    selection: &TaskSelection,
+    services: &BTreeMap<OwnedServiceId, v1::Service>,
+    networks: &Networks,
+) -> Result<Vec<v1::TaskView>, ApiError> {
+    let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id());
+    let is_current = |view: &v1::TaskView| {
+        let Some(task) = &view.task else { return false };
+        services.get(task.service_id()).is_some_and(|it| update::is_current(it, task, view.spec.as_ref(), ingress))
+    };
+    let mut chosen: Vec<v1::TaskView> =
+        views.iter().filter(|view| selection.includes(view) && is_current(view)).cloned().collect();
+    inherit_errors(&mut chosen);
+    // Clients that watch a job expect slots that start at 0.
+    for task in chosen.iter_mut().filter_map(|view| view.task.as_mut()).filter(|task| task.job) {
+        task.slot = task.slot.saturating_sub(1);
+    }
+    let global = |s: &&v1::Service| matches!(s.spec().mode, Some(Mode::Global(_)));
+    let global: BTreeSet<_> = services.values().filter(global).map(v1::Service::id).collect();
+    let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|t| global.contains(t.service_id()));
+    if views.iter().any(|view| awaited(&view)) {
+        let nodes = swarm.list_nodes().await?;
+        let ready = |node: &v1::Node| node.status.as_ref().is_some_and(|s| s.state() == v1::NodeState::Ready);
+        let ready = nodes.into_iter().filter(ready).map(|node| node.id.into()).collect();
+        let to_come = successors(views.iter().filter(awaited), &chosen, &ready);
+        chosen.extend(to_come);
+    }
+    Ok(chosen)
 }
 
 /// The id for a request of the tasks of one object. Empty, which selects all tasks, unless exactly one is chosen.

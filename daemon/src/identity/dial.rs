@@ -1,6 +1,7 @@
 //! Connects to other nodes of the cluster with TCP and TLS, and verifies their certificates. Each step has a deadline.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -13,7 +14,7 @@ use skep_manager::clocks::NodeClock;
 use skep_proto::id::NodeId;
 use skep_proto::v1::GetRootCaRequest;
 use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -73,12 +74,20 @@ pub(crate) enum ConnectError {
 #[derive(Debug, Clone)]
 pub struct Dialer {
     holder: Holder,
+    /// The local address of connections to managers. `None`: the kernel chooses it.
+    source: Option<IpAddr>,
 }
 
 impl Dialer {
     /// A dialer for a node.
     pub fn new(holder: Holder) -> Self {
-        Self { holder }
+        Self { holder, source: None }
+    }
+
+    /// Connects to managers from this address of the machine. Managers limit the connections of each address.
+    #[must_use]
+    pub fn with_source(self, address: IpAddr) -> Self {
+        Self { source: Some(address), ..self }
     }
 
     /// The identity of the node.
@@ -95,10 +104,10 @@ impl Dialer {
     pub fn channel(&self, address: &str, deadline: Duration) -> io::Result<Channel> {
         let address = with_port(address);
         let endpoint = endpoint(&address)?;
-        let holder = self.holder.clone();
+        let (holder, source) = (self.holder.clone(), self.source);
         Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
             let (holder, address) = (holder.clone(), address.clone());
-            async move { connect_as_node(&holder, &address, deadline).await.map(TokioIo::new) }
+            async move { connect_as_node(&holder, source, &address, deadline).await.map(TokioIo::new) }
         })))
     }
 
@@ -153,10 +162,15 @@ impl skep_manager::raft::Dialer for Dialer {
     }
 }
 
-async fn connect_as_node(holder: &Holder, address: &str, deadline: Duration) -> Result<Revocable<()>, ConnectError> {
+async fn connect_as_node(
+    holder: &Holder,
+    source: Option<IpAddr>,
+    address: &str,
+    deadline: Duration,
+) -> Result<Revocable<()>, ConnectError> {
     let identity = holder.current();
     identity.check_expiry(holder.clock().now())?;
-    let stream = connect(&holder.detour(address), Arc::clone(&identity.client), deadline).await?;
+    let stream = connect_from(source, &holder.detour(address), Arc::clone(&identity.client), deadline).await?;
     of_this_cluster(holder, address, stream)
 }
 
@@ -201,8 +215,24 @@ pub(super) async fn connect(
     config: Arc<ClientConfig>,
     deadline: Duration,
 ) -> Result<TlsStream<TcpStream>, ConnectError> {
+    connect_from(None, address, config, deadline).await
+}
+
+async fn open_tcp(source: Option<IpAddr>, address: &str) -> io::Result<TcpStream> {
+    let Some(source) = source else { return TcpStream::connect(address).await };
+    let socket = if source.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.bind((source, 0).into())?;
+    socket.connect(address.parse().map_err(io::Error::other)?).await
+}
+
+async fn connect_from(
+    source: Option<IpAddr>,
+    address: &str,
+    config: Arc<ClientConfig>,
+    deadline: Duration,
+) -> Result<TlsStream<TcpStream>, ConnectError> {
     let not_a_manager = |reason: String| ConnectError::NotAManager { address: address.to_owned(), reason };
-    let tcp = timeout(deadline, first_answer(|| TcpStream::connect(address)))
+    let tcp = timeout(deadline, first_answer(|| open_tcp(source, address)))
         .await
         .unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {deadline:?}"))));
     let tcp = tcp.map_err(|source| ConnectError::Unreachable { address: address.to_owned(), source })?;

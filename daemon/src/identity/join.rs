@@ -31,7 +31,8 @@ const ISSUE_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Why a node could not join.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum JoinError {
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum JoinError {
     /// The text is not a join token.
     #[error(transparent)]
     Token(#[from] token::Error),
@@ -80,8 +81,10 @@ pub(crate) enum JoinError {
 
 /// The properties of a new node that the managers need before it connects.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct JoiningNode {
+pub struct JoiningNode {
+    /// The name of the machine.
     pub hostname: String,
+    /// Whether it accepts tasks.
     pub availability: Availability,
     /// The subnets of the machine.
     pub networks: Vec<String>,
@@ -89,12 +92,7 @@ pub(crate) struct JoiningNode {
 
 /// Requests the first certificate from the manager at `address` (`host` or `host:port`). Writes nothing to disk. Takes at most
 /// about 45 s.
-pub(crate) async fn join(
-    address: &str,
-    join_token: &str,
-    node: &JoiningNode,
-    clock: &Clock,
-) -> Result<Identity, JoinError> {
+pub async fn join(address: &str, join_token: &str, node: &JoiningNode, clock: &Clock) -> Result<Identity, JoinError> {
     let token = JoinToken::parse(join_token)?;
     let address = crate::addresses::with_port(address);
     let found = fetch_root(&address, clock).await?;

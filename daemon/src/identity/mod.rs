@@ -38,7 +38,7 @@ pub(crate) use dial::{connection_error, explain, is_unknown_to_manager};
 pub use error::Error;
 pub use guard::PeerCheck;
 pub use holder::Holder;
-pub(crate) use join::{JoinError, JoiningNode, join};
+pub use join::{JoinError, JoiningNode, join};
 pub(crate) use renew::{Authority, renew};
 pub use serve::{Serving, serve};
 

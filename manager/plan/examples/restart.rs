@@ -161,7 +161,7 @@ fn tell(cluster: &Cluster, last: &mut State, sessions: &mut BTreeMap<String, Ses
     let state = &cluster.state;
     let step = Delta::between(last, state);
     for session in sessions.values_mut() {
-        if let Some(change) = session.part.update(state, &step, |id| encoded_network(state, id)) {
+        if let Some(change) = session.part.update(state, &step, |id, scope| encoded_network(state, id, scope)) {
             let change = AssignmentChange { generation: cluster.index, ..change };
             let message = SessionMessage { kind: Some(session_message::Kind::Assignment(change)) };
             session.bytes += message.encode_to_vec().len() + FRAME;
@@ -181,7 +181,7 @@ fn measure(nodes: usize, endpoints: u64, published: bool, restarts: usize) {
     let mut last = cluster.state.clone();
     let session = |node: &std::sync::Arc<Node>| {
         let mut part = NodeAssignments::new(node.id());
-        part.complete(&last, |_| Vec::new());
+        part.complete(&last, |_, _| Vec::new());
         (node.id.clone(), Session { part, bytes: 0 })
     };
     let mut sessions: BTreeMap<String, Session> = last.nodes().map(session).collect();

@@ -30,7 +30,15 @@ pub(crate) fn task_history(state: &State) -> usize {
     cluster(state).spec().task_history_limit.unwrap_or(HISTORY) as usize
 }
 
-pub(crate) fn heartbeat(state: &State) -> Duration {
+/// The period of heartbeats. It is longer than the configured one if the managers would get over 2,000 heartbeats a second.
+pub fn heartbeat(state: &State) -> Duration {
+    // In steps, so that a join rarely changes the timeouts of all nodes.
+    let shortest = Duration::from_millis(500) * u32::try_from(state.node_count() / 1000).unwrap_or(u32::MAX);
+    shortest.max(configured_heartbeat(state))
+}
+
+/// The period of heartbeats in a small cluster. In each cluster, it is the measure for how late a heartbeat may be.
+pub fn configured_heartbeat(state: &State) -> Duration {
     let period = duration(cluster(state).spec().heartbeat_ns);
     if period.is_zero() { HEARTBEAT } else { period }
 }

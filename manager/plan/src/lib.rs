@@ -63,6 +63,8 @@ pub struct Planner {
     nodes: nodes::DirtyNodes,
     service_endpoints: dirty::DirtyObjects<Service>,
     services: dirty::DirtyServices,
+    new_tasks: allocate::DirtyTasks,
+    pending_tasks: schedule::WaitingServices,
     node_attachments: dirty::DirtyObjects<Node>,
     task_history: dirty::DirtyServices,
     volumes: volumes::DirtyVolumes,
@@ -91,8 +93,8 @@ impl Planner {
         rebalance::run(&mut draft, &mut self.spread);
         orchestrate::run(&mut draft, &mut self.services, ids);
         drain::advance(&mut draft, inputs);
-        allocate::tasks(&mut draft, &mut pools);
-        schedule::run(&mut draft, &mut pools);
+        allocate::changed_tasks(&mut draft, &mut self.new_tasks, &mut pools);
+        schedule::run(&mut draft, &mut self.pending_tasks, &mut pools);
         allocate::nodes(&mut draft, &mut self.node_attachments, &mut pools);
         pools.save(&mut draft);
         reap::run(&mut draft, &mut self.task_history);

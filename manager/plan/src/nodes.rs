@@ -67,7 +67,8 @@ pub(crate) struct DirtyNodes {
 impl DirtyNodes {
     fn take(&mut self, view: &State, inputs: &Inputs) -> BTreeSet<OwnedNodeId> {
         let last = std::mem::replace(&mut self.inputs, inputs.clone());
-        let difference = self.last.replace(view.clone()).map(|last| view.since(&last));
+        let has_same_timeouts = |last: &State| defaults::heartbeat(last) == defaults::heartbeat(view);
+        let difference = self.last.replace(view.clone()).filter(has_same_timeouts).map(|last| view.since(&last));
         let Some(difference) = difference.filter(|d| !d.cluster && last.elected_at == inputs.elected_at) else {
             (self.deadlines, self.by_time) = Default::default();
             return view.nodes().map(|node| node.id().to_owned()).collect();
@@ -145,7 +146,9 @@ fn condition(silence: Duration, answer: PortAnswer, timeouts: Timeouts) -> (Node
 pub(crate) fn run(draft: &mut Draft<'_>, nodes: &mut DirtyNodes, inputs: &Inputs) {
     let heartbeat = defaults::heartbeat(&draft.state);
     let timeouts = Timeouts {
-        heartbeat: heartbeat.saturating_mul(MISSED_HEARTBEATS),
+        // The probe keeps a late node from being down, so the longer period of a large cluster need not count three times.
+        heartbeat: heartbeat
+            .saturating_add(defaults::configured_heartbeat(&draft.state).saturating_mul(MISSED_HEARTBEATS - 1)),
         slow: heartbeat.saturating_mul(SLOW_AFTER_HEARTBEATS),
         disconnected: defaults::disconnected(&draft.state),
     };

@@ -152,8 +152,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyObjects<Service>) {
             return all();
         }
         let services = difference.services.iter().filter_map(|(_, new)| Some(new.as_ref()?.id().to_owned()));
-        let tasks = difference.tasks.iter().filter_map(|(_, new)| Some(new.as_ref()?.service_id().to_owned()));
-        services.chain(tasks).collect()
+        services.chain(difference.services_of_tasks().map(ToOwned::to_owned)).collect()
     };
     for id in dirty.take(&view, changed, all) {
         let Some(service) = view.service(&id).filter(|service| concerned(service)) else { continue };

@@ -609,11 +609,10 @@ fn a_change_is_sent_as_the_difference() {
     let held = w.state.clone();
     let owner = w.tasks("web")[0].node_id.clone();
     let mut part = NodeAssignments::new(NodeId::new(&owner));
-    let encoded = |state: &State, id: &str| assignment::encoded_network(state, NetworkId::new(id));
-    part.complete(&held, |id| encoded(&held, id.as_str()));
+    part.complete(&held, |id, scope| assignment::encoded_network(&held, id, scope));
     w.work(&owner, 5);
     let follow = |part: &mut NodeAssignments, old: &State, new: &State| -> AssignmentChange {
-        part.update(new, &Delta::between(old, new), |id| encoded(new, id.as_str())).unwrap()
+        part.update(new, &Delta::between(old, new), |id, scope| assignment::encoded_network(new, id, scope)).unwrap()
     };
     let change = follow(&mut part, &held, &w.state);
     assert!(change.put.is_empty() && change.remove.is_empty(), "the worker's own words are not told to it again");
@@ -622,7 +621,7 @@ fn a_change_is_sent_as_the_difference() {
     let kinds: Vec<_> = network.put.iter().filter_map(|item| item.kind.as_ref()).collect();
     assert!(!kinds.is_empty() && kinds.iter().all(|kind| matches!(kind, Kind::Endpoint(e) if e.ready)), "{kinds:?}");
     let same = Delta::between(&w.state, &w.state.clone());
-    assert!(part.update(&w.state, &same, |_| Vec::new()).is_none());
+    assert!(part.update(&w.state, &same, |_, _| Vec::new()).is_none());
     let before = w.state.clone();
     w.remove("web");
     w.rest(3);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skep_proto::id::{NodeId, ServiceId};
+use skep_proto::id::{NodeId, ServiceId, TaskId};
 use skep_proto::v1::{GetRequest, ListTasksRequest, ListTasksResponse, ObjectKind, Task, TaskView};
 use skep_state::State;
 use tonic::Status;
@@ -17,7 +17,7 @@ pub(super) async fn get(control: &Control, request: GetRequest) -> Result<TaskVi
     Ok(show(&view.state, &task))
 }
 
-/// All tasks, or those of one service or node.
+/// A page of all tasks, or those of one service or node.
 pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result<ListTasksResponse, Status> {
     let view = control.current().await?;
     let state = &view.state;
@@ -26,12 +26,19 @@ pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result
     let is_listed = |task: &&Arc<Task>| is_attachment(task) == request.attachments;
     let is_on_node = |task: &&Arc<Task>| request.node_id.is_empty() || task.node_id == request.node_id;
     let show = |task: &Arc<Task>| show(state, task);
+    let mut next_id = String::new();
     let tasks = match (request.service_id.as_str(), request.node_id.as_str()) {
-        ("", "") => state.tasks().filter(is_listed).map(show).collect(),
+        ("", "") => {
+            let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
+            let mut rest = state.tasks_from(TaskId::new(&request.from_id));
+            let page = rest.by_ref().take(limit).filter(is_listed).map(show).collect();
+            next_id = rest.next().map(|task| task.id.clone()).unwrap_or_default();
+            page
+        }
         ("", node) => state.tasks_of_node(NodeId::new(node)).filter(is_listed).map(show).collect(),
         (service, _) => state.tasks_of_service(ServiceId::new(service)).filter(is_on_node).map(show).collect(),
     };
-    Ok(ListTasksResponse { tasks })
+    Ok(ListTasksResponse { tasks, next_id })
 }
 
 /// The task with its specification and service name. If its node is down or disconnected, the task's error explains that.

@@ -1,22 +1,25 @@
 //! Computes the messages that sessions send, once for all sessions: the differences between two applied states, and the
 //! complete description of a network for a node that joins it.
 //!
-//! The queue of differences is limited. A session that is too slow gets `Lagged`, and sends a complete assignment. The
-//! dispatcher runs [`Feed::run`]; sessions subscribe.
+//! In a large cluster, a difference goes only to the sessions that it affects. The queue of a session is limited. If it is full, the
+//! subscription ends, and the session sends a complete assignment. The dispatcher runs [`Feed::run`]; sessions subscribe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use skep_common::debounce::Debounce;
-use skep_plan::assignment::{self, Delta};
-use skep_proto::id::{NetworkId, OwnedNetworkId};
+use skep_plan::assignment::{self, Delta, Scope};
+use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId, OwnedNodeId};
+use skep_proto::v1::RemovedNode;
 use skep_state::State;
-use tokio::sync::broadcast;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::generations::GenerationTracker;
 use crate::nodes::liveness::Liveness;
 use crate::store::{Store, View};
 
@@ -24,13 +27,15 @@ use crate::store::{Store, View};
 /// (`session::SEND_DEADLINE`), except in very busy clusters.
 const BACKLOG: usize = 1024;
 
-/// An applied state, and the difference from the previous one.
+/// An applied state, and the difference from the previous one. A session must not keep it: it holds the memory of replaced objects.
 #[derive(Debug)]
 pub(super) struct Published {
     pub(super) view: View,
     pub(super) delta: Delta,
     /// The addresses of all managers.
     pub(super) managers: Arc<[String]>,
+    /// The nodes that were removed since the previous state.
+    pub(super) removed: Vec<RemovedNode>,
 }
 
 /// See the module documentation.
@@ -38,22 +43,31 @@ pub(super) struct Published {
 pub(super) struct Feed {
     store: Arc<Store>,
     newest: Mutex<Newest>,
-    steps: broadcast::Sender<Arc<Published>>,
+    /// See [`Feed::index`].
+    index: AtomicU64,
 }
 
 #[derive(Debug)]
 struct Newest {
     published: Arc<Published>,
-    /// Cache of [`assignment::encoded_network`] by network id. Entries are removed when the network changes.
-    networks: BTreeMap<OwnedNetworkId, Vec<Bytes>>,
+    /// Cache of [`assignment::encoded_network`]. Entries are removed when the network changes.
+    networks: BTreeMap<(OwnedNetworkId, Scope), Vec<Bytes>>,
+    subscribers: HashMap<OwnedNodeId, Vec<Subscriber>>,
+}
+
+/// A session. A node has two while its older one ends.
+#[derive(Debug)]
+struct Subscriber {
+    steps: mpsc::Sender<Arc<Published>>,
+    generations: Arc<Mutex<GenerationTracker>>,
 }
 
 impl Feed {
     pub(super) fn new(store: Arc<Store>) -> Self {
         let view = store.view();
-        let published = Published { managers: managers(&view), view, delta: Delta::default() };
-        let newest = Newest { published: Arc::new(published), networks: BTreeMap::new() };
-        Self { store, newest: Mutex::new(newest), steps: broadcast::Sender::new(BACKLOG) }
+        let published = Published { managers: managers(&view), view, delta: Delta::default(), removed: Vec::new() };
+        let newest = Newest { published: Arc::new(published), networks: BTreeMap::new(), subscribers: HashMap::new() };
+        Self { store, newest: Mutex::new(newest), index: AtomicU64::new(0) }
     }
 
     /// Publishes each new state until `stop` is cancelled.
@@ -76,44 +90,79 @@ impl Feed {
         }
     }
 
-    /// The newest state, and a receiver of all later ones.
-    pub(super) fn subscribe(&self) -> (Arc<Published>, broadcast::Receiver<Arc<Published>>) {
-        let newest = self.advance();
-        (Arc::clone(&newest.published), self.steps.subscribe())
+    /// The log index up to which all states are in the queues of the sessions that they affect.
+    pub(super) fn index(&self) -> u64 {
+        self.index.load(Ordering::Acquire)
+    }
+
+    /// The newest state, and a receiver of the later ones that affect a node. `generations` learns of each.
+    pub(super) fn subscribe(
+        &self,
+        node_id: &NodeId,
+        generations: &Arc<Mutex<GenerationTracker>>,
+    ) -> (Arc<Published>, mpsc::Receiver<Arc<Published>>) {
+        let (mut newest, (steps, receiver)) = (self.advance(), mpsc::channel(BACKLOG));
+        generations.lock().record_queued(newest.published.view.index);
+        let of_node = newest.subscribers.entry(node_id.to_owned()).or_default();
+        of_node.retain(|subscriber| !subscriber.steps.is_closed());
+        of_node.push(Subscriber { steps, generations: Arc::clone(generations) });
+        (Arc::clone(&newest.published), receiver)
     }
 
     /// The complete description of a network in a published state, encoded.
-    pub(super) fn network(&self, view: &View, id: &NetworkId) -> Vec<Bytes> {
+    pub(super) fn network(&self, view: &View, id: &NetworkId, scope: Scope) -> Vec<Bytes> {
+        let encode = || assignment::encoded_network(&view.state, id, scope);
         let mut newest = self.newest.lock();
         if newest.published.view.index != view.index {
-            return assignment::encoded_network(&view.state, id);
+            drop(newest);
+            return encode();
         }
-        newest.networks.entry(id.to_owned()).or_insert_with(|| assignment::encoded_network(&view.state, id)).clone()
+        newest.networks.entry((id.to_owned(), scope)).or_insert_with(encode).clone()
     }
 
     /// Publishes the newest state, unless that is done already.
     fn advance(&self) -> MutexGuard<'_, Newest> {
         let mut newest = self.newest.lock();
-        let view = self.store.view();
-        let last = &newest.published;
+        let (view, last) = (self.store.view(), Arc::clone(&newest.published));
         if view.index == last.view.index {
             return newest;
         }
         // New sessions need only the state, not the delta.
-        let delta = if self.steps.receiver_count() == 0 {
-            Delta::default()
-        } else {
-            Delta::between(&last.view.state, &view.state)
-        };
-        let published = Arc::new(Published { managers: managers(&view), view, delta });
-        if self.steps.send(Arc::clone(&published)).is_err() {
+        let is_unused = newest.subscribers.is_empty();
+        let delta = if is_unused { Delta::default() } else { Delta::between(&last.view.state, &view.state) };
+        let removed = view.state.removed_since(&last.view.state);
+        let published = Arc::new(Published { managers: managers(&view), view, delta, removed });
+        let state = &published.view.state;
+        // The delta describes the part of the ingress network only while the cluster is large.
+        if is_unused || assignment::is_small(state) != assignment::is_small(&last.view.state) {
             newest.networks.clear();
         }
-        published.delta.networks().for_each(|(id, _)| drop(newest.networks.remove(id)));
-        newest.networks.retain(|id, _| published.view.state.network(id).is_some());
+        published.delta.networks().for_each(|key| drop(newest.networks.remove(key)));
+        newest.networks.retain(|(id, _), _| state.network(id).is_some());
+        // In a large cluster, the other sessions acknowledge the state with their next heartbeats.
+        let is_for_all =
+            assignment::is_small(state) || published.managers != last.managers || !published.removed.is_empty();
+        match published.delta.audience().filter(|_| !is_for_all) {
+            Some(nodes) => nodes.iter().for_each(|id| {
+                newest.subscribers.get_mut(id).into_iter().for_each(|of_node| offer(of_node, &published));
+            }),
+            None => newest.subscribers.retain(|_, of_node| {
+                offer(of_node, &published);
+                !of_node.is_empty()
+            }),
+        }
+        self.index.store(published.view.index, Ordering::Release);
         newest.published = published;
         newest
     }
+}
+
+/// Adds a state to the queues of a node's sessions. Ends the subscriptions whose queues are full or closed.
+fn offer(subscribers: &mut Vec<Subscriber>, published: &Arc<Published>) {
+    subscribers.retain(|subscriber| {
+        subscriber.generations.lock().record_queued(published.view.index);
+        subscriber.steps.try_send(Arc::clone(published)).is_ok()
+    });
 }
 
 fn managers(view: &View) -> Arc<[String]> {
@@ -125,7 +174,6 @@ fn managers(view: &View) -> Arc<[String]> {
 mod tests {
     use prost::Message;
     use skep_plan::assignment::NodeAssignments;
-    use skep_proto::id::NodeId;
     use skep_proto::v1::{
         Action, Annotations, AssignmentChange, Command, Network, NetworkSpec, Node, NodeAttachment, NodeChange,
     };
@@ -146,11 +194,32 @@ mod tests {
     fn follow(
         feed: &Feed,
         node: &mut NodeAssignments,
-        steps: &mut broadcast::Receiver<Arc<Published>>,
+        steps: &mut mpsc::Receiver<Arc<Published>>,
     ) -> Vec<AssignmentChange> {
         let published = std::iter::from_fn(|| steps.try_recv().ok());
-        let changes = published.map(|p| node.update(&p.view.state, &p.delta, |id| feed.network(&p.view, id)));
+        let changes =
+            published.map(|p| node.update(&p.view.state, &p.delta, |id, scope| feed.network(&p.view, id, scope)));
         changes.flatten().collect()
+    }
+
+    #[test]
+    fn in_a_large_cluster_a_change_wakes_only_the_sessions_that_it_affects() {
+        let store = Arc::new(Store::default());
+        let feed = Feed::new(Arc::clone(&store));
+        apply(&store, 1, (0..100).map(|n| Action::put(Node { id: format!("n{n}"), ..Node::default() })).collect());
+        let mut sessions = ["n1", "n2"].map(|node| {
+            let generations = Arc::<Mutex<GenerationTracker>>::default();
+            let (_, steps) = feed.subscribe(NodeId::new(node), &generations);
+            generations.lock().record_sent(1);
+            generations.lock().record_applied(1);
+            (steps, generations)
+        });
+        apply(&store, 2, vec![Action::new(NodeChange { id: "n1".into(), drain: true, ..NodeChange::default() })]);
+        drop(feed.advance());
+        let seen = sessions
+            .each_mut()
+            .map(|(steps, generations)| (steps.try_recv().is_ok(), generations.lock().record_published(feed.index())));
+        assert_eq!(seen, [(true, 1), (false, 2)]);
     }
 
     #[test]
@@ -164,9 +233,10 @@ mod tests {
         apply(&store, 1, vec![Action::put(mesh)]);
         apply(&store, 2, nodes.into_iter().map(Action::put).collect());
         let mut sessions = ["a", "b", "c"].map(|node| {
-            let (published, steps) = feed.subscribe();
+            let (published, steps) = feed.subscribe(NodeId::new(node), &Arc::default());
             let mut assignments = NodeAssignments::new(NodeId::new(node));
-            let complete = assignments.complete(&published.view.state, |id| feed.network(&published.view, id));
+            let complete =
+                assignments.complete(&published.view.state, |id, scope| feed.network(&published.view, id, scope));
             (assignments, steps, complete)
         });
         let addresses = |change: &AssignmentChange| change.networks.iter().map(|n| n.as_ptr()).collect::<Vec<_>>();

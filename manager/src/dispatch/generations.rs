@@ -12,11 +12,23 @@ pub(crate) struct GenerationTracker {
     applied: u64,
     /// Newest generation that did not change the node's assignment.
     unchanged: u64,
+    /// Newest generation that the session has to look at.
+    queued: u64,
 }
 
 impl GenerationTracker {
     pub(crate) fn record_sent(&mut self, generation: u64) {
         self.sent = self.sent.max(generation);
+    }
+
+    pub(crate) fn record_queued(&mut self, generation: u64) {
+        self.queued = self.queued.max(generation);
+    }
+
+    /// Up to this generation, each one that may change the node's assignment was queued. Returns the newest acknowledged generation.
+    pub(crate) fn record_published(&mut self, generation: u64) -> u64 {
+        let has_seen_all = self.sent.max(self.unchanged) >= self.queued;
+        if has_seen_all { self.record_unchanged(generation) } else { self.acknowledged() }
     }
 
     /// The generation does not change the node's assignment. Returns the newest acknowledged generation.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use skep_common::debounce::Debounce;
+use skep_plan::{assignment, defaults};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{NodeBeat, RelayRequest};
@@ -24,6 +25,11 @@ use crate::raft::Raft;
 /// Deadline for the leader's answer. Long, because the TLS handshake alone takes seconds on a busy machine. A change of leader
 /// ends the wait earlier.
 const DEADLINE: Duration = Duration::from_secs(5);
+
+/// The pause after a message grows with the cluster, so that a heartbeat costs the leader no call of its own. Its limit is well within
+/// the half period after which the leader probes a silent node.
+const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 
 /// The heartbeats that were not sent to the leader yet. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -137,7 +143,17 @@ pub(crate) async fn run(
         }
         heartbeats.record_attempt(started, &result);
         debounce.finished(started, Instant::now());
+        if let Some(pause) = pause(&reports) {
+            stop.run_until_cancelled(tokio::time::sleep_until((started + pause).into())).await;
+        }
     }
+}
+
+/// `None`: the cluster is small.
+fn pause(reports: &ReportHandler) -> Option<Duration> {
+    let state = reports.store.view().state;
+    let pause = PAUSE_PER_NODE * u32::try_from(state.node_count()).unwrap_or(u32::MAX);
+    (!assignment::is_small(&state)).then(|| pause.min(MAX_PAUSE).min(defaults::heartbeat(&state) / 5))
 }
 
 async fn send(

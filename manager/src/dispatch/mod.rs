@@ -5,6 +5,7 @@
 //! itself. Each message passes [`skep_plan::untrusted`] before it is used.
 
 mod attachments;
+mod barrier;
 mod clones;
 pub(crate) mod facts;
 mod feed;
@@ -34,6 +35,7 @@ use crate::nodes::liveness::Liveness;
 use crate::peer::require_node;
 use crate::raft::Raft;
 use crate::store::Store;
+use barrier::SharedBarrier;
 use facts::ReportedFacts;
 use feed::Feed;
 use generations::GenerationTracker;
@@ -48,14 +50,14 @@ pub use service::DispatcherService;
 struct WorkerSession {
     id: String,
     cancel: CancellationToken,
-    generations: Mutex<GenerationTracker>,
+    generations: Arc<Mutex<GenerationTracker>>,
     to_worker: mpsc::Sender<Result<SessionMessage, Status>>,
 }
 
 /// The sessions of one manager.
 #[derive(Debug)]
 pub struct Dispatcher {
-    raft: Arc<Raft>,
+    barrier: SharedBarrier,
     store: Arc<Store>,
     relay: Relay,
     sessions: Mutex<HashMap<OwnedNodeId, Arc<WorkerSession>>>,
@@ -80,7 +82,18 @@ impl Dispatcher {
         let (feed, tasks) = (Arc::new(Feed::new(Arc::clone(&store))), TaskTracker::new());
         tasks.spawn(Arc::clone(&feed).run(liveness, stop.clone()));
         let (sessions, subscriptions) = (Mutex::default(), Subscriptions::default());
-        Self { raft, store, relay, sessions, feed, subscriptions, facts, quotas: Quotas::default(), tasks, stop }
+        Self {
+            barrier: SharedBarrier::new(raft),
+            store,
+            relay,
+            sessions,
+            feed,
+            subscriptions,
+            facts,
+            quotas: Quotas::default(),
+            tasks,
+            stop,
+        }
     }
 
     /// Counts a call of a node while its message is read. Refuses it if the node has too many unfinished calls.
@@ -127,7 +140,7 @@ impl Dispatcher {
         let session = Arc::new(WorkerSession {
             id: skep_proto::id::new(),
             cancel: self.stop.child_token(),
-            generations: Mutex::default(),
+            generations: Arc::default(),
             to_worker,
         });
         let mut sessions = self.sessions.lock();

@@ -22,16 +22,17 @@ use crate::leader::channel::LeaderChannel;
 use crate::nodes::reports::ReportHandler;
 use crate::raft::Raft;
 
-/// Size limit of the queue, in items.
-const QUEUE_SIZE: usize = 8192;
+/// Size limit of the queue, in items. More than one report can have.
+const QUEUE_SIZE: usize = 16_384;
 /// Size limit of a batch, in items.
 const BATCH_SIZE: usize = 1024;
 /// Size limit for the facts in a batch, in bytes. Later heartbeats of their nodes forward the others.
 const BATCH_FACTS_BYTES: usize = 4 * skep_proto::MAX_FACTS_BYTES;
 /// Deadline for one batch. Long, because the leader's machine may be busy.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// How long an item may wait for space in the queue. Less than workers wait for the answer to their report.
-const QUEUE_TIMEOUT: Duration = Duration::from_millis(800);
+/// How long items may wait for space in the queue. Less than workers wait for the answer to their report, but long: after a refusal,
+/// a worker opens a new session and reports all its tasks again, which adds to the overload.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Without a leader for this long, workers should connect to another manager. Longer than an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,8 +67,18 @@ impl Relay {
 
     /// Adds an item to the queue; waits while the queue is full.
     pub(crate) async fn send(&self, item: Item) -> Result<(), Status> {
+        self.send_all([item].into_iter()).await
+    }
+
+    /// Adds the items of one report. They wait together, so reports are forwarded in the order of their arrival.
+    pub(super) async fn send_all(&self, items: impl ExactSizeIterator<Item = Item>) -> Result<(), Status> {
         self.check_leader()?;
-        match tokio::time::timeout(QUEUE_TIMEOUT, self.items.send(item)).await {
+        let added = async {
+            let permits = self.items.reserve_many(items.len()).await?;
+            permits.zip(items).for_each(|(permit, item)| permit.send(item));
+            Ok::<_, mpsc::error::SendError<()>>(())
+        };
+        match tokio::time::timeout(QUEUE_TIMEOUT, added).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(Status::unavailable("this manager is shutting down")),
             Err(_) => Err(Status::resource_exhausted(

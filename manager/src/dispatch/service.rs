@@ -35,9 +35,6 @@ const SESSION_QUEUE_SIZE: usize = 64;
 /// receive the error.
 const NODE_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Deadline for the read barrier before a session opens.
-const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The implementation of the `Dispatcher` service.
 #[derive(Debug, Clone)]
 pub struct DispatcherService {
@@ -56,7 +53,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         let this = &self.dispatcher;
         untrusted::require_small(request.get_ref()).map_err(refused)?;
         // A manager that has just started may have an old state, and would send an old assignment.
-        this.raft.read_barrier(READ_BARRIER_TIMEOUT).await.map_err(crate::control::raft_error)?;
+        this.barrier.wait().await?;
         wait_for_node(&this.store, &peer.node_id).await?;
         let Registration { description, message, instance_id } = this.receive(request)?.1.into_inner();
         let view = this.store.view();
@@ -72,6 +69,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         {
             clones::require_only_instance(&self.control, node, instance_id).await?;
         }
+        drop(view);
         let known = known.as_ref().map(|node| node.status()).filter(|status| status.state() == NodeState::Ready);
         let change = NodeChange {
             id: peer.node_id.to_string(),
@@ -111,10 +109,12 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             .session_of(&node_id)
             .filter(|s| s.id == message.session_id)
             .ok_or_else(|| Status::not_found("this session has ended; open a new one"))?;
-        let acknowledged = session
-            .generations
-            .lock()
-            .record_applied(message.applied_generation.saturating_sub(generation_base(&this.store.view().state)));
+        let (state, published) = (this.store.view().state, this.feed.index());
+        let acknowledged = {
+            let mut generations = session.generations.lock();
+            generations.record_applied(message.applied_generation.saturating_sub(generation_base(&state)));
+            generations.record_published(published)
+        };
         if !message.leaving {
             // A report counts as a heartbeat, even if it can't be forwarded.
             this.relay.heartbeats.record(&node_id);
@@ -122,15 +122,19 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         if let Some(facts) = message.facts.take() {
             this.facts.receive(&node_id, facts);
         }
-        if let Some(facts) = this.facts.take_due(&node_id, &this.store.view().state, Instant::now()) {
+        if let Some(facts) = this.facts.take_due(&node_id, &state, Instant::now()) {
             // If the queue is full, a later heartbeat forwards them.
             this.relay.try_send(Item::Facts(facts));
         }
-        this.quotas.spend(&node_id, cost_of(&this.store.view().state, &message), Instant::now())?;
+        this.quotas.spend(&node_id, cost_of(&state, &message), Instant::now())?;
+        drop(state);
         // The statuses first, because decisions that depend on the acknowledgement need them.
-        for report in message.statuses {
-            debug_assert_eq!(report.node_id, node_id.as_str(), "a node reports in the name of another one");
-            this.relay.send(Item::Status(report)).await?;
+        debug_assert!(
+            message.statuses.iter().all(|report| report.node_id == node_id.as_str()),
+            "a node reports in the name of another one"
+        );
+        if !message.statuses.is_empty() {
+            this.relay.send_all(message.statuses.into_iter().map(Item::Status)).await?;
         }
         let left = message.leaving;
         if !left && this.relay.heartbeats.is_reported(&node_id, acknowledged) {
@@ -139,10 +143,11 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             let beat = NodeBeat { node_id: node_id.to_string(), applied_generation: acknowledged, heard: !left, left };
             this.relay.send(Item::Beat(beat)).await?;
         }
-        let facts_pending = this.facts.is_pending(&node_id, &this.store.view().state);
+        let state = this.store.view().state;
         Ok(Response::new(ReportResponse {
             now_ns: skep_proto::time::unix_ns(self.control.clocks.now()),
-            facts_pending,
+            facts_pending: this.facts.is_pending(&node_id, &state),
+            heartbeat_ns: session::heartbeat_ns(&state),
         }))
     }
 

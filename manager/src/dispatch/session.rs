@@ -9,9 +9,9 @@ use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{AssignmentChange, ManagerList, NodeBeat, Registered, RemovedNodes, SessionMessage};
 use skep_state::State;
-use tokio::sync::broadcast::error::RecvError;
 use tonic::Status;
 
+use super::feed::Published;
 use super::relay::Item;
 use super::{Dispatcher, WorkerSession, generation_base};
 
@@ -55,65 +55,71 @@ enum Ended {
 }
 
 async fn send_assignments(dispatcher: &Dispatcher, node_id: &NodeId, session: &WorkerSession) -> Result<(), Ended> {
-    let feed = &dispatcher.feed;
-    let (mut published, mut steps) = feed.subscribe();
-    let registered = Registered { session_id: session.id.clone(), heartbeat_ns: heartbeat_ns(&published.view.state) };
-    let mut assignments = NodeAssignments::new(node_id);
-    let mut managers = Arc::default();
-    let mut last_state = State::default();
-    let mut complete = true;
-    let mut first = Some(registered);
+    let mut sent = SentState { assignments: NodeAssignments::new(node_id), managers: None };
     loop {
-        let view = &published.view;
-        if view.state.node(node_id).is_none() {
-            return Err(Ended::Removed);
-        }
-        if let Some(registered) = first.take() {
-            send(session, Kind::Registered(registered)).await?;
-        }
-        if published.managers != managers {
-            managers = Arc::clone(&published.managers);
-            send(session, Kind::Managers(ManagerList { addresses: managers.to_vec() })).await?;
-        }
-        let removed = view.state.removed_since(&last_state);
-        if !removed.is_empty() {
-            send(session, Kind::RemovedNodes(RemovedNodes { nodes: removed })).await?;
-        }
-        last_state = view.state.clone();
-        let encoded = |id: &NetworkId| feed.network(view, id);
-        let change = if complete {
-            Some(assignments.complete(&view.state, encoded))
-        } else {
-            assignments.update(&view.state, &published.delta, encoded)
-        };
-        match change {
-            Some(change) => {
-                let generation = generation_base(&view.state) + view.index;
-                session.generations.lock().record_sent(view.index);
-                for message in split_by_size(AssignmentChange { generation, ..change }, MAX_MESSAGE_BYTES) {
-                    send(session, Kind::Assignment(message)).await?;
-                }
+        let (published, mut steps) = dispatcher.feed.subscribe(node_id, &session.generations);
+        let mut messages = sent.advance(dispatcher, node_id, session, published, true)?;
+        loop {
+            for message in messages {
+                send(session, message).await?;
             }
-            None => acknowledge_unchanged(dispatcher, node_id, session, view.index),
+            let Some(published) = steps.recv().await else { break };
+            messages = sent.advance(dispatcher, node_id, session, published, false)?;
         }
-        complete = false;
-        published = match steps.recv().await {
-            Ok(next) => next,
-            Err(RecvError::Lagged(missed)) => {
-                tracing::info!(missed, "the session was too slow; the node gets a complete assignment");
-                complete = true;
-                let (newest, new_steps) = feed.subscribe();
-                steps = new_steps;
-                newest
-            }
-            Err(RecvError::Closed) => return Err(Ended::Cancelled),
-        };
+        tracing::info!("the session was too slow; the node gets a complete assignment");
     }
 }
 
-fn heartbeat_ns(state: &State) -> i64 {
-    let set = state.cluster().and_then(|c| c.spec.as_ref().map(|s| s.heartbeat_ns));
-    set.unwrap_or(skep_proto::time::duration_ns(Duration::from_secs(1)))
+/// What a worker has received.
+struct SentState {
+    assignments: NodeAssignments,
+    /// `None`: it has not received the registration.
+    managers: Option<Arc<[String]>>,
+}
+
+impl SentState {
+    /// The messages that bring the worker to a published state. `is_complete`: it may have missed earlier ones.
+    fn advance(
+        &mut self,
+        dispatcher: &Dispatcher,
+        node_id: &NodeId,
+        session: &WorkerSession,
+        published: Arc<Published>,
+        is_complete: bool,
+    ) -> Result<Vec<Kind>, Ended> {
+        let (view, mut messages) = (&published.view, Vec::new());
+        view.state.node(node_id).ok_or(Ended::Removed)?;
+        let earlier = self.managers.replace(Arc::clone(&published.managers));
+        if earlier.is_none() {
+            let heartbeat_ns = heartbeat_ns(&view.state);
+            messages.push(Kind::Registered(Registered { session_id: session.id.clone(), heartbeat_ns }));
+        }
+        if earlier.unwrap_or_default() != published.managers {
+            messages.push(Kind::Managers(ManagerList { addresses: published.managers.to_vec() }));
+        }
+        let removed = if is_complete { view.state.removed_since(&State::default()) } else { published.removed.clone() };
+        if !removed.is_empty() {
+            messages.push(Kind::RemovedNodes(RemovedNodes { nodes: removed }));
+        }
+        let encoded = |id: &NetworkId, scope| dispatcher.feed.network(view, id, scope);
+        let change = match is_complete {
+            true => Some(self.assignments.complete(&view.state, encoded)),
+            false => self.assignments.update(&view.state, &published.delta, encoded),
+        };
+        match change {
+            Some(change) => {
+                let change = AssignmentChange { generation: generation_base(&view.state) + view.index, ..change };
+                session.generations.lock().record_sent(view.index);
+                messages.extend(split_by_size(change, MAX_MESSAGE_BYTES).into_iter().map(Kind::Assignment));
+            }
+            None => acknowledge_unchanged(dispatcher, node_id, session, view.index),
+        }
+        Ok(messages)
+    }
+}
+
+pub(super) fn heartbeat_ns(state: &State) -> i64 {
+    skep_proto::time::duration_ns(skep_plan::defaults::heartbeat(state))
 }
 
 /// Acknowledges a generation for a node whose assignment it does not change.

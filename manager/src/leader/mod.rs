@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use skep_common::debounce::Debounce;
 use skep_common::timer;
-use skep_plan::{Planner, Reason};
+use skep_plan::{Planner, Reason, assignment};
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Role};
@@ -33,6 +33,8 @@ const DEBOUNCE: Duration = Duration::from_millis(2);
 const PLAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The planner's memory is discarded this often, so that an error in it does not last.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// The next plan reads all tasks, so the interval of a large cluster is longer.
+const RESYNC_INTERVAL_PER_TASK: Duration = Duration::from_millis(10);
 /// A wait that exceeds its time by this much shows that the process or its machine was suspended.
 const SUSPEND_THRESHOLD: Duration = Duration::from_secs(1);
 /// Pause between two attempts to confirm leadership.
@@ -120,6 +122,7 @@ async fn demotion_loop(control: &Control) {
                 tracing::warn!(node.id = %id, error, ?retry_after, "the manager could not be demoted yet");
             }
         }
+        drop(view);
         tokio::select! {
             _ = applied.changed() => {}
             () = tokio::time::sleep(interval) => {}
@@ -169,7 +172,7 @@ async fn plan_loop(control: &Control) {
     let mut applied = control.store.applied();
     let mut liveness = control.liveness.changed();
     let mut debounce = Debounce::default();
-    let (mut planner, mut last_resync) = (Planner::default(), Instant::now());
+    let (mut planner, mut last_resync) = (Box::<Planner>::default(), Instant::now());
     let mut silent_nodes = SilentNodes::default();
     let mut events = control.store.events();
     let mut stacks = stacks::StackRounds::new();
@@ -177,8 +180,9 @@ async fn plan_loop(control: &Control) {
         let started = Instant::now();
         applied.borrow_and_update();
         liveness.borrow_and_update();
-        if started.duration_since(last_resync) > RESYNC_INTERVAL {
-            (planner, last_resync) = (Planner::default(), started);
+        let tasks = u32::try_from(control.store.view().state.task_count()).unwrap_or(u32::MAX);
+        if started.duration_since(last_resync) > RESYNC_INTERVAL.max(RESYNC_INTERVAL_PER_TASK * tasks) {
+            (planner, last_resync) = (Box::default(), started);
         }
         silent_nodes.update(control);
         let mut reasons = BTreeMap::new();
@@ -227,7 +231,7 @@ async fn plan_loop(control: &Control) {
 #[tracing::instrument(name = "plan", skip_all, fields(generation))]
 async fn plan_once(
     control: &Control,
-    planner: &mut Planner,
+    planner: &mut Box<Planner>,
     reasons: &mut BTreeMap<OwnedTaskId, Reason>,
 ) -> Result<Duration, store::Error> {
     // In this order, the state has all that a node has reported before its acknowledgement.
@@ -264,6 +268,13 @@ async fn plan_once(
         work.actions += plan.actions.len() as u64;
     }
     *reasons = plan.reasons;
+    if plan.actions.is_empty() && !assignment::is_small(state) {
+        // Each report wakes the planner during an update. Plans without a result leave half of the time to the reports.
+        let pause = began.elapsed().min(PLAN_INTERVAL_MAX);
+        if pause > DEBOUNCE {
+            tokio::time::sleep(pause).await;
+        }
+    }
     if !plan.actions.is_empty() {
         silent_nodes::log_state_changes(&plan.actions);
         for refusal in store::propose_plan(&control.raft, now, plan.actions, PROPOSE_DEADLINE).await? {

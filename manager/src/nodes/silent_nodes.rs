@@ -13,13 +13,14 @@ use futures::StreamExt;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use skep_common::phrases::NodeProblem;
-use skep_plan::Inputs;
 use skep_plan::cluster::clocks::Verdict;
+use skep_plan::{Inputs, defaults};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, Role, action};
 use skep_state::State;
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::clocks::{self, NodeClock};
@@ -43,12 +44,21 @@ const PROBE_BACKOFF: ExponentialBuilder =
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of nodes that are probed at a time. If more are silent, it is the leader that has lost its network.
 const MAX_PROBED: usize = 1000;
+/// The number of slow nodes with which the leader talks at a time. Each costs two TLS handshakes, and many are slow when the leader is.
+const MAX_EXAMINED: usize = 32;
 
 /// The silent nodes, each with a task that probes it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct SilentNodes {
     probes: BTreeMap<OwnedNodeId, AbortOnDropHandle<()>>,
     last_search: Option<Instant>,
+    examinations: Arc<Semaphore>,
+}
+
+impl Default for SilentNodes {
+    fn default() -> Self {
+        Self { probes: BTreeMap::new(), last_search: None, examinations: Arc::new(Semaphore::new(MAX_EXAMINED)) }
+    }
 }
 
 impl SilentNodes {
@@ -63,7 +73,7 @@ impl SilentNodes {
         let (view, inputs) = (control.store.view(), control.liveness.inputs(now));
         let silent: Vec<&Arc<Node>> = silent(&view.state, &inputs).take(MAX_PROBED).collect();
         self.probes.retain(|id, _| {
-            let is_silent = silent.iter().any(|node| *id == node.id());
+            let is_silent = silent.binary_search_by(|node| node.id().cmp(id)).is_ok();
             if !is_silent {
                 control.liveness.set_answer(id, None);
             }
@@ -71,7 +81,11 @@ impl SilentNodes {
         });
         for node in silent {
             if !self.probes.contains_key(node.id()) {
-                let task = tokio::spawn(probe_repeatedly(control.clone(), node.id().to_owned()));
+                let task = tokio::spawn(probe_repeatedly(
+                    control.clone(),
+                    node.id().to_owned(),
+                    Arc::clone(&self.examinations),
+                ));
                 self.probes.insert(node.id().to_owned(), AbortOnDropHandle::new(task));
             }
         }
@@ -80,8 +94,8 @@ impl SilentNodes {
 
 /// Nodes that have had a session and have missed a heartbeat.
 fn silent<'a>(state: &'a State, inputs: &'a Inputs) -> impl Iterator<Item = &'a Arc<Node>> {
-    let period = state.cluster().map_or(0, |cluster| cluster.spec().heartbeat_ns);
-    let timeout = skep_proto::time::duration(period).max(Duration::from_secs(1)) * 3 / 2;
+    let [period, configured] = [defaults::heartbeat(state), defaults::configured_heartbeat(state)];
+    let timeout = period.max(defaults::HEARTBEAT) + configured.max(defaults::HEARTBEAT) / 2;
     state.nodes().filter(move |node| {
         let heartbeat = inputs.heartbeats.get(node.id());
         let silence = inputs.now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
@@ -94,18 +108,20 @@ fn silent<'a>(state: &'a State, inputs: &'a Inputs) -> impl Iterator<Item = &'a 
 /// Whether the machine of `node` has joined the swarm again as another node, or another node has got its address. Then the other
 /// node would answer the probe.
 fn has_successor(state: &State, node: &Node) -> bool {
-    let address = |node: &Node| node.description.as_ref().map(|d| d.data_path_address.clone());
     let created = |node: &Node| node.meta().created_at();
     let is_ready = |node: &Node| node.status().state() == NodeState::Ready;
     let is_later = |other: &Node| is_ready(other) || created(other) > created(node);
-    state.nodes().any(|other| other.id != node.id && address(other) == address(node) && is_later(other))
+    state.nodes_at(&node.description().data_path_address).any(|other| other.id != node.id && is_later(other))
 }
 
 /// Probes a node until it is removed, and stores each answer in `control.liveness`.
-async fn probe_repeatedly(control: Control, id: OwnedNodeId) {
+async fn probe_repeatedly(control: Control, id: OwnedNodeId, examinations: Arc<Semaphore>) {
     let (mut intervals, mut last) = (PROBE_BACKOFF.build(), None);
-    while let Some(node) = control.store.view().state.node(&id) {
-        let (answer, stream) = match has_successor(&control.store.view().state, &node) {
+    // A function, so that no state is kept during a probe.
+    let current = || control.store.view().state.node(&id);
+    while let Some(node) = current() {
+        let is_replaced = has_successor(&control.store.view().state, &node);
+        let (answer, stream) = match is_replaced {
             true => (PortAnswer::None, None),
             false => probe_from_managers(&control, &node).await,
         };
@@ -114,7 +130,9 @@ async fn probe_repeatedly(control: Control, id: OwnedNodeId) {
         }
         let interval = intervals.next().unwrap_or(PROBE_INTERVAL_MAX);
         control.liveness.set_answer(&id, Some(answer));
-        if answer == PortAnswer::Accepted {
+        if answer == PortAnswer::Accepted
+            && let Ok(_turn) = examinations.acquire().await
+        {
             let announced = announce_leader(&control, &node);
             let (is_in_other_swarm, ()) = tokio::join!(announced, check_certificate(&control, &node));
             if is_in_other_swarm {

@@ -6,19 +6,22 @@ use std::sync::Arc;
 use skep_common::labels::ServiceSettings;
 use skep_proto::PublishedPort;
 use skep_proto::id::{Id, NetworkId, NodeId, OwnedId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId, TaskId};
-use skep_proto::v1::{Config, Network, Node, PortConfig, PublishMode, Secret, Service, Task, TaskSpec};
+use skep_proto::v1::{Config, Network, Node, NodeState, PortConfig, PublishMode, Secret, Service, Task, TaskSpec};
 
 use crate::subnet::parse_address;
-use crate::tables::{Names, NetworkAddress, Owner, SharedSpec, State};
-use crate::workload::serves;
+use crate::tables::{ChangeMark, Names, NetworkAddress, Owner, SharedSpec, State};
+use crate::workload::{TaskTotals, serves};
 
 impl State {
     pub(crate) fn insert_node(&mut self, node: Arc<Node>) {
         let id = node.id().to_owned();
         debug_assert!(!self.removed.contains(&id), "node {id} was removed, and can't be added again");
-        if let Some(old) = self.nodes.insert(id.clone(), Arc::clone(&node)) {
-            self.release_node(&id, &old);
+        let old = self.nodes.insert(id.clone(), Arc::clone(&node));
+        if let Some(old) = &old {
+            self.release_node(&id, old);
         }
+        self.recount_tasks_of(&id, old.is_some_and(|old| is_up(&old)), is_up(&node));
+        self.index.node_addresses.insert((node.description().data_path_address.clone(), id.clone()));
         for key in node_addresses(&node) {
             self.set_owner(key, Owner::Node(id.clone()));
         }
@@ -33,10 +36,22 @@ impl State {
         if let Some((id, old)) = self.nodes.remove_with_key(id) {
             self.index.managers.remove(&id);
             self.release_node(&id, &old);
+            self.recount_tasks_of(&id, is_up(&old), false);
+        }
+    }
+
+    /// A task keeps its last reported state while its node is down, and does not count as ready then.
+    fn recount_tasks_of(&mut self, node_id: &NodeId, was_up: bool, is_up: bool) {
+        if was_up == is_up {
+            return;
+        }
+        for task in self.tasks_of_node(node_id).cloned().collect::<Vec<_>>() {
+            self.index.workload.recount(&task, TaskTotals::of(&task, || was_up), TaskTotals::of(&task, || is_up));
         }
     }
 
     fn release_node(&mut self, id: &OwnedNodeId, old: &Node) {
+        self.index.node_addresses.remove(&(old.description().data_path_address.clone(), id.clone()));
         for key in node_addresses(old) {
             self.release(&key, &Owner::Node(id.clone()));
         }
@@ -89,20 +104,23 @@ impl State {
     /// Updates the indexes after a change of a task in the tables.
     fn update_workload(&mut self, id: &OwnedTaskId, old: Option<&Task>, new: Option<&Arc<Task>>) {
         let Some(task) = new.map(AsRef::as_ref).or(old) else { return };
-        let spec = self.spec_of(task);
-        let reserved = spec.and_then(|s| s.resources.as_ref()?.reservations).unwrap_or_default();
-        if let Some(old) = old {
-            self.index.workload.remove(id, old, reserved);
+        let spec = || self.specs.get(&(task.service_id().to_owned(), task.spec_version));
+        let reserved = || spec().and_then(|shared| shared.spec.resources.as_ref()?.reservations).unwrap_or_default();
+        self.index.workload.replace(id, old, new, reserved);
+        if new.is_some() || self.tasks_of_service(task.service_id()).next().is_some() {
+            self.index.last_changes.insert(task.service_id().to_owned(), ChangeMark::default());
+        } else {
+            self.index.last_changes.remove(task.service_id());
         }
-        if let Some(new) = new {
-            self.index.workload.insert(id, new, reserved);
-        }
+        let is_node_up = || task.node_id().is_none_or(|id| self.nodes.get(id).is_some_and(|node| is_up(node)));
+        let share = |task: Option<&Task>| task.map(|task| TaskTotals::of(task, is_node_up)).unwrap_or_default();
+        self.index.workload.recount(task, share(old), share(new.map(AsRef::as_ref)));
         // Tasks of a global service have no slot.
         if task.slot != 0 && old.is_some_and(serves) != new.is_some_and(|new| serves(new)) {
             let key = (task.service_id().to_owned(), task.slot);
             if self.tasks_of_slot(&key.0, key.1).filter(|task| serves(task)).take(2).count() > 1 {
                 self.index.workload.crowded.insert(key);
-            } else {
+            } else if !self.index.workload.crowded.is_empty() {
                 self.index.workload.crowded.remove(&key);
             }
         }
@@ -111,7 +129,7 @@ impl State {
     /// The indexes, computed from the tables.
     #[cfg(test)]
     pub(crate) fn computed_workload(&self) -> crate::workload::Workload {
-        let mut state = Self { specs: self.specs.clone(), ..Self::default() };
+        let mut state = Self { specs: self.specs.clone(), nodes: self.nodes.clone(), ..Self::default() };
         for (id, task) in &self.tasks {
             state.index.by_service.insert((task.service_id().to_owned(), task.slot, id.clone()), Arc::clone(task));
             state.update_workload(id, None, Some(task));
@@ -221,6 +239,10 @@ impl State {
         let ingress = self.networks.iter().find(|(_, n)| is_ingress(n));
         self.index.ingress = ingress.map(|(id, _)| id.clone());
     }
+}
+
+fn is_up(node: &Node) -> bool {
+    node.status().state() != NodeState::Down
 }
 
 /// Releases a name if the object `id` still has it.

@@ -40,7 +40,7 @@ pub use records::PlainRecord;
 pub use since::{Difference, Pair};
 pub use snapshot::SnapshotError;
 pub use tables::{Owner, State};
-pub use workload::Usage;
+pub use workload::{TaskTotals, Usage};
 
 #[cfg(test)]
 mod tests;

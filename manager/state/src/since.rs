@@ -2,9 +2,12 @@
 //!
 //! Successive states share their unchanged objects, so the cost depends on the number of changed objects.
 
+use std::cell::OnceCell;
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
+use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::v1::{
     ImageName, Network, Node, NodeFacts, Service, ServiceFailures, Stack, StackRevision, Task, Volume,
 };
@@ -16,14 +19,16 @@ use crate::tables::{State, Table};
 pub type Pair<T> = (Option<Arc<T>>, Option<Arc<T>>);
 
 /// The objects that differ between two states.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Difference {
+    old: State,
+    new: State,
     /// Nodes by id.
     pub nodes: Vec<Pair<Node>>,
     /// Services by id.
     pub services: Vec<Pair<Service>>,
-    /// Tasks by id.
-    pub tasks: Vec<Pair<Task>>,
+    /// Computed on first use: there may be very many, and most callers need none.
+    tasks: OnceCell<Vec<Pair<Task>>>,
     /// Networks by id. A change of the last allocated address alone does not count, because each new task causes one.
     pub networks: Vec<Pair<Network>>,
     /// Stacks by name.
@@ -42,17 +47,65 @@ pub struct Difference {
     pub cluster: bool,
     /// A secret or a config differs.
     pub files: bool,
+    /// A secret or a config is in both states, and differs.
+    pub replaced_files: bool,
     /// The settings of routes or a certificate of a host name differ.
     pub routing: bool,
+}
+
+impl Difference {
+    /// Tasks by service and slot.
+    pub fn tasks(&self) -> &[Pair<Task>] {
+        self.tasks.get_or_init(|| pairs(&self.old.index.by_service, &self.new.index.by_service))
+    }
+
+    /// The services of which a task differs, by id. Much cheaper than [`Difference::tasks`].
+    pub fn services_of_tasks(&self) -> impl Iterator<Item = &ServiceId> {
+        changed_keys(&self.old.index.last_changes, &self.new.index.last_changes).map(|id| &**id)
+    }
+
+    /// Whether any task differs.
+    pub fn has_tasks(&self) -> bool {
+        differ(&self.old.tasks, &self.new.tasks)
+    }
+
+    /// Whether any object differs that the planner reads to allocate addresses or to choose nodes.
+    pub fn affects_placement(&self) -> bool {
+        let of_objects = [self.nodes.len(), self.services.len(), self.networks.len(), self.node_facts.len()];
+        let of_data = [self.volumes.len(), self.stacks.len(), self.stack_revisions.len()];
+        self.cluster || of_objects.iter().chain(&of_data).any(|count| *count > 0) || self.has_tasks()
+    }
+
+    /// The service of each task that differs among those that need a node.
+    pub fn services_of_pending(&self) -> impl Iterator<Item = &ServiceId> {
+        changed_keys(&self.old.index.workload.pending, &self.new.index.workload.pending).map(|key| &*key.0)
+    }
+
+    /// The nodes that got their first task on a network, or lost their last one there. May repeat a node.
+    pub fn hosts(&self) -> impl Iterator<Item = &NodeId> {
+        self.old.index.workload.hosts.diff(&self.new.index.workload.hosts).filter_map(|item| match item {
+            DiffItem::Add(key, _) | DiffItem::Remove(key, _) => Some(&*key.1),
+            DiffItem::Update { .. } => None,
+        })
+    }
+
+    /// Whether a node has reached this number of tasks, or has fallen below it.
+    pub fn crosses_load(&self, tasks: u32) -> bool {
+        let has_reached = |state: &State, id| state.usage(id).is_some_and(|usage| usage.tasks >= tasks);
+        changed_keys(&self.old.index.workload.nodes, &self.new.index.workload.nodes)
+            .any(|id| has_reached(&self.old, id) != has_reached(&self.new, id))
+    }
 }
 
 impl State {
     /// The difference from an older state.
     pub fn since(&self, old: &Self) -> Difference {
         Difference {
+            old: old.clone(),
+            new: self.clone(),
             nodes: pairs(&old.nodes, &self.nodes),
             services: pairs(&old.services, &self.services),
-            tasks: pairs(&old.tasks, &self.tasks),
+            tasks: OnceCell::new(),
             networks: pairs(&old.networks, &self.networks).into_iter().filter(|pair| !is_allocation(pair)).collect(),
             stacks: pairs(&old.records.stacks, &self.records.stacks),
             stack_revisions: pairs(&old.records.stack_revisions, &self.records.stack_revisions),
@@ -62,13 +115,14 @@ impl State {
             service_failures: pairs(&old.records.all_service_failures, &self.records.all_service_failures),
             cluster: old.cluster != self.cluster || old.index.ingress != self.index.ingress,
             files: differ(&old.secrets, &self.secrets) || differ(&old.configs, &self.configs),
+            replaced_files: is_replaced(&old.secrets, &self.secrets) || is_replaced(&old.configs, &self.configs),
             routing: differ(&old.records.all_routing, &self.records.all_routing)
                 || differ(&old.records.host_certificates, &self.records.host_certificates),
         }
     }
 }
 
-fn pairs<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> Vec<Pair<T>> {
+fn pairs<K: Ord, T: PartialEq>(old: &OrdMap<K, Arc<T>>, new: &OrdMap<K, Arc<T>>) -> Vec<Pair<T>> {
     old.diff(new)
         .map(|item| match item {
             DiffItem::Add(_, new) => (None, Some(Arc::clone(new))),
@@ -80,6 +134,16 @@ fn pairs<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> Vec<Pair<T>> {
 
 fn differ<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> bool {
     old.diff(new).next().is_some()
+}
+
+fn is_replaced<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> bool {
+    old.diff(new).any(|item| matches!(item, DiffItem::Update { .. }))
+}
+
+fn changed_keys<'a, K: Ord, V: PartialEq>(old: &'a OrdMap<K, V>, new: &'a OrdMap<K, V>) -> impl Iterator<Item = &'a K> {
+    old.diff(new).map(|item| match item {
+        DiffItem::Add(key, _) | DiffItem::Update { new: (key, _), .. } | DiffItem::Remove(key, _) => key,
+    })
 }
 
 /// Whether only the last allocated address of a network has changed.

@@ -88,7 +88,7 @@ impl State {
             write(Kind::TaskSpec(SharedTaskSpec { service_id: service_id.to_string(), version: *version, spec }))?;
         }
         for service in self.services.values() {
-            write(object(object::Kind::Service(service.as_ref().clone())))?;
+            write(object(service.as_ref().clone().into()))?;
         }
         for task in self.tasks.values() {
             write(object(object::Kind::Task(task.as_ref().clone())))?;
@@ -132,7 +132,7 @@ impl State {
                 self.cluster = Some(Arc::new(cluster));
             }
             Some(object::Kind::Node(node)) => self.insert_node(Arc::new(node)),
-            Some(object::Kind::Service(service)) => self.insert_service(Arc::new(service)),
+            Some(object::Kind::Service(service)) => self.insert_service(service.into()),
             Some(object::Kind::Task(task)) => self.insert_task(Arc::new(task)),
             Some(object::Kind::Network(network)) => self.insert_network(Arc::new(network)),
             Some(object::Kind::Secret(secret)) => self.insert_secret(Arc::new(secret)),

@@ -1,8 +1,9 @@
 //! The tables and their queries. A clone of [`State`] is a snapshot: it shares memory with the original and does not change.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use skep_common::labels::ServiceSettings;
 use skep_proto::PublishedPort;
 use skep_proto::id::{
@@ -14,7 +15,7 @@ use skep_proto::v1::{Cluster, Config, Network, Node, RemovedNode, Secret, Servic
 use crate::answered::Answered;
 use crate::records::RecordTables;
 use crate::removed::RemovedNodes;
-use crate::workload::{Usage, Workload};
+use crate::workload::{TaskTotals, Usage, Workload};
 
 /// The objects of one kind by id.
 pub(crate) type Table<T> = OrdMap<OwnedId<T>, Arc<T>>;
@@ -92,6 +93,8 @@ pub(crate) struct Indexes {
     pub(crate) used_addresses: OrdMap<OwnedNetworkId, u32>,
     /// Nodes that are in the managers' group.
     pub(crate) managers: Table<Node>,
+    /// (data path address, node)
+    pub(crate) node_addresses: OrdSet<(String, OwnedNodeId)>,
     /// Services whose update has chosen nodes for its next tasks.
     pub(crate) preparing: Table<Service>,
     /// What the labels of each service stand for.
@@ -99,6 +102,18 @@ pub(crate) struct Indexes {
     /// The ingress network.
     pub(crate) ingress: Option<OwnedNetworkId>,
     pub(crate) workload: Workload,
+    /// For each service with tasks, a value that is replaced whenever one of them changes.
+    pub(crate) last_changes: OrdMap<OwnedServiceId, ChangeMark>,
+}
+
+/// Equal only to its clones. A counter would not do: the planner's copy of a state and the next state have different histories.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ChangeMark(Arc<()>);
+
+impl PartialEq for ChangeMark {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
 }
 
 impl State {
@@ -142,6 +157,12 @@ impl State {
         self.index.managers.values()
     }
 
+    /// The nodes with this data path address, by id.
+    pub fn nodes_at(&self, address: &str) -> impl Iterator<Item = &Arc<Node>> {
+        let keys = self.index.node_addresses.range((address.to_owned(), OwnedId::default())..);
+        keys.take_while(move |key| key.0 == address).filter_map(|key| self.nodes.get(&key.1))
+    }
+
     /// The number of nodes.
     pub fn node_count(&self) -> usize {
         self.nodes.len()
@@ -180,6 +201,11 @@ impl State {
     /// All tasks by id.
     pub fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks.values()
+    }
+
+    /// The tasks by id, beginning with this one or the next.
+    pub fn tasks_from(&self, id: &TaskId) -> impl Iterator<Item = &Arc<Task>> {
+        self.tasks.range(id.to_owned()..).map(|(_, task)| task)
     }
 
     /// The number of tasks, including ended ones.
@@ -270,14 +296,52 @@ impl State {
         self.index.addresses.range(at(0)..=at(u32::MAX)).map(|(key, owner)| (key.address, owner))
     }
 
+    /// The used addresses of a network within a range, in ascending order.
+    pub fn addresses_in(&self, network_id: &NetworkId, range: RangeInclusive<u32>) -> impl Iterator<Item = u32> {
+        let at = |address| NetworkAddress { network: network_id.to_owned(), address };
+        self.index.addresses.range(at(*range.start())..=at(*range.end())).map(|(key, _)| key.address)
+    }
+
     /// The id of the service that publishes an ingress port.
     pub fn port_owner(&self, port: PublishedPort) -> Option<&ServiceId> {
         self.index.ports.get(&port).map(|id| &**id)
     }
 
-    /// The tasks that need an address or a node, or have to stop when the balancers have removed them, by id.
-    pub fn waiting_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
-        self.index.workload.waiting.values()
+    /// The tasks in service that need addresses, by id.
+    pub fn unallocated_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.index.workload.unallocated.values()
+    }
+
+    /// The tasks in service that need a node, by service and id.
+    pub fn pending_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.index.workload.pending.values()
+    }
+
+    /// The tasks of a service that need a node, by id.
+    pub fn pending_tasks_of(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
+        let from = (service_id.to_owned(), OwnedId::default());
+        self.index.workload.pending.range(from..).take_while(move |(key, _)| key.0 == service_id).map(|(_, task)| task)
+    }
+
+    /// The tasks that have to stop when the balancers have removed them, by id.
+    pub fn draining_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.index.workload.draining.values()
+    }
+
+    /// The nodes that have a task on a network which has not ended, by id.
+    pub fn hosts(&self, network_id: &NetworkId) -> impl Iterator<Item = &NodeId> {
+        let from = (network_id.to_owned(), OwnedId::default());
+        self.index.workload.hosts.range(from..).take_while(move |(key, _)| key.0 == network_id).map(|(key, _)| &*key.1)
+    }
+
+    /// Whether a node is one of the [`State::hosts`] of a network.
+    pub fn is_host(&self, network_id: &NetworkId, node_id: &NodeId) -> bool {
+        self.index.workload.hosts.contains_key(&(network_id.to_owned(), node_id.to_owned()))
+    }
+
+    /// The numbers of tasks of a service.
+    pub fn task_totals(&self, service_id: &ServiceId) -> TaskTotals {
+        self.index.workload.totals.get(service_id).copied().unwrap_or_default()
     }
 
     /// The failed tasks of a service by id, without tasks that were told to stop.

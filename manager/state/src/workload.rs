@@ -1,12 +1,12 @@
-//! Indexes of tasks for the planner: tasks that need an action of the managers, resources in use on each node, and the nodes and
-//! failures of each service.
+//! Indexes of tasks for the planner: tasks that need an action of the managers, resources in use on each node, the nodes of each
+//! network, and the nodes, failures and numbers of tasks of each service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use skep_proto::PublishedPort;
-use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
+use skep_proto::id::{NodeId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{PortConfig, Resources, Task, TaskState};
 
 /// The resources that tasks use on a node.
@@ -20,11 +20,29 @@ pub struct Usage {
     pub host_ports: BTreeMap<PublishedPort, u32>,
 }
 
+/// The numbers of tasks of a service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TaskTotals {
+    /// Tasks that may receive connections, on nodes that are not down.
+    pub ready: u64,
+    /// Tasks that have ended successfully.
+    pub completed: u64,
+    /// Tasks that were not told to stop.
+    pub in_service: u64,
+}
+
 /// The indexes of this module.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Workload {
-    /// Tasks that need an action of the managers.
-    pub(crate) waiting: OrdMap<OwnedTaskId, Arc<Task>>,
+    /// Tasks that need addresses.
+    pub(crate) unallocated: OrdMap<OwnedTaskId, Arc<Task>>,
+    /// Tasks that need a node.
+    pub(crate) pending: OrdMap<(OwnedServiceId, OwnedTaskId), Arc<Task>>,
+    /// Tasks that have to stop when the balancers have removed them.
+    pub(crate) draining: OrdMap<OwnedTaskId, Arc<Task>>,
+    /// The number of tasks that a node has on a network.
+    pub(crate) hosts: OrdMap<(OwnedNetworkId, OwnedNodeId), u32>,
+    pub(crate) totals: OrdMap<OwnedServiceId, TaskTotals>,
     /// Tasks that failed by themselves.
     pub(crate) failed: OrdMap<(OwnedServiceId, OwnedTaskId), Arc<Task>>,
     pub(crate) nodes: OrdMap<OwnedNodeId, Usage>,
@@ -34,10 +52,26 @@ pub(crate) struct Workload {
     pub(crate) crowded: OrdSet<(OwnedServiceId, u64)>,
 }
 
-/// Whether a task needs an address or a node, or has to stop when the balancers have removed it.
-fn waits(task: &Task) -> bool {
-    (task.observed() < TaskState::Assigned && task.in_service())
-        || (task.drain_version != 0 && task.desired_state() <= TaskState::Running)
+/// What a task waits for.
+enum Need {
+    Addresses,
+    Node,
+    Balancers,
+}
+
+fn need(task: &Task) -> Option<Need> {
+    match task.observed() {
+        _ if !task.in_service() => (task.desired_state() <= TaskState::Running).then_some(Need::Balancers),
+        TaskState::New => Some(Need::Addresses),
+        TaskState::Pending => Some(Need::Node),
+        _ => None,
+    }
+}
+
+/// Whether two versions of a task use the same resources of the same node.
+fn occupy_the_same(old: &Task, new: &Task) -> bool {
+    (old.occupies_node(), old.in_service(), &old.host_ports, &old.networks)
+        == (new.occupies_node(), new.in_service(), &new.host_ports, &new.networks)
 }
 
 pub(crate) fn serves(task: &Task) -> bool {
@@ -45,49 +79,115 @@ pub(crate) fn serves(task: &Task) -> bool {
 }
 
 impl Workload {
-    pub(crate) fn insert(&mut self, id: &OwnedTaskId, task: &Arc<Task>, reserved: Resources) {
-        let service = || task.service_id().to_owned();
-        if waits(task) {
-            self.waiting.insert(id.clone(), Arc::clone(task));
+    /// Replaces a version of a task. `reserved` returns what its specification reserves.
+    pub(crate) fn replace(
+        &mut self,
+        id: &OwnedTaskId,
+        old: Option<&Task>,
+        new: Option<&Arc<Task>>,
+        reserved: impl FnOnce() -> Resources,
+    ) {
+        old.into_iter().for_each(|old| self.unlist(id, old));
+        new.into_iter().for_each(|new| self.list(id, new));
+        // Most changes are reports about the start of a container.
+        if old.zip(new).is_some_and(|(old, new)| occupy_the_same(old, new)) {
+            return;
         }
-        if task.has_failed() && task.drain_version == 0 {
-            self.failed.insert((service(), id.clone()), Arc::clone(task));
-        }
-        if let Some(node) = task.node_id().filter(|_| task.occupies_node()).map(NodeId::to_owned) {
-            if task.in_service() {
-                *self.placed.entry((service(), node.clone())).or_default() += 1;
-            }
-            let usage = self.nodes.entry(node).or_default();
-            usage.tasks += 1;
-            // Wrapping addition, so that a removal restores the exact value.
-            usage.reserved.nano_cpus = usage.reserved.nano_cpus.wrapping_add(reserved.nano_cpus.max(0));
-            usage.reserved.memory_bytes = usage.reserved.memory_bytes.wrapping_add(reserved.memory_bytes.max(0));
-            for port in host_ports(task) {
-                *usage.host_ports.entry(port).or_default() += 1;
-            }
+        let [old, new] = [old, new.map(AsRef::as_ref)].map(|task| task.filter(|task| task.occupies_node()));
+        if old.or(new).is_some() {
+            let reserved = reserved();
+            old.into_iter().for_each(|old| self.vacate(old, reserved));
+            new.into_iter().for_each(|new| self.occupy(new, reserved));
         }
     }
 
-    pub(crate) fn remove(&mut self, id: &OwnedTaskId, task: &Task, reserved: Resources) {
-        let service = || task.service_id().to_owned();
-        if waits(task) {
-            self.waiting.remove(id);
+    /// Replaces the share of a task in the totals of its service.
+    pub(crate) fn recount(&mut self, task: &Task, old: TaskTotals, new: TaskTotals) {
+        if old == new {
+            return;
         }
+        let totals = self.totals.entry(task.service_id().to_owned()).or_default();
+        totals.ready = totals.ready + new.ready - old.ready;
+        totals.completed = totals.completed + new.completed - old.completed;
+        totals.in_service = totals.in_service + new.in_service - old.in_service;
+        if *totals == TaskTotals::default() {
+            self.totals.remove(task.service_id());
+        }
+    }
+
+    fn list(&mut self, id: &OwnedTaskId, task: &Arc<Task>) {
+        let key = || (task.service_id().to_owned(), id.clone());
+        match need(task) {
+            Some(Need::Addresses) => self.unallocated.insert(id.clone(), Arc::clone(task)),
+            Some(Need::Node) => self.pending.insert(key(), Arc::clone(task)),
+            Some(Need::Balancers) => self.draining.insert(id.clone(), Arc::clone(task)),
+            None => None,
+        };
         if task.has_failed() && task.drain_version == 0 {
-            self.failed.remove(&(service(), id.clone()));
+            self.failed.insert(key(), Arc::clone(task));
         }
-        if let Some(node) = task.node_id().filter(|_| task.occupies_node()).map(NodeId::to_owned) {
-            if task.in_service() {
-                let key = (service(), node.clone());
-                match self.placed.get_mut(&key) {
-                    Some(count) if *count > 1 => *count -= 1,
-                    _ => drop(self.placed.remove(&key)),
-                }
-            }
-            match self.nodes.get_mut(&node) {
-                Some(usage) if usage.tasks > 1 => usage.take_out(task, reserved),
-                _ => drop(self.nodes.remove(&node)),
-            }
+    }
+
+    fn unlist(&mut self, id: &OwnedTaskId, task: &Task) {
+        let key = || (task.service_id().to_owned(), id.clone());
+        match need(task) {
+            Some(Need::Addresses) => self.unallocated.remove(id),
+            Some(Need::Node) => self.pending.remove(&key()),
+            Some(Need::Balancers) => self.draining.remove(id),
+            None => None,
+        };
+        if task.has_failed() && task.drain_version == 0 {
+            self.failed.remove(&key());
+        }
+    }
+
+    fn occupy(&mut self, task: &Task, reserved: Resources) {
+        let node = NodeId::new(&task.node_id).to_owned();
+        if task.in_service() {
+            *self.placed.entry((task.service_id().to_owned(), node.clone())).or_default() += 1;
+        }
+        for network in &task.networks {
+            *self.hosts.entry((network.network_id().to_owned(), node.clone())).or_default() += 1;
+        }
+        let usage = self.nodes.entry(node).or_default();
+        usage.tasks += 1;
+        // Wrapping addition, so that a removal restores the exact value.
+        usage.reserved.nano_cpus = usage.reserved.nano_cpus.wrapping_add(reserved.nano_cpus.max(0));
+        usage.reserved.memory_bytes = usage.reserved.memory_bytes.wrapping_add(reserved.memory_bytes.max(0));
+        for port in host_ports(task) {
+            *usage.host_ports.entry(port).or_default() += 1;
+        }
+    }
+
+    fn vacate(&mut self, task: &Task, reserved: Resources) {
+        let node = NodeId::new(&task.node_id).to_owned();
+        if task.in_service() {
+            count_down(&mut self.placed, &(task.service_id().to_owned(), node.clone()));
+        }
+        for network in &task.networks {
+            count_down(&mut self.hosts, &(network.network_id().to_owned(), node.clone()));
+        }
+        match self.nodes.get_mut(&node) {
+            Some(usage) if usage.tasks > 1 => usage.take_out(task, reserved),
+            _ => drop(self.nodes.remove(&node)),
+        }
+    }
+}
+
+fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u32>, key: &K) {
+    match counts.get_mut(key) {
+        Some(count) if *count > 1 => *count -= 1,
+        _ => drop(counts.remove(key)),
+    }
+}
+
+impl TaskTotals {
+    /// The share of one task.
+    pub(crate) fn of(task: &Task, is_node_up: impl FnOnce() -> bool) -> Self {
+        Self {
+            ready: u64::from(task.is_ready() && is_node_up()),
+            completed: u64::from(task.observed() == TaskState::Complete),
+            in_service: u64::from(task.in_service()),
         }
     }
 }

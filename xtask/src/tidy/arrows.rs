@@ -136,6 +136,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-machine", &["skep-guest"]),
     ("skep-whoami", &[]),
     ("skep-history", &[]),
+    (
+        "skep-scale",
+        &[
+            "skep-daemon",
+            "skep-lab",
+            "skep-net-plan",
+            "skep-plan",
+            "skep-proto",
+            "skep-resolver",
+            "skep-state",
+            "skep-tests",
+        ],
+    ),
     ("xtask", &[]),
     // In place of a crate that openraft depends on.
     ("base2histogram", &[]),

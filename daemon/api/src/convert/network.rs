@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 
 use bollard_stubs::models;
+use ipnet::Ipv4Net;
 use serde_json::{Value, json};
 use skep_proto::id::{NetworkId, OwnedNetworkId};
 use skep_proto::network::subnet_of;
@@ -145,10 +146,11 @@ pub fn network_out(network: &v1::Network) -> Value {
     };
     let ipv6 = network.ipv6.as_ref().map(|ipv6| ipv6_config(ipv6, &network.subnet, &network.gateway));
     let has_ipv4 = !spec.ipv6_only && !network.subnet.is_empty();
-    // For additional subnets, the request may have left out the gateway.
-    let more = network.more_subnets.iter().zip(ipam.config.iter().flatten().skip(1)).map(|(subnet, config)| {
-        let gateway = subnet.split_once('/').map(|(address, _)| address.to_owned());
-        models::IpamConfig { gateway, ..config.clone() }
+    // For additional subnets, the request may have left out the gateway. Those of a network that has grown are not in the request.
+    let mut requested = ipam.config.iter().flatten().filter(is_ipv4).skip(1);
+    let more = network.more_subnets.iter().filter_map(|subnet| subnet.parse::<Ipv4Net>().ok()).map(|gateway| {
+        let (subnet, gateway) = (Some(gateway.trunc().to_string()), Some(gateway.addr().to_string()));
+        models::IpamConfig { subnet, gateway, ..requested.next().cloned().unwrap_or_default() }
     });
     let ipv4 = [in_force].into_iter().filter(|_| has_ipv4).chain(more);
     ipam.config = Some(ipv4.chain(ipv6).collect());

@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 
 use bollard_stubs::models;
+use serde::Serialize;
 use serde_json::json;
+use serde_json::value::{RawValue, to_raw_value};
 use skep_model::task::{NetworkAttachment, PortStatus, Task, TaskStatus};
+use skep_proto::id::{OwnedNetworkId, OwnedServiceId};
 use skep_proto::v1;
 
 use super::network::Networks;
@@ -13,7 +16,75 @@ use crate::protocol::clock::rfc3339;
 
 /// A task as in `GET /tasks/{id}`. `networks`: the swarm's networks by id, for the task's addresses.
 pub(crate) fn task_out(view: &v1::TaskView, networks: &Networks) -> Task {
-    let task = view.task.clone().unwrap_or_default();
+    let unknown = v1::Task::default();
+    let task = view.task.as_ref().unwrap_or(&unknown);
+    Task {
+        spec: view.spec.as_ref().map(task_spec::to_model),
+        networks_attachments: task.networks.iter().map(|network| attachment_out(network, networks)).collect(),
+        ..without_shared_parts(task)
+    }
+}
+
+/// Writes the tasks of a list. Most of their text is that of specifications and networks, which it converts once.
+pub(crate) struct TaskWriter {
+    networks: Networks,
+    specs: BTreeMap<(OwnedServiceId, u64), Box<RawValue>>,
+    network_texts: BTreeMap<OwnedNetworkId, Box<RawValue>>,
+}
+
+/// The same members as in [`Task`].
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedTask<'a> {
+    #[serde(flatten)]
+    rest: Task,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    spec: Option<&'a RawValue>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    networks_attachments: Vec<ListedAttachment<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedAttachment<'a> {
+    network: Option<&'a RawValue>,
+    addresses: Vec<String>,
+}
+
+impl TaskWriter {
+    pub(crate) fn new(networks: Networks) -> Self {
+        Self { networks, specs: BTreeMap::new(), network_texts: BTreeMap::new() }
+    }
+
+    /// Appends the JSON of [`task_out`].
+    pub(crate) fn write(&mut self, view: &v1::TaskView, out: &mut Vec<u8>) -> serde_json::Result<()> {
+        let Some(task) = &view.task else { return serde_json::to_writer(out, &task_out(view, &self.networks)) };
+        let key = (task.service_id().to_owned(), task.spec_version);
+        if view.spec.is_some() && !self.specs.contains_key(&key) {
+            let whole = serde_json::to_value(task_out(view, &self.networks))?;
+            self.specs.insert(key.clone(), to_raw_value(&whole["Spec"])?);
+        }
+        for attachment in &task.networks {
+            if !self.network_texts.contains_key(attachment.network_id()) {
+                let text = to_raw_value(&attachment_out(attachment, &self.networks).network)?;
+                self.network_texts.insert(attachment.network_id().to_owned(), text);
+            }
+        }
+        let attachment = |attachment: &v1::TaskNetwork| ListedAttachment {
+            network: self.network_texts.get(attachment.network_id()).map(AsRef::as_ref),
+            addresses: network::with_prefix(&self.networks, attachment.network_id(), &attachment.address),
+        };
+        let listed = ListedTask {
+            rest: without_shared_parts(task),
+            spec: self.specs.get(&key).map(AsRef::as_ref),
+            networks_attachments: task.networks.iter().map(attachment).collect(),
+        };
+        serde_json::to_writer(out, &listed)
+    }
+}
+
+/// A task without its specification and networks.
+fn without_shared_parts(task: &v1::Task) -> Task {
     let meta = task.meta.as_ref();
     let succeeds = task.job && (task.in_service() || task.observed() == v1::TaskState::Complete);
     let desired = if succeeds { v1::TaskState::Complete } else { task.desired_state() };
@@ -26,14 +97,14 @@ pub(crate) fn task_out(view: &v1::TaskView, networks: &Networks) -> Task {
         updated_at: updated(meta).unwrap_or_default(),
         name: task.name.clone(),
         labels: BTreeMap::new(),
-        spec: view.spec.as_ref().map(task_spec::to_model),
+        spec: None,
         service_id: task.service_id.clone(),
         slot: task.slot,
         node_id: task.node_id.clone(),
-        status: status_out(&task),
+        status: status_out(task),
         desired_state: state_out(desired),
         job_iteration: task.job.then_some(models::ObjectVersion { index: Some(iteration) }),
-        networks_attachments: task.networks.iter().map(|network| attachment_out(network, networks)).collect(),
+        networks_attachments: Vec::new(),
     }
 }
 

@@ -272,7 +272,7 @@ impl Fake {
             (request.service_id.is_empty() || t.service_id == request.service_id)
                 && (request.node_id.is_empty() || t.node_id == request.node_id)
         });
-        Ok(v1::ListTasksResponse { tasks: chosen.map(|t| state.view(t)).collect() })
+        Ok(v1::ListTasksResponse { tasks: chosen.map(|t| state.view(t)).collect(), next_id: String::new() })
     }
 }
 

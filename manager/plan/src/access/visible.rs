@@ -55,8 +55,9 @@ whole! {
 macro_rules! lists {
     ($($answer:ident.$field:ident;)*) => {$(
         impl Visible for v1::$answer {
-            fn visible(self, permit: &Permit) -> Option<Self> {
-                Some(Self { $field: self.$field.into_iter().filter_map(|it| it.visible(permit)).collect() })
+            fn visible(mut self, permit: &Permit) -> Option<Self> {
+                self.$field = self.$field.into_iter().filter_map(|it| it.visible(permit)).collect();
+                Some(self)
             }
         }
     )*};

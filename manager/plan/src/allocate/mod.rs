@@ -3,6 +3,7 @@
 //! The state knows the owner of each address and refuses a second one. A task keeps its addresses until it has ended. Addresses
 //! of services are allocated before those of their tasks. A task can be scheduled (`PENDING`) when it has all its addresses.
 
+mod growth;
 pub(crate) mod host_ports;
 mod network;
 mod pools;
@@ -22,13 +23,16 @@ use skep_state::{Difference, State};
 
 use crate::allocate::pools::count;
 use crate::allocate::reserved::Reserved;
-use crate::round::dirty::DirtyObjects;
+use crate::round::dirty::{DirtyObjects, since};
 use crate::round::draft::Draft;
 pub(crate) use network::{Error as NetworkError, FixedProperties as NetworkPlan, can_join, plan as plan_network};
 pub(crate) use pools::{Pools, derived_from, reserved as reserved_addresses};
 
 /// Range of published ports for services that do not choose one.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30_000..=32_767;
+
+/// Message in the status of a task that has its addresses.
+const PENDING: &str = "pending task scheduling";
 
 /// Whether a port is published on all nodes, through the routing mesh.
 pub(crate) fn is_mesh(port: &PortConfig) -> bool {
@@ -168,18 +172,47 @@ fn is_allocated(state: &State, service: &Service) -> bool {
     }
 }
 
+/// The status of a new task. One without addresses can get a node at once.
+pub(crate) fn first_status(draft: &Draft<'_>, service: &Service) -> TaskStatus {
+    let state = &draft.state;
+    match networks_of(state, service, service.spec().task()).is_empty() && is_allocated(state, service) {
+        true => draft.status(TaskState::Pending, PENDING),
+        false => draft.status(TaskState::New, "created"),
+    }
+}
+
+/// Tracks whether the tasks that wait for addresses need another attempt.
+#[derive(Debug, Default)]
+pub(crate) struct DirtyTasks {
+    /// The state of the last attempt, unless that has decided something.
+    last: Option<State>,
+}
+
+/// Like [`tasks`], unless nothing has changed since an attempt without a result.
+pub(crate) fn changed_tasks(draft: &mut Draft<'_>, dirty: &mut DirtyTasks, pools: &mut Pools) {
+    if draft.state.unallocated_tasks().next().is_none() {
+        dirty.last = None;
+        return;
+    }
+    let before = draft.activity();
+    if since(&mut dirty.last, &draft.state).is_none_or(|(_, difference)| difference.affects_placement()) {
+        tasks(draft, pools);
+    }
+    if draft.activity() != before {
+        dirty.last = None;
+    }
+}
+
 /// Allocates the addresses of new tasks. Tasks that have all of them become `PENDING`.
 pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     let view = draft.state.clone();
     let mut allocated: BTreeMap<&ServiceId, bool> = BTreeMap::new();
     let waits: Arc<str> =
         "waits for the addresses and ports of its service: a network or the range of ports is full".into();
-    let pending: Arc<str> = "pending task scheduling".into();
+    let pending: Arc<str> = PENDING.into();
     let mut nodes = NodeReserve::default();
-    for task in view.waiting_tasks() {
-        if task.observed() != TaskState::New || !task.in_service() {
-            continue;
-        }
+    let mut waits_for_growth: BTreeMap<(&ServiceId, u64), bool> = BTreeMap::new();
+    for task in view.unallocated_tasks() {
         let Some(service) = view.service(task.service_id()).filter(|s| !s.removing) else { continue };
         let Some(spec) = view.spec_of(task) else { continue };
         let ready = *allocated.entry(task.service_id()).or_insert_with(|| is_allocated(&view, &service));
@@ -188,8 +221,16 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
             Ok(networks) => (TaskState::Pending, Arc::clone(&pending), networks),
             Err(message) => (TaskState::New, message, Vec::new()),
         };
-        if state == TaskState::New && *task.status().message == *message {
-            continue;
+        if state == TaskState::New {
+            let is_temporary = waits_for_growth.entry((task.service_id(), task.spec_version)).or_insert_with(|| {
+                networks_of(&view, &service, &spec).iter().any(|network| pools.grows(&view, network.target()))
+            });
+            if *is_temporary {
+                draft.look_again();
+            }
+            if *is_temporary || *task.status().message == *message {
+                continue;
+            }
         }
         // `docker service ps` shows the reason in the column of errors.
         let error = if state == TaskState::New { message.to_string() } else { String::new() };
@@ -202,8 +243,6 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
 /// network, none of them could run.
 #[derive(Debug, Default)]
 struct NodeReserve {
-    /// Number of nodes in the cluster.
-    all: Option<u32>,
     /// Number of tasks that got an address in this round, by network.
     given: BTreeMap<OwnedNetworkId, u32>,
     /// For networks that are nearly full.
@@ -222,7 +261,7 @@ struct Unassigned {
 impl NodeReserve {
     /// Allocates an address for a task, if an address for its node remains. `wanted`: the address that the user chose.
     fn take(&mut self, state: &State, pools: &mut Pools, network: &NetworkId, wanted: Option<u32>) -> Option<u32> {
-        let all = *self.all.get_or_insert_with(|| count(state.nodes().count()));
+        let all = count(state.node_count());
         // No reserve is needed while there are more free addresses than nodes.
         let reserve = if pools.left(state, network) > all { 0 } else { self.reserve(state, network) };
         let address = match wanted {
@@ -254,7 +293,7 @@ impl NodeReserve {
             };
             let has_no_address = |node: &&Arc<Node>| node.attachments.iter().all(|a| a.network_id() != network);
             Unassigned {
-                tasks: count(state.waiting_tasks().filter(is_unassigned).count()),
+                tasks: count(state.pending_tasks().filter(is_unassigned).count()),
                 nodes: count(state.nodes().filter(has_no_address).count()),
             }
         });
@@ -327,9 +366,8 @@ fn held_address(state: &State, attachment: &NetworkAttachmentConfig) -> Option<u
 pub(crate) fn nodes(draft: &mut Draft<'_>, nodes: &mut DirtyObjects<Node>, pools: &mut Pools) {
     let view = draft.state.clone();
     let changed = |difference: &Difference| {
-        let tasks = difference.tasks.iter().flat_map(|(old, new)| [old, new]).flatten().filter_map(|t| t.node_id());
         let nodes = difference.nodes.iter().filter_map(|(_, new)| Some(new.as_ref()?.id()));
-        tasks.chain(nodes).map(NodeId::to_owned).collect()
+        difference.hosts().chain(nodes).map(NodeId::to_owned).collect()
     };
     let dirty = nodes.take(&view, changed, || view.nodes().map(|n| n.id().to_owned()).collect());
     let ingress = view.ingress().map(|n| n.id());

@@ -1,6 +1,7 @@
 //! Chooses the subnet, the gateway and the VNI of a new network.
 
 use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 
 use ipnet::Ipv4Net;
 use skep_common::{Hinted, Subnet};
@@ -86,16 +87,7 @@ pub(crate) fn plan(state: &State, config: &IpamConfig, more: &[IpamConfig]) -> R
             check_free(state, wanted, &used)?;
             wanted
         }
-        Err(_) => {
-            let hosts = node_addresses(state).map(|(address, _)| Ipv4Net::from(address));
-            let gateways = gateways(state).map(|(subnet, _)| subnet);
-            let taken: Vec<Ipv4Net> = used.iter().map(|(subnet, _)| *subnet).chain(hosts).chain(gateways).collect();
-            let machines = host_networks(state).map(|(subnet, _)| subnet);
-            let all: Vec<Ipv4Net> = taken.iter().copied().chain(machines).collect();
-            // The network of a host may include the whole default pool. Then only the addresses of nodes are avoided.
-            let fallback = || if pools(state) == default_pools() { allocate_subnet(state, &taken) } else { None };
-            allocate_subnet(state, &all).or_else(fallback).ok_or_else(|| no_subnet(state))?
-        }
+        Err(_) => free_subnet(state, default_size(state)..=default_size(state)).ok_or_else(|| no_subnet(state))?,
     };
     let gateway = match parse_address(&config.gateway) {
         Some(gateway) => format_address(gateway),
@@ -115,6 +107,26 @@ pub(crate) fn plan(state: &State, config: &IpamConfig, more: &[IpamConfig]) -> R
         further.push(Ipv4Net::new_assert(gateway, wanted.prefix_len()));
     }
     Ok(FixedProperties { vni, subnet, gateway, more: further })
+}
+
+/// The first free subnet of the pools, with the shortest of these prefix lengths for which there is one.
+pub(super) fn free_subnet(state: &State, sizes: RangeInclusive<u8>) -> Option<Ipv4Net> {
+    let hosts = node_addresses(state).map(|(address, _)| Ipv4Net::from(address));
+    let gateways = gateways(state).map(|(subnet, _)| subnet);
+    let taken: Vec<Ipv4Net> = state.networks().flat_map(|n| subnets_of(n)).chain(hosts).chain(gateways).collect();
+    let all = taken.iter().copied().chain(host_networks(state).map(|(subnet, _)| subnet)).collect();
+    let avoiding = |used: &Vec<Ipv4Net>| {
+        let used = Ipv4Net::aggregate(used);
+        sizes.clone().find_map(|size| allocate_subnet(state, &used, size))
+    };
+    // The network of a host may include the whole default pool. Then only the addresses of nodes are avoided.
+    avoiding(&all).or_else(|| if pools(state) == default_pools() { avoiding(&taken) } else { None })
+}
+
+/// The prefix length of the subnets that new networks get.
+pub(super) fn default_size(state: &State) -> u8 {
+    let size = state.cluster().map_or(0, |cluster| cluster.subnet_size);
+    u8::try_from(size).ok().filter(|size| (1..=29).contains(size)).unwrap_or(DEFAULT_SIZE)
 }
 
 /// Checks that no network and no node has addresses in a subnet.
@@ -138,11 +150,11 @@ fn check_free(state: &State, wanted: Ipv4Net, used: &[(Ipv4Net, &Network)]) -> R
 /// Checks that the networks of a host that wants to join do not overlap with networks of the cluster. Networks that other
 /// nodes have as well were accepted before.
 pub(crate) fn can_join(state: &State, networks: &[String]) -> Result<(), Error> {
-    let known: Vec<Ipv4Net> = host_networks(state).map(|(subnet, _)| subnet).collect();
-    let new = networks.iter().filter_map(|subnet| parse_subnet(subnet).ok()).filter(|subnet| !known.contains(subnet));
-    for machine in new {
+    for machine in networks.iter().filter_map(|subnet| parse_subnet(subnet).ok()) {
         let mut used = state.networks().flat_map(|network| subnets_of(network).map(move |subnet| (subnet, network)));
-        if let Some((other, network)) = used.find(|(other, _)| other.overlaps(&machine)) {
+        if let Some((other, network)) = used.find(|(other, _)| other.overlaps(&machine))
+            && host_networks(state).all(|(known, _)| known != machine)
+        {
             return Err(Error::Joining { machine, other, network: network_name(network).to_owned() });
         }
     }
@@ -192,7 +204,7 @@ fn default_pools() -> Vec<Ipv4Net> {
 }
 
 /// The address pools of the cluster.
-fn pools(state: &State) -> Vec<Ipv4Net> {
+pub(super) fn pools(state: &State) -> Vec<Ipv4Net> {
     let cluster = state.cluster();
     let texts = cluster.iter().flat_map(|cluster| &cluster.default_address_pools);
     let pools: Vec<Ipv4Net> = texts.filter_map(|pool| parse_subnet(pool).ok()).collect();
@@ -200,10 +212,7 @@ fn pools(state: &State) -> Vec<Ipv4Net> {
 }
 
 /// The first subnet of the pools that does not overlap with a used one.
-fn allocate_subnet(state: &State, used: &[Ipv4Net]) -> Option<Ipv4Net> {
-    let cluster = state.cluster();
-    let size = cluster.as_ref().map_or(0, |c| c.subnet_size);
-    let size = u8::try_from(size).ok().filter(|s| (1..=29).contains(s)).unwrap_or(DEFAULT_SIZE);
+fn allocate_subnet(state: &State, used: &[Ipv4Net], size: u8) -> Option<Ipv4Net> {
     for pool in pools(state) {
         let mut base = pool.network();
         loop {

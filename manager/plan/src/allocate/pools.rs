@@ -1,84 +1,83 @@
-//! Finds free addresses of networks during one round.
+//! Finds free addresses of networks during one round. The cost does not depend on the size of a network.
 
 use std::collections::{BTreeMap, HashSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use skep_proto::id::{NetworkId, OwnedNetworkId};
-use skep_proto::v1::{IpamConfig, Network};
+use skep_proto::v1::Network;
 use skep_state::State;
 use skep_state::subnet::{format_address, parse_address, parse_subnet, subnets_of};
 
+use super::growth;
 use crate::round::draft::Draft;
 
 /// The address pools of the networks that were used in this round.
 #[derive(Debug, Default)]
 pub(crate) struct Pools {
-    /// Pools by network, one for each subnet.
-    open: BTreeMap<OwnedNetworkId, Vec<Pool>>,
+    open: BTreeMap<OwnedNetworkId, Pool>,
     /// Messages about networks without a free address.
     exhausted: BTreeMap<OwnedNetworkId, Arc<str>>,
 }
 
-/// Number of addresses that a search looks up in the state one by one. After that it reads all used addresses at once.
-const MAX_LOOKUPS: usize = 32;
-
 #[derive(Debug)]
 struct Pool {
-    network_id: OwnedNetworkId,
-    first: u32,
-    last: u32,
+    /// The state at the first use in this round.
+    state: State,
+    network: Arc<Network>,
+    /// The addresses to allocate, one range for each subnet.
+    ranges: Vec<RangeInclusive<u32>>,
     /// The last allocated address. The search starts after it, so that released addresses are not reused at once.
     cursor: u32,
     moved: bool,
-    /// Addresses in use. Until `unread` is read, addresses in use according to the state are missing.
+    /// The reserved addresses, and those of this round.
     used: HashSet<u32>,
-    unread: Option<State>,
-    /// Number of free addresses. Until `unread` is read, a lower bound.
+    /// The number of free addresses.
     left: u32,
-    /// No address is free. Saves searches of large subnets.
-    full: bool,
+    /// A request was refused for lack of addresses.
+    is_short: bool,
 }
 
 impl Pools {
     /// Allocates an address. `None`: no address is free, or the network does not exist.
     pub(crate) fn take(&mut self, state: &State, network_id: &NetworkId) -> Option<u32> {
-        self.pools(state, network_id).iter_mut().find_map(Pool::take)
+        self.take_with_reserve(state, network_id, 0)
+    }
+
+    /// Allocates an address if at least `reserve` others remain free.
+    pub(crate) fn take_with_reserve(&mut self, state: &State, network_id: &NetworkId, reserve: u32) -> Option<u32> {
+        let pool = self.pool(state, network_id)?;
+        let address = if pool.left > reserve { pool.next_free() } else { None };
+        pool.is_short |= address.is_none();
+        let address = address?;
+        let is_new = pool.used.insert(address);
+        debug_assert!(is_new, "{} has two owners in network {network_id}", format_address(address));
+        (pool.left, pool.cursor, pool.moved) = (pool.left - 1, address, true);
+        Some(address)
     }
 
     /// Allocates this address, which may be outside of the allocation range. Returns false if it is in use.
     pub(crate) fn take_address(&mut self, state: &State, network_id: &NetworkId, address: u32) -> bool {
-        let pools = self.pools(state, network_id);
-        if state.address_owner(network_id, address).is_some() || pools.iter().any(|pool| pool.used.contains(&address)) {
+        let Some(pool) = self.pool(state, network_id) else { return true };
+        if state.address_owner(network_id, address).is_some() || !pool.used.insert(address) {
             return false;
         }
-        for pool in pools {
-            pool.used.insert(address);
-            pool.left = pool.left.saturating_sub(u32::from((pool.first..=pool.last).contains(&address)));
-        }
+        pool.left = pool.left.saturating_sub(u32::from(pool.contains(address)));
         true
     }
 
     /// The number of free addresses.
     pub(crate) fn left(&mut self, state: &State, network_id: &NetworkId) -> u32 {
-        left(self.pools(state, network_id))
+        self.pool(state, network_id).map_or(0, |pool| pool.left)
     }
 
-    /// Allocates an address if at least `reserve` others remain free.
-    pub(crate) fn take_with_reserve(&mut self, state: &State, network_id: &NetworkId, reserve: u32) -> Option<u32> {
-        let pools = self.pools(state, network_id);
-        if left(pools) <= reserve {
-            pools.iter_mut().for_each(Pool::read);
-        }
-        if left(pools) > reserve { pools.iter_mut().find_map(Pool::take) } else { None }
-    }
-
-    /// Releases an address that no action uses.
+    /// Releases an address of this round that no action uses.
     pub(crate) fn release(&mut self, network_id: &NetworkId, address: u32) {
-        for pool in self.open.get_mut(network_id).into_iter().flatten().filter(|pool| pool.used.contains(&address)) {
-            pool.left += u32::from((pool.first..=pool.last).contains(&address));
-            pool.used.remove(&address);
-            pool.full = false;
+        if let Some(pool) = self.open.get_mut(network_id)
+            && pool.used.remove(&address)
+        {
+            pool.left += u32::from(pool.contains(address));
         }
     }
 
@@ -94,108 +93,89 @@ impl Pools {
 
     /// Whether an address is free.
     pub(crate) fn has_free(&mut self, state: &State, network_id: &NetworkId) -> bool {
-        self.pools(state, network_id).iter_mut().any(|pool| pool.free().is_some())
+        self.left(state, network_id) > 0
     }
 
-    /// Stores the last allocated address of each network.
+    /// Whether the network gets another subnet at the end of this round.
+    pub(crate) fn grows(&self, state: &State, network_id: &NetworkId) -> bool {
+        self.open.get(network_id).is_some_and(|pool| pool.next_subnet(state).is_some())
+    }
+
+    /// Stores the last allocated address of each network, and adds subnets. The next round uses these: if the managers' log refuses a
+    /// subnet, no task may have an address in it.
     pub(crate) fn save(&self, draft: &mut Draft<'_>) {
-        let first = self.open.iter().filter_map(|(id, pools)| Some((id, pools.first()?)));
-        for (id, pool) in first.filter(|(_, pool)| pool.moved) {
-            if let Some(network) = draft.state.network(id) {
-                let last_address = format_address(pool.cursor);
-                draft.put_network(Network { last_address, ..network.as_ref().clone() });
+        for (id, pool) in &self.open {
+            let subnet = pool.next_subnet(&draft.state);
+            let Some(network) = draft.state.network(id).filter(|_| pool.moved || subnet.is_some()) else { continue };
+            let mut network = Arc::unwrap_or_clone(network);
+            if pool.moved {
+                network.last_address = format_address(pool.cursor);
             }
+            network.more_subnets.extend(subnet.map(|subnet| subnet.to_string()));
+            draft.put_network(network);
         }
     }
 
-    fn pools(&mut self, state: &State, network_id: &NetworkId) -> &mut [Pool] {
-        if !self.open.contains_key(network_id)
-            && let Some(network) = state.network(network_id)
-        {
-            let configs = &network.spec().ipam().configs;
-            let configs: Vec<&IpamConfig> = configs.iter().filter(|config| !config.subnet.contains(':')).collect();
-            let subnets = subnets_of(&network).enumerate();
-            let pools = subnets.map(|(number, subnet)| {
-                let mut pool = Pool::of(state, &network, subnet, configs.get(number).copied());
-                if !network.more_subnets.is_empty() {
-                    // The state counts used addresses by network, not by subnet.
-                    pool.read();
-                }
-                pool
-            });
-            self.open.insert(network_id.to_owned(), pools.collect());
+    fn pool(&mut self, state: &State, network_id: &NetworkId) -> Option<&mut Pool> {
+        if !self.open.contains_key(network_id) {
+            self.open.insert(network_id.to_owned(), Pool::of(state, state.network(network_id)?));
         }
-        self.open.get_mut(network_id).map_or(&mut [], Vec::as_mut_slice)
+        self.open.get_mut(network_id)
     }
 }
 
 impl Pool {
-    fn of(state: &State, network: &Network, subnet: Ipv4Net, ipam: Option<&IpamConfig>) -> Self {
-        let range = ipam.and_then(|c| parse_subnet(&c.range).ok()).unwrap_or(subnet);
-        let bounds = |subnet: Ipv4Net| (u32::from(subnet.network()), u32::from(subnet.broadcast()));
-        let ((range_first, range_last), (subnet_first, subnet_last)) = (bounds(range), bounds(subnet));
-        let first = range_first.max(subnet_first.saturating_add(1));
-        let last = range_last.min(subnet_last.saturating_sub(1));
-        let used: HashSet<u32> = reserved(network).collect();
-        let size = last.saturating_add(1).saturating_sub(first);
-        let taken = state.used_addresses(network.id()).saturating_add(count(used.len()));
+    fn of(state: &State, network: Arc<Network>) -> Self {
+        let mut configs = network.spec().ipam().configs.iter().filter(|config| !config.subnet.contains(':'));
+        let range = |subnet: Ipv4Net| {
+            let range = configs.next().and_then(|config| parse_subnet(&config.range).ok()).unwrap_or(subnet);
+            let first = u32::from(range.network()).max(u32::from(subnet.network()).saturating_add(1));
+            first..=u32::from(range.broadcast()).min(u32::from(subnet.broadcast()).saturating_sub(1))
+        };
         let mut pool = Self {
-            network_id: network.id().to_owned(),
-            first,
-            last,
+            state: state.clone(),
+            ranges: subnets_of(&network).map(range).filter(|range| !range.is_empty()).collect(),
             cursor: parse_address(&network.last_address).unwrap_or(0),
             moved: false,
-            used,
-            unread: Some(state.clone()),
-            left: size.saturating_sub(taken),
-            full: false,
+            used: reserved(&network).collect(),
+            left: 0,
+            is_short: false,
+            network,
         };
-        // In a network that is more than half full, a search would look up many addresses.
-        if pool.left < size / 2 {
-            pool.read();
-        }
+        let id = pool.network.id();
+        // Users can choose addresses outside of a range that they have limited.
+        let owned = match pool.network.spec().ipam().configs.iter().any(|config| !config.range.is_empty()) {
+            true => count(pool.ranges.iter().flat_map(|range| state.addresses_in(id, range.clone())).count()),
+            false => state.used_addresses(id),
+        };
+        let is_withheld = |address: &&u32| pool.contains(**address) && state.address_owner(id, **address).is_none();
+        pool.left =
+            pool.size().saturating_sub(owned).saturating_sub(count(pool.used.iter().filter(is_withheld).count()));
         pool
     }
 
-    /// Reads all used addresses from the state.
-    fn read(&mut self) {
-        let Some(state) = self.unread.take() else { return };
-        self.used.extend(state.addresses_of(&self.network_id).map(|(address, _)| address));
-        let taken = self.used.iter().filter(|address| (self.first..=self.last).contains(*address)).count();
-        self.left = self.last.saturating_add(1).saturating_sub(self.first).saturating_sub(count(taken));
+    fn size(&self) -> u32 {
+        self.ranges.iter().fold(0, |sum, range| sum.saturating_add(range.end() - range.start() + 1))
     }
 
-    fn free(&mut self) -> Option<u32> {
-        if self.full {
-            return None;
-        }
-        let start = if (self.first..self.last).contains(&self.cursor) { self.cursor + 1 } else { self.first };
-        if let Some(state) = &self.unread {
-            for address in (start..=self.last).take(MAX_LOOKUPS) {
-                if !self.used.contains(&address) && state.address_owner(&self.network_id, address).is_none() {
-                    return Some(address);
-                }
-            }
-            self.read();
-        }
-        let found = (start..=self.last).chain(self.first..start).find(|address| !self.used.contains(address));
-        self.full = found.is_none();
-        found
+    fn contains(&self, address: u32) -> bool {
+        self.ranges.iter().any(|range| range.contains(&address))
     }
 
-    fn take(&mut self) -> Option<u32> {
-        let address = self.free()?;
-        debug_assert!(
-            (self.first..=self.last).contains(&address),
-            "{} is outside of the range",
-            format_address(address)
-        );
-        let is_new = self.used.insert(address);
-        debug_assert!(is_new, "{} has two owners in network {}", format_address(address), self.network_id);
-        self.left = self.left.saturating_sub(1);
-        self.cursor = address;
-        self.moved = true;
-        Some(address)
+    /// The first free address after the cursor. The search continues in the next subnets, and then from the beginning.
+    fn next_free(&self) -> Option<u32> {
+        let current = self.ranges.iter().position(|range| range.contains(&self.cursor));
+        let rest = current.map(|at| self.cursor + 1..=*self.ranges[at].end()).filter(|rest| !rest.is_empty());
+        let others = self.ranges.iter().cycle().skip(current.map_or(0, |at| at + 1)).take(self.ranges.len());
+        rest.into_iter().chain(others.cloned()).find_map(|mut range| {
+            let mut owned = self.state.addresses_in(self.network.id(), range.clone()).peekable();
+            range.find(|address| owned.next_if_eq(address).is_none() && !self.used.contains(address))
+        })
+    }
+
+    fn next_subnet(&self, state: &State) -> Option<Ipv4Net> {
+        let is_needed = self.is_short || (self.moved && growth::is_low(self.left, self.size()));
+        is_needed.then(|| growth::next_subnet(state, &self.network))?
     }
 }
 
@@ -219,10 +199,6 @@ pub(crate) fn derived_from(network: &Network, ipv6_address: &str) -> Option<u32>
 
 pub(super) fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
-}
-
-fn left(pools: &[Pool]) -> u32 {
-    pools.iter().fold(0, |sum, pool| sum.saturating_add(pool.left))
 }
 
 fn exhausted(state: &State, network_id: &NetworkId) -> String {
@@ -257,12 +233,12 @@ mod tests {
     }
 
     #[test]
-    fn a_full_network_is_not_searched_again_until_an_address_is_released() {
+    fn a_full_network_has_an_address_again_after_a_release() {
         let state = state_after(vec![Action::put(network("10.9.0.0/29"))]);
         let mut pools = Pools::default();
         let taken: Vec<u32> = std::iter::from_fn(|| pools.take(&state, NET)).collect();
         assert_eq!((taken.len(), pools.left(&state, NET)), (6, 0));
-        assert!(pools.open[NET][0].full && !pools.has_free(&state, NET));
+        assert!(!pools.has_free(&state, NET));
         pools.release(NET, taken[2]);
         assert!(pools.has_free(&state, NET));
         assert_eq!((pools.left(&state, NET), pools.take_with_reserve(&state, NET, 1)), (1, None), "one stays free");
@@ -287,22 +263,16 @@ mod tests {
     }
 
     #[test]
-    fn lookups_and_reading_all_used_addresses_find_the_same_addresses() {
+    fn each_free_address_is_found_once_beginning_after_the_last_one() {
         let held = |address: u32| address.is_multiple_of(3) || (1030..1100).contains(&address);
         let base = parse_address("10.9.0.0").unwrap_or_default();
-        let network = Network { gateway: "10.9.0.1".into(), last_address: "10.9.4.0".into(), ..network("10.9.0.0/20") };
+        let network = Network { gateway: "10.9.0.1".into(), last_address: "10.9.4.0".into(), ..network("10.9.0.0/21") };
         let attachment = |n: u32| NodeAttachment { network_id: "net".into(), address: format_address(base + n) };
         let node = |n: u32| Node { id: format!("{n}"), attachments: vec![attachment(n)], ..Node::default() };
-        let nodes = (2..1500).filter(|n| held(*n)).map(|n| Action::put(node(n)));
-        let state = state_after(std::iter::once(Action::put(network.clone())).chain(nodes).collect());
-        let pool = || Pool::of(&state, &network, Ipv4Net::new_assert(base.into(), 20), None);
-        let (mut unread, mut read) = (pool(), pool());
-        read.read();
-        assert!(unread.unread.is_some() && unread.left == read.left);
-        for _ in 0..200 {
-            assert_eq!(unread.take(), read.take());
-        }
-        assert!(unread.unread.is_none(), "after many used addresses in a row, all are read");
-        assert_eq!(unread.left, read.left);
+        let nodes = (2..2047).filter(|n| held(*n)).map(|n| Action::put(node(n)));
+        let state = state_after(std::iter::once(Action::put(network)).chain(nodes).collect());
+        let mut pools = Pools::default();
+        let taken: Vec<u32> = std::iter::from_fn(|| pools.take(&state, NET)).map(|address| address - base).collect();
+        assert_eq!(taken, (1025..2047).chain(2..1025).filter(|n| !held(*n)).collect::<Vec<_>>());
     }
 }

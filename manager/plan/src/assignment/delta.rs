@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
-use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId};
+use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId, OwnedTaskId};
 use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, Task, assignment::Kind};
 use skep_state::{Difference, State};
 
-use super::{AssignmentSet, all_routes, network};
+use super::network::{self, Scope};
+use super::{AssignmentSet, all_routes, is_assigned, is_small, labels_for_nodes};
 use crate::images::{copies, requests};
 use crate::nodes::is_unreachable;
 use crate::routing;
@@ -17,9 +18,11 @@ use crate::routing;
 /// The changes of assignments between two states.
 #[derive(Debug, Default)]
 pub struct Delta {
-    /// Encoded `NetworkChange` messages by network id.
-    networks: BTreeMap<OwnedNetworkId, Vec<Bytes>>,
-    /// Ids of nodes whose own assignments may have changed.
+    /// Encoded `NetworkChange` messages.
+    networks: BTreeMap<(OwnedNetworkId, Scope), Vec<Bytes>>,
+    /// The tasks that each node gets, or gets again.
+    tasks: BTreeMap<OwnedNodeId, TaskChanges>,
+    /// Ids of nodes whose other assignments may have changed.
     nodes: BTreeSet<OwnedNodeId>,
     /// Ids of nodes whose copies of images may have changed.
     keepers: BTreeSet<OwnedNodeId>,
@@ -27,37 +30,53 @@ pub struct Delta {
     all_nodes: bool,
     /// The assignments of routers, if they may have changed, or which nodes get them.
     pub(super) routes: Option<Arc<AssignmentSet>>,
+    audience: Option<BTreeSet<OwnedNodeId>>,
 }
+
+/// `None`: the task is removed.
+type TaskChanges = BTreeMap<OwnedTaskId, Option<Arc<Task>>>;
 
 impl Delta {
     /// The changes from one state to a later one.
     pub fn between(old: &State, new: &State) -> Self {
         let difference = new.since(old);
-        let mut changes = Changes { old, new, networks: BTreeMap::new() };
-        let nodes = changes.collect(&difference);
-        let appeared = difference.networks.iter().any(|(old, new)| old.is_none() || new.is_none());
-        let networks = changes.networks.into_iter().filter(|(id, _)| new.network(id).is_some());
+        let mut changes =
+            Changes { old, new, networks: BTreeMap::new(), tasks: BTreeMap::new(), nodes: BTreeSet::new() };
+        changes.collect(&difference);
+        let networks = changes.networks.into_iter().filter(|((id, _), _)| new.network(id).is_some());
         let runs_router =
             |state, node: &Option<Arc<Node>>| node.as_ref().is_some_and(|it| routing::runs_router(state, it));
         let has_other_routers = difference.nodes.iter().any(|(a, b)| runs_router(old, a) != runs_router(new, b));
-        Self {
-            routes: (has_other_routers || routing::assignments::may_differ(&difference)).then(|| all_routes(new)),
-            networks: networks.map(|(id, items)| encode(id, items)).collect(),
-            nodes,
+        let may_route_otherwise = routing::assignments::may_differ(&difference);
+        let mut delta = Self {
+            routes: (has_other_routers || may_route_otherwise).then(|| all_routes(new)),
+            networks: networks.map(|((id, scope), items)| ((id.clone(), scope), encode(&id, items))).collect(),
+            tasks: changes.tasks,
+            nodes: changes.nodes,
             keepers: copies::affected(old, new, &difference).into_iter().map(NodeId::to_owned).collect(),
             all_nodes: difference.cluster
-                || difference.files
-                || appeared
+                || difference.replaced_files
+                || difference.networks.iter().any(|(_, new)| new.is_none())
+                || is_small(old) != is_small(new)
                 || routing::settings::stored(old) != routing::settings::stored(new),
-        }
+            audience: None,
+        };
+        let has_other_routes = may_route_otherwise && delta.routes != Some(all_routes(old));
+        delta.audience = delta.affected_nodes(new).filter(|_| !has_other_routes);
+        delta
     }
 
-    /// The changed networks, with the encoded changes.
-    pub fn networks(&self) -> impl Iterator<Item = (&OwnedNetworkId, &Vec<Bytes>)> {
-        self.networks.iter()
+    /// The nodes that may get a message. `None`: all of them.
+    pub fn audience(&self) -> Option<&BTreeSet<OwnedNodeId>> {
+        self.audience.as_ref()
     }
 
-    /// Whether the node's own assignments or the list of its networks may have changed.
+    /// The changed networks.
+    pub fn networks(&self) -> impl Iterator<Item = &(OwnedNetworkId, Scope)> {
+        self.networks.keys()
+    }
+
+    /// Whether the list of the node's networks, or its own assignments other than tasks, may have changed.
     pub fn affects(&self, node_id: &NodeId) -> bool {
         self.all_nodes || self.nodes.contains(node_id) || self.affects_copies(node_id)
     }
@@ -65,62 +84,114 @@ impl Delta {
     pub(super) fn affects_copies(&self, node_id: &NodeId) -> bool {
         self.keepers.contains(node_id)
     }
+
+    pub(super) fn network(&self, id: &NetworkId, scope: Scope) -> &[Bytes] {
+        self.networks.get(&(id.to_owned(), scope)).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn tasks_of(&self, node_id: &NodeId) -> impl Iterator<Item = (&OwnedTaskId, &Option<Arc<Task>>)> {
+        self.tasks.get(node_id).into_iter().flatten()
+    }
+
+    fn affected_nodes(&self, state: &State) -> Option<BTreeSet<OwnedNodeId>> {
+        let is_on_all_nodes = |(id, scope): &(OwnedNetworkId, Scope)| match network::is_divided(state, id) {
+            true => *scope == Scope::Entry,
+            false => state.ingress().is_some_and(|ingress| *id == ingress.id()),
+        };
+        if self.all_nodes || self.networks().any(is_on_all_nodes) {
+            return None;
+        }
+        let hosts = self.networks().flat_map(|(id, _)| state.hosts(id)).map(NodeId::to_owned);
+        Some(self.nodes.iter().chain(&self.keepers).chain(self.tasks.keys()).cloned().chain(hosts).collect())
+    }
 }
 
 /// The changed assignments of one network. `None`: the assignment is removed.
-type Items = BTreeMap<(AssignmentKind, String), Option<Kind>>;
+type Items = BTreeMap<(AssignmentKind, String), Option<Box<Kind>>>;
 
-fn encode(id: OwnedNetworkId, items: Items) -> (OwnedNetworkId, Vec<Bytes>) {
+fn encode(id: &NetworkId, items: Items) -> Vec<Bytes> {
     let (mut put, mut remove) = (Vec::new(), Vec::new());
     for ((kind, id), item) in items {
         match item {
-            Some(item) => put.push(Assignment { kind: Some(item) }),
+            Some(item) => put.push(Assignment { kind: Some(*item) }),
             None => remove.push(AssignmentKey { kind: kind.into(), id }),
         }
     }
-    let pieces = network::encode(&id, false, put, remove);
-    (id, pieces)
+    network::encode(id, false, put, remove)
+}
+
+/// Whether a node that has one version of a task needs the other one. It has reported the status itself.
+fn is_news(old: &Task, new: &Task) -> bool {
+    let desired = |task: &Task| Task { meta: None, status: None, ..task.clone() };
+    !is_assigned(old) || desired(old) != desired(new)
 }
 
 struct Changes<'a> {
     old: &'a State,
     new: &'a State,
-    networks: BTreeMap<OwnedNetworkId, Items>,
+    networks: BTreeMap<(OwnedNetworkId, Scope), Items>,
+    tasks: BTreeMap<OwnedNodeId, TaskChanges>,
+    nodes: BTreeSet<OwnedNodeId>,
 }
 
 impl Changes<'_> {
-    /// Adds all changes. Returns the ids of nodes whose own assignments may have changed.
-    fn collect(&mut self, difference: &Difference) -> BTreeSet<OwnedNodeId> {
-        let mut nodes = crate::moves::affected_nodes(self.new, difference);
-        for (old, new) in &difference.tasks {
+    fn collect(&mut self, difference: &Difference) {
+        self.nodes = crate::moves::affected_nodes(self.new, difference);
+        for (old, new) in difference.tasks() {
             self.task(old.as_deref(), new.as_deref());
-            let given = [old, new].into_iter().flatten().filter_map(|t| t.node_id());
-            nodes.extend(given.map(NodeId::to_owned));
+            self.own_task(old.as_ref(), new.as_ref());
         }
         for (old, new) in &difference.services {
-            self.service(old.as_deref(), new.as_deref(), &mut nodes);
+            self.service(old.as_deref(), new.as_deref());
         }
         for (old, new) in &difference.nodes {
             self.node(old.as_deref(), new.as_deref());
-            nodes.extend(new.iter().map(|n| n.id().to_owned()));
+            self.nodes.extend(old.iter().chain(new).map(|n| n.id().to_owned()));
+        }
+        for id in difference.hosts() {
+            self.node(self.old.node(id).as_deref(), self.new.node(id).as_deref());
+            self.nodes.insert(id.to_owned());
         }
         let stacks = difference.stacks.iter().flat_map(|(old, new)| old.iter().chain(new));
-        nodes.extend(
+        self.nodes.extend(
             stacks.flat_map(|stack| requests::handovers(stack)).map(|handover| handover.node_id.as_str().into()),
         );
-        nodes.extend(crate::volumes::affected_nodes(self.new, difference));
+        self.nodes.extend(crate::volumes::affected_nodes(self.new, difference));
         for (old, new) in &difference.networks {
             if let (Some(old), Some(new)) = (old, new) {
                 let (before, after) = (network::network(old), network::network(new));
                 self.item(new.id(), AssignmentKind::Network, new.id(), Some(before), Some(after));
             }
         }
-        nodes
     }
 
+    /// Adds an assignment that all scopes have.
     fn item<T>(&mut self, network: &NetworkId, kind: AssignmentKind, id: &Id<T>, old: Option<Kind>, new: Option<Kind>) {
         if old != new {
-            self.networks.entry(network.to_owned()).or_default().insert((kind, id.to_string()), new);
+            if network::is_divided(self.new, network) {
+                self.put(network, Scope::Entry, (kind, id.to_string()), new.clone());
+            }
+            self.put(network, Scope::Whole, (kind, id.to_string()), new);
+        }
+    }
+
+    fn put(&mut self, network: &NetworkId, scope: Scope, key: (AssignmentKind, String), item: Option<Kind>) {
+        self.networks.entry((network.to_owned(), scope)).or_default().insert(key, item.map(Box::new));
+    }
+
+    /// Adds what the node of a task gets.
+    fn own_task(&mut self, old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) {
+        let Some(task) = new.or(old).filter(|task| is_assigned(task)) else { return };
+        let Some(node_id) = task.node_id() else { return };
+        if old.zip(new).is_none_or(|(old, new)| is_news(old, new)) {
+            self.tasks.entry(node_id.to_owned()).or_default().insert(task.id().to_owned(), new.cloned());
+        }
+        let has_files = || {
+            let spec = self.new.spec_of(task).or_else(|| self.old.spec_of(task));
+            spec.is_some_and(|spec| !spec.container().secrets.is_empty() || !spec.container().configs.is_empty())
+        };
+        if old.is_some_and(|old| old.occupies_node()) != new.is_some_and(|new| new.occupies_node()) && has_files() {
+            self.nodes.insert(node_id.to_owned());
         }
     }
 
@@ -134,18 +205,21 @@ impl Changes<'_> {
         }
     }
 
-    fn service(&mut self, old: Option<&Service>, new: Option<&Service>, nodes: &mut BTreeSet<OwnedNodeId>) {
+    fn service(&mut self, old: Option<&Service>, new: Option<&Service>) {
         let Some(id) = new.or(old).map(|s| s.id()) else { return };
         let reached = [old, new].into_iter().flatten().flat_map(|s| &s.endpoint().virtual_ips);
         for network in reached.map(|v| v.network_id()).collect::<BTreeSet<_>>() {
             let item = |state, s: Option<&Service>| s.and_then(|s| network::service(state, s, network));
             self.item(network, AssignmentKind::Service, id, item(self.old, old), item(self.new, new));
         }
-        nodes.extend(requests::affected(old, new).map(NodeId::to_owned));
+        self.nodes.extend(requests::affected(old, new).map(NodeId::to_owned));
         // Assignments of tasks include the name and the labels of the service.
-        if old.map(|s| s.spec().annotations()) != new.map(|s| s.spec().annotations()) {
-            let given = self.new.tasks_of_service(id).filter_map(|t| t.node_id());
-            nodes.extend(given.map(NodeId::to_owned));
+        let shown = |service: &Service| (service.name().to_owned(), labels_for_nodes(service));
+        if old.map(shown) != new.map(shown) {
+            for task in self.new.tasks_of_service(id).filter(|task| is_assigned(task)) {
+                let Some(node_id) = task.node_id() else { continue };
+                self.tasks.entry(node_id.to_owned()).or_default().insert(task.id().to_owned(), Some(Arc::clone(task)));
+            }
         }
     }
 
@@ -154,7 +228,17 @@ impl Changes<'_> {
         let attachments = [old, new].into_iter().flatten().flat_map(|n| &n.attachments);
         for network in attachments.map(|a| a.network_id()).collect::<BTreeSet<_>>() {
             let item = |n: Option<&Node>| n.and_then(|n| network::peer(n, network));
-            self.item(network, AssignmentKind::Peer, id, item(old), item(new));
+            let (before, after, key) = (item(old), item(new), || (AssignmentKind::Peer, id.to_string()));
+            if network::is_divided(self.new, network) {
+                let of_host = |state: &State, peer: &Option<Kind>| peer.clone().filter(|_| state.is_host(network, id));
+                let shown = of_host(self.new, &after);
+                if of_host(self.old, &before) != shown {
+                    self.put(network, Scope::Entry, key(), shown);
+                }
+            }
+            if before != after {
+                self.put(network, Scope::Whole, key(), after);
+            }
         }
         let path = |node: &Node| (network::data_path_address(node).to_owned(), is_unreachable(node));
         if old.map(path) != new.map(path) {

@@ -4,6 +4,8 @@
 //! [`NodeAssignments`] has the assignments that only one node receives. The content of a network (nodes, services and
 //! endpoints) is the same for all nodes on it, so a [`Delta`] encodes its changes once for all sessions. Called by the
 //! dispatcher of each manager.
+//!
+//! In a large cluster, a node without a task on the ingress network gets only a part of it: see [`Scope`].
 
 mod delta;
 mod network;
@@ -25,7 +27,7 @@ use crate::images::{copies, requests};
 use crate::{defaults, routing};
 
 pub use delta::Delta;
-pub use network::{encoded as encoded_network, items as network_items};
+pub use network::{Scope, encoded as encoded_network, items as network_items};
 pub use node::NodeAssignments;
 
 /// Assignments that only one node receives, by kind and id.
@@ -33,10 +35,12 @@ pub type AssignmentSet = BTreeMap<(AssignmentKind, String), Arc<Assignment>>;
 
 /// The assignments of a node's own tasks and of itself. Empty for an unknown node.
 pub fn for_node(state: &State, node_id: &NodeId) -> AssignmentSet {
-    state
-        .node(node_id)
-        .map(|node| own(state, &node, copies::of_node(state, node_id), !for_router(state, node_id, None).is_empty()).1)
-        .unwrap_or_default()
+    let Some(node) = state.node(node_id) else { return AssignmentSet::new() };
+    let mut set = own(state, &node, copies::of_node(state, node_id), !for_router(state, node_id, None).is_empty()).1;
+    for task in assigned_tasks(state, node_id) {
+        set.insert((AssignmentKind::Task, task.id.clone()), Arc::new(task_assignment(state, task)));
+    }
+    set
 }
 
 /// The ids of the networks that a node receives: the ingress network and those of its tasks. A network is included when the
@@ -45,8 +49,14 @@ pub fn networks_of(state: &State, node_id: &NodeId) -> BTreeSet<OwnedNetworkId> 
     state.node(node_id).map(|node| own(state, &node, Vec::new(), false).0).unwrap_or_default()
 }
 
-/// The networks that a node receives, and the assignments that only this node receives. `image_copies` is an argument because
-/// it takes long to compute and rarely changes.
+/// Whether a cluster has so few nodes that each may get all of them as peers, and acknowledge each change at once.
+pub fn is_small(state: &State) -> bool {
+    const MAX_NODES: usize = 32;
+    state.node_count() <= MAX_NODES
+}
+
+/// The networks that a node receives, and the assignments that only this node receives, without its tasks. `image_copies` is an
+/// argument because it takes long to compute and rarely changes.
 fn own(
     state: &State,
     node: &Node,
@@ -67,16 +77,12 @@ fn own(
     };
     put(&mut set, AssignmentKind::Node, &node.id, Kind::Node(itself));
     let mut wanted: BTreeSet<OwnedNetworkId> = state.ingress().iter().map(|n| n.id().to_owned()).collect();
-    for task in state.tasks_of_node(node.id()).filter(|t| is_assigned(t)) {
+    for task in state.tasks_of_node(node.id()).filter(|task| task.occupies_node()) {
         debug_assert_eq!(task.node_id(), Some(node.id()), "a node would receive the secrets of another node's task");
-        let spec = state.spec_of(task);
-        if !task.observed().is_terminal() {
-            if let Some(spec) = &spec {
-                put_files(state, &mut set, spec);
-            }
-            wanted.extend(task.networks.iter().map(|n| n.network_id().to_owned()));
+        if let Some(spec) = state.spec_of(task) {
+            put_files(state, &mut set, &spec);
         }
-        put(&mut set, AssignmentKind::Task, &task.id, Kind::Task(task_assignment(state, task, spec.as_deref())));
+        wanted.extend(task.networks.iter().map(|n| n.network_id().to_owned()));
     }
     let attached = |network: &NetworkId| node.attachments.iter().any(|a| a.network_id() == network);
     wanted.retain(|network| attached(network) && state.network(network).is_some());
@@ -99,12 +105,12 @@ fn all_routes(state: &State) -> Arc<AssignmentSet> {
 }
 
 /// The assignments to put and to remove, so that a node with the assignments `held` gets to `next`.
-///
-/// A task is not sent again if only its status has changed, because the node itself reported that.
-pub fn diff(held: &AssignmentSet, next: &AssignmentSet) -> (Vec<Arc<Assignment>>, Vec<AssignmentKey>) {
+fn diff(held: &AssignmentSet, next: &AssignmentSet) -> (Vec<Arc<Assignment>>, Vec<AssignmentKey>) {
     let put = next
         .iter()
-        .filter(|(key, assignment)| held.get(*key).is_none_or(|old| !same(old, assignment)))
+        .filter(|(key, assignment)| {
+            held.get(*key).is_none_or(|old| !Arc::ptr_eq(old, assignment) && old != *assignment)
+        })
         .map(|(_, assignment)| Arc::clone(assignment))
         .collect();
     let remove = held
@@ -113,20 +119,6 @@ pub fn diff(held: &AssignmentSet, next: &AssignmentSet) -> (Vec<Arc<Assignment>>
         .map(|(kind, id)| AssignmentKey { kind: (*kind).into(), id: id.clone() })
         .collect();
     (put, remove)
-}
-
-fn same(old: &Arc<Assignment>, new: &Arc<Assignment>) -> bool {
-    if Arc::ptr_eq(old, new) {
-        return true;
-    }
-    match (&old.kind, &new.kind) {
-        (Some(Kind::Task(a)), Some(Kind::Task(b))) => {
-            let desired = |t: &TaskAssignment| t.task.as_ref().map(|t| Task { meta: None, status: None, ..t.clone() });
-            (desired(a), &a.spec, &a.service_name, &a.service_labels)
-                == (desired(b), &b.spec, &b.service_name, &b.service_labels)
-        }
-        _ => old == new,
-    }
 }
 
 fn put(set: &mut AssignmentSet, kind: AssignmentKind, id: &str, assignment: Kind) {
@@ -138,17 +130,21 @@ fn is_assigned(task: &Task) -> bool {
     task.observed() >= TaskState::Assigned
 }
 
-fn task_assignment(state: &State, task: &Task, spec: Option<&TaskSpec>) -> TaskAssignment {
-    let service = state.service(task.service_id());
+fn assigned_tasks<'a>(state: &'a State, node_id: &NodeId) -> impl Iterator<Item = &'a Arc<Task>> {
+    state.tasks_of_node(node_id).filter(|task| is_assigned(task))
+}
 
+fn task_assignment(state: &State, task: &Task) -> Assignment {
+    let service = state.service(task.service_id());
     let (bound_ports, host_ports) = task.host_ports.iter().cloned().partition(PortConfig::is_bound);
-    TaskAssignment {
+    let assigned = TaskAssignment {
         task: Some(Task { host_ports, ..task.clone() }),
         bound_ports,
-        spec: spec.cloned(),
+        spec: state.spec_of(task).map(Arc::unwrap_or_clone),
         service_name: service.as_ref().map(|service| service.name().to_owned()).unwrap_or_default(),
         service_labels: service.as_ref().map(|service| labels_for_nodes(service)).unwrap_or_default(),
-    }
+    };
+    Assignment { kind: Some(Kind::Task(assigned)) }
 }
 
 /// The labels of a service without those that have become [`PortConfig::host_ips`]. A node of an older version does not apply the

@@ -3,7 +3,7 @@
 use prost::Message;
 use prost::bytes::Bytes;
 use skep_common::template;
-use skep_proto::id::NetworkId;
+use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::{
     Assignment, AssignmentKey, Network, NetworkAssignment, NetworkChange, NetworkPeer, Node, PortConfig, Service,
     ServiceAssignment, ServiceEndpoint, Task, assignment::Kind,
@@ -16,12 +16,38 @@ use crate::nodes::is_unreachable;
 /// Maximum size in bytes of a part of a change, unless a single item is larger. Much less than the maximum message size.
 const PART_SIZE: usize = 1 << 20;
 
+/// How much of a network a node receives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// Everything.
+    Whole,
+    /// The ingress network without the nodes that have no task on it. Two such nodes never exchange a packet there, and in a large
+    /// cluster, all pairs of nodes are too many.
+    Entry,
+}
+
+impl Scope {
+    pub(super) fn of(state: &State, network_id: &NetworkId, node_id: &NodeId) -> Self {
+        if is_divided(state, network_id) && !state.is_host(network_id, node_id) { Self::Entry } else { Self::Whole }
+    }
+}
+
+/// Whether nodes may receive this network as [`Scope::Entry`].
+pub(super) fn is_divided(state: &State, network_id: &NetworkId) -> bool {
+    !super::is_small(state) && state.ingress().is_some_and(|ingress| ingress.id() == network_id)
+}
+
 /// All assignments of a network. The network itself comes first. Empty if the network does not exist.
 pub fn items(state: &State, network_id: &NetworkId) -> Vec<Assignment> {
+    items_in(state, network_id, Scope::Whole)
+}
+
+fn items_in(state: &State, network_id: &NetworkId, scope: Scope) -> Vec<Assignment> {
     let Some(found) = state.network(network_id) else { return Vec::new() };
     let services = state.services().filter_map(|s| service(state, s, network_id));
     // All nodes and running tasks on the network own an address there.
     let holders = state.addresses_of(network_id).filter_map(|(_, owner)| match owner {
+        Owner::Node(id) if scope == Scope::Entry && !state.is_host(network_id, id) => None,
         Owner::Node(id) => peer(state.node(id)?.as_ref(), network_id),
         Owner::Task(id) => {
             let task = state.task(id)?;
@@ -34,9 +60,9 @@ pub fn items(state: &State, network_id: &NetworkId) -> Vec<Assignment> {
     kinds.map(|kind| Assignment { kind: Some(kind) }).collect()
 }
 
-/// All assignments of a network as encoded `NetworkChange` messages.
-pub fn encoded(state: &State, network_id: &NetworkId) -> Vec<Bytes> {
-    encode(network_id, true, items(state, network_id), Vec::new())
+/// The assignments of a network as encoded `NetworkChange` messages.
+pub fn encoded(state: &State, network_id: &NetworkId, scope: Scope) -> Vec<Bytes> {
+    encode(network_id, true, items_in(state, network_id, scope), Vec::new())
 }
 
 /// Encodes a change of a network. Large changes are split into several messages.

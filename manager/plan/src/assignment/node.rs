@@ -1,22 +1,24 @@
 //! The assignments that the dispatcher has sent in one session.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
 use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId, OwnedNodeId};
-use skep_proto::v1::{AssignmentChange, AssignmentKey, AssignmentKind};
+use skep_proto::v1::assignment::Kind;
+use skep_proto::v1::{Assignment, AssignmentChange, AssignmentKey, AssignmentKind, NetworkPeer};
 use skep_state::State;
 
-use super::{AssignmentSet, Delta, diff, for_router, own};
+use super::network::{self, Scope};
+use super::{AssignmentSet, Delta, assigned_tasks, diff, for_router, own, task_assignment};
 use crate::images::copies;
 
-/// The assignments that a node has when it has processed all messages of its session.
+/// The assignments that a node has when it has processed all messages of its session. Its tasks are not kept: they would need more
+/// memory than the state, and each [`Delta`] lists those that have changed.
 #[derive(Debug)]
 pub struct NodeAssignments {
     node_id: OwnedNodeId,
-    /// Ids of the networks that the node receives.
-    networks: BTreeSet<OwnedNetworkId>,
+    networks: BTreeMap<OwnedNetworkId, Subscription>,
     /// Assignments that only this node receives.
     set: AssignmentSet,
     /// The images of which the node keeps a copy.
@@ -25,12 +27,20 @@ pub struct NodeAssignments {
     routes: Arc<AssignmentSet>,
 }
 
+/// How a node receives a network.
+#[derive(Debug, PartialEq)]
+struct Subscription {
+    scope: Scope,
+    /// The node itself, if the scope does not include it.
+    own_peer: Option<NetworkPeer>,
+}
+
 impl NodeAssignments {
     /// The assignments of a node that has received none yet.
     pub fn new(node_id: &NodeId) -> Self {
         Self {
             node_id: node_id.to_owned(),
-            networks: BTreeSet::new(),
+            networks: BTreeMap::new(),
             set: AssignmentSet::new(),
             image_copies: Vec::new(),
             routes: Arc::default(),
@@ -39,27 +49,32 @@ impl NodeAssignments {
 
     /// All assignments of the node, as a complete change. `encoded` returns the assignments of a network, see
     /// [`super::encoded_network`]. The caller sets the generation.
-    pub fn complete(&mut self, state: &State, mut encoded: impl FnMut(&NetworkId) -> Vec<Bytes>) -> AssignmentChange {
+    pub fn complete(
+        &mut self,
+        state: &State,
+        mut encoded: impl FnMut(&NetworkId, Scope) -> Vec<Bytes>,
+    ) -> AssignmentChange {
         self.image_copies = copies::of_node(state, &self.node_id);
         self.routes = for_router(state, &self.node_id, None);
         (self.networks, self.set) = self.own(state);
+        let tasks = assigned_tasks(state, &self.node_id).map(|task| task_assignment(state, task));
         AssignmentChange {
             complete: true,
-            put: self.set.values().chain(self.routes.values()).map(|item| item.as_ref().clone()).collect(),
-            networks: self.networks.iter().flat_map(|id| encoded(id)).collect(),
+            put: self.set.values().chain(self.routes.values()).map(|item| item.as_ref().clone()).chain(tasks).collect(),
+            networks: self.networks.iter().flat_map(|(id, how)| how.complete(id, &mut encoded)).collect(),
             ..AssignmentChange::default()
         }
     }
 
-    /// Updates the assignments to the new state of `delta`. Returns the change to send, if there is one.
+    /// Updates the assignments to the new state of `delta`. Returns the change to send, if there is one. The caller may leave out
+    /// each delta whose [`Delta::audience`] does not include the node.
     pub fn update(
         &mut self,
         state: &State,
         delta: &Delta,
-        mut encoded: impl FnMut(&NetworkId) -> Vec<Bytes>,
+        mut encoded: impl FnMut(&NetworkId, Scope) -> Vec<Bytes>,
     ) -> Option<AssignmentChange> {
         let mut change = AssignmentChange::default();
-        let mut joined = Vec::new();
         if delta.affects_copies(&self.node_id) {
             self.image_copies = copies::of_node(state, &self.node_id);
         }
@@ -70,31 +85,59 @@ impl NodeAssignments {
             (change.put, change.remove) = (put.into_iter().map(Arc::unwrap_or_clone).collect(), remove);
             self.routes = routes;
         }
+        let mut earlier = None;
         if delta.affects(&self.node_id) || had_no_routes != self.routes.is_empty() {
             let (networks, set) = self.own(state);
             let (put, remove) = diff(&self.set, &set);
             change.put.extend(put.into_iter().map(Arc::unwrap_or_clone));
-            let network =
-                |id: &OwnedNetworkId| AssignmentKey { kind: AssignmentKind::Network.into(), id: id.to_string() };
-            change.remove.extend(self.networks.difference(&networks).map(network).chain(remove));
-            joined.extend(networks.difference(&self.networks).cloned());
-            self.networks.retain(|id| networks.contains(id));
+            let left = self.networks.keys().filter(|id| !networks.contains_key(*id));
+            let left = left.map(|id| AssignmentKey { kind: AssignmentKind::Network.into(), id: id.to_string() });
+            change.remove.extend(left.chain(remove));
+            earlier = Some(std::mem::replace(&mut self.networks, networks));
             self.set = set;
         }
-        let changed = delta.networks().filter(|(id, _)| self.networks.contains(*id));
-        change.networks = changed.flat_map(|(_, pieces)| pieces.iter().cloned()).collect();
-        for id in joined {
-            change.networks.extend(encoded(&id));
-            self.networks.insert(id);
+        for (id, task) in delta.tasks_of(&self.node_id) {
+            match task {
+                Some(task) => change.put.push(task_assignment(state, task)),
+                None => change.remove.push(AssignmentKey { kind: AssignmentKind::Task.into(), id: id.to_string() }),
+            }
+        }
+        for (id, how) in &self.networks {
+            match earlier.as_ref().is_none_or(|earlier| earlier.get(id) == Some(how)) {
+                true => change.networks.extend_from_slice(delta.network(id, how.scope)),
+                false => change.networks.extend(how.complete(id, &mut encoded)),
+            }
         }
         let empty = change.put.is_empty() && change.remove.is_empty() && change.networks.is_empty();
+        debug_assert!(
+            empty || delta.audience().is_none_or(|nodes| nodes.contains(&self.node_id)),
+            "node {} would miss a change in a large cluster",
+            self.node_id
+        );
         (!empty).then_some(change)
     }
 
-    fn own(&self, state: &State) -> (BTreeSet<OwnedNetworkId>, AssignmentSet) {
-        state
-            .node(&self.node_id)
-            .map(|node| own(state, &node, self.image_copies.clone(), !self.routes.is_empty()))
-            .unwrap_or_default()
+    fn own(&self, state: &State) -> (BTreeMap<OwnedNetworkId, Subscription>, AssignmentSet) {
+        let Some(node) = state.node(&self.node_id) else { return Default::default() };
+        let (networks, set) = own(state, &node, self.image_copies.clone(), !self.routes.is_empty());
+        let subscribe = |id: OwnedNetworkId| {
+            let scope = Scope::of(state, &id, node.id());
+            let own_peer = match network::peer(&node, &id) {
+                Some(Kind::Peer(peer)) if scope == Scope::Entry => Some(peer),
+                _ => None,
+            };
+            (id, Subscription { scope, own_peer })
+        };
+        (networks.into_iter().map(subscribe).collect(), set)
+    }
+}
+
+impl Subscription {
+    fn complete(&self, id: &NetworkId, encoded: &mut impl FnMut(&NetworkId, Scope) -> Vec<Bytes>) -> Vec<Bytes> {
+        let mut pieces = encoded(id, self.scope);
+        if let Some(peer) = self.own_peer.clone() {
+            pieces.extend(network::encode(id, false, vec![Assignment { kind: Some(Kind::Peer(peer)) }], Vec::new()));
+        }
+        pieces
     }
 }

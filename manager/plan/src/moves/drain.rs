@@ -7,8 +7,8 @@ use std::sync::Arc;
 use skep_proto::id::{OwnedNodeId, OwnedServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Action, DrainForecast, MovePhase, Node, PlannedMove, Service, StrandedTask, Task, TaskState, Volume, VolumeKind,
-    VolumeMove, service_spec::Mode,
+    Action, DrainForecast, MovePhase, Node, PlannedMove, Service, StrandedTask, Task, Volume, VolumeKind, VolumeMove,
+    service_spec::Mode,
 };
 use skep_state::State;
 
@@ -84,10 +84,9 @@ impl<'a> DrainPlan<'a> {
         }
         let waits_for_node = |task: &&Arc<Task>| {
             has_applications(state)
-                && task.observed() == TaskState::Pending
                 && matches!(Site::of_task(state, &mounters, task), Site::Node(id, _) if id == node.id())
         };
-        let tasks = state.tasks_of_node(node.id()).chain(state.waiting_tasks().filter(waits_for_node));
+        let tasks = state.tasks_of_node(node.id()).chain(state.pending_tasks().filter(waits_for_node));
         let tasks = tasks.filter(|task| task.in_service() && !task.observed().is_terminal());
         // By service, because the room for its replicas is counted for one service at a time.
         for task in tasks.map(|task| ((task.service_id(), task.slot), task)).collect::<BTreeMap<_, _>>().into_values() {

@@ -38,6 +38,12 @@ pub use update::{is_held_back, tasks_to_replace};
 /// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service does
 /// not delay the others.
 const NEW_TASKS_PER_ROUND: u64 = 5_000;
+/// A round that has created this many tasks for each node, and the minimum in all, leaves further large services to the next one.
+/// That limits its time and memory. The more tasks a node gets at once, the fewer messages they cost.
+const ROUND_TASKS_PER_NODE: usize = 10;
+const MIN_ROUND_TASKS: usize = 20_000;
+/// A service that lacks no more tasks than this never waits for large ones.
+const FEW_TASKS: u64 = 20;
 
 /// Reconciles all dirty services.
 pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices, ids: &mut Ids<'_>) {
@@ -194,6 +200,11 @@ fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Sl
         }
     }
     let mut missing = replicas.saturating_sub(filled(slots)).min(NEW_TASKS_PER_ROUND);
+    if missing > FEW_TASKS
+        && draft.created_tasks() >= MIN_ROUND_TASKS.max(draft.state.node_count() * ROUND_TASKS_PER_NODE)
+    {
+        return draft.look_again();
+    }
     let mut number = 0;
     while missing > 0 {
         number += 1;

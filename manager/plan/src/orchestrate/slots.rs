@@ -9,7 +9,7 @@ use skep_proto::id::{NodeId, OwnedTaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState};
 
-use crate::allocate::host_ports;
+use crate::allocate::{self, host_ports};
 use crate::orchestrate::restart;
 use crate::round::draft::{Draft, PROVISIONAL, Reason};
 use crate::round::slot_key::SlotKey;
@@ -188,7 +188,7 @@ pub(crate) fn create_task(
     };
     let suffix = if node_id.is_empty() { number.to_string() } else { node_id.clone() };
     let host_ports = host_ports::allocate(&draft.state, service, &id);
-    let status = draft.status(TaskState::New, "created");
+    let status = allocate::first_status(draft, service);
     draft.create_task(Task {
         name: format!("{}.{suffix}.{id}", service.name()),
         id: id.to_string(),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_proto::id::{NetworkId, NodeFactsId};
-use skep_proto::v1::{NodeState, Service, Task, TaskChange, TaskState};
+use skep_proto::v1::{Node, NodeState, Service, Task, TaskChange, TaskState};
 use skep_state::State;
 
 use crate::nodes::{is_lost, node_state};
@@ -41,10 +41,7 @@ pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
     let view = draft.state.clone();
     let mut acknowledged: BTreeMap<&NetworkId, u64> = BTreeMap::new();
     let busy = OnceCell::new();
-    for task in view.waiting_tasks() {
-        if task.drain_version == 0 || task.desired_state() > TaskState::Running {
-            continue;
-        }
+    for task in view.draining_tasks() {
         let deadline = task.drained_at() + ACKNOWLEDGE_TIMEOUT;
         let idle = task.observed() != TaskState::Running || is_lost(&view, task);
         let drained = idle || draft.now >= deadline || {
@@ -77,12 +74,16 @@ pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
 
 /// The generation that the balancers of all ready nodes on a network have acknowledged.
 fn acknowledged_by_all(state: &State, network_id: &NetworkId, inputs: &Inputs) -> u64 {
-    state
-        .nodes()
-        .filter(|n| node_state(n) == NodeState::Ready && n.attachments.iter().any(|a| a.network_id() == network_id))
-        .map(|n| inputs.heartbeats.get(n.id()).map_or(0, |heartbeat| heartbeat.acknowledged))
-        .min()
-        .unwrap_or(u64::MAX)
+    let acknowledged = |node: &Node| {
+        let is_attached = node.attachments.iter().any(|a| a.network_id() == network_id);
+        (is_attached && node_state(node) == NodeState::Ready)
+            .then(|| inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged))
+    };
+    let oldest = match state.ingress().is_some_and(|ingress| ingress.id() == network_id) {
+        true => state.nodes().filter_map(|node| acknowledged(node)).min(),
+        false => state.hosts(network_id).filter_map(|id| acknowledged(state.node(id)?.as_ref())).min(),
+    };
+    oldest.unwrap_or(u64::MAX)
 }
 
 /// How long the open requests of routers may delay the stop of a service's task.

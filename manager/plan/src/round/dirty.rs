@@ -85,8 +85,10 @@ impl DirtyServices {
         for (old, new) in &difference.services {
             dirty.extend(old.iter().chain(new).map(|service| (service.id().to_owned(), Dirty::Service)));
         }
-        for (old, new) in &difference.tasks {
-            old.iter().chain(new).for_each(|task| add(&mut dirty, task));
+        for (old, new) in difference.tasks() {
+            // A task keeps its slot, but one of a global service may get its node later.
+            let old = old.iter().filter(|old| new.is_none() || old.slot == 0);
+            old.chain(new).for_each(|task| add(&mut dirty, task));
         }
         let mut changed =
             difference.nodes.iter().filter(|(old, new)| affects_tasks(old.as_ref(), new.as_ref())).peekable();
@@ -120,7 +122,7 @@ impl DirtyServices {
 }
 
 /// Replaces the last state. Returns it with the difference; `None` if all objects may be affected.
-fn since(last: &mut Option<State>, view: &State) -> Option<(State, Difference)> {
+pub(crate) fn since(last: &mut Option<State>, view: &State) -> Option<(State, Difference)> {
     let last = last.replace(view.clone())?;
     let difference = view.since(&last);
     (!difference.cluster).then_some((last, difference))

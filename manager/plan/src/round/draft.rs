@@ -172,6 +172,11 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// The number of tasks that this round has created.
+    pub(crate) fn created_tasks(&self) -> usize {
+        self.created.len()
+    }
+
     /// Records why this round creates or stops a task. The first reason counts.
     pub(crate) fn explain(&mut self, id: &TaskId, reason: Reason) {
         self.reasons.entry(id.to_owned()).or_insert(reason);
@@ -197,6 +202,10 @@ impl<'a> Draft<'a> {
             "task {} is told to stop, but was not taken out of the balancers",
             change.id
         );
+        // A new task is proposed as it is at the end of the round.
+        if self.base.task(change.id()).is_none() {
+            return;
+        }
         let Some(earlier) = self.tasks.get_mut(change.id()) else {
             self.tasks.insert(change.id().to_owned(), change);
             return;
@@ -266,10 +275,12 @@ impl<'a> Draft<'a> {
         actions.extend(self.renamed);
         actions.extend(self.records.into_values());
         actions.extend(self.nodes.into_values().map(Action::new));
-        let created = self.created.iter().filter_map(|id| state.task(id));
-        actions.extend(created.map(|task| Action::put(Task { meta: None, ..task.as_ref().clone() })));
+        let mut created: Vec<_> = self.created.iter().filter_map(|id| state.task(id)).collect();
+        // A large plan is split into several commands. Each node should get its tasks in one message, and report them in one.
+        created.sort_by_cached_key(|task| task.node_id().map(ToOwned::to_owned));
+        actions.extend(created.into_iter().map(|task| Action::put(Task { meta: None, ..task.as_ref().clone() })));
         let is_stored = |id: &TaskId| base.task(id).is_some();
-        let changed = self.tasks.into_iter().filter(|(id, _)| is_stored(id) && state.task(id).is_some());
+        let changed = self.tasks.into_iter().filter(|(id, _)| state.task(id).is_some());
         actions.extend(changed.map(|(_, change)| Action::new(change)));
         for kind in REMOVAL_ORDER {
             for id in self.removed.remove(&kind).unwrap_or_default() {

@@ -13,12 +13,13 @@ mod rebalance;
 mod spread;
 mod table;
 mod vacancies;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use skep_proto::id::{NetworkId, NodeId, ServiceId};
+use skep_proto::id::{NetworkId, NodeId, OwnedServiceId, ServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskChange, TaskState, TaskStatus, UpdateState};
 use skep_state::State;
@@ -34,6 +35,8 @@ pub(crate) use places::Places;
 pub(crate) use rebalance::{moves, moves_of_all};
 use table::NodeTable;
 pub(crate) use vacancies::{NoVacancy, Vacancies};
+pub(crate) use waiting::WaitingServices;
+use waiting::{Attempt, Wait};
 
 /// The nodes and their load in this round.
 struct Round<'v> {
@@ -42,9 +45,10 @@ struct Round<'v> {
 }
 
 /// Assigns all pending tasks for which a node is available.
-pub(crate) fn run(draft: &mut Draft<'_>, pools: &mut Pools) {
+pub(crate) fn run(draft: &mut Draft<'_>, waiting: &mut WaitingServices, pools: &mut Pools) {
     let view = draft.state.clone();
-    let groups = pending(draft, &view);
+    let due = waiting.take(&view);
+    let groups = pending(draft, &view, &due, waiting);
     if groups.is_empty() {
         return;
     }
@@ -55,6 +59,15 @@ pub(crate) fn run(draft: &mut Draft<'_>, pools: &mut Pools) {
     for mut group in groups {
         // On a network without a free address, only nodes that already have an address are suitable.
         let full: Vec<&NetworkId> = group.networks.iter().copied().filter(|n| !pools.has_free(&view, n)).collect();
+        let (service_id, wait, before) =
+            (group.service_id, Wait::of(&view, &group, !full.is_empty()), draft.activity());
+        if due.get(service_id) == Some(&Attempt::First) {
+            if round.refuses_as_before(&view, &group, &full, draft.now) {
+                waiting.set(service_id, wait);
+                continue;
+            }
+            group.unbound = view.pending_tasks_of(service_id).collect();
+        }
         match group.has_data {
             true => round.place_with_data(draft, &view, &mounters, group, &full),
             false => {
@@ -62,6 +75,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, pools: &mut Pools) {
                 round.place_group(draft, &view, &group, &full);
             }
         }
+        waiting.set(service_id, if draft.activity() == before { wait } else { Wait::NextRound });
     }
 }
 
@@ -90,14 +104,18 @@ struct GroupKey<'a> {
 }
 
 /// The groups of tasks that may start now. Requests another round when the next task may start.
-fn pending<'a>(draft: &mut Draft<'_>, view: &'a State) -> BTreeMap<GroupKey<'a>, Group<'a>> {
+fn pending<'a>(
+    draft: &mut Draft<'_>,
+    view: &'a State,
+    due: &'a BTreeMap<OwnedServiceId, Attempt>,
+    waiting: &mut WaitingServices,
+) -> BTreeMap<GroupKey<'a>, Group<'a>> {
     let mut groups: BTreeMap<GroupKey<'_>, Group<'_>> = BTreeMap::new();
-    for task in view.waiting_tasks() {
-        if task.observed() != TaskState::Pending || !task.in_service() {
-            continue;
-        }
+    let limit = |attempt: &Attempt| if *attempt == Attempt::First { 1 } else { usize::MAX };
+    for task in due.iter().flat_map(|(id, attempt)| view.pending_tasks_of(id).take(limit(attempt))) {
         if task.not_before() > draft.now {
             draft.wake_at(task.not_before());
+            waiting.set(task.service_id(), Wait::NextRound);
             continue;
         }
         let host_ports = task.host_ports.iter().map(|port| port.published_port).collect();
@@ -118,6 +136,16 @@ fn pending<'a>(draft: &mut Draft<'_>, view: &'a State) -> BTreeMap<GroupKey<'a>,
 }
 
 impl<'v> Round<'v> {
+    /// Whether no node is suitable for the unbound tasks of a group, for the reason that they show already.
+    fn refuses_as_before(&mut self, view: &State, group: &Group<'v>, full: &[&NetworkId], now: UnixTime) -> bool {
+        self.table.count_service(view, group, now);
+        let fits = |at| self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok();
+        !(0..self.table.len()).any(fits) && {
+            let message = explain::no_suitable_node(&explain::unbound(&self.table, group, full));
+            group.unbound.iter().all(|task| task.status().message == message)
+        }
+    }
+
     /// Binds the next tasks of an update to the nodes that have got their images for them, if these still have room.
     fn bind_successors(&mut self, view: &State, group: &mut Group<'v>, full: &[&NetworkId], now: UnixTime) {
         let Some(service) = view.service(group.service_id).filter(|service| service.preparation.is_some()) else {
@@ -179,9 +207,12 @@ impl<'v> Round<'v> {
         }
         if chosen.len() < group.unbound.len() {
             let why = explain::unbound(&self.table, group, full);
+            let has_older_tasks = view.crowded_slots(group.service_id).next().is_some();
             for task in &group.unbound[chosen.len()..] {
                 set_reason(draft, task, &why);
-                self.make_way(draft, view, group, full, task);
+                if has_older_tasks {
+                    self.make_way(draft, view, group, full, task);
+                }
             }
         }
     }

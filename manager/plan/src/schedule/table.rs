@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_proto::PublishedPort;
-use skep_proto::id::{NetworkId, NodeId, OwnedServiceId, ServiceId};
+use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, OwnedServiceId, ServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, Node, NodeState, PortConfig, Resources, Task};
 use skep_state::State;
@@ -37,6 +37,8 @@ pub(super) enum Refusal {
 
 #[derive(Debug, Clone)]
 struct Row<'v> {
+    /// A copy, so that a search reads the table only.
+    id: OwnedNodeId,
     node: &'v Node,
     /// The node accepts new tasks.
     available: bool,
@@ -64,7 +66,6 @@ pub(super) struct Rank {
 #[derive(Debug)]
 pub(super) struct NodeTable<'v> {
     rows: Vec<Row<'v>>,
-    index: BTreeMap<&'v NodeId, usize>,
     /// Rows of nodes that can start tasks, and have a hindrance.
     impaired: Vec<usize>,
     /// Rows in which `replicas` is not zero.
@@ -75,12 +76,11 @@ pub(super) struct NodeTable<'v> {
 
 impl<'v> NodeTable<'v> {
     pub(super) fn of(view: &'v State) -> Self {
-        let mut rows = Vec::new();
-        let mut index = BTreeMap::new();
+        let mut rows = Vec::with_capacity(view.node_count());
         for node in view.nodes() {
             let active = node.spec().availability() == Availability::Active;
-            index.insert(node.id(), rows.len());
             let mut row = Row {
+                id: node.id().to_owned(),
                 node,
                 // A slow node may take long to start a task.
                 available: active && node_state(node) == NodeState::Ready && !machine_answers(node),
@@ -100,7 +100,7 @@ impl<'v> NodeTable<'v> {
         }
         let is_impaired = |at: &usize| rows[*at].hindrance.is_some_and(|found| !found.prevents_starts());
         let impaired = (0..rows.len()).filter(is_impaired).collect();
-        Self { rows, index, impaired, touched: Vec::new(), service: OwnedServiceId::default() }
+        Self { rows, impaired, touched: Vec::new(), service: OwnedServiceId::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -108,7 +108,7 @@ impl<'v> NodeTable<'v> {
     }
 
     pub(super) fn index_of(&self, node_id: &NodeId) -> Option<usize> {
-        self.index.get(node_id).copied()
+        self.rows.binary_search_by(|row| row.id.as_str().cmp(node_id.as_str())).ok()
     }
 
     /// The index of the node of a task.

@@ -93,9 +93,11 @@ fn changed_volumes(view: &State, difference: &Difference) -> BTreeSet<OwnedVolum
     nodes.extend(changed_reports(difference).map(|facts| NodeId::new(&facts.id)));
     let mut dirty: Vec<&Arc<Volume>> = nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).collect();
 
-    let tasks = difference.tasks.iter().flat_map(|(old, new)| old.iter().chain(new));
-    let nodes: BTreeSet<&NodeId> = tasks.filter_map(|task| task.node_id()).collect();
-    dirty.extend(nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).filter(|volume| !volume.has_data));
+    if difference.has_tasks() && view.volumes().any(|volume| !volume.has_data) {
+        let tasks = difference.tasks().iter().flat_map(|(old, new)| old.iter().chain(new));
+        let nodes: BTreeSet<&NodeId> = tasks.filter_map(|task| task.node_id()).collect();
+        dirty.extend(nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).filter(|volume| !volume.has_data));
+    }
 
     let mounts = changed_specs(difference).flat_map(|service| service.spec().task().container().exclusive_mounts());
     let mut starts: BTreeSet<&str> = mounts.map(|mount| fixed_start(&mount.source)).collect();
@@ -113,10 +115,8 @@ fn changed_volumes(view: &State, difference: &Difference) -> BTreeSet<OwnedVolum
 fn changed_services(view: &State, mounters: &Mounters<'_>, difference: &Difference) -> BTreeSet<OwnedServiceId> {
     let mut dirty: BTreeSet<OwnedServiceId> =
         changed_specs(difference).map(|service| service.id().to_owned()).collect();
-    let tasks = difference.tasks.iter().flat_map(|(old, new)| old.iter().chain(new));
-    let of_tasks: BTreeSet<&ServiceId> = tasks.map(|task| task.service_id()).collect();
     let is_single = |id: &&ServiceId| view.service(id).is_some_and(|service| Consumer::of(&service).is_single());
-    dirty.extend(of_tasks.into_iter().filter(is_single).map(ServiceId::to_owned));
+    dirty.extend(difference.services_of_tasks().filter(is_single).map(ServiceId::to_owned));
 
     let volumes = difference.volumes.iter().flat_map(|(old, new)| old.iter().chain(new));
     let mut names: BTreeSet<&str> = volumes.map(|volume| volume.name()).collect();

@@ -315,10 +315,10 @@ fn two_nodes_keep_an_image_that_no_registry_has() {
         name(&mut w, "api", 1, origin, ImageNaming::Made);
         assert_eq!(keepers(&w), [""; 0], "nothing uses the image");
         let mut session = NodeAssignments::new(NodeId::new(expected[1]));
-        session.complete(&w.state, |_| Vec::new());
+        session.complete(&w.state, |_, _| Vec::new());
         let before = w.state.clone();
         w.create("web", pinned(1)).unwrap();
-        let change = session.update(&w.state, &Delta::between(&before, &w.state), |_| Vec::new());
+        let change = session.update(&w.state, &Delta::between(&before, &w.state), |_, _| Vec::new());
         assert!(change.is_some_and(|change| change.put.len() == 1), "the node is told");
         name(&mut w, "api", 2, origin, ImageNaming::Registry);
         assert_eq!(keepers(&w), expected);
@@ -339,12 +339,12 @@ proptest! {
         w.missing_images.insert("image:3".into());
         let (node, mut followed) = (NodeId::new("node1"), w.state.clone());
         let mut session = NodeAssignments::new(node);
-        session.complete(&followed, |_| Vec::new());
+        session.complete(&followed, |_, _| Vec::new());
         let requests = |state: &skep_state::State| assignment::for_node(state, node).into_values().next().unwrap();
         let mut held = requests(&followed).as_ref().clone();
         for op in ops {
             run(&mut w, op);
-            let change = session.update(&w.state, &Delta::between(&followed, &w.state), |_| Vec::new());
+            let change = session.update(&w.state, &Delta::between(&followed, &w.state), |_, _| Vec::new());
             let mut put = change.into_iter().flat_map(|change| change.put);
             held = put.find(|item| matches!(item.kind, Some(Assigned::Node(_)))).unwrap_or(held);
             followed = w.state.clone();

@@ -11,6 +11,7 @@ mod nodes;
 mod notifications;
 mod placement;
 mod restart;
+mod scale;
 mod silence;
 mod stacks;
 mod unplaced;

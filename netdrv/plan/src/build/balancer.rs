@@ -310,8 +310,12 @@ fn base_chains(balancing: Balancing, network: &Overlay, family: Family) -> Chain
     let marks = balancing == Balancing::Ipvs;
     let mut pre = vec![if marks { rules::mark_vip(family, BRIDGE) } else { rules::vip_front(family, BRIDGE) }];
     let own = addresses(network.balancer, network.ipv6.as_ref()).find(|address| Family::of(*address) == family);
-    let hairpin = own.map(|to| rules::hairpin(BRIDGE, to)).into_iter().collect();
-    let mut chains = Chains::from_iter([("post", Chain::base(ChainType::Nat, Hook::Postrouting, 100, hairpin))]);
+    let mut sources: Vec<Rule> = own.map(|to| rules::hairpin(BRIDGE, to)).into_iter().collect();
+    // The kernel chooses a gateway's address for probes and requests of the router into another subnet, but all nodes have that one.
+    let gateways = network.more.iter().filter(|_| family == Family::Ip);
+    sources
+        .extend(gateways.map(|gateway| rules::replace_source(BRIDGE, gateway.addr().into(), network.balancer.into())));
+    let mut chains = Chains::from_iter([("post", Chain::base(ChainType::Nat, Hook::Postrouting, 100, sources))]);
     if network.ingress {
         pre.push(if marks { rules::mark_port(UPLINK) } else { rules::port_front(UPLINK) });
         let forward = vec![rules::accept_replies(BRIDGE, UPLINK), rules::drop_forward(BRIDGE, UPLINK)];

@@ -113,7 +113,7 @@ pub(super) fn namespace(
 /// client before a rule can mark the reply.
 fn route_replies_only(namespace: &mut NamespaceState, network: &Overlay, at: &Attachment) {
     let dev = link_name(at);
-    for address in interfaces(network.subnet, at.address, network.ipv6.as_ref()) {
+    for address in interfaces(network.range_of(at.address), at.address, network.ipv6.as_ref()) {
         let (family, v6) = (Family::of(address.addr()), address.addr().is_ipv6());
         let Entry::Vacant(default) = namespace.routes.entry(RouteKey::default_route(MAIN, v6)) else { continue };
         default.insert(Route {

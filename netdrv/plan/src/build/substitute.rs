@@ -108,9 +108,9 @@ pub(super) fn in_balancer(topology: &Topology, network: &Overlay, namespace: &mu
     if !route_outside(namespace, UPLINK_MARK) {
         return;
     }
-    let all = substitutes(IN_BALANCER, [(balancer::BRIDGE.to_owned(), network.subnet)]);
+    let all = substitutes(IN_BALANCER, network.ranges().map(|range| (balancer::BRIDGE.to_owned(), range)));
     let own = all.iter().map(|(_, substitutes)| substitutes.own_address(balancer::UPLINK)).collect();
-    let mark = || vec![rules::mark_reply_into(network.subnet.trunc(), called, UPLINK_MARK)];
+    let mark = || network.ranges().map(|range| rules::mark_reply_into(range.trunc(), called, UPLINK_MARK)).collect();
     let mut chains = chains(own, &all);
     chains.push(("replies", Chain::base(ChainType::Filter, Hook::Prerouting, BEFORE_NAT, mark())));
     // For the balancer's own ICMP errors, such as "fragmentation needed".

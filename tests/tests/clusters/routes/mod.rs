@@ -58,7 +58,7 @@ impl<'a> Visitor<'a> {
     }
 
     /// Runs `curl` with all connections going to one machine. Returns its output and its errors.
-    fn curl(&self, machine: &str, words: &str) -> Result<String> {
+    pub(crate) fn curl(&self, machine: &str, words: &str) -> Result<String> {
         let mut command = self.lab.exec(OUTSIDE, "curl")?;
         command.args(["-sS", "--noproxy", "*", "--max-time", "60", "--cacert"]).arg(self.path("roots.pem"));
         let output = command

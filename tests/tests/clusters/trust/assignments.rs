@@ -37,7 +37,7 @@ struct Sessions {
 impl Sessions {
     fn follow(&mut self, world: &World) {
         let state = &world.state;
-        let encoded = |id: &NetworkId| encoded_network(state, id);
+        let encoded = |id: &NetworkId, scope| encoded_network(state, id, scope);
         let step = Delta::between(&self.state, state);
         for node in state.nodes() {
             let whole = NodeAssignments::new(node.id()).complete(state, encoded);
@@ -48,7 +48,8 @@ impl Sessions {
                     Assignments::default().take(with_generation(part.complete(&self.state, encoded), world)).unwrap();
                 WorkerState { part, held, builder: builder(node.id()) }
             });
-            if let Some(change) = session.part.update(state, &step, encoded) {
+            let is_woken = step.audience().is_none_or(|nodes| nodes.contains(node.id()));
+            if let Some(change) = is_woken.then(|| session.part.update(state, &step, encoded)).flatten() {
                 session.held = session.held.take(with_generation(change, world)).unwrap();
             }
             assert_eq!(without_reports(&session.held), without_reports(&complete), "{}", node.id);
@@ -89,8 +90,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, max_shrink_iters: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn incremental_assignments_equal_a_complete_one(ops in proptest::collection::vec(op(), 1..60)) {
+    fn incremental_assignments_equal_a_complete_one(ops in proptest::collection::vec(op(), 1..60), is_large in proptest::bool::weighted(0.25)) {
         let mut world = World::new(NODES);
+        // In a large cluster, nodes without tasks on the ingress network get only a part of it.
+        for number in (0..30).filter(|_| is_large) {
+            let id = format!("spare{number}");
+            world.add_node(&id);
+            world.node(&id, |node| node.set_availability(skep_proto::v1::Availability::Pause));
+        }
         world.create_network("net-id", "net", "");
         world.failing_images.insert("image:3".into());
         let mut sessions = Sessions::default();

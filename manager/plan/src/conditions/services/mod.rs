@@ -33,11 +33,16 @@ pub struct TaskCounts {
 /// Counts the tasks of a service; of a job, those of its current run.
 pub fn count_tasks(state: &State, service: &Service) -> TaskCounts {
     let mut counts = TaskCounts::default();
-    for task in state.tasks_of_service(service.id()).filter(|task| !task.job || service.is_in_run(task)) {
+    if service.is_job() {
+        for task in state.tasks_of_service(service.id()).filter(|task| !task.job || service.is_in_run(task)) {
+            counts.running += u64::from(serves(state, task));
+            counts.completed += u64::from(task.observed() == TaskState::Complete);
+            counts.desired += u64::from(task.in_service());
+        }
+    } else {
         // A task that can't move, such as one of a global service, stays in service while its node is down.
-        counts.running += u64::from(serves(state, task));
-        counts.completed += u64::from(task.observed() == TaskState::Complete);
-        counts.desired += u64::from(task.in_service());
+        let totals = state.task_totals(service.id());
+        counts = TaskCounts { running: totals.ready, desired: totals.in_service, completed: totals.completed };
     }
     match service.spec().mode {
         Some(service_spec::Mode::Replicated(replicated)) => counts.desired = replicated.replicas,

@@ -77,6 +77,11 @@ pub(crate) fn hairpin(link: &str, to: IpAddr) -> Rule {
         .snat_to(to)
 }
 
+/// Leaving through `link` with the source `from`: translate the source to `to`.
+pub(crate) fn replace_source(link: &str, from: IpAddr, to: IpAddr) -> Rule {
+    Rule::tagged(format!("replace-source {link} {from} {to}")).oif_name(link).source_in(from.into()).snat_to(to)
+}
+
 /// New connection from `link` to another address than the balancer's `own`, which other nodes probe: drop.
 pub(crate) fn probes_only(link: &str, own: IpAddr) -> [Rule; 2] {
     [

@@ -1,0 +1,324 @@
+//! Simulated nodes. They follow the worker's session (`worker/src/session.rs`) with its deadlines and pauses, and report each task as
+//! running when they get it.
+//!
+//! A process reads one [`Order`] on each line of its input, and answers each with its [`Traffic`].
+
+use std::collections::HashMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Result;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+use skep_daemon::identity::{self, Clock, Dialer, Holder, JoiningNode};
+use skep_proto::id::{TaskId, task_container_id};
+use skep_proto::time::{duration, unix_ns};
+use skep_proto::v1::dispatcher_client::DispatcherClient;
+use skep_proto::v1::{
+    AssignmentChange, AssignmentKind, ContainerStatus, ImageAnswer, NodeDescription, NodeFacts, NodeVolumes, Platform,
+    ReportRequest, Resources, SessionMessage, SessionRequest, TaskState, TaskStatus, TaskStatusReport, assignment,
+    session_message,
+};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+
+/// The addresses of all agents.
+pub(crate) const SUBNET: &str = "100.64.0.0/16";
+const NODE_PORT: u16 = 7946;
+/// Managers accept 64 connections without a certificate from one address.
+const PARALLEL_JOINS: usize = 8;
+/// As in the worker.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const PROBE_INTERVAL: Duration = Duration::from_millis(900);
+const REPORT_DELAY: Duration = Duration::from_millis(100);
+const REPORT_SIZE: usize = 400;
+const RETRY_MIN: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// The number of the first agent.
+    first: u32,
+    count: u32,
+    token: String,
+    managers: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Order {
+    /// Only answer.
+    Count,
+    /// End the agents with numbers below this one.
+    Lose(u32),
+    /// Close all connections at once.
+    Reconnect,
+}
+
+/// What the agents of a process have done so far. Bytes are those of the messages, without the frames of HTTP/2 and TLS.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Traffic {
+    /// Now.
+    pub(crate) open_sessions: u64,
+    pub(crate) sessions: u64,
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+    /// Tasks that they have started.
+    pub(crate) starts: u64,
+    /// Tasks that run now, on agents that are not lost.
+    pub(crate) running: u64,
+}
+
+pub(crate) fn address(number: u32) -> Ipv4Addr {
+    Ipv4Addr::new(100, 64, (number / 250) as u8, (number % 250 + 1) as u8)
+}
+
+/// Joins, and runs the agents until the input ends.
+pub(crate) fn serve(options: Options) -> Result<()> {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    rustix::process::setrlimit(
+        rustix::process::Resource::Nofile,
+        rustix::process::Rlimit { current: limit.maximum, ..limit },
+    )?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let (options, reconnect) = (Arc::new(options), watch::Sender::new(()));
+    let numbers = options.first..options.first + options.count;
+    let joins = stream::iter(numbers).map(|number| start(number, Arc::clone(&options), reconnect.subscribe()));
+    let mut agents: Vec<RunningAgent> = runtime.block_on(joins.buffered(PARALLEL_JOINS).try_collect())?;
+    for line in std::io::stdin().lines() {
+        match serde_json::from_str(&line?)? {
+            Order::Count => {}
+            Order::Lose(below) => agents.iter_mut().filter(|it| it.number < below).for_each(|it| it.task = None),
+            Order::Reconnect => reconnect.send_replace(()),
+        }
+        let mut sum = Traffic::default();
+        for RunningAgent { agent, task, .. } in &agents {
+            let own = agent.node.lock().traffic;
+            sum += if task.is_some() { own } else { Traffic { open_sessions: 0, running: 0, ..own } };
+        }
+        println!("{}", serde_json::to_string(&sum)?);
+    }
+    Ok(())
+}
+
+impl std::ops::AddAssign for Traffic {
+    fn add_assign(&mut self, other: Self) {
+        self.open_sessions += other.open_sessions;
+        self.sessions += other.sessions;
+        self.messages += other.messages;
+        self.bytes += other.bytes;
+        self.starts += other.starts;
+        self.running += other.running;
+    }
+}
+
+struct RunningAgent {
+    number: u32,
+    agent: Arc<Agent>,
+    /// `None`: the node is lost.
+    task: Option<AbortOnDropHandle<()>>,
+}
+
+async fn start(number: u32, options: Arc<Options>, reconnect: watch::Receiver<()>) -> Result<RunningAgent> {
+    let hostname = format!("sim{number}");
+    let joining = JoiningNode { hostname: hostname.clone(), ..JoiningNode::default() };
+    let manager = &options.managers[number as usize % options.managers.len()];
+    let identity = identity::join(manager, &options.token, &joining, &Clock::default()).await?;
+    let description = NodeDescription {
+        hostname,
+        platform: Some(Platform { architecture: std::env::consts::ARCH.into(), os: "linux".into() }),
+        resources: Some(Resources { nano_cpus: 64 * skep_proto::ONE_CPU, memory_bytes: 256 << 30 }),
+        engine_version: skep_daemon::VERSION.into(),
+        data_path_address: address(number).to_string(),
+        root_ca_pem: identity.root_pem().into(),
+        certificate_issuer: Some(identity.issuer.clone()),
+        wire_version: skep_proto::formats::WIRE,
+        ..NodeDescription::default()
+    };
+    // The certificate is never renewed, so nothing is written.
+    let holder = Holder::new("/nonexistent".into(), identity, Clock::default());
+    let dialer = Dialer::new(holder).with_source(address(number).into());
+    let agent = Arc::new(Agent { dialer, description, node: Mutex::default(), changed: Notify::new() });
+    // The leader connects to this port of a silent node, to learn whether the node is slow or gone.
+    let listener = TcpListener::bind((address(number), NODE_PORT)).await?;
+    let own = Arc::clone(&agent);
+    let task = tokio::spawn(async move {
+        let accept = async { while listener.accept().await.is_ok() {} };
+        tokio::join!(Box::pin(own.run(number as usize, &options.managers, reconnect)), accept);
+    });
+    Ok(RunningAgent { number, agent, task: Some(AbortOnDropHandle::new(task)) })
+}
+
+struct Agent {
+    dialer: Dialer,
+    description: NodeDescription,
+    node: Mutex<SimulatedNode>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct SimulatedNode {
+    /// Whether each assigned task runs.
+    tasks: HashMap<String, bool>,
+    unreported: Vec<String>,
+    image_answers: Vec<ImageAnswer>,
+    has_new_facts: bool,
+    generation: u64,
+    traffic: Traffic,
+}
+
+impl Agent {
+    async fn run(&self, first: usize, managers: &[String], mut reconnect: watch::Receiver<()>) {
+        let mut pause = RETRY_MIN;
+        for (attempt, manager) in managers.iter().cycle().skip(first % managers.len()).enumerate() {
+            tokio::select! {
+                _ = self.session(manager) => {}
+                _ = reconnect.changed() => {}
+            }
+            let was_open = std::mem::take(&mut self.node.lock().traffic.open_sessions) > 0;
+            if (attempt + 1) % managers.len() == 0 {
+                pause = if was_open { RETRY_MIN } else { RETRY_MAX.min(pause * 2) };
+                sleep(pause).await;
+            }
+        }
+    }
+
+    async fn session(&self, manager: &str) -> Result<(), Status> {
+        let mut client =
+            DispatcherClient::new(self.dialer.channel(manager, CONNECT_TIMEOUT)?).max_decoding_message_size(64 << 20);
+        let request = SessionRequest { description: Some(self.description.clone()), ..SessionRequest::default() };
+        let opened = async {
+            let mut messages = client.session(request).await?.into_inner();
+            Ok((messages.message().await?.and_then(|message| message.kind), messages))
+        };
+        let (Some(session_message::Kind::Registered(registered)), messages) = answer_of(manager, opened).await? else {
+            return Err(Status::internal("no registration"));
+        };
+        {
+            let mut node = self.node.lock();
+            node.traffic.sessions += 1;
+            (node.traffic.open_sessions, node.has_new_facts) = (1, true);
+            node.unreported = node.tasks.keys().cloned().collect();
+        }
+        tokio::select! {
+            ended = self.receive(messages) => ended,
+            ended = self.report(client, manager, registered.session_id) => ended,
+        }
+    }
+
+    async fn receive(&self, mut messages: Streaming<SessionMessage>) -> Result<(), Status> {
+        while let Some(message) = messages.message().await? {
+            let mut node = self.node.lock();
+            node.count(message.encoded_len());
+            if let Some(session_message::Kind::Assignment(change)) = message.kind {
+                node.apply(change);
+                self.changed.notify_one();
+            }
+        }
+        Ok(())
+    }
+
+    async fn report(
+        &self,
+        mut client: DispatcherClient<Channel>,
+        manager: &str,
+        session_id: String,
+    ) -> Result<(), Status> {
+        loop {
+            let report = self.node.lock().take_report(&session_id);
+            let is_full = report.statuses.len() == REPORT_SIZE;
+            let answer = answer_of(manager, client.report(report)).await?.into_inner();
+            self.node.lock().count(answer.encoded_len());
+            // Real nodes do not share a clock, so their heartbeats do not arrive together.
+            let period = duration(answer.heartbeat_ns).mul_f64(rand::random_range(0.9..1.0));
+            if !is_full && timeout(period, self.changed.notified()).await.is_ok() {
+                sleep(REPORT_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Waits for an answer as long as the manager's port accepts connections.
+async fn answer_of<T>(manager: &str, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let gone = async {
+        sleep(PROBE_INTERVAL).await;
+        while matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(manager)).await, Ok(Ok(_))) {
+            sleep(PROBE_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        answer = timeout(ANSWER_TIMEOUT, answer) => answer.map_err(|_| Status::deadline_exceeded("no answer"))?,
+        () = gone => Err(Status::unavailable("no connection")),
+    }
+}
+
+impl SimulatedNode {
+    fn count(&mut self, bytes: usize) {
+        self.traffic.messages += 1;
+        self.traffic.bytes += bytes as u64;
+    }
+
+    fn apply(&mut self, change: AssignmentChange) {
+        self.generation = change.generation;
+        for removed in change.remove.iter().filter(|key| key.kind() == AssignmentKind::Task) {
+            self.traffic.running -= u64::from(self.tasks.remove(&removed.id) == Some(true));
+        }
+        for kind in change.put.into_iter().filter_map(|item| item.kind) {
+            match kind {
+                assignment::Kind::Task(assigned) => {
+                    let Some(task) = assigned.task else { continue };
+                    let runs = task.desired_state() <= TaskState::Running;
+                    let ran = self.tasks.insert(task.id.clone(), runs);
+                    if ran != Some(runs) {
+                        self.traffic.starts += u64::from(runs);
+                        self.traffic.running = self.traffic.running + u64::from(runs) - u64::from(ran == Some(true));
+                        self.unreported.push(task.id);
+                    }
+                }
+                assignment::Kind::Node(own) => {
+                    let answer = |request_id| ImageAnswer { request_id, ..ImageAnswer::default() };
+                    let answers: Vec<_> = own.image_requests.into_iter().map(|request| answer(request.id)).collect();
+                    self.has_new_facts |= answers != self.image_answers;
+                    self.image_answers = answers;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn take_report(&mut self, session_id: &str) -> ReportRequest {
+        let ids = self.unreported.split_off(self.unreported.len().saturating_sub(REPORT_SIZE));
+        let report = |task_id: String| {
+            let (state, message) = match self.tasks.get(&task_id)? {
+                true => (TaskState::Running, "started"),
+                false => (TaskState::Shutdown, "shutdown"),
+            };
+            let container_id = task_container_id(TaskId::new(&task_id));
+            let status = TaskStatus {
+                at_ns: unix_ns(SystemTime::now()),
+                state: state.into(),
+                message: message.to_owned(),
+                container: Some(ContainerStatus { container_id, pid: 1000, ..ContainerStatus::default() }),
+                ..TaskStatus::default()
+            };
+            Some(TaskStatusReport { task_id, status: Some(status), ..TaskStatusReport::default() })
+        };
+        let statuses = ids.into_iter().filter_map(report).collect();
+        let facts = std::mem::take(&mut self.has_new_facts).then(|| NodeFacts {
+            volumes: Some(NodeVolumes::default()),
+            images: self.image_answers.clone(),
+            ..NodeFacts::default()
+        });
+        let (session_id, applied_generation) = (session_id.to_owned(), self.generation);
+        let report = ReportRequest { session_id, statuses, applied_generation, leaving: false, facts };
+        self.count(report.encoded_len());
+        report
+    }
+}

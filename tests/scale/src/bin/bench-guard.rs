@@ -1,0 +1,202 @@
+//! Counts the instructions of fixed pieces of work with Valgrind, and compares them with the committed figures. Unlike times, these
+//! counts hardly depend on the machine or on its load. `make bench-guard` runs it.
+
+#![forbid(unsafe_code)]
+#![allow(clippy::print_stdout, reason = "a program that prints what it measures")]
+
+use std::collections::BTreeMap;
+use std::hint::black_box;
+use std::net::Ipv4Addr;
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail, ensure};
+use hickory_proto::op::{Message, Query};
+use hickory_proto::rr::{Name, RecordType};
+use skep_net_plan as net;
+use skep_plan::assignment::Delta;
+use skep_plan::{Inputs, Plan, Planner};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{self, Action};
+use skep_state::State;
+
+const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/benchmarks/instructions.json");
+const TOLERANCE: f64 = 1.1;
+
+/// Prepares a piece of work, and returns it.
+type Workload = fn() -> Result<Box<dyn FnOnce()>>;
+
+const WORKLOADS: [(&str, Workload); 6] = [
+    ("planner: 10,000 new tasks on 100 nodes", planner),
+    ("planner: 1,000 rounds while 10,000 tasks wait", waiting),
+    ("state: apply 10,000 new tasks", state),
+    ("diff: the assignments for 10,000 new tasks", assignments),
+    ("diff: 100 changes of a node's network with 1,000 endpoints", network),
+    ("DNS: 10,000 answers", dns),
+];
+
+fn main() -> Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        [] => compare(&measure()?),
+        ["accept"] => Ok(std::fs::write(FIGURES, format!("{:#}\n", serde_json::json!(measure()?)))?),
+        [stage @ ("prepare" | "run"), name] => {
+            let (_, prepare) = WORKLOADS.iter().find(|(known, _)| *known == name).context("no such workload")?;
+            let work = prepare()?;
+            if stage == "run" {
+                work()
+            } else {
+                std::mem::forget(work)
+            }
+            Ok(())
+        }
+        _ => bail!("usage: bench-guard [accept]"),
+    }
+}
+
+fn compare(measured: &BTreeMap<&str, u64>) -> Result<()> {
+    let committed: BTreeMap<String, u64> = serde_json::from_str(&std::fs::read_to_string(FIGURES)?)?;
+    let mut is_slower = false;
+    for (name, count) in measured {
+        let ratio = *count as f64 / committed.get(*name).copied().unwrap_or_default() as f64;
+        println!("{:+6.1} %  {count:>13}  {name}", (ratio - 1.0) * 100.0);
+        is_slower |= ratio > TOLERANCE;
+    }
+    ensure!(
+        !is_slower,
+        "some work needs over 10 % more instructions; if that is intended, run `make bench-guard ACCEPT=1`"
+    );
+    Ok(())
+}
+
+fn measure() -> Result<BTreeMap<&'static str, u64>> {
+    WORKLOADS.iter().map(|(name, _)| Ok((*name, count("run", name)?.saturating_sub(count("prepare", name)?)))).collect()
+}
+
+/// The instructions of a whole process.
+fn count(stage: &str, name: &str) -> Result<u64> {
+    let mut valgrind = Command::new("valgrind");
+    valgrind.args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"]);
+    let output = valgrind.arg(std::env::current_exe()?).args([stage, name]).output().context("valgrind")?;
+    let text = String::from_utf8_lossy(&output.stderr);
+    let figure = text.lines().find_map(|line| line.split_once("refs:")).filter(|_| output.status.success());
+    Ok(figure.with_context(|| format!("{name}: {text}"))?.1.trim().replace(',', "").parse()?)
+}
+
+/// 100 nodes, and 100 services of 100 tasks that do not exist yet.
+fn cluster(constraints: &[&str]) -> State {
+    let status = Some(v1::NodeStatus { state: v1::NodeState::Ready.into(), ..Default::default() });
+    let node = |n| Action::put(v1::Node { id: id(n), status: status.clone(), ..Default::default() });
+    let container = Some(v1::ContainerSpec { image: "application".into(), ..Default::default() });
+    let placement = Some(v1::Placement {
+        constraints: constraints.iter().map(ToString::to_string).collect(),
+        ..Default::default()
+    });
+    let task = Some(v1::TaskSpec { container, placement, ..Default::default() });
+    let service = |n| {
+        let (annotations, mode) = (v1::Annotations::named(id(n)), v1::Replicated { replicas: 100 });
+        let mode = Some(v1::service_spec::Mode::Replicated(mode));
+        let spec =
+            Some(v1::ServiceSpec { annotations: Some(annotations), task: task.clone(), mode, ..Default::default() });
+        Action::put(v1::Service { id: id(n), spec, ..Default::default() })
+    };
+    applied(State::default(), 1, (0..100).map(node).chain((0..100).map(service)).collect())
+}
+
+/// Spread like random ids, and the same in each run.
+fn id(number: u64) -> String {
+    format!("{:016x}000000000", number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
+}
+
+fn applied(mut state: State, index: u64, actions: Vec<Action>) -> State {
+    state.apply(index, &v1::Command { actions, best_effort: true, ..Default::default() });
+    state
+}
+
+fn plan(planner: &mut Planner, state: &State) -> Plan {
+    let mut numbers = 0..;
+    planner.plan(state, UnixTime::EPOCH, &Inputs::default(), &mut || id(numbers.next().unwrap_or_default()).into())
+}
+
+fn planner() -> Result<Box<dyn FnOnce()>> {
+    let state = cluster(&[]);
+    Ok(Box::new(move || drop(black_box(plan(&mut Planner::default(), &state)))))
+}
+
+fn waiting() -> Result<Box<dyn FnOnce()>> {
+    let (state, mut planner) = (cluster(&["node.labels.missing==1"]), Planner::default());
+    let state = applied(state.clone(), 2, plan(&mut planner, &state).actions);
+    ensure!(
+        plan(&mut planner, &state).actions.is_empty() && state.pending_tasks().count() == 10_000,
+        "tasks do not wait"
+    );
+    Ok(Box::new(move || {
+        (0..1000).for_each(|_| drop(black_box(plan(&mut planner, &state))));
+        std::mem::forget((planner, state));
+    }))
+}
+
+fn state() -> Result<Box<dyn FnOnce()>> {
+    let state = cluster(&[]);
+    let actions = plan(&mut Planner::default(), &state).actions;
+    Ok(Box::new(move || std::mem::forget(black_box(applied(state, 2, actions)))))
+}
+
+fn assignments() -> Result<Box<dyn FnOnce()>> {
+    let old = cluster(&[]);
+    let new = applied(old.clone(), 2, plan(&mut Planner::default(), &old).actions);
+    Ok(Box::new(move || std::mem::forget((black_box(Delta::between(&old, &new)), new))))
+}
+
+/// A node on one network, with 100 services of 10 endpoints.
+fn desired() -> net::Desired {
+    let at = |n: u32| Ipv4Addr::from(0x0a01_0000 + n);
+    let endpoint = |n: u32| net::Endpoint {
+        task_id: format!("task{n}"),
+        name: format!("task{n}"),
+        hostname: String::new(),
+        node_id: "other".into(),
+        underlay: Ipv4Addr::new(192, 0, 2, 2).into(),
+        ready: true,
+        addresses: [("net".to_owned(), at(1000 + n))].into(),
+    };
+    let service = |n: u32| {
+        let networks = [("net".to_owned(), net::ServiceNetwork { vip: Some(at(2 + n)), aliases: Vec::new() })].into();
+        let (name, endpoints) = (format!("service{n}"), (n * 10..n * 10 + 10).map(endpoint).collect());
+        (name.clone(), Arc::new(net::Service { id: name.clone(), name, networks, ports: Vec::new(), endpoints }))
+    };
+    let overlay = net::Overlay::new("net", "net", 4096, net::Ipv4Net::new_assert(at(0), 16), at(1));
+    net::Desired {
+        swarm: Some("swarm".into()),
+        networks: [("net".to_owned(), Arc::new(net::Network::Overlay(overlay)))].into(),
+        services: (0..100).map(service).collect(),
+        ..net::Desired::default()
+    }
+}
+
+fn network() -> Result<Box<dyn FnOnce()>> {
+    let (mut desired, mut planner) = (desired(), net::Planner::new(net::Config::default()));
+    let facts = net::Facts { mtu: 1500, ..net::Facts::default() };
+    let mut last = planner.next(&Arc::new(desired.clone()), &facts);
+    Ok(Box::new(move || {
+        for name in desired.services.keys().cloned().collect::<Vec<_>>() {
+            desired.services.entry(name).and_modify(|service| drop(Arc::make_mut(service).endpoints.pop()));
+            let next = planner.next(&Arc::new(desired.clone()), &facts);
+            let observed =
+                last.namespaces.iter().map(|(id, planned)| (id.clone(), Arc::clone(planned.image()))).collect();
+            black_box(net::diff(&observed, &observed, &next.namespaces, planner.config()));
+            last = next;
+        }
+    }))
+}
+
+fn dns() -> Result<Box<dyn FnOnce()>> {
+    let (names, scope) = (net::NameTable::new(&desired()), net::Scope::on(&["net"]));
+    let mut query = Message::query();
+    query.add_query(Query::query(Name::from_ascii("tasks.service7.")?, RecordType::A));
+    let query = query.to_vec()?;
+    let answer = move |rotation| skep_resolver::reply(&query, &names, &scope, rotation, true);
+    let skep_resolver::Reply::Answer(first) = answer(0) else { bail!("the name is not known") };
+    ensure!(Message::from_vec(&first)?.answers.len() == 10, "the name has other addresses");
+    Ok(Box::new(move || (0..10_000).for_each(|rotation| drop(black_box(answer(rotation))))))
+}

@@ -1,0 +1,57 @@
+//! Networks that get further subnets while their tasks run.
+
+use anyhow::{Result, ensure};
+use skep_lab::Stage;
+use skep_tests::{Cluster, Load, eventually, program};
+
+use crate::routes::Visitor;
+
+/// Subnets have five addresses here, and the third node gets its own in an added one.
+#[test]
+fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
+    let cluster = Cluster::staged("growth", 3, 1, Stage::Daemons)?;
+    let on = |node: &str, words: &str| cluster.skep(node, &words.split(' ').collect::<Vec<_>>());
+    let manager = cluster.lab.address("n1")?;
+    on(
+        "n1",
+        &format!(
+            "swarm init --advertise-addr {manager} --default-addr-pool 10.20.0.0/16 --default-addr-pool-mask-length 29"
+        ),
+    )?;
+    let join = format!("swarm join --token {} {manager}", on("n1", "swarm join-token --quiet worker")?.trim());
+    on("n1", &format!("image load --input {}", program("whoami.tar")?.display()))?;
+    on("n2", &join)?;
+    on("n1", "network create --driver overlay --attachable net")?;
+    on("n1", "service create --name web --publish 8080:80 --network net --label skep.http=web.test whoami")?;
+    let first = cluster.wait_for_tasks("n1", "web", 1)?;
+
+    let load = Load::start(&cluster.lab, &[cluster.published_address("n1")?, cluster.published_address("n2")?]);
+    on("n1", "service scale web=6")?;
+    on("n3", &join)?;
+    on("n1", "service scale web=12")?;
+    let all = cluster.wait_for_tasks("n1", "web", 12)?;
+    cluster.wait_until_reachable(12)?;
+    let (sent, failed) = load.stop();
+    ensure!(failed.is_empty(), "of {sent} requests: {failed:?}");
+    ensure!(first.keys().all(|task| all.contains_key(task)), "a task was replaced");
+    for network in ["ingress", "net"] {
+        let subnets = on("n1", &format!("network inspect {network}"))?.matches("\"Subnet\"").count();
+        ensure!(subnets >= 3, "{network} has {subnets} subnets");
+    }
+
+    // Routers and containers reach the tasks in all subnets.
+    let visitor = Visitor::new(&cluster)?;
+    for node in cluster.lab.nodes() {
+        eventually(&format!("all tasks through the router of {node}"), || {
+            let answers = visitor.curl(&node, "--insecure --fail --max-time 5 https://web.test/?n=[1-48]")?;
+            let tasks: std::collections::BTreeSet<_> =
+                answers.lines().filter(|it| it.starts_with("Hostname")).collect();
+            ensure!(tasks.len() == 12 && !answers.contains("curl:"), "{answers}");
+            Ok(())
+        })?;
+    }
+    cluster.load_shell("n3")?;
+    let script = "for n in $(seq 24); do timeout 5 wget -qO /dev/null http://web/ || exit; done";
+    cluster.skep("n3", &["run", "--rm", "--network", "net", "busybox", "sh", "-c", script])?;
+    cluster.down()
+}
