@@ -86,7 +86,7 @@ fn main() {
 fn service(id: String, number: u64) -> Service {
     let container = ContainerSpec { image: "application".into(), ..ContainerSpec::default() };
     let spec = ServiceSpec {
-        annotations: Some(Annotations::named(&format!("service{number}"))),
+        annotations: Some(Annotations::named(format!("service{number}"))),
         task: Some(TaskSpec { container: Some(container), ..TaskSpec::default() }),
         mode: Some(service_spec::Mode::Replicated(Replicated { replicas: REPLICAS })),
         ..ServiceSpec::default()
