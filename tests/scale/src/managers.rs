@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -40,11 +40,14 @@ impl Managers<'_> {
         Ok(serde_json::from_value(self.call("GET", path, None)?)?)
     }
 
-    /// Reads an answer without parsing it. Returns its bytes.
+    /// Reads an answer without parsing it, and returns its size in bytes. Fails unless its status is 200.
     pub(crate) fn download(self, path: &str) -> Result<u64> {
         let mut stream = self.connect()?;
         stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
         write!(stream, "GET {path} HTTP/1.0\r\nHost: skep\r\n\r\n")?;
+        let mut status = [0; "HTTP/1.0 200".len()];
+        stream.read_exact(&mut status)?;
+        ensure!(status.ends_with(b" 200"), "GET {path}: {}", String::from_utf8_lossy(&status));
         Ok(std::io::copy(&mut stream, &mut std::io::sink())?)
     }
 

@@ -143,6 +143,7 @@ impl Simulation<'_> {
         Ok(())
     }
 
+    /// Measures the managers for a fixed time. The sleeps are the measurement, and wait for no condition.
     fn idle(&mut self, how: &str) -> Result<()> {
         // The last acknowledgements follow with the next heartbeats.
         std::thread::sleep(IDLE_TIME / 4);

@@ -71,7 +71,7 @@ impl Delta {
         self.audience.as_ref()
     }
 
-    /// The changed networks.
+    /// The id and scope of each network whose assignments have changed.
     pub fn networks(&self) -> impl Iterator<Item = &(OwnedNetworkId, Scope)> {
         self.networks.keys()
     }
@@ -121,7 +121,7 @@ fn encode(id: &NetworkId, items: Items) -> Vec<Bytes> {
 }
 
 /// Whether a node that has one version of a task needs the other one. It has reported the status itself.
-fn is_news(old: &Task, new: &Task) -> bool {
+fn must_be_sent(old: &Task, new: &Task) -> bool {
     let desired = |task: &Task| Task { meta: None, status: None, ..task.clone() };
     !is_assigned(old) || desired(old) != desired(new)
 }
@@ -183,7 +183,7 @@ impl Changes<'_> {
     fn own_task(&mut self, old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) {
         let Some(task) = new.or(old).filter(|task| is_assigned(task)) else { return };
         let Some(node_id) = task.node_id() else { return };
-        if old.zip(new).is_none_or(|(old, new)| is_news(old, new)) {
+        if old.zip(new).is_none_or(|(old, new)| must_be_sent(old, new)) {
             self.tasks.entry(node_id.to_owned()).or_default().insert(task.id().to_owned(), new.cloned());
         }
         let has_files = || {

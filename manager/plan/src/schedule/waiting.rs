@@ -22,11 +22,11 @@ pub(crate) struct WaitingServices {
 /// What may change the result of the last attempt to place the tasks of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
-    /// A change of nodes. All tasks have the same needs, and the same reason.
+    /// A node changes. All tasks of the service have the same requirements, and wait for the same reason.
     Nodes,
-    /// That, or a change of the tasks on the nodes.
-    Room,
-    /// Any change, and for each task in another way.
+    /// A node changes, or resources, ports or addresses become free.
+    Capacity,
+    /// Any object changes. The tasks may wait for different reasons.
     Anything,
     /// Nothing has to change: the attempt has decided something, or waits for a point in time.
     NextRound,
@@ -63,7 +63,7 @@ impl WaitingServices {
         self.services.retain(|id, wait| {
             let attempt = match wait {
                 Wait::Nodes => of_nodes.then_some(Attempt::First),
-                Wait::Room => of_anything.then_some(Attempt::First),
+                Wait::Capacity => of_anything.then_some(Attempt::First),
                 Wait::Anything => of_anything.then_some(Attempt::All),
                 Wait::NextRound => Some(Attempt::All),
             };
@@ -91,11 +91,11 @@ impl Wait {
             && view.crowded_slots(group.service_id).next().is_none()
             && group.bound.is_empty()
             && !group.has_data;
-        let needs_room =
+        let needs_capacity =
             group.reserved != Resources::default() || !group.host_ports.is_empty() || group.max_replicas != 0;
         match is_plain {
             false => Self::Anything,
-            true if needs_room || has_full_network => Self::Room,
+            true if needs_capacity || has_full_network => Self::Capacity,
             true => Self::Nodes,
         }
     }
