@@ -112,8 +112,14 @@ async fn a_manager_with_an_old_copy_of_its_log_stops() {
     let backup = tempfile::tempdir().unwrap();
     copy(&cluster.dir(restored), backup.path());
     cluster.restart(restored).await;
+    // Without the third manager, the commit shows that the acknowledgement has reached the leader.
+    let third = cluster.ids().into_iter().find(|id| ![leader, restored].contains(id)).unwrap();
+    cluster.raft(leader).propose(put_key("back", "v"), LONG).await.unwrap();
+    until("it is back", || cluster.get(restored, "back").is_some()).await;
+    cluster.kill(third).await;
     cluster.raft(leader).propose(put_key("later", "v"), LONG).await.unwrap();
-    until("it has the change", || cluster.get(restored, "later").is_some()).await;
+    cluster.restart(third).await;
+    until("the third one is back", || cluster.get(third, "later").is_some()).await;
     cluster.kill(restored).await;
     std::fs::remove_dir_all(cluster.dir(restored)).unwrap();
     copy(backup.path(), &cluster.dir(restored));
