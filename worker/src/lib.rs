@@ -346,6 +346,11 @@ impl Worker {
         &self.0.link.instance_id
     }
 
+    /// The image with this digest, if this node is receiving it. Waits for its documents.
+    pub async fn arriving_image(&self, digest: &skep_image::Digest) -> Option<images::ArrivingImage> {
+        self.0.images.arriving(digest).await
+    }
+
     /// Asks a manager whether another node may get an image from this one.
     pub async fn authorize_image(&self, node_id: &NodeId, digest: &str) -> Result<(), Status> {
         self.0.images.authorize(node_id, digest).await

@@ -21,7 +21,7 @@ use skep_proto::v1::{
     BlobPiece, FindImageRequest, FindImageResponse, GetBlobRequest, GetImageRequest, GetImageResponse, ImageDocument,
 };
 use skep_worker::Worker;
-use skep_worker::images::PORT;
+use skep_worker::images::{ArrivingImage, PORT};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -145,7 +145,10 @@ impl Images for ImageServer {
         let digest = request.get_ref().digest.clone();
         self.authorize(&request, &digest).await?;
         let digest = parse(&digest)?;
-        let image = self.blocking(move |store| store.documents(&digest)).await?;
+        let image = match self.worker.arriving_image(&digest).await {
+            Some(arriving) => Arc::unwrap_or_clone(arriving.documents),
+            None => self.blocking(move |store| store.documents(&digest)).await?,
+        };
         let document = |(content, media_type): (Vec<u8>, String)| ImageDocument { content: content.into(), media_type };
         Ok(Response::new(GetImageResponse {
             indexes: image.indexes.into_iter().map(document).collect(),
@@ -175,16 +178,9 @@ impl Images for ImageServer {
         self.authorize(&request, &image_digest).await?;
         let (image, blob) = (parse(&image_digest)?, parse(&digest)?);
         let transfer = self.begin_transfer(require_node(&request)?.node_id)?;
-        let reader = self
-            .blocking(move |store| {
-                let layers = store.documents(&image)?.layers(&skep_image::Limits::default())?;
-                if layers.iter().any(|layer| layer.digest == blob) {
-                    store.open_blob(&blob)
-                } else {
-                    Err(skep_image::Error::NotFound(blob.to_string()))
-                }
-            })
-            .await?;
+        let arriving = self.worker.arriving_image(&image).await;
+        let (reader, transfer) =
+            self.blocking(move |store| Ok((open_layer(store, &image, arriving, &blob)?, transfer))).await?;
         let (pieces, stream) = mpsc::channel(QUEUED_CHUNKS);
         // Ends after the last chunk, or when the client closes the stream.
         tokio::task::spawn_blocking(move || {
@@ -206,6 +202,25 @@ impl ImageServer {
             skep_image::Error::NotFound(_) => Status::not_found(error.to_string()),
             _ => Status::internal(error.to_string()),
         })
+    }
+}
+
+/// Reads a blob if it is a layer of the image, which is all that the other node may get.
+fn open_layer(
+    store: &Store,
+    image: &Digest,
+    arriving: Option<ArrivingImage>,
+    blob: &Digest,
+) -> skep_image::Result<Box<dyn Read + Send>> {
+    let limits = skep_image::Limits::default();
+    let layers = match &arriving {
+        Some(arriving) => arriving.documents.layers(&limits)?,
+        None => store.documents(image)?.layers(&limits)?,
+    };
+    match (layers.iter().find(|layer| layer.digest == *blob), arriving) {
+        (None, _) => Err(skep_image::Error::NotFound(blob.to_string())),
+        (Some(layer), Some(arriving)) => store.open_arriving(blob, layer.size, move || arriving.is_expected()),
+        (Some(_), None) => store.open_blob(blob),
     }
 }
 

@@ -1,9 +1,11 @@
 //! The leader's memory of which nodes have an image, and which node pulls it from the registry. Pure: the time is an argument.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use skep_proto::id::{NodeId, OwnedNodeId};
+
+use super::chains::Chains;
 
 /// How long nodes may take to answer that they have an image.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
@@ -27,7 +29,7 @@ const MAX_HOLDERS: usize = 100;
 /// The answer to a node that needs an image.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum LocatorReply {
-    /// Copy the image from one of these nodes.
+    /// Copy the image from one of these nodes. The first one may still be receiving it.
     Holders(Vec<OwnedNodeId>),
     /// Pull the image from the registry.
     Fetch,
@@ -51,6 +53,7 @@ pub(super) struct ImageLocator {
 struct ImageLocation {
     /// Nodes that have the image.
     holders: Vec<OwnedNodeId>,
+    chains: Chains,
     /// The node that pulls the image from the registry, and when its lease ends.
     puller: Option<(OwnedNodeId, Instant)>,
     /// When each node began its first pull.
@@ -69,7 +72,15 @@ impl ImageLocation {
     fn holders_for(&self, node: &NodeId, failed: &[OwnedNodeId]) -> Vec<OwnedNodeId> {
         debug_assert!(self.holders.len() <= MAX_HOLDERS, "nodes can fill the memory with reports of one image");
         let usable = self.holders.iter().filter(|holder| **holder != node && !failed.contains(holder));
-        usable.take(HOLDERS_RETURNED).cloned().collect()
+        usable.cloned().collect()
+    }
+
+    /// Gives `node` its place in a chain. The holders after its source are for the case that this one fails.
+    fn sources_for(&mut self, node: &NodeId, failed: &[OwnedNodeId]) -> Option<LocatorReply> {
+        let mut holders = self.holders_for(node, failed);
+        let source = self.chains.join(node, &holders, !failed.is_empty())?;
+        holders.retain(|holder| *holder != source);
+        Some(LocatorReply::Holders([source].into_iter().chain(holders).take(HOLDERS_RETURNED).collect()))
     }
 }
 
@@ -77,11 +88,8 @@ impl ImageLocator {
     /// Where `node` can get an image. `failed`: the nodes from which it could not copy the image.
     pub(super) fn locate(&mut self, now: Instant, digest: &str, node: &NodeId, failed: &[OwnedNodeId]) -> LocatorReply {
         let image = self.image(now, digest);
-        let holders = image.holders_for(node, failed);
-        if !holders.is_empty() {
-            // Distribute the load: the next node gets another first holder.
-            image.holders.rotate_left(1);
-            return LocatorReply::Holders(holders);
+        if let Some(sources) = image.sources_for(node, failed) {
+            return sources;
         }
         match image.asked {
             None => {
@@ -99,6 +107,7 @@ impl ImageLocator {
         }
         image.first_pulls.entry(node.to_owned()).or_insert(now);
         image.puller = Some((node.to_owned(), now + PULL_LEASE));
+        image.chains.pull(node);
         LocatorReply::Fetch
     }
 
@@ -113,12 +122,15 @@ impl ImageLocator {
     ) -> LocatorReply {
         let image = self.image(now, digest);
         image.puller.take_if(|(puller, _)| *puller == node);
-        let ready: Vec<&NodeId> = ready.collect();
-        image.holders.retain(|holder| ready.contains(&&**holder));
-        let holders = image.holders_for(node, failed);
-        if !holders.is_empty() {
-            return LocatorReply::Holders(holders);
+        let ready: BTreeSet<&NodeId> = ready.collect();
+        image.holders.retain(|holder| ready.contains(&**holder));
+        // Without a holder, no chain has a beginning.
+        if !image.holders_for(node, failed).is_empty()
+            && let Some(sources) = image.sources_for(node, failed)
+        {
+            return sources;
         }
+        image.chains.end(node);
         image.missing.retain(|_, at| now.duration_since(*at) < MISSING_TTL);
         let may_have_it =
             |id: &&NodeId| *id != node && !image.missing.contains_key(*id) && !failed.iter().any(|failed| failed == id);
@@ -144,6 +156,7 @@ impl ImageLocator {
         image.puller.take_if(|(puller, _)| *puller == node);
         image.holders.retain(|holder| *holder != node);
         image.missing.remove(node);
+        image.chains.end(node);
         if !present {
             image.missing.insert(node.to_owned(), now);
         } else if image.holders.len() < MAX_HOLDERS {
@@ -163,6 +176,7 @@ impl ImageLocator {
         );
         let new = || ImageLocation {
             holders: Vec::new(),
+            chains: Chains::default(),
             puller: None,
             first_pulls: BTreeMap::new(),
             asked: None,
@@ -194,13 +208,14 @@ mod tests {
         assert_eq!(locator.locate(at(0), "x", A, &[]), LocatorReply::AskNodes);
         assert_eq!(locator.locate(at(100), "x", B, &[]), LocatorReply::Wait);
         assert_eq!(locator.locate(at(500), "x", B, &[]), LocatorReply::Fetch);
-        assert_eq!(locator.locate(at(600), "x", A, &[]), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(600), "x", A, &[]), holders(&["b"]), "while it pulls");
+        assert_eq!(locator.locate(at(700), "x", C, &[]), holders(&["a"]));
+        assert_eq!(locator.locate(at(800), "x", C, &["a".into()]), LocatorReply::Wait, "for the whole image");
         assert_eq!(locator.locate(at(5000), "x", B, &[]), LocatorReply::Fetch, "the puller keeps its lease");
         locator.report(at(6000), "x", B, true);
-        assert_eq!(locator.locate(at(6100), "x", A, &[]), holders(&["b"]));
         locator.report(at(6200), "x", A, true);
-        assert_eq!(locator.locate(at(6300), "x", C, &[]), holders(&["b", "a"]));
-        assert_eq!(locator.locate(at(6400), "x", D, &[]), holders(&["a", "b"]), "the first holder alternates");
+        assert_eq!(locator.locate(at(6300), "x", C, &["a".into()]), holders(&["b"]));
+        assert_eq!(locator.locate(at(6400), "x", D, &[]), holders(&["a", "b"]), "b sends already");
         assert_eq!(locator.locate(at(6500), "x", D, &["a".into()]), holders(&["b"]));
     }
 
@@ -210,10 +225,11 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(locator.locate(at(0), "x", A, &[]), LocatorReply::AskNodes);
         assert_eq!(locator.locate(at(1), "x", A, &[]), LocatorReply::Fetch);
-        assert_eq!(locator.locate(at(15), "x", B, &[]), LocatorReply::Wait);
-        assert_eq!(locator.locate(at(17), "x", B, &[]), LocatorReply::Fetch);
+        let failed = [A.to_owned()];
+        assert_eq!(locator.locate(at(15), "x", B, &failed), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(17), "x", B, &failed), LocatorReply::Fetch);
         locator.report(at(18), "x", B, false);
-        assert_eq!(locator.locate(at(19), "x", C, &[]), LocatorReply::Fetch);
+        assert_eq!(locator.locate(at(19), "x", C, &failed), LocatorReply::Fetch);
         assert_eq!(locator.locate(at(200), "x", D, &[]), LocatorReply::AskNodes, "the image was forgotten");
     }
 
@@ -246,7 +262,11 @@ mod tests {
         for seconds in 0..140 {
             locator.locate(at(seconds), "x", HOSTILE, &[]);
         }
-        assert_eq!(locator.locate(at(140), "x", A, &[]), LocatorReply::Fetch, "the endless pull does not count");
+        assert_eq!(
+            locator.locate(at(140), "x", A, &[HOSTILE.to_owned()]),
+            LocatorReply::Fetch,
+            "the endless pull does not count"
+        );
         locator.report(at(141), "x", A, true);
         locator.locate(at(142), "x", HOSTILE, &["a".into()]);
         for n in 0..2 * MAX_IMAGES {

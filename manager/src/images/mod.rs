@@ -1,7 +1,8 @@
 //! Tells nodes where to get an image. The leader remembers which nodes have the image. If no node has it, one node pulls it
-//! from the registry, and the others wait and copy it from that node. This is kept in memory only: a new leader asks the
+//! from the registry, and the others copy it from that node meanwhile. This is kept in memory only: a new leader asks the
 //! nodes again.
 
+mod chains;
 mod locator;
 
 use std::sync::Arc;
@@ -146,7 +147,7 @@ impl Images {
     /// Asks all nodes whether they have an image, through the managers that they are connected to.
     fn ask_all(&self, digest: &str, answer_always: bool, state: &State) {
         self.dispatcher.want_image(digest, answer_always);
-        for address in state.nodes().filter_map(|node| Some(node.manager.as_ref()?.address.clone())) {
+        for address in state.managers().filter_map(|node| Some(node.manager.as_ref()?.address.clone())) {
             if address == self.address {
                 continue;
             }

@@ -54,6 +54,12 @@ impl RemoteImage {
         Self { origin, image, digest }
     }
 
+    /// Its documents.
+    #[must_use]
+    pub fn documents(&self) -> &Fetched {
+        &self.image
+    }
+
     /// The default configuration of its containers. `None`: the document is invalid.
     #[must_use]
     pub fn config(&self) -> Option<ImageConfig> {

@@ -1,7 +1,9 @@
 //! Provides the images of this node's tasks. An image with a digest is copied from another node that has it, according
-//! to a manager. If no node has the image, one node pulls it from the registry, and the others wait for that node.
+//! to a manager. If no node has the image, one node pulls it from the registry, and the others copy it from that node. A node passes on what it has
+//! received so far.
 
 mod answers;
+mod arrivals;
 mod error;
 pub(crate) mod requests;
 
@@ -27,6 +29,8 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use self::arrivals::Arrivals;
+pub use self::arrivals::ArrivingImage;
 pub use self::error::FetchError;
 use crate::Connector;
 
@@ -58,6 +62,7 @@ pub(crate) struct Images {
     turns: KeyedLocks<String>,
     /// The reason why an image is still missing, by image.
     waits: Mutex<BTreeMap<String, String>>,
+    arrivals: Arrivals,
 }
 
 impl Images {
@@ -66,7 +71,13 @@ impl Images {
         connector: Arc<dyn Connector>,
         connected: watch::Receiver<Option<String>>,
     ) -> Self {
-        Self { registries, connector, connected, turns: KeyedLocks::default(), waits: Mutex::default() }
+        let (turns, waits, arrivals) = Default::default();
+        Self { registries, connector, connected, turns, waits, arrivals }
+    }
+
+    /// The image with this digest, if this node is receiving it.
+    pub(crate) async fn arriving(&self, digest: &Digest) -> Option<ArrivingImage> {
+        self.arrivals.find(digest).await
     }
 
     /// Why an image is still missing that the registry doesn't provide.
@@ -84,6 +95,8 @@ impl Images {
         let name = Reference::parse(&pinned)?;
         let credentials = Credentials::from_header(&spec.registry_auth)?;
         let Some(digest) = name.digest().cloned() else { return self.fetch_from_registry(&name, &credentials).await };
+        // For all attempts, so that the next nodes of the chain keep their source.
+        let transfer = self.arrivals.begin(&digest);
         let (mut failed, mut unanswered) = (Vec::new(), 0);
         while unanswered < MAX_UNANSWERED {
             let Some(answer) = self.locate(&digest, &failed, false).await else {
@@ -96,6 +109,8 @@ impl Images {
                     fetched = self.fetch_from_registry(&name, &credentials) => fetched,
                     never = self.report_fetching(&digest, &failed) => match never {},
                 };
+                // Ends the waits of the next nodes after a failure.
+                drop(transfer);
                 self.report(&digest, fetched.is_ok()).await;
                 let Err(why) = fetched else { return Ok(()) };
                 return self.fetch_from_nodes(pinned, &name, &digest, why).await;
@@ -111,6 +126,7 @@ impl Images {
                 failed.push(holder.node_id);
             }
         }
+        drop(transfer);
         match self.fetch_from_registry(&name, &credentials).await {
             Ok(()) => Ok(()),
             Err(why) => self.fetch_from_nodes(pinned, &name, &digest, why).await,
@@ -155,7 +171,7 @@ impl Images {
         if why.full_disk().is_some() {
             return Err(why);
         }
-        let until = Instant::now() + NODES_TIMEOUT;
+        let (until, _transfer) = (Instant::now() + NODES_TIMEOUT, self.arrivals.begin(digest));
         let shown = WaitGuard { images: self, pinned };
         let (mut failed, mut waits) = (Vec::new(), "the managers to report which node has the image".to_owned());
         while Instant::now() < until {
@@ -289,9 +305,9 @@ impl Images {
         tracing::info!(image = %name, "pulling the image from its registry");
         let pulled = async {
             let found = self.registries.find(name, None, credentials).await?.for_task();
-            self.registries.pull(found, &Progress::default()).await
+            self.pull(found).await
         };
-        pulled.await.map(drop).map_err(|error| match error {
+        pulled.await.map_err(|error| match error {
             Error::NoCredentials(_) => FetchError::NoLogin(name.domain().to_owned()),
             other => other.into(),
         })
@@ -309,9 +325,16 @@ impl Images {
         }
         let origin = Holder { address, client: ImagesClient::new(channel), image: digest.to_string() };
         let found = RemoteImage::elsewhere(Arc::new(origin), image, digest.clone());
-        self.registries.pull(found, &Progress::default()).await?;
+        self.pull(found).await?;
         self.report(digest, true).await;
         Ok(())
+    }
+
+    /// Gets the layers of an image, and offers them to other nodes meanwhile.
+    async fn pull(&self, found: RemoteImage) -> Result<(), Error> {
+        let transfer = self.arrivals.begin(&found.digest);
+        transfer.send_replace(Some(Arc::new(found.documents().clone())));
+        self.registries.pull(found, &Progress::default()).await.map(drop)
     }
 }
 

@@ -318,6 +318,36 @@ fn nodes_share_images_and_download_each_layer_once() -> Result<()> {
     cluster.down()
 }
 
+/// The links are so slow that all receivers begin before the first one has the image.
+#[test]
+fn nodes_pass_on_an_image_that_they_are_receiving() -> Result<()> {
+    const MEGABYTES: u64 = 12;
+    let cluster = Cluster::up("chain", 4, 1)?;
+    let lab = &cluster.lab;
+    image_of(lab, "n1", "noise", MEGABYTES as usize)?;
+    for node in lab.nodes() {
+        let limit = "qdisc add dev eth0 root tbf rate 16mbit burst 128k latency 100ms";
+        if !lab.exec(&node, "tc")?.args(limit.split(' ')).status()?.success() {
+            println!("UNTESTED: chains of image transfers: the kernel has no tbf");
+            return cluster.down();
+        }
+    }
+    let create = "service create --detach --mode global --restart-condition none noise /noise";
+    cluster.skep("n1", &create.split(' ').collect::<Vec<_>>())?;
+    let id = cluster.skep("n1", &["image", "inspect", "--format", "{{.Id}}", "noise"])?;
+    for node in lab.nodes() {
+        eventually(&format!("the image on {node}"), || cluster.skep(&node, &["image", "inspect", id.trim()]))?;
+    }
+    let copies_sent = |node: &String| {
+        let devices = fs::read_to_string(format!("/proc/{}/net/dev", lab.init(node)?.pid))?;
+        let sent = devices.split_once(" eth0:").and_then(|(_, counters)| counters.split_whitespace().nth(8));
+        Ok(sent.context("no eth0")?.parse::<u64>()? / (MEGABYTES << 20))
+    };
+    let copies = lab.nodes().iter().map(copies_sent).collect::<Result<Vec<_>>>()?;
+    ensure!(copies.iter().all(|sent| *sent <= 1) && copies.iter().sum::<u64>() == 3, "{copies:?}");
+    cluster.down()
+}
+
 /// The worker's daemon restarts while it waits for the registry, so it needs the credentials from a manager again.
 #[test]
 fn a_worker_does_not_store_credentials_and_pulls_after_a_restart() -> Result<()> {

@@ -4,7 +4,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::digest::{Digest, Digester};
 use crate::error::{Error, Result, io_at};
@@ -16,6 +16,10 @@ use crate::store::staging::Staging;
 const PARTIAL: &str = "part";
 /// Downloads that were not continued for this time are removed.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+
+/// How often the reader of a download looks for more bytes, and how long it waits for any.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A blob that is being written.
 #[derive(Debug)]
@@ -49,6 +53,25 @@ impl Store {
             Download { file, partial, complete, hasher: Digester::default(), digest: digest.clone(), size, written: 0 };
         download.resume()?;
         Ok(download)
+    }
+
+    /// Reads a blob of `size` bytes that this store has, or is receiving. Blocks for missing bytes while `is_expected` returns true. The
+    /// digest may not be verified yet.
+    pub fn open_arriving(
+        &self,
+        digest: &Digest,
+        size: u64,
+        is_expected: impl Fn() -> bool + Send + 'static,
+    ) -> Result<Box<dyn Read + Send>> {
+        let complete = self.downloaded(digest);
+        let open = || {
+            let file = File::open(&complete).or_else(|_| File::open(complete.with_extension(PARTIAL))).ok();
+            Ok(if self.blobs.contains(digest) { Some(None) } else { file.map(Some) })
+        };
+        match wait_for(&is_expected, open).map_err(io_at("open", &complete))? {
+            Some(file) => Ok(Box::new(GrowingFile { file, is_expected }.take(size))),
+            None => self.blobs.open(digest),
+        }
     }
 
     /// Removes old interrupted downloads.
@@ -94,6 +117,31 @@ impl Store {
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(%digest, %error, "download not removed");
+        }
+    }
+}
+
+/// A file that has no end: its reader waits for more.
+struct GrowingFile<F> {
+    file: File,
+    is_expected: F,
+}
+
+impl<F: Fn() -> bool> Read for GrowingFile<F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        wait_for(&self.is_expected, || Ok(Some(self.file.read(buffer)?).filter(|read| *read > 0 || buffer.is_empty())))
+    }
+}
+
+/// Repeats an attempt until it has a result. The last one is made after the transfer has ended.
+fn wait_for<T>(is_expected: impl Fn() -> bool, mut attempt: impl FnMut() -> io::Result<Option<T>>) -> io::Result<T> {
+    let began = Instant::now();
+    loop {
+        let is_last = !is_expected() || began.elapsed() > STALL_TIMEOUT;
+        match attempt()? {
+            Some(result) => return Ok(result),
+            None if is_last => return Err(io::Error::other("this node no longer receives the layer")),
+            None => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }
