@@ -44,6 +44,7 @@ pub struct Request<'a> {
 impl<'a> Request<'a> {
     pub(crate) fn new(client: &'a Client, method: Method, path: String) -> Self {
         let mut head = http::Request::builder().method(method).header(header::HOST, "skep");
+        head = head.header(header::USER_AGENT, concat!("skep/", env!("CARGO_PKG_VERSION")));
         if let Some(token) = &client.address.token {
             head = head.header(header::AUTHORIZATION, format!("Bearer {}", token.reveal()));
         }

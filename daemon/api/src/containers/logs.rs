@@ -9,8 +9,8 @@ use axum::extract::{Extension, FromRef, FromRequestParts, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
-use http::header;
 use http::request::Parts;
+use http::{HeaderMap, header};
 use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
 use skep_common::frames::{self, Output};
@@ -36,13 +36,34 @@ struct LineFormat {
     timestamps: bool,
     /// Whether each line starts with its origin: node, service and task.
     details: bool,
-    /// Whether the response is one raw stream without frames, as for a terminal.
-    raw: bool,
+    framing: Framing,
+}
+
+/// What a frame of the response contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Framing {
+    /// There are no frames, as for a terminal.
+    Raw,
+    /// As in Docker. Some SDKs return each frame as a line.
+    Line,
+    /// All lines of a stream that are ready. For command lines, which copy each frame with a system call.
+    Batch,
+}
+
+impl Framing {
+    fn of(tty: bool, request: &HeaderMap) -> Self {
+        let agent = request.get(header::USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
+        match tty {
+            true => Self::Raw,
+            false if agent.starts_with(b"Docker-Client/") || agent.starts_with(b"skep/") => Self::Batch,
+            false => Self::Line,
+        }
+    }
 }
 
 impl LineFormat {
-    fn new(params: &Params, raw: bool) -> Self {
-        Self { timestamps: params.flag("timestamps"), details: params.flag("details"), raw }
+    fn new(params: &Params, framing: Framing) -> Self {
+        Self { timestamps: params.flag("timestamps"), details: params.flag("details"), framing }
     }
 }
 
@@ -70,6 +91,7 @@ pub(crate) struct TaskLogRequest {
     logs: Arc<dyn TaskLogs>,
     version: ApiVersion,
     params: Params,
+    headers: HeaderMap,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for TaskLogRequest
@@ -80,8 +102,8 @@ where
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
-        let (swarm, State(logs), Extension(version), params) = parts.extract_with_state(state).await?;
-        Ok(Self { swarm, logs, version, params })
+        let (swarm, State(logs), Extension(version), params, headers) = parts.extract_with_state(state).await?;
+        Ok(Self { swarm, logs, version, params, headers })
     }
 }
 
@@ -101,13 +123,13 @@ pub(crate) async fn of_task(Path(reference): Path, request: TaskLogRequest) -> R
 
 /// The logs of the given tasks, on any node. With `follow` and a service id, also the logs of the service's later tasks.
 async fn of_tasks(
-    TaskLogRequest { swarm, logs, version, params }: TaskLogRequest,
+    TaskLogRequest { swarm, logs, version, params, headers }: TaskLogRequest,
     tasks: Vec<TaskView>,
     service_id: Option<OwnedServiceId>,
     tty: bool,
 ) -> Result<Response, ApiError> {
     let options = options(&params)?;
-    let format = LineFormat::new(&params, tty);
+    let format = LineFormat::new(&params, Framing::of(tty, &headers));
     // Tasks that are created later have the attributes of the newest one.
     let newest = tasks.iter().max_by_key(|view| view.task.as_ref().map_or(0, |task| task.meta().created_ns));
     let of_later_tasks = newest.map(attributes_of_task).unwrap_or_default();
@@ -168,10 +190,11 @@ pub(crate) async fn of_container(
     Extension(version): Extension<ApiVersion>,
     Path(name): Path,
     params: Params,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let container = engine.containers().inspect(&name)?.record;
     let spec = container.spec.clone().unwrap_or_default();
-    let format = LineFormat::new(&params, spec.tty);
+    let format = LineFormat::new(&params, Framing::of(spec.tty, &headers));
     let batches = read(&engine, &container, &options(&params)?)?;
     let details = joined(&attributes(container.log_driver.as_ref(), &spec.env, &spec.labels));
     Ok(answer(ending, version, format, batches, move |_| details.clone()))
@@ -219,12 +242,13 @@ fn answer(
     let summary = futures::stream::once(async move { summary(&failures.lock(), format) });
     let frames = frames.take_until(ending.cancelled_owned()).chain(summary);
     let body = Body::from_stream(frames.filter(|b| std::future::ready(!b.is_empty())).map(Ok::<_, std::io::Error>));
-    ([(header::CONTENT_TYPE, media_type(version, format.raw))], body).into_response()
+    ([(header::CONTENT_TYPE, media_type(version, format.framing == Framing::Raw))], body).into_response()
 }
 
 /// Formats a batch without timestamps and origins.
 pub(crate) fn plain(batch: Result<LogBatch, ApiError>, raw: bool) -> Bytes {
-    render(batch, LineFormat { timestamps: false, details: false, raw }, &|_| String::new()).0
+    let framing = if raw { Framing::Raw } else { Framing::Line };
+    render(batch, LineFormat { timestamps: false, details: false, framing }, &|_| String::new()).0
 }
 
 /// Formats a batch. Also returns the failures that it reports.
@@ -239,15 +263,20 @@ fn render(
     };
     // Exact for lines without prefixes: many buffers may wait for slow clients.
     let mut out = Vec::with_capacity(batch.lines.iter().map(|line| line.data.len() + frames::HEADER).sum());
-    for line in &batch.lines {
-        let time = if format.timestamps { clock::rfc3339_fixed(line.at_ns) + " " } else { String::new() };
-        let details = if format.details { origin(line) } else { String::new() };
-        let output = if line.stderr { Output::Stderr } else { Output::Stdout };
-        let parts = [time.as_bytes(), details.as_bytes(), &line.data];
-        if !format.raw {
-            out.extend(frames::header(output, parts.iter().map(|part| part.len()).sum()));
+    for lines in batch.lines.chunk_by(|a, b| format.framing == Framing::Batch && a.stderr == b.stderr) {
+        let (start, is_framed) = (out.len(), format.framing != Framing::Raw);
+        out.resize(start + if is_framed { frames::HEADER } else { 0 }, 0);
+        let content = out.len();
+        for line in lines {
+            let time = if format.timestamps { clock::rfc3339_fixed(line.at_ns) + " " } else { String::new() };
+            let details = if format.details { origin(line) } else { String::new() };
+            [time.as_bytes(), details.as_bytes(), &line.data].iter().for_each(|part| out.extend_from_slice(part));
         }
-        parts.iter().for_each(|part| out.extend_from_slice(part));
+        if is_framed {
+            let header =
+                frames::header(if lines[0].stderr { Output::Stderr } else { Output::Stdout }, out.len() - content);
+            out[start..content].copy_from_slice(&header);
+        }
     }
     let failures = batch.failures.iter().map(|f| format!("task {}: {}", f.task_id, f.message)).collect();
     (Bytes::from(out), failures)
@@ -259,7 +288,7 @@ fn summary(failures: &[String], format: LineFormat) -> Bytes {
         return Bytes::new();
     }
     let text = format!("warning: incomplete log stream. Some logs could not be retrieved: {}\n", failures.join("; "));
-    match format.raw {
+    match format.framing == Framing::Raw {
         true => Bytes::from(text),
         false => Bytes::from([&frames::header(Output::System, text.len())[..], text.as_bytes()].concat()),
     }
@@ -285,11 +314,14 @@ mod tests {
         let lines = || vec![line("a\n", false), line("b\n", true)];
         let batch = || Ok(LogBatch { lines: lines(), ..LogBatch::default() });
         let origin = |_: &LogLine| "o=1 ".to_owned();
-        let plain = LineFormat { timestamps: false, details: false, raw: false };
+        let plain = LineFormat { timestamps: false, details: false, framing: Framing::Line };
         assert_eq!(&render(batch(), plain, &origin).0[..], b"\x01\0\0\0\0\0\0\x02a\n\x02\0\0\0\0\0\0\x02b\n");
-        let raw = LineFormat { raw: true, ..plain };
+        let three = LogBatch { lines: [vec![line("0\n", false)], lines()].concat(), ..LogBatch::default() };
+        let joined = render(Ok(three), LineFormat { framing: Framing::Batch, ..plain }, &origin).0;
+        assert_eq!(&joined[..], b"\x01\0\0\0\0\0\0\x040\na\n\x02\0\0\0\0\0\0\x02b\n");
+        let raw = LineFormat { framing: Framing::Raw, ..plain };
         assert_eq!(&render(batch(), raw, &origin).0[..], b"a\nb\n");
-        let full = LineFormat { timestamps: true, details: true, raw: true };
+        let full = LineFormat { timestamps: true, details: true, framing: Framing::Raw };
         assert_eq!(
             &render(batch(), full, &origin).0[..],
             b"2023-11-14T22:13:20.000000000Z o=1 a\n2023-11-14T22:13:20.000000000Z o=1 b\n"
@@ -317,7 +349,7 @@ mod tests {
     #[test]
     fn failures_are_reported_in_the_stream() {
         let failure = LogFailure { task_id: "t".to_owned(), node_id: "n".to_owned(), message: "gone".to_owned() };
-        let format = LineFormat { timestamps: false, details: false, raw: false };
+        let format = LineFormat { timestamps: false, details: false, framing: Framing::Line };
         let batch = LogBatch { failures: vec![failure], ..LogBatch::default() };
         let (out, failures) = render(Ok(batch), format, &|_| String::new());
         assert!(out.is_empty());
