@@ -33,6 +33,7 @@ pub(crate) use route::{MAX_MESSAGE_BYTES, is_connection_lost};
 pub use task_api::TaskConnection;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use prost::Message;
@@ -54,6 +55,8 @@ use crate::successor::{LastSuccessor, Successor};
 
 /// Deadline for a call, including forwarding and elections.
 const CALL_DEADLINE: Duration = Duration::from_secs(30);
+/// For this long after a commit, the leader assumes that it has a quorum. Without one, a call could only say that its outcome is unknown.
+const RECENT_CHANGE: Duration = Duration::from_millis(10);
 
 /// The number of attempts if an object is changed at the same time. The leader changes a service a few times a second during an
 /// update, and an attempt takes some milliseconds.
@@ -82,6 +85,8 @@ pub struct Control {
     changing_tokens: Arc<tokio::sync::Mutex<()>>,
     task_connections: Arc<task_api::TaskConnections>,
     pub(crate) last_successor: Arc<LastSuccessor>,
+    /// The term in which this manager has last committed a change for a client, and when.
+    last_change: Arc<parking_lot::Mutex<Option<(u64, Instant)>>>,
     /// Cancelled when the manager stops. Ends event streams.
     pub(crate) stop: CancellationToken,
 }
@@ -117,6 +122,7 @@ impl Control {
             changing_tokens: Arc::default(),
             task_connections: Arc::default(),
             last_successor: Arc::default(),
+            last_change: Arc::default(),
             stop,
         }
     }
@@ -199,7 +205,21 @@ impl Control {
 
     /// Starts an attempt of a call that changes the state. `id` is the same for all attempts.
     async fn begin(&self, id: String) -> Result<Call, Status> {
-        Ok(Call { id, author: String::new(), rights: None, view: self.current().await? })
+        let view = self.current().await?;
+        Ok(Call { id, author: String::new(), rights: None, view, is_confirmed: AtomicBool::new(true) })
+    }
+
+    /// Starts an attempt without a read barrier, if this leader has just committed a change: its state has all that it has
+    /// acknowledged. The commit of the call then proves that it still leads, which halves the messages of a busy cluster.
+    fn begin_unconfirmed(&self, id: String) -> Option<Call> {
+        let (term, at) = (*self.last_change.lock())?;
+        (term == self.raft.leadership().borrow().term && at.elapsed() < RECENT_CHANGE).then(|| Call {
+            id,
+            author: String::new(),
+            rights: None,
+            view: self.store.view(),
+            is_confirmed: AtomicBool::new(false),
+        })
     }
 
     /// Proposes the actions that `plan` computes from the newest state, and returns its answer. Repeats this if an object was
@@ -230,9 +250,12 @@ impl Control {
         let _checked = self.check_rights(call, &actions).await?;
         let api_call = ApiCall { id: call.id.clone(), answer: answer.encode_to_vec().into() };
         let command = Command { at_ns: now().as_ns(), actions, call: Some(api_call), ..Command::default() };
+        let term = self.raft.leadership().borrow().term;
+        call.is_confirmed.store(true, Ordering::Relaxed);
         let reply = store::propose_command(&self.raft, &command, CALL_DEADLINE).await;
         let index = reply.and_then(store::accepted).map_err(errors::store)?;
         debug_assert!(self.store.view().index >= index, "a change is acknowledged before it is applied");
+        *self.last_change.lock() = Some((term, Instant::now()));
         Ok(answer)
     }
 }
@@ -247,6 +270,8 @@ pub(crate) struct Call {
     rights: Option<skep_proto::v1::Rights>,
     /// The state when the attempt started.
     view: View,
+    /// The call has passed a read barrier, or its answer comes from the log. Otherwise it may be wrong.
+    is_confirmed: AtomicBool,
 }
 
 impl Call {
@@ -335,11 +360,20 @@ macro_rules! control_calls {
                         let answer = match router.next().await? {
                             route::Target::Here => {
                                 let handled = async {
-                                    let (author, rights) = (route.author.clone(), route.rights.clone());
-                                    let call = Call { author, rights, ..self.begin(route.call.clone()).await? };
-                                    match call.answered() {
-                                        Some(answer) => answer,
-                                        None => $module::$handler(self, &call, message.clone()).await,
+                                    let mut quick = self.begin_unconfirmed(route.call.clone()).filter(|_| route.creates);
+                                    loop {
+                                        let call = match quick.take() {
+                                            Some(call) => call,
+                                            None => self.begin(route.call.clone()).await?,
+                                        };
+                                        let call = Call { author: route.author.clone(), rights: route.rights.clone(), ..call };
+                                        let answer = match call.answered() {
+                                            Some(answer) => answer,
+                                            None => $module::$handler(self, &call, message.clone()).await,
+                                        };
+                                        if call.is_confirmed.into_inner() {
+                                            break answer;
+                                        }
                                     }
                                 };
                                 let answer = handled.await;

@@ -62,6 +62,8 @@ pub(super) struct CallMetadata {
     pub(super) author: String,
     /// The limits of the caller. `None`: it has none.
     pub(super) rights: Option<Rights>,
+    /// The call creates an object.
+    pub(super) creates: bool,
 }
 
 impl CallMetadata {
@@ -72,7 +74,7 @@ impl CallMetadata {
         let hops = text(HOPS_KEY).and_then(|v| v.parse().ok()).unwrap_or(0);
         let call = text(CALL_KEY).map_or_else(skep_proto::id::new, str::to_owned);
         let author = text(AUTHOR).unwrap_or_default().to_owned();
-        Ok((request.into_inner(), Self { hops, call, author, rights }))
+        Ok((request.into_inner(), Self { hops, call, author, rights, creates: false }))
     }
 
     /// Gives a new object and the call the same id. Managers of an earlier version send only the object's id.
@@ -81,6 +83,7 @@ impl CallMetadata {
             object_id.clone_from(&self.call);
         }
         self.call.clone_from(object_id);
+        self.creates = true;
     }
 
     /// The request to another manager.
