@@ -415,7 +415,7 @@ impl Manager {
     pub fn other_managers(&self) -> Vec<String> {
         let view = self.store.view();
         view.state
-            .nodes()
+            .managers()
             .filter(|n| self.node_id != n.id())
             .filter_map(|n| n.manager.as_ref().map(|m| m.address.clone()))
             .collect()

@@ -32,7 +32,8 @@ use crate::state::WorkerState;
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a manager may take to answer a report, before the worker tries the next manager.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
-/// While a manager doesn't answer, the worker checks at this interval whether the manager's host is reachable.
+/// While a manager doesn't answer, the worker checks at this interval whether the manager's host is reachable. In a large
+/// cluster it checks once for each heartbeat, because the checks of all nodes would slow a busy manager down further.
 const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 /// How long that host may take to accept a TCP connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -137,7 +138,7 @@ async fn run_session(worker: &WorkerState, address: &str) -> Result<Duration, St
         }
     };
     let route = connector.route(address);
-    let (registered, messages) = wait_for_answer(&route, SESSION_TIMEOUT, opened).await?;
+    let (registered, messages) = wait_for_answer(&route, SESSION_TIMEOUT, PROBE_INTERVAL, opened).await?;
     tracing::Span::current().record("session.id", &registered.session_id);
     tracing::info!("session open");
     let begun = Instant::now();
@@ -166,11 +167,12 @@ fn heartbeat_period(nanoseconds: i64) -> Duration {
 async fn wait_for_answer<T>(
     address: &str,
     within: Duration,
+    probe_interval: Duration,
     answer: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let gone = async {
         loop {
-            tokio::time::sleep(PROBE_INTERVAL).await;
+            tokio::time::sleep(probe_interval).await;
             let connected = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
             if !matches!(connected, Ok(Ok(_))) {
                 return;
@@ -300,7 +302,8 @@ async fn send_reports(
         };
         let sent = SystemTime::now();
         // If the report fails, its statuses are lost, but the next session sends all statuses and facts again.
-        let answer = match wait_for_answer(address, REPORT_TIMEOUT, client.report(report)).await {
+        let probe_interval = PROBE_INTERVAL.max(heartbeat.mul_f32(0.9));
+        let answer = match wait_for_answer(address, REPORT_TIMEOUT, probe_interval, client.report(report)).await {
             Ok(answer) => answer.into_inner(),
             Err(status) => return status,
         };

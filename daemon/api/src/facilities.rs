@@ -233,6 +233,9 @@ pub trait ManagerMetrics: Send + Sync + 'static {
 
 /// The containers and images of the swarm's other nodes.
 pub trait OtherNodes: Send + Sync + 'static {
+    /// Whether this node is a manager, and so knows the others.
+    fn are_known(&self) -> bool;
+
     /// The nodes of the swarm; empty on workers.
     fn nodes(&self) -> Vec<EngineNode>;
 

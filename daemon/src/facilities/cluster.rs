@@ -84,6 +84,10 @@ impl Cluster for ClusterFacility {
 }
 
 impl OtherNodes for ClusterFacility {
+    fn are_known(&self) -> bool {
+        self.0.manager().is_some_and(|manager| manager.store().view().state.node_count() > 0)
+    }
+
     fn nodes(&self) -> Vec<EngineNode> {
         super::engines::nodes(&self.0)
     }

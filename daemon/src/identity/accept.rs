@@ -4,13 +4,13 @@
 //! connections first, so that they can't block other clients.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::LazyConfigAcceptor;
@@ -22,9 +22,17 @@ use super::connection_slots::{ConnectionLimits, ConnectionSlot, ConnectionSlots}
 
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The limits of concurrent handshakes. Each needs about 40 KiB. After a restart of a manager, all nodes may connect at once;
-/// nodes above the limit try again.
+/// The limits of concurrent handshakes. Each needs about 40 KiB.
 const HANDSHAKES: ConnectionLimits = ConnectionLimits { total: 1024, per_address: 256 };
+/// The limits of connections that wait for their handshake. After a failure of the network, all nodes connect at once.
+const WAITING: ConnectionLimits = ConnectionLimits { total: 4096, per_address: 256 };
+/// So many addresses begin a handshake at a time. Thousands would share the processors until all have reached their deadlines.
+const TURNS: usize = 32;
+/// A handshake that takes longer no longer keeps others waiting.
+const TURN_TIME: Duration = Duration::from_secs(1);
+/// The limit of the pause before a connection asks for a turn again doubles between these two.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The capacity of the queue of accepted connections.
 pub(crate) const ACCEPT_QUEUE: usize = 64;
@@ -39,7 +47,8 @@ pub(crate) async fn accept(
     config: impl Fn() -> Arc<ServerConfig> + Clone + Send + Sync + 'static,
     accepted: mpsc::Sender<Accepted>,
 ) {
-    let handshakes = ConnectionSlots::new(HANDSHAKES);
+    let (waiting, handshakes) = (ConnectionSlots::new(WAITING), ConnectionSlots::new(HANDSHAKES));
+    let turns = Arc::new(Semaphore::new(TURNS));
     let mut tasks = JoinSet::new();
     loop {
         while tasks.try_join_next().is_some() {}
@@ -52,17 +61,56 @@ pub(crate) async fn accept(
                 continue;
             }
         };
-        let (config, accepted, slot) = (config.clone(), accepted.clone(), handshakes.take(address.ip()));
+        let (config, accepted, place) = (config.clone(), accepted.clone(), waiting.take(address.ip()));
+        let (handshakes, turns) = (handshakes.clone(), Arc::clone(&turns));
         tasks.spawn(async move {
-            let stream = Box::pin(timeout(HANDSHAKE_DEADLINE, handshake(tcp, address, config, &slot)));
-            match slot.evicted().run_until_cancelled(stream).await {
-                Some(Ok(Some(stream))) => drop(accepted.send((stream, address)).await),
-                Some(Ok(None)) => {}
-                Some(Err(_)) => tracing::debug!(peer = %address, "no TLS handshake within 10 s"),
-                None => tracing::debug!(peer = %address, "connection closed: too many handshakes from its address"),
+            let stream = async {
+                let admitted = admit(&tcp, address.ip(), &place, &handshakes, &turns);
+                let (slot, turn) = place.evicted().run_until_cancelled(admitted).await??;
+                drop(place);
+                let stream = slot.evicted().run_until_cancelled(Box::pin(handshake(tcp, address, config, &slot)));
+                let end_turn = async {
+                    sleep(TURN_TIME).await;
+                    drop(turn);
+                    std::future::pending().await
+                };
+                tokio::select! {
+                    stream = stream => stream?,
+                    never = end_turn => never,
+                }
+            };
+            match timeout(HANDSHAKE_DEADLINE, stream).await {
+                Ok(Some(stream)) => drop(accepted.send((stream, address)).await),
+                Ok(None) => {}
+                Err(_) => tracing::debug!(peer = %address, "no TLS handshake within 10 s"),
             }
         });
     }
+}
+
+/// Waits until a client has sent data, and may begin its handshake. `None`: it has closed the connection.
+///
+/// The order is random: in a long queue, each client would reach its deadline just before its turn. An address takes one turn at most,
+/// so that it can't keep others waiting.
+async fn admit<'a>(
+    tcp: &TcpStream,
+    address: IpAddr,
+    place: &ConnectionSlot,
+    handshakes: &ConnectionSlots,
+    turns: &'a Semaphore,
+) -> Option<(ConnectionSlot, Option<SemaphorePermit<'a>>)> {
+    // Other nodes connect without a handshake to check that this port is reachable.
+    tcp.peek(&mut [0]).await.ok().filter(|bytes| *bytes > 0)?;
+    place.mark_active();
+    let mut pause = PAUSE_MIN;
+    while !handshakes.has(address) {
+        if let Ok(turn) = turns.try_acquire() {
+            return Some((handshakes.take(address), Some(turn)));
+        }
+        sleep(pause.mul_f32(rand::random())).await;
+        pause = PAUSE_MAX.min(pause * 2);
+    }
+    Some((handshakes.take(address), None))
 }
 
 /// Does a TLS handshake. Logs errors and returns `None` for them.
@@ -83,7 +131,6 @@ async fn handshake(
     let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), tcp);
     let client_hello = match (&mut acceptor).await {
         Ok(client_hello) => client_hello,
-        // Not logged: other managers connect without a handshake to check that this port is reachable.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return None,
         Err(error) => return failed(error, acceptor.take_io()).await,
     };

@@ -35,6 +35,8 @@ struct SlotTable {
     limits: ConnectionLimits,
     /// By id: the oldest comes first.
     connections: BTreeMap<u64, SlotEntry>,
+    /// The number of connections of each origin; never zero.
+    counts: HashMap<IpAddr, usize>,
     next_id: u64,
 }
 
@@ -48,7 +50,17 @@ struct SlotEntry {
 
 impl ConnectionSlots {
     pub(super) fn new(limits: ConnectionLimits) -> Self {
-        Self(Arc::new(Mutex::new(SlotTable { limits, connections: BTreeMap::new(), next_id: 0 })))
+        Self(Arc::new(Mutex::new(SlotTable {
+            limits,
+            connections: BTreeMap::new(),
+            counts: HashMap::new(),
+            next_id: 0,
+        })))
+    }
+
+    /// Whether a connection from this address has a slot.
+    pub(super) fn has(&self, address: IpAddr) -> bool {
+        self.0.lock().counts.contains_key(&origin(address))
     }
 
     /// Takes a slot for a new connection from this address. Above a limit, another connection loses its slot.
@@ -77,33 +89,41 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.slots.0.lock().connections.remove(&self.id);
+        self.slots.0.lock().remove(self.id);
     }
 }
 
 impl SlotTable {
     fn insert(&mut self, new: SlotEntry) -> u64 {
         if let Some(id) = self.connection_to_evict(new.origin)
-            && let Some(connection) = self.connections.remove(&id)
+            && let Some(connection) = self.remove(id)
         {
             connection.evicted.cancel();
         }
         let id = self.next_id;
         self.next_id += 1;
+        *self.counts.entry(new.origin).or_default() += 1;
         self.connections.insert(id, new);
         id
     }
 
+    fn remove(&mut self, id: u64) -> Option<SlotEntry> {
+        let removed = self.connections.remove(&id)?;
+        match self.counts.get_mut(&removed.origin) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(self.counts.remove(&removed.origin)),
+        }
+        Some(removed)
+    }
+
     /// The connection that must be closed before a new one from `new` is added; `None` below the limits.
     fn connection_to_evict(&self, new: IpAddr) -> Option<u64> {
-        let same_origin = self.connections.values().filter(|connection| connection.origin == new).count();
+        let same_origin = self.counts.get(&new).copied().unwrap_or_default();
         let from = if same_origin >= self.limits.per_address {
             new
         } else if self.connections.len() >= self.limits.total {
-            let mut counts: HashMap<IpAddr, usize> = HashMap::new();
-            self.connections.values().for_each(|connection| *counts.entry(connection.origin).or_default() += 1);
             // Compares the address too, so that the choice does not depend on the order of the map.
-            counts.into_iter().max_by_key(|(origin, count)| (*count, *origin)).map(|(origin, _)| origin)?
+            *self.counts.iter().max_by_key(|(origin, count)| (**count, **origin))?.0
         } else {
             return None;
         };

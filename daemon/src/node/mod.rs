@@ -504,8 +504,10 @@ impl Node {
         let managers = match &manager {
             Some(manager) => {
                 let view = manager.store().view();
-                let listed =
-                    view.state.nodes().filter_map(|n| Some((n.id().to_owned(), n.manager.as_ref()?.address.clone())));
+                let listed = view
+                    .state
+                    .managers()
+                    .filter_map(|n| Some((n.id().to_owned(), n.manager.as_ref()?.address.clone())));
                 listed.collect()
             }
             None => membership.managers.iter().map(|address| (OwnedNodeId::default(), address.clone())).collect(),

@@ -65,6 +65,7 @@ pub struct Planner {
     services: dirty::DirtyServices,
     new_tasks: allocate::DirtyTasks,
     pending_tasks: schedule::WaitingServices,
+    candidates: schedule::Candidates,
     node_attachments: dirty::DirtyObjects<Node>,
     task_history: dirty::DirtyServices,
     volumes: volumes::DirtyVolumes,
@@ -85,6 +86,7 @@ impl Planner {
     ) -> Plan {
         let mut draft = draft::Draft::new(state, now);
         draft.inputs = inputs.clone();
+        draft.candidates = std::mem::take(&mut self.candidates);
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
         allocate::services(&mut draft, &mut self.service_endpoints, &mut pools);
@@ -101,6 +103,7 @@ impl Planner {
         versions::reap(&mut draft, &mut self.versions);
         cluster::rotation::run(&mut draft);
         cluster::wire_version::run(&mut draft);
+        self.candidates = std::mem::take(&mut draft.candidates);
         draft.finish()
     }
 }

@@ -29,6 +29,8 @@ const SLOW_AFTER_HEARTBEATS: u32 = 10;
 /// Time that managers have to find out whether the host of a node answers. A probe takes about a second, but a
 /// leader that is starved or waits for its disk starts it late.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same in periods of heartbeats, which grow with the cluster: probes wait for their turn if many nodes are silent.
+const PROBE_TIMEOUT_HEARTBEATS: u32 = 30;
 /// Time from a node's certificate to its first session, before the node is shown as down. In this time it starts its
 /// manager and its networks.
 const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -107,6 +109,8 @@ impl DirtyNodes {
 struct Timeouts {
     /// The node is no longer ready.
     heartbeat: Duration,
+    /// The node is down, if no probe has a result.
+    probed: Duration,
     /// The node is slow, if its daemon accepts connections.
     slow: Duration,
     /// The node is down, if only its daemon has stopped.
@@ -127,10 +131,9 @@ enum NodeCondition {
 /// The condition of a node, `silence` after its last heartbeat. Also returns the silence after which the condition
 /// changes, if the managers receive no heartbeat and no other answer from its host.
 fn condition(silence: Duration, answer: PortAnswer, timeouts: Timeouts) -> (NodeCondition, Option<Duration>) {
-    let probed = timeouts.heartbeat.saturating_add(PROBE_TIMEOUT);
     match answer {
         _ if silence <= timeouts.heartbeat => (NodeCondition::Ready, Some(timeouts.heartbeat)),
-        PortAnswer::Unknown if silence <= probed => (NodeCondition::Unknown, Some(probed)),
+        PortAnswer::Unknown if silence <= timeouts.probed => (NodeCondition::Unknown, Some(timeouts.probed)),
         PortAnswer::Unknown | PortAnswer::None => (NodeCondition::Down("heartbeat failure"), None),
         PortAnswer::Refused if silence <= timeouts.disconnected => {
             (NodeCondition::Disconnected, Some(timeouts.disconnected))
@@ -145,10 +148,12 @@ fn condition(silence: Duration, answer: PortAnswer, timeouts: Timeouts) -> (Node
 /// Updates the state of all nodes that have to be checked.
 pub(crate) fn run(draft: &mut Draft<'_>, nodes: &mut DirtyNodes, inputs: &Inputs) {
     let heartbeat = defaults::heartbeat(&draft.state);
+    // The probe keeps a late node from being down, so the longer period of a large cluster need not count three times.
+    let missed =
+        heartbeat.saturating_add(defaults::configured_heartbeat(&draft.state).saturating_mul(MISSED_HEARTBEATS - 1));
     let timeouts = Timeouts {
-        // The probe keeps a late node from being down, so the longer period of a large cluster need not count three times.
-        heartbeat: heartbeat
-            .saturating_add(defaults::configured_heartbeat(&draft.state).saturating_mul(MISSED_HEARTBEATS - 1)),
+        heartbeat: missed,
+        probed: missed.saturating_add(PROBE_TIMEOUT.max(heartbeat.saturating_mul(PROBE_TIMEOUT_HEARTBEATS))),
         slow: heartbeat.saturating_mul(SLOW_AFTER_HEARTBEATS),
         disconnected: defaults::disconnected(&draft.state),
     };
@@ -385,7 +390,8 @@ mod tests {
     #[test]
     fn the_condition_depends_on_the_answer_of_the_host() {
         use PortAnswer::{Accepted, None as Silent, Refused, Unknown};
-        let timeouts = Timeouts { heartbeat: 3 * SECOND, slow: 10 * SECOND, disconnected: 60 * SECOND };
+        let timeouts =
+            Timeouts { heartbeat: 3 * SECOND, probed: 33 * SECOND, slow: 10 * SECOND, disconnected: 60 * SECOND };
         for (seconds, answer, expected, again) in [
             (1, Unknown, NodeCondition::Ready, Some(3)),
             (3, Silent, NodeCondition::Ready, Some(3)),

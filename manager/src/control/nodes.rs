@@ -112,7 +112,7 @@ impl Control {
 
 /// Whether the manager with this Raft id was demoted.
 pub(super) fn demoted(state: &State, raft_id: u64) -> bool {
-    state.nodes().any(|n| n.raft_id() == Some(raft_id) && role(n) == Role::Worker)
+    state.managers().any(|n| n.raft_id() == Some(raft_id) && role(n) == Role::Worker)
 }
 
 fn role(node: &Node) -> Role {

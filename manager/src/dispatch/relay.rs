@@ -22,8 +22,8 @@ use crate::leader::channel::LeaderChannel;
 use crate::nodes::reports::ReportHandler;
 use crate::raft::Raft;
 
-/// Size limit of the queue, in items. More than one report can have.
-const QUEUE_SIZE: usize = 16_384;
+/// Size limit of the queue, in items. More than the reports about all tasks of one plan for 10,000 nodes.
+const QUEUE_SIZE: usize = 131_072;
 /// Size limit of a batch, in items.
 const BATCH_SIZE: usize = 1024;
 /// Size limit for the facts in a batch, in bytes. Later heartbeats of their nodes forward the others.

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use futures::StreamExt;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt};
 use skep_common::phrases::NodeProblem;
 use skep_plan::cluster::clocks::Verdict;
 use skep_plan::{Inputs, defaults};
@@ -42,22 +42,38 @@ const PROBE_BACKOFF: ExponentialBuilder =
     ExponentialBuilder::new().with_min_delay(PROBE_INTERVAL).with_max_delay(PROBE_INTERVAL_MAX).without_max_times();
 /// Shortest time between two searches for silent nodes.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
-/// The number of nodes that are probed at a time. If more are silent, it is the leader that has lost its network.
+/// The number of nodes that are probed at a time. The others wait for their turn.
 const MAX_PROBED: usize = 1000;
-/// The number of slow nodes with which the leader talks at a time. Each costs two TLS handshakes, and many are slow when the leader is.
+/// The number of slow nodes with which the leader talks in a period of heartbeats. Each costs two TLS handshakes, and many are slow
+/// when the leader is. The others try again after their next probe.
 const MAX_EXAMINED: usize = 32;
+
+/// If more living nodes than this are silent at once, the managers are overloaded. Probes would add to that, so for some time they
+/// begin later.
+const OVERLOAD_NODES: usize = 100;
+const OVERLOAD_TIME: Duration = Duration::from_secs(20);
+const OVERLOAD_FACTOR: u32 = 4;
 
 /// The silent nodes, each with a task that probes it.
 #[derive(Debug)]
 pub(crate) struct SilentNodes {
     probes: BTreeMap<OwnedNodeId, AbortOnDropHandle<()>>,
     last_search: Option<Instant>,
+    last_overload: Option<Instant>,
+    turns: Arc<Turns>,
+}
+
+/// Limits the work that silent nodes cause.
+#[derive(Debug)]
+struct Turns {
+    probes: Semaphore,
     examinations: Arc<Semaphore>,
 }
 
 impl Default for SilentNodes {
     fn default() -> Self {
-        Self { probes: BTreeMap::new(), last_search: None, examinations: Arc::new(Semaphore::new(MAX_EXAMINED)) }
+        let turns = Turns { probes: Semaphore::new(MAX_PROBED), examinations: Arc::new(Semaphore::new(MAX_EXAMINED)) };
+        Self { probes: BTreeMap::new(), last_search: None, last_overload: None, turns: Arc::new(turns) }
     }
 }
 
@@ -71,7 +87,11 @@ impl SilentNodes {
         let now = Instant::now();
         self.last_search = Some(now);
         let (view, inputs) = (control.store.view(), control.liveness.inputs(now));
-        let silent: Vec<&Arc<Node>> = silent(&view.state, &inputs).take(MAX_PROBED).collect();
+        if inputs.answers.values().filter(|answer| **answer == PortAnswer::Accepted).count() > OVERLOAD_NODES {
+            self.last_overload = Some(now);
+        }
+        let factor = if self.last_overload.is_some_and(|at| now - at < OVERLOAD_TIME) { OVERLOAD_FACTOR } else { 1 };
+        let silent: Vec<&Arc<Node>> = silent(&view.state, &inputs, factor).collect();
         self.probes.retain(|id, _| {
             let is_silent = silent.binary_search_by(|node| node.id().cmp(id)).is_ok();
             if !is_silent {
@@ -81,19 +101,16 @@ impl SilentNodes {
         });
         for node in silent {
             if !self.probes.contains_key(node.id()) {
-                let task = tokio::spawn(probe_repeatedly(
-                    control.clone(),
-                    node.id().to_owned(),
-                    Arc::clone(&self.examinations),
-                ));
+                let task =
+                    tokio::spawn(probe_repeatedly(control.clone(), node.id().to_owned(), Arc::clone(&self.turns)));
                 self.probes.insert(node.id().to_owned(), AbortOnDropHandle::new(task));
             }
         }
     }
 }
 
-/// Nodes that have had a session and have missed a heartbeat.
-fn silent<'a>(state: &'a State, inputs: &'a Inputs) -> impl Iterator<Item = &'a Arc<Node>> {
+/// Nodes that have had a session and have missed a heartbeat. A node that was not probed yet may be late by `factor`.
+fn silent<'a>(state: &'a State, inputs: &'a Inputs, factor: u32) -> impl Iterator<Item = &'a Arc<Node>> {
     let [period, configured] = [defaults::heartbeat(state), defaults::configured_heartbeat(state)];
     let timeout = period.max(defaults::HEARTBEAT) + configured.max(defaults::HEARTBEAT) / 2;
     state.nodes().filter(move |node| {
@@ -101,7 +118,9 @@ fn silent<'a>(state: &'a State, inputs: &'a Inputs) -> impl Iterator<Item = &'a 
         let silence = inputs.now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
         let state = node.status.as_ref().map(|status| status.state());
         let left = heartbeat.is_some_and(|heartbeat| heartbeat.left);
-        silence > timeout && !left && state.is_some_and(|state| state != NodeState::Unknown)
+        let is_late =
+            silence > timeout && (silence > timeout.saturating_mul(factor) || inputs.answers.contains_key(node.id()));
+        is_late && !left && state.is_some_and(|state| state != NodeState::Unknown)
     })
 }
 
@@ -115,29 +134,38 @@ fn has_successor(state: &State, node: &Node) -> bool {
 }
 
 /// Probes a node until it is removed, and stores each answer in `control.liveness`.
-async fn probe_repeatedly(control: Control, id: OwnedNodeId, examinations: Arc<Semaphore>) {
+async fn probe_repeatedly(control: Control, id: OwnedNodeId, turns: Arc<Turns>) {
     let (mut intervals, mut last) = (PROBE_BACKOFF.build(), None);
     // A function, so that no state is kept during a probe.
     let current = || control.store.view().state.node(&id);
     while let Some(node) = current() {
         let is_replaced = has_successor(&control.store.view().state, &node);
-        let (answer, stream) = match is_replaced {
-            true => (PortAnswer::None, None),
-            false => probe_from_managers(&control, &node).await,
+        let (answer, mut stream) = if is_replaced {
+            (PortAnswer::None, None)
+        } else {
+            let _turn = turns.probes.acquire().await;
+            probe_from_managers(&control, &node).await
         };
         if last.replace(answer) != Some(answer) {
             intervals = PROBE_BACKOFF.build();
         }
+        let period = defaults::heartbeat(&control.store.view().state);
         let interval = intervals.next().unwrap_or(PROBE_INTERVAL_MAX);
+        let is_large = period > defaults::configured_heartbeat(&control.store.view().state);
+        let interval = if is_large { interval.max(period * 2) } else { interval };
         control.liveness.set_answer(&id, Some(answer));
         if answer == PortAnswer::Accepted
-            && let Ok(_turn) = examinations.acquire().await
+            && let Ok(turn) = Arc::clone(&turns.examinations).try_acquire_owned()
         {
             let announced = announce_leader(&control, &node);
             let (is_in_other_swarm, ()) = tokio::join!(announced, check_certificate(&control, &node));
             if is_in_other_swarm {
                 control.liveness.set_answer(&id, Some(PortAnswer::OtherSwarm));
             }
+            tokio::spawn(tokio::time::sleep(period).map(|()| drop(turn)));
+        } else {
+            // A connection for each node of a large cluster would use up the descriptors.
+            stream = None;
         }
         let closed = async {
             match &stream {

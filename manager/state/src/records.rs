@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use skep_proto::id::{Id, NodeId, OwnedNodeId, OwnedVolumeId, Stored, VolumeId};
+use skep_proto::id::{Id, NodeFactsId, NodeId, OwnedNodeId, OwnedVolumeId, Stored, VolumeId};
 use skep_proto::v1::{
     AccessToken, AuditEntry, HostCertificate, ImageName, Meta, NodeFacts, NotificationTarget, ObjectKind, Routing,
     ServiceFailures, Stack, StackGrants, StackRevision, Volume, object,
@@ -39,6 +39,7 @@ macro_rules! records {
             $(pub(crate) $all: Table<$record>,)*
             volumes_by_node: OrdMap<(OwnedNodeId, OwnedVolumeId), Arc<Volume>>,
             moving_volumes: Table<Volume>,
+            facts_with_kept_volumes: Table<NodeFacts>,
         }
 
         $(
@@ -90,7 +91,7 @@ macro_rules! records {
             }
 
             pub(crate) fn remove_record(&mut self, kind: ObjectKind, id: &str) {
-                self.unindex_volume(kind, id);
+                self.unindex(kind, id);
                 match kind {
                     $(ObjectKind::$record => drop(self.records.$all.remove(Id::<$record>::new(id))),)*
                     _ => {}
@@ -124,7 +125,7 @@ impl State {
     /// Stores a record. Returns the one that it replaces.
     pub(crate) fn insert_record<T: Tabled>(&mut self, record: Arc<T>) -> Option<Arc<T>> {
         let id = record.key().to_owned();
-        self.unindex_volume(T::KIND, id.as_str());
+        self.unindex(T::KIND, id.as_str());
         let old = T::table(self).insert(id.clone(), record);
         if T::KIND == ObjectKind::Volume
             && let Some(volume) = self.volume(VolumeId::new(id.as_str()))
@@ -134,16 +135,30 @@ impl State {
             }
             self.records.volumes_by_node.insert((volume.node_id().to_owned(), volume.id().to_owned()), volume);
         }
+        if T::KIND == ObjectKind::NodeFacts
+            && let Some(facts) = self.node_facts(NodeFactsId::new(id.as_str()))
+            && facts.volumes.as_ref().is_some_and(|report| !report.kept.is_empty())
+        {
+            self.records.facts_with_kept_volumes.insert(facts.id().to_owned(), facts);
+        }
         old
     }
 
-    fn unindex_volume(&mut self, kind: ObjectKind, id: &str) {
+    fn unindex(&mut self, kind: ObjectKind, id: &str) {
+        if kind == ObjectKind::NodeFacts {
+            self.records.facts_with_kept_volumes.remove(NodeFactsId::new(id));
+        }
         if kind == ObjectKind::Volume
             && let Some(volume) = self.volume(VolumeId::new(id))
         {
             self.records.moving_volumes.remove(volume.id());
             self.records.volumes_by_node.remove(&(volume.node_id().to_owned(), volume.id().to_owned()));
         }
+    }
+
+    /// The facts of the nodes that keep a copy of a volume which has moved away, by id.
+    pub fn facts_with_kept_volumes(&self) -> impl Iterator<Item = &Arc<NodeFacts>> {
+        self.records.facts_with_kept_volumes.values()
     }
 
     /// The volumes with a move that has not ended, by id.

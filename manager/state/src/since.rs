@@ -92,8 +92,12 @@ impl Difference {
     /// Whether a node has reached this number of tasks, or has fallen below it.
     pub fn crosses_load(&self, tasks: u32) -> bool {
         let has_reached = |state: &State, id| state.usage(id).is_some_and(|usage| usage.tasks >= tasks);
-        changed_keys(&self.old.index.workload.nodes, &self.new.index.workload.nodes)
-            .any(|id| has_reached(&self.old, id) != has_reached(&self.new, id))
+        self.nodes_of_usage().any(|id| has_reached(&self.old, id) != has_reached(&self.new, id))
+    }
+
+    /// The nodes whose [`State::usage`] differs.
+    pub fn nodes_of_usage(&self) -> impl Iterator<Item = &NodeId> {
+        changed_keys(&self.old.index.workload.nodes, &self.new.index.workload.nodes).map(|id| &**id)
     }
 }
 

@@ -152,6 +152,15 @@ impl State {
         self.nodes.values()
     }
 
+    /// The services that have settings for routers, by id.
+    pub fn routed_services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.index
+            .settings
+            .iter()
+            .filter(|(_, settings)| settings.http.is_some())
+            .filter_map(|(id, _)| self.services.get(id))
+    }
+
     /// The nodes that are in the managers' group, by id.
     pub fn managers(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.index.managers.values()

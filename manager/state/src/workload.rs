@@ -29,6 +29,12 @@ pub struct TaskTotals {
     pub completed: u64,
     /// Tasks that were not told to stop.
     pub in_service: u64,
+    /// Tasks that lists show as running, on nodes that are not down.
+    pub running: u64,
+    /// Ready tasks without an error, whose slots have not restarted repeatedly.
+    pub flawless: u64,
+    /// Tasks that are assigned to a node which is not down, and has not reported about them yet.
+    pub unreported: u64,
 }
 
 /// The indexes of this module.
@@ -110,6 +116,9 @@ impl Workload {
         totals.ready = totals.ready + new.ready - old.ready;
         totals.completed = totals.completed + new.completed - old.completed;
         totals.in_service = totals.in_service + new.in_service - old.in_service;
+        totals.running = totals.running + new.running - old.running;
+        totals.flawless = totals.flawless + new.flawless - old.flawless;
+        totals.unreported = totals.unreported + new.unreported - old.unreported;
         if *totals == TaskTotals::default() {
             self.totals.remove(task.service_id());
         }
@@ -184,8 +193,15 @@ fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u32>, key: &K) {
 impl TaskTotals {
     /// The share of one task.
     pub(crate) fn of(task: &Task, is_node_up: impl FnOnce() -> bool) -> Self {
+        let (observed, status, history) = (task.observed(), task.status(), task.history());
+        let is_up = matches!(observed, TaskState::Assigned | TaskState::Running) && is_node_up();
+        let is_ready = is_up && task.is_ready();
+        let has_flaw = !status.error.is_empty() || status.unhealthy || history.restarts > 1 || history.short_runs > 1;
         Self {
-            ready: u64::from(task.is_ready() && is_node_up()),
+            ready: u64::from(is_ready),
+            running: u64::from(is_up && observed == TaskState::Running && (!status.unready || status.unhealthy)),
+            flawless: u64::from(is_ready && !has_flaw),
+            unreported: u64::from(is_up && observed == TaskState::Assigned),
             completed: u64::from(task.observed() == TaskState::Complete),
             in_service: u64::from(task.in_service()),
         }

@@ -80,7 +80,7 @@ async fn answer(
     let destination = match target.route.forwarding {
         Forwarding::Merged(merged) if is_get => return merge(forwarder, version, merged, request).await,
         Forwarding::Never | Forwarding::Merged(_) => Destination::Here(None),
-        _ if forwarder.others.nodes().is_empty() => without_manager(&target)?,
+        _ if !forwarder.others.are_known() => without_manager(&target)?,
         Forwarding::Node(..) => filter_place(forwarder, &uri)?.unwrap_or(Destination::Here(None)),
         Forwarding::Container(reply, _) => container_place(forwarder, version, &target, reply, &uri).await?,
         Forwarding::Exec(..) => exec_place(forwarder, version, &target.name, &uri).await?,

@@ -25,11 +25,9 @@ use std::time::Duration;
 use skep_common::Hinted;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ConditionKind, HealthReport, Node, Role, Service, Severity, SwarmTotals, TaskState};
+use skep_proto::v1::{ConditionKind, HealthReport, Node, Role, Service, Severity, SwarmTotals};
 use skep_state::{FindError, State};
 
-use crate::nodes::is_lost;
-use crate::progress::shown_state;
 use finding::Findings;
 
 /// For how long something that is over is still mentioned: a user who looks once a day sees it.
@@ -129,17 +127,12 @@ fn derive(state: &State, observed: &Observations) -> Findings {
 }
 
 fn report(state: &State, observed: &Observations, findings: Findings) -> HealthReport {
-    // A task keeps its last reported state while its node is down.
-    let running = state.tasks().filter(|task| {
-        shown_state(task) == TaskState::Running
-            && !is_lost(state, task)
-            && state.service(task.service_id()).is_none_or(|service| service.attached_container().is_none())
-    });
+    let with_tasks = state.services().filter(|service| service.attached_container().is_none());
     let totals = SwarmTotals {
         nodes: state.node_count() as u64,
         managers: state.nodes().filter(|node| node.spec().role() == Role::Manager).count() as u64,
         services: listed_services(state).count() as u64,
-        running_tasks: running.count() as u64,
+        running_tasks: with_tasks.map(|service| state.task_totals(service.id()).running).sum(),
     };
     let (conditions, omitted) = findings.into_conditions();
     HealthReport {

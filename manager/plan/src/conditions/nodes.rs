@@ -61,6 +61,11 @@ impl NodeCauses {
         self.0.get(node).map(|causes| causes.dangers.as_slice()).unwrap_or_default()
     }
 
+    /// The nodes that have dangers.
+    pub(super) fn endangered(&self) -> impl Iterator<Item = &NodeId> {
+        self.0.iter().filter(|(_, causes)| !causes.dangers.is_empty()).map(|(id, _)| &**id)
+    }
+
     fn of(&mut self, node: &NodeId) -> &mut CausesOnNode {
         self.0.entry(node.to_owned()).or_default()
     }

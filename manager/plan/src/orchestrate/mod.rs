@@ -170,6 +170,13 @@ fn reconcile_service(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>
         }
 }
 
+/// Whether this round may create many more tasks. Nodes that get tasks faster than the managers store their reports would wait
+/// beyond their deadlines, open new sessions, and report everything again.
+fn has_room_for_many(draft: &Draft<'_>) -> bool {
+    let limit = MIN_ROUND_TASKS.max(draft.state.node_count() * ROUND_TASKS_PER_NODE);
+    draft.created_tasks() < limit && draft.unreported_tasks() <= limit as u64 / 2
+}
+
 /// Brings a replicated service to `replicas` slots.
 fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Slots<'_>, ids: &mut Ids<'_>) {
     let filled = |slots: &Slots<'_>| slots.values().filter(|s| s.is_filled()).count() as u64;
@@ -200,9 +207,7 @@ fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Sl
         }
     }
     let mut missing = replicas.saturating_sub(filled(slots)).min(NEW_TASKS_PER_ROUND);
-    if missing > FEW_TASKS
-        && draft.created_tasks() >= MIN_ROUND_TASKS.max(draft.state.node_count() * ROUND_TASKS_PER_NODE)
-    {
+    if missing > FEW_TASKS && !has_room_for_many(draft) {
         return draft.look_again();
     }
     let mut number = 0;

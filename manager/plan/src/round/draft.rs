@@ -3,6 +3,7 @@
 //!
 //! Several decisions on one object become one action. Actions that the state would refuse are left out.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::id::{Id, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, Stored, TaskId};
@@ -14,6 +15,7 @@ use skep_proto::v1::{
 use skep_state::{PlainRecord, State};
 
 use super::inputs::Inputs;
+use crate::schedule::Candidates;
 
 /// Placeholder for the log index of this round's command, which is not known yet. Greater than all known indexes.
 pub(crate) const PROVISIONAL: u64 = u64::MAX;
@@ -45,6 +47,10 @@ pub(crate) struct Draft<'a> {
     pub(crate) state: State,
     pub(crate) now: UnixTime,
     pub(crate) inputs: Inputs,
+    /// Lent by the planner.
+    pub(crate) candidates: Candidates,
+    /// See [`Draft::unreported_tasks`].
+    unreported: OnceCell<u64>,
     changes_cluster: bool,
     networks: BTreeSet<OwnedNetworkId>,
     services: BTreeSet<OwnedServiceId>,
@@ -87,6 +93,8 @@ impl<'a> Draft<'a> {
             state: base.clone(),
             now,
             inputs: Inputs::default(),
+            candidates: Candidates::default(),
+            unreported: OnceCell::new(),
             changes_cluster: false,
             networks: BTreeSet::new(),
             services: BTreeSet::new(),
@@ -175,6 +183,12 @@ impl<'a> Draft<'a> {
     /// The number of tasks that this round has created.
     pub(crate) fn created_tasks(&self) -> usize {
         self.created.len()
+    }
+
+    /// The number of tasks that earlier rounds have assigned, and about which their nodes have not reported yet.
+    pub(crate) fn unreported_tasks(&self) -> u64 {
+        let base = self.base;
+        *self.unreported.get_or_init(|| base.services().map(|it| base.task_totals(it.id()).unreported).sum())
     }
 
     /// Records why this round creates or stops a task. The first reason counts.

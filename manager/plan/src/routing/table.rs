@@ -53,7 +53,7 @@ pub(crate) struct RouteTable {
 impl RouteTable {
     /// Derives the table. While a deployment passes an address to another service, both claim it, and the older one keeps it.
     pub(crate) fn of(state: &State) -> Self {
-        let live = state.services().filter(|service| !service.removing && has_routes_and_tokens(state));
+        let live = state.routed_services().filter(|service| !service.removing && has_routes_and_tokens(state));
         let routed = |service: &Arc<Service>| {
             Some(RoutedService { http: state.settings(service).http.clone()?, service: Arc::clone(service) })
         };

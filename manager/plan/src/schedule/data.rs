@@ -11,7 +11,7 @@ use skep_proto::v1::{Service, Task, TaskState};
 use skep_state::State;
 
 use super::group::Group;
-use super::{Round, explain, set_reason};
+use super::{Candidates, explain, set_reason};
 use crate::cluster::wire_version::has_applications;
 use crate::images::requests;
 use crate::round::draft::Draft;
@@ -49,9 +49,9 @@ pub(super) fn obstacle(site: &Site) -> Option<String> {
     }
 }
 
-impl<'v> Round<'v> {
+impl Candidates {
     /// Places the tasks of a group with their data, and stores the nodes of new volumes.
-    pub(super) fn place_with_data(
+    pub(super) fn place_with_data<'v>(
         &mut self,
         draft: &mut Draft<'_>,
         view: &State,

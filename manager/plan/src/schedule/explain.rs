@@ -23,7 +23,7 @@ pub(super) fn no_suitable_node(why: &str) -> String {
 
 /// Why a task that has to run on one node waits. `before`: an earlier task of the same slot that still runs there.
 pub(super) fn bound(
-    table: &NodeTable<'_>,
+    table: &NodeTable,
     node: Option<usize>,
     group: &Group<'_>,
     full: &[&NetworkId],
@@ -63,14 +63,14 @@ pub(super) fn bound(
 }
 
 /// Why none of the nodes that suit all services with a volume can take a task.
-pub(super) fn among(table: &NodeTable<'_>, nodes: &[OwnedNodeId], group: &Group<'_>, full: &[&NetworkId]) -> String {
+pub(super) fn among(table: &NodeTable, nodes: &[OwnedNodeId], group: &Group<'_>, full: &[&NetworkId]) -> String {
     let nodes = nodes.iter().filter_map(|id| table.index_of(id));
     format!("of the nodes that suit all services with its data: {}", on_nodes(table, nodes, group, full))
 }
 
 /// Why the nodes with these indexes are not suitable for the tasks of a group.
 pub(super) fn on_nodes(
-    table: &NodeTable<'_>,
+    table: &NodeTable,
     nodes: impl Iterator<Item = usize>,
     group: &Group<'_>,
     full: &[&NetworkId],
@@ -83,7 +83,7 @@ pub(super) fn on_nodes(
 }
 
 /// Why no node is suitable for the tasks of a group.
-pub(super) fn unbound(table: &NodeTable<'_>, group: &Group<'_>, full: &[&NetworkId]) -> String {
+pub(super) fn unbound(table: &NodeTable, group: &Group<'_>, full: &[&NetworkId]) -> String {
     let mut counts: BTreeMap<Refusal, usize> = BTreeMap::new();
     for at in 0..table.len() {
         *counts.entry(reason(table, at, group, full)).or_default() += 1;
@@ -92,7 +92,7 @@ pub(super) fn unbound(table: &NodeTable<'_>, group: &Group<'_>, full: &[&Network
 }
 
 /// Names the nodes that were avoided because of their faults, or because the service fails there repeatedly.
-pub(super) fn avoided(table: &NodeTable<'_>, failing: &[usize]) -> Option<String> {
+pub(super) fn avoided(table: &NodeTable, failing: &[usize]) -> Option<String> {
     let mut by_cause: BTreeMap<Option<Hindrance>, Vec<&str>> = BTreeMap::new();
     for at in failing.iter().take(MAX_NAMED_NODES) {
         by_cause.entry(table.hindrance(*at)).or_default().push(table.node(*at).name());
@@ -111,7 +111,7 @@ pub(super) fn avoided(table: &NodeTable<'_>, failing: &[usize]) -> Option<String
 }
 
 /// The first reason why the node is not suitable. A node without one was filled by this group.
-fn reason(table: &NodeTable<'_>, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Refusal {
+fn reason(table: &NodeTable, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Refusal {
     match (table.refusal(at, group, full), group.class.check(table.node(at))) {
         (Some(Refusal::NotReady), _) => Refusal::NotReady,
         (_, Err(Mismatch::Constraint)) => Refusal::Constraint,

@@ -4,6 +4,7 @@
 //! suitable nodes are computed once. The scheduler prefers nodes without faults on which the service does not fail repeatedly,
 //! then those with the fewest tasks of the service, then those with the fewest tasks, then the smallest id.
 
+mod candidates;
 mod data;
 mod explain;
 mod group;
@@ -25,24 +26,17 @@ use skep_proto::v1::{Service, Task, TaskChange, TaskState, TaskStatus, UpdateSta
 use skep_state::State;
 
 use crate::allocate::Pools;
-use crate::constraint::Class;
 use crate::images::requests;
 use crate::retire::drain::stop;
 use crate::round::draft::Draft;
 use crate::volumes::Mounters;
+pub(crate) use candidates::Candidates;
 use group::{Group, group_of};
 pub(crate) use places::Places;
 pub(crate) use rebalance::{moves, moves_of_all};
-use table::NodeTable;
 pub(crate) use vacancies::{NoVacancy, Vacancies};
 pub(crate) use waiting::WaitingServices;
 use waiting::{Attempt, Wait};
-
-/// The nodes and their load in this round.
-struct Round<'v> {
-    table: NodeTable<'v>,
-    classes: BTreeMap<Class, place::ClassHeap>,
-}
 
 /// Assigns all pending tasks for which a node is available.
 pub(crate) fn run(draft: &mut Draft<'_>, waiting: &mut WaitingServices, pools: &mut Pools) {
@@ -50,9 +44,10 @@ pub(crate) fn run(draft: &mut Draft<'_>, waiting: &mut WaitingServices, pools: &
     let due = waiting.take(&view);
     let groups = pending(draft, &view, &due, waiting);
     if groups.is_empty() {
-        return;
+        return draft.candidates.follow(&view);
     }
-    let mut round = Round { table: NodeTable::of(&view), classes: BTreeMap::new() };
+    let mut nodes = std::mem::take(&mut draft.candidates);
+    nodes.load(&view);
     let mut groups: Vec<Group<'_>> = groups.into_values().collect();
     groups.sort_by_cached_key(|group| !has_successors(&view, group));
     let mounters = Mounters::new(&view);
@@ -62,21 +57,22 @@ pub(crate) fn run(draft: &mut Draft<'_>, waiting: &mut WaitingServices, pools: &
         let (service_id, wait, before) =
             (group.service_id, Wait::of(&view, &group, !full.is_empty()), draft.activity());
         if due.get(service_id) == Some(&Attempt::First) {
-            if round.refuses_as_before(&view, &group, &full, draft.now) {
+            if nodes.refuses_as_before(&view, &group, &full, draft.now) {
                 waiting.set(service_id, wait);
                 continue;
             }
             group.unbound = view.pending_tasks_of(service_id).collect();
         }
         match group.has_data {
-            true => round.place_with_data(draft, &view, &mounters, group, &full),
+            true => nodes.place_with_data(draft, &view, &mounters, group, &full),
             false => {
-                round.bind_successors(&view, &mut group, &full, draft.now);
-                round.place_group(draft, &view, &group, &full);
+                nodes.bind_successors(&view, &mut group, &full, draft.now);
+                nodes.place_group(draft, &view, &group, &full);
             }
         }
         waiting.set(service_id, if draft.activity() == before { wait } else { Wait::NextRound });
     }
+    draft.candidates = nodes;
 }
 
 /// Whether the scheduler has found no node for a task.
@@ -135,9 +131,9 @@ fn pending<'a>(
     groups
 }
 
-impl<'v> Round<'v> {
+impl Candidates {
     /// Whether no node is suitable for the unbound tasks of a group, for the reason that they show already.
-    fn refuses_as_before(&mut self, view: &State, group: &Group<'v>, full: &[&NetworkId], now: UnixTime) -> bool {
+    fn refuses_as_before(&mut self, view: &State, group: &Group<'_>, full: &[&NetworkId], now: UnixTime) -> bool {
         self.table.count_service(view, group, now);
         let fits = |at| self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok();
         !(0..self.table.len()).any(fits) && {
@@ -147,7 +143,7 @@ impl<'v> Round<'v> {
     }
 
     /// Binds the next tasks of an update to the nodes that have got their images for them, if these still have room.
-    fn bind_successors(&mut self, view: &State, group: &mut Group<'v>, full: &[&NetworkId], now: UnixTime) {
+    fn bind_successors(&mut self, view: &State, group: &mut Group<'_>, full: &[&NetworkId], now: UnixTime) {
         let Some(service) = view.service(group.service_id).filter(|service| service.preparation.is_some()) else {
             return;
         };
@@ -167,7 +163,7 @@ impl<'v> Round<'v> {
         }
     }
 
-    fn place_group(&mut self, draft: &mut Draft<'_>, view: &State, group: &Group<'v>, full: &[&NetworkId]) {
+    fn place_group(&mut self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&NetworkId]) {
         for (task, bound_to) in &group.bound {
             let before = predecessor(view, task, bound_to);
             match self.table.index_of(bound_to) {
@@ -216,9 +212,7 @@ impl<'v> Round<'v> {
             }
         }
     }
-}
 
-impl Round<'_> {
     /// Stops the old task of a start-first update if only that task keeps its pending successor off its node. The
     /// update would wait for ever otherwise. A lack of resources does not count, because resources may become free.
     fn make_way(&self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&NetworkId], task: &Task) {

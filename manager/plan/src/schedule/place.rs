@@ -19,15 +19,32 @@ use crate::constraint::Class;
 #[derive(Debug)]
 pub(super) struct ClassHeap {
     members: Vec<usize>,
-    /// (load, node), lowest first.
+    /// (load, node), lowest first. Each member has an entry with at most its load. Other entries are outdated.
     heap: BinaryHeap<Reverse<(u32, usize)>>,
 }
 
 impl ClassHeap {
-    pub(super) fn of(table: &NodeTable<'_>, class: &Class) -> Self {
+    pub(super) fn of(table: &NodeTable, class: &Class) -> Self {
         let members: Vec<usize> = (0..table.len()).filter(|at| class.check(table.node(*at)).is_ok()).collect();
         let heap = members.iter().map(|at| Reverse((table.load(*at), *at))).collect();
         Self { members, heap }
+    }
+
+    /// Reads some rows of the table again. Returns false if a new heap is cheaper; this one is then unusable.
+    pub(super) fn refresh(&mut self, table: &NodeTable, class: &Class, rows: &[usize]) -> bool {
+        if self.heap.len() + rows.len() > self.members.len() + table.len() {
+            return false;
+        }
+        for &at in rows {
+            let is_member = class.check(table.node(at)).is_ok();
+            match self.members.binary_search(&at) {
+                Err(position) if is_member => self.members.insert(position, at),
+                Ok(position) if !is_member => drop(self.members.remove(position)),
+                _ => {}
+            }
+            self.heap.extend(is_member.then(|| Reverse((table.load(at), at))));
+        }
+        true
     }
 
     /// Nodes of the class, in ascending order.
@@ -38,7 +55,7 @@ impl ClassHeap {
     /// Chooses a node for each unbound task of the group, as long as suitable nodes are left, and updates the load of the nodes.
     pub(super) fn place(
         &mut self,
-        table: &mut NodeTable<'_>,
+        table: &mut NodeTable,
         view: &State,
         group: &Group<'_>,
         full: &[&NetworkId],
@@ -74,13 +91,16 @@ impl ClassHeap {
     /// The node with the lowest load that has no task of the service. Adds all popped nodes to `popped`, for the next group.
     fn next_without_tasks(
         &mut self,
-        table: &NodeTable<'_>,
+        table: &NodeTable,
         group: &Group<'_>,
         full: &[&NetworkId],
         ranked: &BTreeMap<usize, bool>,
         popped: &mut Vec<usize>,
     ) -> Option<usize> {
         while let Some(Reverse((load, at))) = self.heap.pop() {
+            if self.members.binary_search(&at).is_err() {
+                continue;
+            }
             if load != table.load(at) {
                 self.heap.push(Reverse((table.load(at), at)));
                 continue;
@@ -98,7 +118,7 @@ impl ClassHeap {
 /// it.
 fn next_ranked(
     heap: &mut BinaryHeap<Reverse<Rank>>,
-    table: &NodeTable<'_>,
+    table: &NodeTable,
     group: &Group<'_>,
     full: &[&NetworkId],
 ) -> Option<usize> {

@@ -7,6 +7,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task};
 use skep_state::State;
 
+use super::Candidates;
 use super::group::{Group, group_of};
 use super::table::NodeTable;
 use super::{data, explain};
@@ -20,7 +21,7 @@ use crate::volumes::{Mounters, Site};
 pub(crate) struct Places<'v> {
     view: &'v State,
     service: &'v Service,
-    table: NodeTable<'v>,
+    table: &'v mut NodeTable,
     mounters: Mounters<'v>,
     /// No node before this index has room for another task.
     first_free: usize,
@@ -29,8 +30,9 @@ pub(crate) struct Places<'v> {
 }
 
 impl<'v> Places<'v> {
-    pub(crate) fn of(view: &'v State, service: &'v Service) -> Self {
-        let mut table = NodeTable::of(view);
+    pub(crate) fn of(view: &'v State, service: &'v Service, candidates: &'v mut Candidates) -> Self {
+        candidates.load(view);
+        let table = &mut candidates.table;
         if let Some(group) = group_of(view, &successor(service, SlotKey::Number(1))) {
             // Recent failures only change the ranks of nodes, so the time does not matter.
             table.count_service(view, &group, UnixTime::EPOCH);
@@ -45,7 +47,7 @@ impl<'v> Places<'v> {
     }
 
     /// Takes room for the next task of a slot, so that other slots do not count on it. Returns a node that has this room.
-    pub(crate) fn reserve(&mut self, slot: SlotKey<'_>, leaving: &[&Arc<Task>]) -> Option<&'v NodeId> {
+    pub(crate) fn reserve(&mut self, slot: SlotKey<'_>, leaving: &[&Arc<Task>]) -> Option<&NodeId> {
         let task = successor(self.service, slot);
         let group = group_of(self.view, &task)?;
         let at = self.find(&task, &group, leaving)?;
@@ -63,7 +65,7 @@ impl<'v> Places<'v> {
     /// Whether the next task of a slot is about to have a node without an action of a user: one whose tasks are stopping, or
     /// that is expected to answer again.
     pub(crate) fn opens_soon(&mut self, slot: SlotKey<'_>, leaving: &[&Arc<Task>]) -> bool {
-        let (view, table, task) = (self.view, &self.table, successor(self.service, slot));
+        let (view, table, task) = (self.view, &*self.table, successor(self.service, slot));
         let Some(group) = group_of(view, &task) else { return false };
         let opens = |at: usize, leaving: &[&Arc<Task>]| {
             group.class.check(table.node(at)).is_ok() && table.opens_soon(at, view, leaving, &group)
@@ -88,10 +90,10 @@ impl<'v> Places<'v> {
         let why = group_of(self.view, &task).map(|group| match self.site(&group, &task) {
             Site::Node(node, name) => {
                 let group = Group { ties: [(task.slot, name)].into(), ..group };
-                explain::bound(&self.table, self.table.index_of(&node), &group, &[], &task, None)
+                explain::bound(self.table, self.table.index_of(&node), &group, &[], &task, None)
             }
-            Site::First(first) => explain::among(&self.table, &first.nodes, &group, &[]),
-            site => data::obstacle(&site).unwrap_or_else(|| explain::unbound(&self.table, &group, &[])),
+            Site::First(first) => explain::among(self.table, &first.nodes, &group, &[]),
+            site => data::obstacle(&site).unwrap_or_else(|| explain::unbound(self.table, &group, &[])),
         });
         explain::no_suitable_node(&why.unwrap_or_default())
     }
@@ -105,7 +107,7 @@ impl<'v> Places<'v> {
     }
 
     fn find(&mut self, task: &Task, group: &Group<'_>, leaving: &[&Arc<Task>]) -> Option<usize> {
-        let (view, table) = (self.view, &self.table);
+        let (view, table) = (self.view, &*self.table);
         let fits =
             |at: &usize| group.class.check(table.node(*at)).is_ok() && table.fits_after(*at, view, leaving, group);
         match self.site(group, task) {

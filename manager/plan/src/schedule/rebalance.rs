@@ -21,7 +21,7 @@ const MAX_MOVES_FOR_LOAD: usize = 1000;
 /// The load of all nodes after the moves so far.
 struct NodeLoads<'v> {
     view: &'v State,
-    table: NodeTable<'v>,
+    table: NodeTable,
     /// The number of tasks that leave each node. Their resources stay in use until their successors run.
     leaving: Vec<u32>,
 }

@@ -26,7 +26,7 @@ enum Children {
 
 /// Chooses a node for each unbound task of the group, as long as suitable nodes are left, and updates the load of the nodes.
 pub(super) fn place(
-    table: &mut NodeTable<'_>,
+    table: &mut NodeTable,
     members: &[usize],
     view: &State,
     group: &Group<'_>,
@@ -38,7 +38,7 @@ pub(super) fn place(
     std::iter::from_fn(|| root.take(table, group, full, &bad)).take(group.unbound.len()).collect()
 }
 
-fn build(table: &NodeTable<'_>, nodes: Vec<usize>, spread: &[String]) -> Branch {
+fn build(table: &NodeTable, nodes: Vec<usize>, spread: &[String]) -> Branch {
     let tasks = nodes.iter().map(|at| table.of_service(*at)).sum();
     let children = match spread.split_first() {
         None => Children::Nodes(nodes),
@@ -57,7 +57,7 @@ impl Branch {
     /// Chooses a node in the branch with the fewest tasks of the service.
     fn take(
         &mut self,
-        table: &mut NodeTable<'_>,
+        table: &mut NodeTable,
         group: &Group<'_>,
         full: &[&NetworkId],
         bad: &BTreeMap<usize, bool>,

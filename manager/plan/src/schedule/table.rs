@@ -35,11 +35,11 @@ pub(super) enum Refusal {
     Network,
 }
 
-#[derive(Debug, Clone)]
-struct Row<'v> {
+#[derive(Debug, Clone, PartialEq)]
+struct Row {
     /// A copy, so that a search reads the table only.
     id: OwnedNodeId,
-    node: &'v Node,
+    node: Arc<Node>,
     /// The node accepts new tasks.
     available: bool,
     hindrance: Option<Hindrance>,
@@ -63,44 +63,50 @@ pub(super) struct Rank {
 }
 
 /// All nodes by index, in the order of their ids.
-#[derive(Debug)]
-pub(super) struct NodeTable<'v> {
-    rows: Vec<Row<'v>>,
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct NodeTable {
+    rows: Vec<Row>,
     /// Rows of nodes that can start tasks, and have a hindrance.
-    impaired: Vec<usize>,
+    impaired: BTreeSet<usize>,
+    /// Rows with tasks that were added or taken away, which the state may never get.
+    tentative: Vec<usize>,
     /// Rows in which `replicas` is not zero.
     touched: Vec<usize>,
     /// Id of the current service: the one whose tasks are placed.
     service: OwnedServiceId,
 }
 
-impl<'v> NodeTable<'v> {
-    pub(super) fn of(view: &'v State) -> Self {
-        let mut rows = Vec::with_capacity(view.node_count());
-        for node in view.nodes() {
-            let active = node.spec().availability() == Availability::Active;
-            let mut row = Row {
-                id: node.id().to_owned(),
-                node,
-                // A slow node may take long to start a task.
-                available: active && node_state(node) == NodeState::Ready && !machine_answers(node),
-                hindrance: hindrance(view, node.id()),
-                free: *node.description().resources(),
-                tasks: 0,
-                host_ports: BTreeSet::new(),
-                of_service: 0,
-                replicas: 0,
-            };
-            if let Some(usage) = view.usage(node.id()) {
-                row.reserve(usage.reserved);
-                row.tasks = usage.tasks;
-                row.host_ports.extend(usage.host_ports.keys());
+impl NodeTable {
+    pub(super) fn of(view: &State) -> Self {
+        let rows: Vec<Row> = view.nodes().map(|node| Row::of(view, node)).collect();
+        let impaired = (0..rows.len()).filter(|at| rows[*at].is_impaired()).collect();
+        Self { rows, impaired, ..Self::default() }
+    }
+
+    /// Brings the table to a later state with the same nodes, in which those in `changed` differ. Returns the rows that were read again.
+    pub(super) fn refresh<'a>(&mut self, view: &State, changed: impl Iterator<Item = &'a NodeId>) -> Vec<usize> {
+        self.forget_service();
+        let mut stale = std::mem::take(&mut self.tentative);
+        stale.extend(changed.filter_map(|id| self.index_of(id)));
+        stale.sort_unstable();
+        stale.dedup();
+        for &at in &stale {
+            if let Some(node) = view.node(&self.rows[at].id) {
+                self.rows[at] = Row::of(view, &node);
             }
-            rows.push(row);
+            match self.rows[at].is_impaired() {
+                true => self.impaired.insert(at),
+                false => self.impaired.remove(&at),
+            };
         }
-        let is_impaired = |at: &usize| rows[*at].hindrance.is_some_and(|found| !found.prevents_starts());
-        let impaired = (0..rows.len()).filter(is_impaired).collect();
-        Self { rows, impaired, touched: Vec::new(), service: OwnedServiceId::default() }
+        stale
+    }
+
+    fn forget_service(&mut self) {
+        for at in std::mem::take(&mut self.touched) {
+            (self.rows[at].of_service, self.rows[at].replicas) = (0, 0);
+        }
+        self.service = OwnedServiceId::default();
     }
 
     pub(super) fn len(&self) -> usize {
@@ -120,8 +126,8 @@ impl<'v> NodeTable<'v> {
         Rank { fails_repeatedly, tasks_of_service: self.of_service(at), load: self.load(at), at }
     }
 
-    pub(super) fn node(&self, at: usize) -> &'v Node {
-        self.rows[at].node
+    pub(super) fn node(&self, at: usize) -> &Arc<Node> {
+        &self.rows[at].node
     }
 
     pub(super) fn hindrance(&self, at: usize) -> Option<Hindrance> {
@@ -143,9 +149,7 @@ impl<'v> NodeTable<'v> {
     pub(super) fn count_service(&mut self, view: &State, group: &Group<'_>, now: UnixTime) -> BTreeMap<usize, bool> {
         let mut ranked: BTreeMap<usize, bool> = BTreeMap::new();
         if self.service != group.service_id {
-            for at in std::mem::take(&mut self.touched) {
-                (self.rows[at].of_service, self.rows[at].replicas) = (0, 0);
-            }
+            self.forget_service();
             group.service_id.clone_into(&mut self.service);
             for (node, tasks) in view.placed(group.service_id) {
                 if let Some(at) = self.index_of(node) {
@@ -198,7 +202,7 @@ impl<'v> NodeTable<'v> {
             return false;
         }
         row.release(view, task, group.service_id);
-        row.refusal(group, full).is_none() && group.class.check(row.node).is_ok()
+        row.refusal(group, full).is_none() && group.class.check(&row.node).is_ok()
     }
 
     /// Whether a task of the group fits on the node when these tasks have ended.
@@ -215,15 +219,17 @@ impl<'v> NodeTable<'v> {
         }
         // A node that does not answer within its timeout is down.
         row.available =
-            row.node.spec().availability() == Availability::Active && node_state(row.node) != NodeState::Down;
+            row.node.spec().availability() == Availability::Active && node_state(&row.node) != NodeState::Down;
         let is_stopping = |task: &&Arc<Task>| {
             task.occupies_node() && !task.in_service() && leaving.iter().all(|other| other.id != task.id)
         };
-        view.tasks_of_node(row.node.id()).filter(is_stopping).for_each(|task| row.release(view, task, &self.service));
+        view.tasks_of_node(&self.rows[at].id)
+            .filter(is_stopping)
+            .for_each(|task| row.release(view, task, &self.service));
         row.refusal(group, &[]).is_none()
     }
 
-    fn row_without(&self, at: usize, view: &State, leaving: &[&Arc<Task>]) -> Row<'v> {
+    fn row_without(&self, at: usize, view: &State, leaving: &[&Arc<Task>]) -> Row {
         let mut row = self.rows[at].clone();
         let here = leaving.iter().filter(|task| task.occupies_node() && self.index_of_task(task) == Some(at));
         here.for_each(|task| row.release(view, task, &self.service));
@@ -234,12 +240,14 @@ impl<'v> NodeTable<'v> {
     pub(super) fn vacate(&mut self, view: &State, task: &Task) {
         if let Some(at) = self.index_of_task(task).filter(|_| task.occupies_node()) {
             self.rows[at].release(view, task, &self.service);
+            self.tentative.push(at);
         }
     }
 
     /// Adds a task of the group to the node.
     pub(super) fn occupy(&mut self, at: usize, group: &Group<'_>) {
         self.rows[at].take(group.reserved, group.host_ports);
+        self.tentative.push(at);
         if self.service == group.service_id {
             self.touch(at);
             self.rows[at].of_service += 1;
@@ -247,7 +255,33 @@ impl<'v> NodeTable<'v> {
     }
 }
 
-impl Row<'_> {
+impl Row {
+    fn of(view: &State, node: &Arc<Node>) -> Self {
+        let active = node.spec().availability() == Availability::Active;
+        let mut row = Self {
+            id: node.id().to_owned(),
+            node: Arc::clone(node),
+            // A slow node may take long to start a task.
+            available: active && node_state(node) == NodeState::Ready && !machine_answers(node),
+            hindrance: hindrance(view, node.id()),
+            free: *node.description().resources(),
+            tasks: 0,
+            host_ports: BTreeSet::new(),
+            of_service: 0,
+            replicas: 0,
+        };
+        if let Some(usage) = view.usage(node.id()) {
+            row.reserve(usage.reserved);
+            row.tasks = usage.tasks;
+            row.host_ports.extend(usage.host_ports.keys());
+        }
+        row
+    }
+
+    fn is_impaired(&self) -> bool {
+        self.hindrance.is_some_and(|found| !found.prevents_starts())
+    }
+
     fn refusal(&self, group: &Group<'_>, full: &[&NetworkId]) -> Option<Refusal> {
         let attached = |network: &&NetworkId| self.node.attachments.iter().any(|a| a.network_id() == *network);
         if !self.available {

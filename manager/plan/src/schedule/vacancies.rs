@@ -1,5 +1,7 @@
 //! Tells where tasks could run if they left their node. Moves of volumes and drains ask this before anything stops.
 
+use std::sync::Arc;
+
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Resources, Service, Task};
 use skep_state::State;
@@ -13,7 +15,7 @@ use crate::round::slot_key::SlotKey;
 /// The room that nodes have left, after the tasks that were given a node so far.
 pub(crate) struct Vacancies<'v> {
     view: &'v State,
-    table: NodeTable<'v>,
+    table: NodeTable,
 }
 
 /// Why tasks that belong together have no node.
@@ -35,7 +37,7 @@ impl<'v> Vacancies<'v> {
         &mut self,
         slots: &[(&Service, u64)],
         is_allowed: impl Fn(&Node) -> bool,
-    ) -> Result<&'v Node, NoVacancy> {
+    ) -> Result<Arc<Node>, NoVacancy> {
         let view = self.view;
         let tasks: Vec<Task> = slots.iter().map(|(service, slot)| successor(service, SlotKey::Number(*slot))).collect();
         let mut groups: Vec<Group<'_>> = tasks.iter().filter_map(|task| group_for(view, task)).collect();
@@ -64,7 +66,7 @@ impl<'v> Vacancies<'v> {
             return Err(NoVacancy { service, reason: "there is no other node".to_owned() });
         };
         groups.iter().for_each(|group| self.table.occupy(at, group));
-        Ok(self.table.node(at))
+        Ok(Arc::clone(self.table.node(at)))
     }
 }
 

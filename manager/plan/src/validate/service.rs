@@ -156,7 +156,7 @@ fn check_replicas(state: &State, replicas: u64, old: Option<&Service>) -> Result
     };
     let specs = old.iter().flat_map(|old| old.spec.iter().chain(&old.previous_spec));
     let had = specs.map(count).max().unwrap_or(0);
-    let nodes = (state.nodes().count() as u64).max(1);
+    let nodes = (state.node_count() as u64).max(1);
     let room = nodes.saturating_mul(u64::from(TASKS_PER_NODE));
     if replicas > room.max(had) {
         let why = format!(

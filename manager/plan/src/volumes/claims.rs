@@ -85,7 +85,7 @@ pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet
         difference.nodes.iter().any(|(old, new)| old.as_deref().map(node_state) != new.as_deref().map(node_state));
     if has_other_nodes || !difference.volumes.is_empty() || changed_reports(difference).next().is_some() {
         let keeps = |facts: &&Arc<NodeFacts>| facts.volumes.as_ref().is_some_and(|report| !report.kept.is_empty());
-        let keepers = state.all_node_facts().chain(changed_reports(difference)).filter(keeps);
+        let keepers = state.facts_with_kept_volumes().chain(changed_reports(difference).filter(keeps));
         nodes.extend(keepers.map(|facts| NodeId::new(&facts.id)));
     }
     let mounts = changed_specs(difference).flat_map(|service| service.spec().task().container().exclusive_mounts());

@@ -75,3 +75,23 @@ fn waiting_tasks_start_when_their_reason_ends() {
     w.rest(3);
     assert_eq!(ready(&w), [2, 5]);
 }
+
+#[test]
+fn a_large_service_waits_for_the_reports_about_earlier_ones() {
+    let mut w = World::new(12);
+    let round = |w: &mut World| {
+        let plan = w.plan();
+        w.apply(plan.actions, true);
+    };
+    (0..3).for_each(|n| w.create(&format!("large{n}"), spec(&format!("large{n}"), 3400)).unwrap());
+    round(&mut w);
+    w.create("later", spec("later", 21)).unwrap();
+    w.create("small", spec("small", 20)).unwrap();
+    round(&mut w);
+    assert_eq!((w.tasks("later").len(), w.tasks("small").len()), (0, 20));
+    let reports =
+        w.tasks("large0").into_iter().map(|task| world::report(&task.id, &task.node_id, TaskState::Preparing, 1));
+    w.must(reports.collect());
+    round(&mut w);
+    assert_eq!(w.tasks("later").len(), 21);
+}

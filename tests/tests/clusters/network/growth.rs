@@ -55,3 +55,25 @@ fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
     cluster.skep("n3", &["run", "--rm", "--network", "net", "busybox", "sh", "-c", script])?;
     cluster.down()
 }
+
+/// Above 32 nodes, a node without a task gets only a part of the ingress network. Lists of tasks have pages of 1,000.
+#[test]
+fn all_nodes_of_a_large_cluster_publish_a_port_and_all_tasks_are_listed() -> Result<()> {
+    let cluster = Cluster::up("large", 34, 1)?;
+    let on = |words: &str| cluster.skep("n1", &words.split(' ').collect::<Vec<_>>());
+    on(&format!("image load --input {}", program("whoami.tar")?.display()))?;
+    on("service create --name web --publish 8080:80 --constraint node.hostname==n2 whoami")?;
+    cluster.wait_until_reachable(1)?;
+    on("service update --constraint-rm node.hostname==n2 --constraint-add node.hostname==n34 web")?;
+    cluster.wait_until_reachable(1)?;
+
+    on("service create --detach --name waiting --replicas 2100 --constraint node.hostname==none whoami")?;
+    eventually("each task in the list once", || {
+        let tasks = skep_tests::api(&cluster.lab.socket("n1"), "/tasks")?;
+        let ids: Vec<_> = tasks.as_array().into_iter().flatten().filter_map(|task| task["ID"].as_str()).collect();
+        let distinct = ids.iter().collect::<std::collections::BTreeSet<_>>().len();
+        ensure!([ids.len(), distinct] == [2102; 2], "{} tasks, {distinct} distinct", ids.len());
+        Ok(())
+    })?;
+    cluster.down()
+}

@@ -2,7 +2,7 @@
 
 mod tasks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -70,6 +70,8 @@ pub(super) fn derive(
     volumes: &VolumeCauses,
     findings: &mut Findings,
 ) {
+    let on_endangered_nodes = nodes.endangered().flat_map(|node| state.tasks_of_node(node));
+    let endangered: BTreeSet<_> = on_endangered_nodes.map(|task| task.service_id()).collect();
     for service in listed_services(state) {
         let examined = ExaminedService {
             state,
@@ -85,7 +87,7 @@ pub(super) fn derive(
             [examined.update(of_tasks), examined.last_run(), examined.serving_with_error(), examined.without_data()]
                 .into_iter()
                 .flatten()
-                .chain(examined.dangers())
+                .chain(endangered.contains(service.id()).then(|| examined.dangers()).into_iter().flatten())
         {
             findings.add(finding);
         }
@@ -116,6 +118,15 @@ impl ExaminedService<'_> {
 
     fn count(&self) -> String {
         format!("{} of {} tasks run", self.counts.running, self.counts.desired)
+    }
+
+    /// Whether the totals show that each slot has one task, and that nothing is wrong with it. Then no task has to be read.
+    fn is_flawless(&self) -> bool {
+        let totals = self.state.task_totals(self.service.id());
+        // Other services have no number of slots, so a slot whose task has ended for good would not show.
+        matches!(self.service.spec().mode, Some(service_spec::Mode::Replicated(_)))
+            && self.state.crowded_slots(self.service.id()).next().is_none()
+            && [totals.in_service, self.counts.desired] == [totals.flawless; 2]
     }
 
     fn is_updating(&self) -> bool {
@@ -198,6 +209,10 @@ impl ExaminedService<'_> {
 
     /// A task that gets traffic although its published ports are closed, or a user has paused its container.
     fn serving_with_error(&self) -> Option<Finding> {
+        let totals = self.state.task_totals(self.service.id());
+        if totals.flawless == totals.ready {
+            return None;
+        }
         let mut tasks = self.state.tasks_of_service(self.service.id());
         let task = tasks.find(|task| serves(self.state, task) && crate::progress::serves_with_error(task))?;
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));

@@ -65,6 +65,9 @@ impl<'a> SlotHistory<'a> {
 }
 
 pub(super) fn derive(examined: &ExaminedService<'_>) -> Option<Finding> {
+    if examined.is_flawless() {
+        return None;
+    }
     let ExaminedService { state, service, .. } = examined;
     let mut by_slot: BTreeMap<SlotKey<'_>, Vec<&Task>> = BTreeMap::new();
     for task in state.tasks_of_service(service.id()).filter(|task| !task.job || service.is_in_run(task)) {

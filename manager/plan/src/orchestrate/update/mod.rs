@@ -31,7 +31,7 @@ use crate::progress::serves_with_error;
 use crate::retire::drain::stop;
 use crate::round::draft::{Draft, PROVISIONAL};
 use crate::round::slot_key::SlotKey;
-use crate::schedule::{Places, is_refused};
+use crate::schedule::{Candidates, Places, is_refused};
 pub use status::waits_for_nodes;
 use survey::{Survey, current_task};
 use target::Target;
@@ -57,6 +57,18 @@ struct UpdateStep {
 
 /// Continues the update of a service, or starts one if tasks are outdated.
 pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slots<'_>, ids: &mut Ids<'_>) {
+    let mut candidates = std::mem::take(&mut draft.candidates);
+    advance(draft, service, slots, ids, &mut candidates);
+    draft.candidates = candidates;
+}
+
+fn advance(
+    draft: &mut Draft<'_>,
+    service: &Arc<Service>,
+    slots: &mut Slots<'_>,
+    ids: &mut Ids<'_>,
+    candidates: &mut Candidates,
+) {
     let state = service.update_status().state();
     let rollback = matches!(state, UpdateState::RollbackStarted | UpdateState::RollbackPaused);
     let active = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
@@ -99,7 +111,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slo
         return;
     }
     // Most rounds of an update only wait for a task, and need no table of nodes.
-    let mut places = LazyCell::new(|| Places::of(&view, service));
+    let mut places = LazyCell::new(|| Places::of(&view, service, candidates));
     let step = next_step(&view, &config, &survey, &list, &mut places);
     // These serve nothing, so the parallelism does not limit them.
     for at in &survey.refused {

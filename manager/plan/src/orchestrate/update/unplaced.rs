@@ -12,7 +12,7 @@ use crate::nodes::{is_lost, node_problem, node_state};
 use crate::orchestrate::restart;
 use crate::orchestrate::slots::{self, Slot};
 use crate::round::slot_key::SlotKey;
-use crate::schedule::{Places, is_refused};
+use crate::schedule::{Candidates, Places, is_refused};
 
 /// What keeps a slot from having a ready task with the current specification.
 enum Standing<'a> {
@@ -61,7 +61,8 @@ pub(crate) fn unplaced_tasks(state: &State, service: &Service, limit: usize) -> 
     {
         return Vec::new();
     }
-    let mut places = Places::of(state, service);
+    let mut candidates = Candidates::default();
+    let mut places = Places::of(state, service, &mut candidates);
     let mut unplaced = Vec::new();
     for (slot, standing) in blocked {
         let old = on_nodes(slot);
@@ -125,7 +126,7 @@ fn without_any_node(state: &State, service: &Service) -> Option<TaskProgress> {
             && node_state(node) != NodeState::Down
             && class.check(node).is_ok()
     });
-    let reason = || Places::of(state, service).explain(SlotKey::Number(1));
+    let reason = || Places::of(state, service, &mut Candidates::default()).explain(SlotKey::Number(1));
     (!has_node).then(|| TaskProgress { name: service.name().to_owned(), error: reason(), ..TaskProgress::default() })
 }
 
