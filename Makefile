@@ -127,7 +127,7 @@ page-screenshots: setup-test build ## photograph each screen of the web page, fo
 	scripts/page-screenshots.sh
 
 # The router is measured as a program of its own, so PART=router needs no optimised `skep`.
-bench: setup-test $(if $(filter router%,$(PART)),,dist compile-tests) ## measure beside Docker Swarm, for docs/benchmarks.md (root)
+bench: setup-test $(if $(filter router%,$(PART)),,dist compile-tests) $(if $(PART),,bench-scale) ## measure beside the peers, for docs/benchmarks.md; PART selects sections (root)
 	@$(SCRIPT)/setup.sh bench
 	"$(CARGO)" build --locked --release -p skep-router --example standalone
 	"$(CARGO)" build --locked -p skep-tests --bin peer-bench
@@ -138,11 +138,10 @@ bench-guard: setup-build ## fail if planner, state, diff or DNS need 10 % more i
 	@$(SETUP) packages valgrind
 	"$(CARGO)" run --locked --release -p skep-scale --bin bench-guard $(if $(ACCEPT),accept)
 
-bench-net: ## the same for the throughput of networks (root)
-	$(MAKE) bench PART=networks
-
-bench-images: ## only import, push and pull (root)
-	$(MAKE) bench PART=images
+bench-scale: ## all runs of sim-scale that docs/benchmarks.md shows (root)
+	for nodes in 100 1000 10000; do $(MAKE) sim-scale NODES=$$nodes TASKS=$${nodes}00 WAITING=0 || exit; done
+	$(MAKE) sim-scale NODES=100 TASKS=10000 WAITING=300000
+	SKEP_TESTED=target "$(TESTED)/../release/sim-scale" compare --output docs/benchmarks/agents.json
 
 install: ## install the built program with unit, settings and manuals: PREFIX, DESTDIR
 	@scripts/files.sh install

@@ -61,7 +61,7 @@ setup_test() {
     client apparmor debian from_debian apparmor
     client openssh debian from_debian openssh-server libwrap0
     buildx=0.13.1+ds1-3 compose=2.26.1-4
-    client buildx "$buildx" from_next_debian "docker-buildx=$buildx" "docker-compose=$compose"
+    client buildx "$buildx" from_debian_release trixie "docker-buildx=$buildx" "docker-compose=$compose"
     # The reference for the meaning of Compose files.
     current_compose=5.5.1
     client compose "$current_compose" from_conda docker-compose "$current_compose" .
@@ -77,8 +77,10 @@ setup_programs() {
 }
 
 setup_bench() {
-    packages nghttp2-client wrk
-    caddy=2.11.2
+    packages nghttp2-client pigz wrk
+    caddy=2.11.2 etcd=3.4.16
+    client etcd "$etcd" from_conda etcd "$etcd" .
+    client docker-28 28 from_debian_release forky 'docker.io=28.*' containerd
     client caddy "$caddy" from_conda caddy "$caddy" bin
     client traefik "$traefik" from_conda traefik "$traefik" bin
 }
@@ -192,11 +194,13 @@ from_debian() {
     with_current_lists apt_get download "$@" && unpack . ./*.deb && rm ./*.deb
 }
 
-# For packages that only Debian's next release has.
-from_next_debian() {
+# For packages that only a later release of Debian has. $1: its name.
+from_debian_release() {
+    release=$1
+    shift
     # shellcheck disable=SC2016
     site=$(apt-get indextargets --format '$(SITE)' 'Created-By: Packages' | head -n 1)
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $site trixie main" > sources.list &&
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $site $release main" > sources.list &&
         mkdir -p lists/partial && next_apt_get update && next_apt_get download "$@" && unpack . ./*.deb && rm -rf lists cache ./*.deb
 }
 

@@ -411,6 +411,22 @@ pub fn client(name: &str) -> Option<PathBuf> {
     found
 }
 
+/// Says for a benchmark which version was measured, and on which machine.
+pub fn origin_of_figures() -> Result<String> {
+    let mut git = Command::new("git");
+    let commit = git.args(["-C", env!("CARGO_MANIFEST_DIR"), "log", "-1", "--format=%h of %cs"]).output()?.stdout;
+    let (cpus, kernel) =
+        (std::fs::read_to_string("/proc/cpuinfo")?, std::fs::read_to_string("/proc/sys/kernel/osrelease")?);
+    let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    Ok(format!(
+        "Measured with commit {}, on {} cores ({}) with Linux {}",
+        String::from_utf8(commit)?.trim(),
+        std::thread::available_parallelism()?,
+        model.map_or(std::env::consts::ARCH, |(_, model)| model),
+        kernel.split('-').next().unwrap_or_default().trim()
+    ))
+}
+
 /// Sends `GET path` to the Engine API. Returns the JSON of the response.
 pub fn api(socket: &Path, path: &str) -> Result<serde_json::Value> {
     let (_, body) = request(UnixStream::connect(socket)?, "GET", path, None, REQUEST_TIMEOUT)?;

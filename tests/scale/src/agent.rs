@@ -198,7 +198,9 @@ impl Agent {
             let mut messages = client.session(request).await?.into_inner();
             Ok((messages.message().await?.and_then(|message| message.kind), messages))
         };
-        let (Some(session_message::Kind::Registered(registered)), messages) = answer_of(manager, opened).await? else {
+        let (Some(session_message::Kind::Registered(registered)), messages) =
+            answer_of(manager, PROBE_INTERVAL, opened).await?
+        else {
             return Err(Status::internal("no registration"));
         };
         {
@@ -231,10 +233,12 @@ impl Agent {
         manager: &str,
         session_id: String,
     ) -> Result<(), Status> {
+        let mut probe_interval = PROBE_INTERVAL;
         loop {
             let report = self.node.lock().take_report(&session_id);
             let is_full = report.statuses.len() == REPORT_SIZE;
-            let answer = answer_of(manager, client.report(report)).await?.into_inner();
+            let answer = answer_of(manager, probe_interval, client.report(report)).await?.into_inner();
+            probe_interval = PROBE_INTERVAL.max(duration(answer.heartbeat_ns).mul_f32(0.9));
             self.node.lock().count(answer.encoded_len());
             // Real nodes do not share a clock, so their heartbeats do not arrive together.
             let period = duration(answer.heartbeat_ns).mul_f64(rand::random_range(0.9..1.0));
@@ -246,11 +250,15 @@ impl Agent {
 }
 
 /// Waits for an answer as long as the manager's port accepts connections.
-async fn answer_of<T>(manager: &str, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+async fn answer_of<T>(
+    manager: &str,
+    probe_interval: Duration,
+    answer: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let gone = async {
-        sleep(PROBE_INTERVAL).await;
+        sleep(probe_interval).await;
         while matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(manager)).await, Ok(Ok(_))) {
-            sleep(PROBE_INTERVAL).await;
+            sleep(probe_interval).await;
         }
     };
     tokio::select! {

@@ -32,7 +32,7 @@ impl<'a> Fleet<'a> {
     pub(crate) fn start(&mut self, nodes: u32) -> Result<()> {
         let token = self.lab.skep_ok("n1", &["swarm", "join-token", "--quiet", "worker"])?;
         let address = |node: &String| Ok(format!("{}:2377", self.lab.address(node)?));
-        let managers = self.lab.nodes().iter().map(address).collect::<Result<Vec<_>>>()?;
+        let managers = self.lab.nodes()[..crate::MANAGERS].iter().map(address).collect::<Result<Vec<_>>>()?;
         for first in (0..nodes).step_by(AGENTS_PER_PROCESS as usize) {
             let count = AGENTS_PER_PROCESS.min(nodes - first);
             let mut command = self.lab.exec(OUTSIDE, &std::env::current_exe()?.to_string_lossy())?;

@@ -7,6 +7,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program that prints what it measures")]
 
 mod agent;
+mod comparison;
 mod fleet;
 mod managers;
 mod phases;
@@ -15,6 +16,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
+use serde::Serialize;
 use skep_lab::{Lab, Plan, Stage};
 
 #[derive(Debug, Parser)]
@@ -27,6 +29,12 @@ struct Options {
 enum Role {
     /// Runs all phases, and prints their figures.
     Run(Size),
+    /// Compares the traffic of simulated nodes with that of real ones.
+    Compare {
+        /// A file for the figures, as JSON.
+        #[arg(long)]
+        output: Option<PathBuf>,
+    },
     /// Runs some of the agents. `run` starts these processes.
     Agents(agent::Options),
 }
@@ -47,15 +55,38 @@ struct Size {
     output: Option<PathBuf>,
 }
 
+/// What a run stores. `peer-bench growth` reads it.
+#[derive(Debug, Serialize)]
+struct Results {
+    origin: String,
+    nodes: u32,
+    tasks: u64,
+    /// In Markdown.
+    table: String,
+    phases: Vec<phases::PhaseFigures>,
+}
+
+const MANAGERS: usize = 3;
+
 fn main() -> Result<()> {
-    let size = match Options::parse().role {
-        Role::Agents(options) => return agent::serve(options),
-        Role::Run(size) => size,
-    };
-    let name = "sim-scale".to_owned();
-    let plan = Plan { name, nodes: 3, managers: 3, stage: Stage::Swarm, disk: None, virtual_machines: false };
-    let phases = Lab::up(&plan, &skep_tests::program("skep")?, &mut |_| {}).and_then(|lab| phases::run(&lab, &size));
+    match Options::parse().role {
+        Role::Agents(options) => agent::serve(options),
+        Role::Run(size) => in_lab(0, size.output.clone(), |lab| phases::run(lab, &size)),
+        Role::Compare { output } => in_lab(comparison::NODES as usize, output, comparison::run),
+    }
+}
+
+/// `workers`: the number of real ones. The managers get no tasks.
+fn in_lab(workers: usize, output: Option<PathBuf>, run: impl FnOnce(&Lab) -> Result<Results>) -> Result<()> {
+    let (name, nodes) = ("sim-scale".to_owned(), MANAGERS + workers);
+    let plan = Plan { name, nodes, managers: MANAGERS, stage: Stage::Swarm, disk: None, virtual_machines: false };
+    let results = Lab::up(&plan, &skep_tests::program("skep")?, &mut |_| {}).and_then(|lab| {
+        for node in &lab.nodes()[..MANAGERS] {
+            lab.skep_ok(node, &["node", "update", "--availability", "drain", node])?;
+        }
+        run(&lab)
+    });
     Lab::down(&plan.name)?;
-    let figures = serde_json::json!({ "nodes": size.nodes, "tasks": size.tasks, "phases": phases? });
-    size.output.map_or(Ok(()), |path| Ok(std::fs::write(path, format!("{figures:#}\n"))?))
+    let results = serde_json::to_string_pretty(&results?)?;
+    output.map_or(Ok(()), |path| Ok(std::fs::write(path, results + "\n")?))
 }

@@ -8,14 +8,16 @@ use serde_json::{Value, json};
 use skep_lab::Lab;
 use skep_tests::retry;
 
-use crate::Size;
 use crate::agent::{Order, Traffic};
 use crate::fleet::Fleet;
-use crate::managers::Managers;
+use crate::managers::{Managers, machine_cpu_seconds};
+use crate::{Results, Size};
 
 const TIMEOUT: Duration = Duration::from_mins(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const IDLE_TIME: Duration = Duration::from_secs(20);
+/// They create the services at the same time.
+const CLIENTS: usize = 32;
 /// The tasks of a service, and of the one that is updated.
 const REPLICAS: u64 = 1000;
 const UPDATED_REPLICAS: u64 = 10_000;
@@ -25,10 +27,13 @@ const WAITING_REPLICAS: u64 = 100;
 /// The figures of one phase.
 #[derive(Debug, Serialize)]
 pub(crate) struct PhaseFigures {
-    phase: String,
+    /// The same for all sizes.
+    id: &'static str,
     seconds: f64,
     /// Of the manager that leads at the end.
     leader_cpu_seconds: f64,
+    /// Of all managers, the agents and the kernel.
+    machine_cpu_seconds: f64,
     /// The resident peak of the largest manager.
     megabytes: f64,
     /// Between agents and managers, in both directions.
@@ -43,40 +48,40 @@ struct Simulation<'a> {
     managers: Managers<'a>,
     fleet: Fleet<'a>,
     figures: Vec<PhaseFigures>,
+    table: String,
 }
 
 /// Runs all phases, and prints a row of a table after each.
-pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Vec<PhaseFigures>> {
-    for node in lab.nodes() {
-        lab.skep_ok(&node, &["node", "update", "--availability", "drain", &node])?;
-    }
-    let mut run = Simulation { managers: Managers(lab), fleet: Fleet::new(lab)?, figures: Vec::new() };
-    println!(
-        "| phase | s | leader's CPU (s) | largest manager (MB) | messages | their MB | new sessions | elections | nodes down |"
+pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Results> {
+    let mut run =
+        Simulation { managers: Managers(lab), fleet: Fleet::new(lab)?, figures: Vec::new(), table: String::new() };
+    run.print(
+        "| phase | s | leader's CPU (s) | machine's CPU (s) | largest manager (MB) | messages | their MB | new sessions | elections | nodes down |"
     );
-    println!("|---|---|---|---|---|---|---|---|---|");
+    run.print("|---|---|---|---|---|---|---|---|---|---|");
     let (nodes, lost) = (u64::from(size.nodes), size.nodes.div_ceil(100));
-    run.phase(&format!("{nodes} nodes join"), |run| {
+    run.phase("join", &format!("{nodes} nodes join"), |run| {
         run.fleet.start(size.nodes)?;
         run.until("sessions", |traffic| traffic.open_sessions == nodes)
     })?;
-    run.idle("without tasks")?;
+    run.idle("empty", "without tasks")?;
     if size.waiting > 0 {
-        run.phase(&format!("{} tasks that no node can take", size.waiting), |run| run.create_waiting(size.waiting))?;
-        run.idle("with them")?;
+        run.phase("waiting", &format!("{} tasks that no node can take", size.waiting), |run| {
+            run.create_waiting(size.waiting)
+        })?;
+        run.idle("waited", "with them")?;
     }
     let updated = UPDATED_REPLICAS.min(size.tasks / 10);
-    run.phase(&format!("{} tasks placed and running", size.tasks), |run| {
-        run.create(&spec("updated", updated, "1"))?;
-        for first in (updated..size.tasks).step_by(REPLICAS as usize) {
-            run.create(&spec(&format!("service{first}"), REPLICAS.min(size.tasks - first), "1"))?;
-        }
+    run.phase("place", &format!("{} tasks placed and running", size.tasks), |run| {
+        run.create_all(&[spec("updated", updated, "1")])?;
+        let of = |first| spec(&format!("service{first}"), REPLICAS.min(size.tasks - first), "1");
+        run.create_all(&(updated..size.tasks).step_by(REPLICAS as usize).map(of).collect::<Vec<_>>())?;
         run.until_running(size.tasks)
     })?;
-    run.idle("with them")?;
-    run.phase("list of services", |run| run.managers.download("/services?status=1").map(drop))?;
-    run.phase("list of tasks", |run| run.managers.download("/tasks").map(drop))?;
-    run.phase("all lists in a loop", |run| {
+    run.idle("idle", "with them")?;
+    run.phase("services", "list of services", |run| run.managers.download("/services?status=1").map(drop))?;
+    run.phase("tasks", "list of tasks", |run| run.managers.download("/tasks").map(drop))?;
+    run.phase("lists", "all lists in a loop", |run| {
         let begun = Instant::now();
         let mut paths = ["/nodes", "/services?status=1", "/conditions", "/metrics", "/tasks"].into_iter().cycle();
         paths
@@ -84,18 +89,19 @@ pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Vec<PhaseFigures>> {
             .take_while(|_| begun.elapsed() < IDLE_TIME)
             .try_for_each(|path| run.managers.download(path).map(drop))
     })?;
-    run.phase(&format!("{lost} nodes lost, until their tasks run elsewhere"), |run| {
+    run.phase("lose", &format!("{lost} nodes lost, until their tasks run elsewhere"), |run| {
         run.fleet.lose(lost)?;
         run.until_running(size.tasks)
     })?;
-    run.phase("all nodes reconnect at once", |run| {
+    run.phase("reconnect", "all nodes reconnect at once", |run| {
         let (before, left) = (run.fleet.send(&Order::Reconnect)?.sessions, nodes - u64::from(lost));
         run.until("sessions", |traffic| traffic.open_sessions == left && traffic.sessions >= before + left / 2)
     })?;
-    run.phase(&format!("{updated} tasks updated, a tenth at a time"), |run| run.update(updated, "2", false))?;
-    run.phase("the same, and the leader killed in the middle", |run| run.update(updated, "3", true))?;
+    run.phase("update", &format!("{updated} tasks updated, a tenth at a time"), |run| run.update(updated, "2", false))?;
+    run.phase("failover", "the same, and the leader killed in the middle", |run| run.update(updated, "3", true))?;
     run.until_running(size.tasks)?;
-    Ok(run.figures)
+    let (origin, Simulation { table, figures, .. }) = (skep_tests::origin_of_figures()?, run);
+    Ok(Results { origin, nodes: size.nodes, tasks: size.tasks, table, phases: figures })
 }
 
 /// The image has a digest, so that no registry is asked.
@@ -109,17 +115,24 @@ fn spec(name: &str, replicas: u64, version: &str) -> Value {
 }
 
 impl Simulation<'_> {
-    fn phase(&mut self, name: &str, work: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+    fn print(&mut self, row: &str) {
+        println!("{row}");
+        self.table.extend([row, "\n"]);
+    }
+
+    fn phase(&mut self, id: &'static str, name: &str, work: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let managers = self.managers;
         managers.reset_peaks();
         let (traffic, elections, down) = (self.fleet.send(&Order::Count)?, managers.elections(), managers.nodes_down());
-        let (before, begun) = (managers.usage(), Instant::now());
+        let (before, machine, begun) = (managers.usage(), machine_cpu_seconds()?, Instant::now());
         work(self).with_context(|| name.to_owned())?;
-        let (seconds, after) = (begun.elapsed().as_secs_f64(), managers.usage());
+        let (seconds, after, machine) =
+            (begun.elapsed().as_secs_f64(), managers.usage(), machine_cpu_seconds()? - machine);
         let (leader, now) = (managers.leader()?, self.fleet.send(&Order::Count)?);
         let cpu = after.get(&leader).zip(before.get(&leader)).context("the leader has ended")?;
         let it = PhaseFigures {
-            phase: name.to_owned(),
+            id,
+            machine_cpu_seconds: machine,
             seconds,
             leader_cpu_seconds: cpu.0.cpu_seconds - cpu.1.cpu_seconds,
             megabytes: after.values().map(|usage| usage.peak_megabytes).fold(0.0, f64::max),
@@ -129,8 +142,8 @@ impl Simulation<'_> {
             elections: managers.elections() - elections,
             nodes_declared_down: managers.nodes_down() - down,
         };
-        println!(
-            "| {name} | {seconds:.2} | {:.2} | {:.0} | {} | {:.1} | {} | {} | {} |",
+        let row = format!(
+            "| {name} | {seconds:.2} | {:.2} | {machine:.1} | {:.0} | {} | {:.1} | {} | {} | {} |",
             it.leader_cpu_seconds,
             it.megabytes,
             it.messages,
@@ -139,15 +152,16 @@ impl Simulation<'_> {
             it.elections,
             it.nodes_declared_down
         );
+        self.print(&row);
         self.figures.push(it);
         Ok(())
     }
 
     /// Measures the managers for a fixed time. The sleeps are the measurement, and wait for no condition.
-    fn idle(&mut self, how: &str) -> Result<()> {
+    fn idle(&mut self, id: &'static str, how: &str) -> Result<()> {
         // The last acknowledgements follow with the next heartbeats.
         std::thread::sleep(IDLE_TIME / 4);
-        self.phase(&format!("idle {how}"), |_| {
+        self.phase(id, &format!("idle {how}"), |_| {
             std::thread::sleep(IDLE_TIME);
             Ok(())
         })
@@ -170,8 +184,14 @@ impl Simulation<'_> {
         })
     }
 
-    fn create(&self, spec: &Value) -> Result<()> {
-        self.managers.call("POST", "/services/create", Some(spec)).map(drop)
+    fn create_all(&self, specs: &[Value]) -> Result<()> {
+        let managers = self.managers;
+        let create = move |spec| managers.call("POST", "/services/create", Some(spec)).map(drop);
+        std::thread::scope(|scope| {
+            let parts = specs.chunks(specs.len().div_ceil(CLIENTS).max(1));
+            let clients: Vec<_> = parts.map(|part| scope.spawn(move || part.iter().try_for_each(create))).collect();
+            clients.into_iter().try_for_each(|client| client.join().ok().context("a client panicked")?)
+        })
     }
 
     fn create_waiting(&self, tasks: u64) -> Result<()> {
@@ -180,7 +200,7 @@ impl Simulation<'_> {
             last = format!("waiting{first}");
             let mut spec = spec(&last, WAITING_REPLICAS, "1");
             spec["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.labels.missing==1"]});
-            self.create(&spec)?;
+            self.create_all(&[spec])?;
         }
         retry(TIMEOUT, POLL_INTERVAL, "the last tasks", || {
             let listed = self.managers.list(&format!(r#"/tasks?filters=%7B%22service%22:%5B%22{last}%22%5D%7D"#))?;

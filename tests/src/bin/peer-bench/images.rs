@@ -7,10 +7,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use skep_tests::retry;
 
-use crate::{Contestant, POLL_INTERVAL, WAIT_TIMEOUT, command, on_stage, replace_section, table};
+use crate::report::{Summary, publish};
+use crate::stage::{Contestant, Fresh, command, in_turns};
+use crate::{POLL_INTERVAL, WAIT_TIMEOUT};
 
 /// The size of the layer's files in bytes.
 const LAYER_SIZE: u64 = 308_000_000;
@@ -23,18 +25,26 @@ pub(crate) fn compare() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let layer = dir.path().join("layer.tar");
     let files = pack_installed_files(&layer)?;
-    let (mut peer, mut ours) = (Vec::new(), Vec::new());
-    for _ in 0..ROUNDS {
-        peer.push(on_stage("peer", true, 1, |contestant| contestant.transfers(&layer)).context("Docker")?);
-        ours.push(on_stage("skep", false, 1, |contestant| contestant.transfers(&layer)).context("Skep")?);
-    }
-    let table = table(&["`docker import` (s)", "`docker push` (s)", "`docker pull` (s)"], &ours, &peer)?;
+    let rows = ["`docker import` (s)", "`docker push` (s)", "`docker pull` (s)"];
+    let comparison = in_turns(ROUNDS, 1, &rows, |contestant| contestant.transfers(&layer))?;
+    command(&["pigz", "--keep", &layer.to_string_lossy()])?;
+    let limits = (0..ROUNDS).map(|_| extract(&layer.with_extension("tar.gz"))).collect::<Result<Vec<_>>>()?;
     let text = format!(
-        "Made by `make bench-images`: one layer of {} MB with {files} files of the machine's /usr, and `docker-registry` on \
-         loopback. Medians of {ROUNDS} rounds in turns, with minimum and maximum.\n\n{table}",
-        LAYER_SIZE / 1_000_000
+        "one layer of {} MB with {files} files of the machine's /usr, and `docker-registry` on loopback. Medians of {ROUNDS} rounds in \
+         turns, with minimum and maximum.\n\n{comparison}\n`pigz -d | tar x` and `sync` of the same layer take {} s; they compute no \
+         SHA-256, of which a pull needs two.\n",
+        LAYER_SIZE / 1_000_000,
+        Summary::of(&limits)
     );
-    replace_section("## Import, push and pull\n", &text)
+    publish("images", "Import, push and pull", &text, &(comparison, limits))
+}
+
+/// The seconds in which the usual programs put the files of a layer on a new disk.
+fn extract(compressed: &Path) -> Result<f64> {
+    let disk = Fresh::disk(4 << 30)?;
+    let (begun, line) = (Instant::now(), r#"pigz -dc "$1" | tar -xC "$2" && sync -f "$2""#);
+    command(&["sh", "-c", line, "sh", &compressed.to_string_lossy(), disk.at])?;
+    Ok(begun.elapsed().as_secs_f64())
 }
 
 /// Writes an archive of programs, libraries and texts, which compress like those of real images. Returns the number of
@@ -86,7 +96,6 @@ impl Contestant {
         self.timed(&["rmi", &image])?;
         let (pull, output) = self.timed(&["pull", &image])?;
         ensure!(output.contains("Pull complete"), "the layer was not transferred: {output}");
-        eprintln!("{}: import {import:.2} s, push {push:.2} s, pull {pull:.2} s", self.client.display());
         Ok(vec![import, push, pull])
     }
 

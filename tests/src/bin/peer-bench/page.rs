@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use skep_lab::{Lab, Plan, Stage};
 use skep_tests::{api, released, request, retry};
 
-use crate::{Fresh, replace_section};
+use crate::report::publish;
+use crate::stage::Fresh;
 
 /// Nodes and services.
 const SIZES: [(usize, u64); 2] = [(3, 10), (100, 1000)];
@@ -33,7 +34,7 @@ pub(crate) fn measure() -> Result<()> {
         rows += &format!("| {nodes} nodes, {services} services | {} |\n", row?);
     }
     let text = format!(
-        "Made by `make bench PART=page`, with all nodes on one machine and one task for each service. The overview is fetched \
+        "with all nodes on one machine and one task for each service. The overview is fetched \
          {REFRESHES} times, as a browser does it; its size includes styles and scripts. An event is a new config, and its time ends when \
          the page has announced it and sent the overview again (the longest of {REFRESHES}). CPU time and memory are those of the \
          leader's daemon, with the history on. The budgets: 100 ms, 150 kB and 1 s; 0.5 % for an idle manager of three nodes; 1 % and \
@@ -41,7 +42,7 @@ pub(crate) fn measure() -> Result<()> {
          | cluster | overview: median (ms) | the first (ms) | transferred (kB) | an event (ms) | idle (% of a core) | page open | closed again | more memory while open (MB) |\n\
          |---|---|---|---|---|---|---|---|---|\n{rows}"
     );
-    replace_section("## The web page\n", &text)
+    publish("page", "The web page", &text, &rows)
 }
 
 fn row(lab: &Lab, services: u64) -> Result<String> {

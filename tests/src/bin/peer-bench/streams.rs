@@ -5,7 +5,9 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use crate::{Contestant, WAIT_TIMEOUT, on_stage, replace_section, table};
+use crate::WAIT_TIMEOUT;
+use crate::report::publish;
+use crate::stage::{Contestant, in_turns};
 
 /// The number of rounds for each engine.
 const ROUNDS: usize = 3;
@@ -14,17 +16,11 @@ const ROWS: [&str; 3] =
 
 /// Measures both engines in turns, and writes the results into the document.
 pub(crate) fn compare() -> Result<()> {
-    let (mut peer, mut ours) = (Vec::new(), Vec::new());
-    for _ in 0..ROUNDS {
-        peer.push(on_stage("peer", true, 1, |contestant| contestant.streams())?);
-        ours.push(on_stage("skep", false, 1, |contestant| contestant.streams())?);
-    }
+    let comparison = in_turns(ROUNDS, 1, &ROWS, |contestant| contestant.streams())?;
     let text = format!(
-        "Made by `make bench PART=streams`, with `wc` at the other end. Medians of {ROUNDS} rounds in turns, with minimum and \
-         maximum.\n\n{}",
-        table(&ROWS, &ours, &peer)?
+        "with `wc` at the other end. Medians of {ROUNDS} rounds in turns, with minimum and maximum.\n\n{comparison}"
     );
-    replace_section("## Streams\n", &text)
+    publish("streams", "Streams", &text, &comparison)
 }
 
 impl Contestant {

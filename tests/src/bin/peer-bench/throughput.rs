@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use skep_lab::Lab;
 
-use crate::{Contestant, on_stage, replace_section};
+use crate::report::publish;
+use crate::stage::{Contestant, Engine, on_stage};
 
 /// The port of the receiving end.
 const PORT: u16 = 9000;
@@ -18,9 +19,6 @@ const TIME: Duration = Duration::from_secs(3);
 const STREAMS: usize = 5;
 const CHUNK: usize = 128 << 10;
 
-/// The heading of the results in the document.
-const HEADING: &str = "## Throughput of networks\n";
-
 /// Measures Skep's networks, Docker's networks, and a manually created VXLAN.
 pub(crate) fn compare() -> Result<()> {
     let overlay = |contestant: &mut Contestant| contestant.stream("open", &[]);
@@ -28,23 +26,23 @@ pub(crate) fn compare() -> Result<()> {
         let by_hand = by_hand(&contestant.lab)?;
         Ok([by_hand, overlay(contestant)?, contestant.stream("sealed", &["--opt", "encrypted"])?])
     };
-    let [by_hand, ours, encrypted] = on_stage("skep", false, 2, both)?;
-    let peer = on_stage("peer", true, 2, overlay)?;
+    let [by_hand, ours, encrypted] = on_stage(Engine::Skep, 2, both)?;
     let rows = [
         ("VXLAN between the nodes, made by hand", by_hand),
         ("Skep, overlay", ours),
         ("Skep, encrypted overlay", encrypted),
-        ("Docker, overlay", peer),
+        ("Docker 20.10, overlay", on_stage(Engine::Docker20, 2, overlay)?),
+        ("Docker 28, overlay", on_stage(Engine::Docker28, 2, overlay)?),
     ];
     let line = |(what, [least, middle, most]): &(&str, [f64; 3])| {
         format!("| {what} | {middle:.2} ({least:.2} to {most:.2}) |\n")
     };
     let table: String = rows.iter().map(line).collect();
     let introduction = format!(
-        "Made by `make bench-net`: one TCP stream between containers of two nodes on one machine, which does the work of both \
+        "one TCP stream between containers of two nodes on one machine, which does the work of both \
          ends. Median of {STREAMS} streams in Gbit/s, with minimum and maximum.\n\n| network | Gbit/s |\n|---|---|\n"
     );
-    replace_section(HEADING, &format!("{introduction}{table}"))
+    publish("networks", "Throughput of networks", &format!("{introduction}{table}"), &rows)
 }
 
 /// Runs one end of a stream if the arguments say so.
@@ -153,7 +151,7 @@ impl Contestant {
         for node in ["n1", "n2"] {
             self.ok(node, &["rm", "-f", &format!("{network}-{node}")])?;
         }
-        eprintln!("{}: network {network}: {measured:.2?} Gbit/s", self.client.display());
+        eprintln!("{}: network {network}: {measured:.2?} Gbit/s", self.engine);
         measured
     }
 }

@@ -7,7 +7,8 @@ use skep_lab::{Lab, Plan, Stage};
 use skep_tests::postgres::{Database, PostgresPackages};
 use skep_tests::released;
 
-use crate::{Fresh, replace_section};
+use crate::report::publish;
+use crate::stage::Fresh;
 
 /// The scale of `pgbench` that makes a database of 1 GB.
 const SCALE: &str = "68";
@@ -26,13 +27,13 @@ pub(crate) fn measure() -> Result<()> {
     let lab = Lab::up(&plan, &released("skep")?, &mut |_| {})?;
     let rows = packages.build(&lab).and_then(|()| moves(&lab));
     Lab::down(&plan.name)?;
+    let rows = rows?;
     let text = format!(
-        "Made by `make bench PART=volumes`: PostgreSQL with `pgbench` at scale {SCALE} (1 GB, and its write-ahead log) and {RATE} \
+        "PostgreSQL with `pgbench` at scale {SCALE} (1 GB, and its write-ahead log) and {RATE} \
          transactions per second. Away is the longest time between two acknowledged rows of a second client; the budget is 5 s. No \
-         acknowledged row was lost.\n\n| move | away (s) | whole move (s) |\n|---|---|---|\n{}",
-        rows?
+         acknowledged row was lost.\n\n| move | away (s) | whole move (s) |\n|---|---|---|\n{rows}"
     );
-    replace_section("## Moving a database\n", &text)
+    publish("volumes", "Moving a database", &text, &rows)
 }
 
 fn moves(lab: &Lab) -> Result<String> {

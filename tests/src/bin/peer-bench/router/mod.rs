@@ -12,7 +12,7 @@ use skep_net_kernel::ns::Namespace;
 use skep_tests::retry;
 
 use self::proxies::{Proxy, Started, Testbed};
-use crate::replace_section;
+use crate::report::publish;
 
 const NAMES: usize = 1000;
 const PROXIES: [Proxy; 5] = [Proxy::Skep(1), Proxy::Skep(NAMES), Proxy::Nginx, Proxy::Traefik, Proxy::Caddy];
@@ -64,7 +64,7 @@ const CROWDS: [(Crowd, &str); 4] =
 
 /// Measures the speed of all proxies in about 7 minutes, and writes the results into the document.
 pub(crate) fn compare_speed() -> Result<()> {
-    replace_section("## The router\n", &in_testbed(measure_speed)?)
+    in_testbed(measure_speed)
 }
 
 /// The same for their memory, in about 10 minutes.
@@ -79,12 +79,12 @@ pub(crate) fn compare_memory() -> Result<()> {
         columns.push(values);
     }
     let text = format!(
-        "Made by `make bench PART=router-memory`: the resident peak in MB, with TLS 1.3. A mostly idle connection sends a request \
+        "the resident peak in MB, with TLS 1.3. A mostly idle connection sends a request \
          every 20 s; active connections all receive a slow response at the same time. [Limits](limits.md#the-routers-process) \
          compares the figures with their budget.\n\n{}",
         table(&MEMORY_ROWS, &columns)
     );
-    replace_section("## The router's memory\n", &text)
+    publish("router-memory", "The router's memory", &text, &columns)
 }
 
 /// Runs `work` in a new namespace, in which the server behind the proxies is started.
@@ -96,7 +96,7 @@ fn in_testbed<T: Send>(work: impl FnOnce(&Testbed) -> Result<T> + Send) -> Resul
     })?
 }
 
-fn measure_speed(testbed: &Testbed) -> Result<String> {
+fn measure_speed(testbed: &Testbed) -> Result<()> {
     let round = || PROXIES.iter().map(|&proxy| turn(testbed, proxy).with_context(|| format!("{proxy:?}"))).collect();
     let rounds: Vec<Vec<_>> = (0..ROUNDS).map(|_| round()).collect::<Result<_>>()?;
     let mut columns = Vec::new();
@@ -111,8 +111,8 @@ fn measure_speed(testbed: &Testbed) -> Result<String> {
         let mut ratios: Vec<_> = rounds.iter().map(|round| round[SKEP][row] / round[NGINX][row]).collect();
         format!("{:.2} ({:.2} to {:.2})", percentile(&mut ratios, 50), ratios[0], ratios[ROUNDS - 1])
     };
-    Ok(format!(
-        "Made by `make bench PART=router`: medians of {ROUNDS} rounds, in which the proxies take turns of {TURN_SECONDS} s, with TLS 1.3 \
+    let text = format!(
+        "medians of {ROUNDS} rounds, in which the proxies take turns of {TURN_SECONDS} s, with TLS 1.3 \
          and responses of 1 kB, on a loopback link. The proxy has {} of the cores; the client and the server behind the proxy share as \
          many others. HTTP/1.1: `wrk` with 64 connections; its percentile comes from one load of {PERCENTILE_SECONDS} s. HTTP/2: `h2load` \
          with 16 connections of 8 streams. Skep is the router's process as a program of its own \
@@ -123,7 +123,8 @@ fn measure_speed(testbed: &Testbed) -> Result<String> {
         share(HTTP1_RATE),
         share(HTTP2_RATE),
         new_route(testbed)?.as_secs_f64()
-    ))
+    );
+    publish("router", "The router", &text, &rounds)
 }
 
 /// Returns the values of [`SPEED_ROWS`].
