@@ -75,3 +75,9 @@ pub(crate) fn update(config: Option<&UpdateConfig>) -> UpdateConfig {
     }
     config
 }
+
+/// How many times longer than the configured one the period of heartbeats is, rounded down. 1 unless the cluster is large.
+pub fn slowdown(state: &State) -> u32 {
+    let ratio = heartbeat(state).as_millis() / configured_heartbeat(state).as_millis().max(1);
+    u32::try_from(ratio).unwrap_or(u32::MAX).max(1)
+}

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -44,6 +45,8 @@ struct Shared {
     reported: Mutex<Reported>,
     /// Since when no leader could be reached; `None` while one can be reached.
     unreachable_since: Mutex<Option<Instant>>,
+    /// See [`Heartbeats::slowdown`].
+    slowdown: AtomicU32,
 }
 
 /// What the leader knows about the nodes of this manager.
@@ -87,6 +90,11 @@ impl Heartbeats {
     /// How long no leader could be reached.
     pub(crate) fn leader_unreachable_for(&self) -> Option<Duration> {
         self.0.unreachable_since.lock().map(|since| since.elapsed())
+    }
+
+    /// The last known [`defaults::slowdown`].
+    pub(super) fn slowdown(&self) -> u32 {
+        self.0.slowdown.load(Ordering::Relaxed).max(1)
     }
 
     fn take(&self) -> Vec<NodeBeat> {
@@ -142,6 +150,7 @@ pub(crate) async fn run(
             leader.close();
         }
         heartbeats.record_attempt(started, &result);
+        heartbeats.0.slowdown.store(defaults::slowdown(&reports.store.view().state), Ordering::Relaxed);
         debounce.finished(started, Instant::now());
         if let Some(pause) = pause(&reports) {
             stop.run_until_cancelled(tokio::time::sleep_until((started + pause).into())).await;

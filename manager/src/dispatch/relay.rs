@@ -33,7 +33,8 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// How long items may wait for space in the queue. Less than workers wait for the answer to their report, but long: after a refusal,
 /// a worker opens a new session and reports all its tasks again, which adds to the overload.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(7);
-/// Without a leader for this long, workers should connect to another manager. Longer than an election.
+/// Without a leader for this long, workers should connect to another manager. Longer than an election. It grows with the period
+/// of heartbeats in a large cluster, where new sessions of all nodes take minutes.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An item to forward.
@@ -59,7 +60,8 @@ pub(crate) struct Relay {
 impl Relay {
     /// Returns an error if this manager can't reach the leader.
     pub(super) fn check_leader(&self) -> Result<(), Status> {
-        if self.heartbeats.leader_unreachable_for().is_some_and(|duration| duration > LEADER_TIMEOUT) {
+        let is_late = |duration| duration > LEADER_TIMEOUT * self.heartbeats.slowdown();
+        if self.heartbeats.leader_unreachable_for().is_some_and(is_late) {
             return Err(Status::unavailable("this manager can't reach the leader; try another one"));
         }
         Ok(())

@@ -127,6 +127,8 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             this.relay.try_send(Item::Facts(facts));
         }
         this.quotas.spend(&node_id, cost_of(&state, &message), Instant::now())?;
+        // A new session repeats all statuses. If the newest one is stored, no other one of its task can be on its way.
+        message.statuses.retain(|report| state.task(report.task_id()).is_none_or(|task| task.status != report.status));
         drop(state);
         // The statuses first, because decisions that depend on the acknowledgement need them.
         debug_assert!(
@@ -137,11 +139,15 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             this.relay.send_all(message.statuses.into_iter().map(Item::Status)).await?;
         }
         let left = message.leaving;
-        if !left && this.relay.heartbeats.is_reported(&node_id, acknowledged) {
-            this.relay.check_leader()?;
-        } else {
-            let beat = NodeBeat { node_id: node_id.to_string(), applied_generation: acknowledged, heard: !left, left };
-            this.relay.send(Item::Beat(beat)).await?;
+        let beat = || {
+            Item::Beat(NodeBeat { node_id: node_id.to_string(), applied_generation: acknowledged, heard: !left, left })
+        };
+        this.relay.check_leader()?;
+        if left {
+            this.relay.send(beat()).await?;
+        } else if !this.relay.heartbeats.is_reported(&node_id, acknowledged) {
+            // If the queue is full, a later heartbeat forwards it. A wait could end the session, and a new one costs far more.
+            this.relay.try_send(beat());
         }
         let state = this.store.view().state;
         Ok(Response::new(ReportResponse {

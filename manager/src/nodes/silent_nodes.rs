@@ -151,7 +151,7 @@ async fn probe_repeatedly(control: Control, id: OwnedNodeId, turns: Arc<Turns>) 
         }
         let period = defaults::heartbeat(&control.store.view().state);
         let interval = intervals.next().unwrap_or(PROBE_INTERVAL_MAX);
-        let is_large = period > defaults::configured_heartbeat(&control.store.view().state);
+        let is_large = defaults::slowdown(&control.store.view().state) > 1;
         let interval = if is_large { interval.max(period * 2) } else { interval };
         control.liveness.set_answer(&id, Some(answer));
         if answer == PortAnswer::Accepted

@@ -238,6 +238,12 @@ impl State {
             .map(|(_, task)| task)
     }
 
+    /// Whether a service has a task in a slot with a higher number.
+    pub fn has_slot_above(&self, service_id: &ServiceId, slot: u64) -> bool {
+        let from = (service_id.to_owned(), slot.saturating_add(1), OwnedId::default());
+        self.index.by_service.range(from..).next().is_some_and(|(key, _)| key.0 == service_id)
+    }
+
     /// The tasks of a node by id, including ended ones.
     pub fn tasks_of_node(&self, node_id: &NodeId) -> impl Iterator<Item = &Arc<Task>> {
         let from = (node_id.to_owned(), OwnedId::default());

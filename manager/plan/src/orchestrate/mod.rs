@@ -93,8 +93,15 @@ fn reconcile_slots(
         leave_unsuitable_nodes(draft, view, service, &class, slot);
         update_state(draft, view, service, slot);
     }
+    // A new task takes the lowest free number. That is the one of a lost task, unless the numbers have gaps.
+    let empty = slots.values().filter(|slot| slot.state == SlotState::Empty).count() as u64;
+    let refills = matches!(service.spec().mode, Some(service_spec::Mode::Replicated(it))
+        if empty <= FEW_TASKS && !view.has_slot_above(service.id(), it.replicas));
     let independent = |slot: &Slot<'_>| {
-        slot.is_steady() || matches!(slot.state, SlotState::Restart { .. }) || (global && slot.live.is_empty())
+        (refills && slot.lost && slot.state == SlotState::Empty)
+            || slot.is_steady()
+            || matches!(slot.state, SlotState::Restart { .. })
+            || (global && slot.live.is_empty())
     };
     if slots.len() != dirty.len() || !slots.values().all(independent) || update::is_due(view, service, &slots) {
         return false;
@@ -111,6 +118,9 @@ fn reconcile_slots(
             }
             (SlotKey::Number(_), _) => {}
         }
+    }
+    for slot in slots.values_mut().filter(|slot| refills && slot.state == SlotState::Empty) {
+        create_task(draft, service, slot, None, ids);
     }
     true
 }

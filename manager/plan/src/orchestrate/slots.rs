@@ -116,7 +116,8 @@ impl<'a> Slot<'a> {
 pub(crate) fn group<'a>(tasks: &[&'a Arc<Task>]) -> Slots<'a> {
     let mut slots = Slots::new();
     let mut sorted: Vec<&'a Arc<Task>> = tasks.to_vec();
-    sorted.sort_by(|a, b| (a.meta().created_ns, &a.id).cmp(&(b.meta().created_ns, &b.id)));
+    // Tasks arrive in the order of their slots, so this has little to do.
+    sorted.sort_by_key(|&task| (task.slot, task.meta().created_ns, &task.id));
     for task in sorted {
         let key = SlotKey::of(task);
         let slot = slots.entry(key).or_insert_with(|| Slot::empty(key));
