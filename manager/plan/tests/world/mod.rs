@@ -448,7 +448,11 @@ impl World {
             }
             assert_ne!(old.drain_version, 0, "{} was stopped in the middle of service", task.id);
             let forgotten = self.state.nodes().filter(|n| up(n)).all(|n| {
-                let shares = n.attachments.iter().any(|a| task.networks.iter().any(|t| t.network_id == a.network_id));
+                // A node without a task on a network sends nothing there. It gets its next task after the removal of this one.
+                let sends = |id| before.is_host(id, n.id()) || before.ingress().is_some_and(|it| it.id() == id);
+                let mut common =
+                    n.attachments.iter().filter(|a| task.networks.iter().any(|t| t.network_id == a.network_id));
+                let shares = common.any(|a| sends(a.network_id()));
                 !shares || self.workers[&n.id].acknowledged >= old.drain_version
             });
             assert!(forgotten || self.now - old.drain_ns >= 5 * SECOND, "{} was stopped too early", task.id);
