@@ -51,7 +51,7 @@ enum Framing {
 }
 
 impl Framing {
-    fn of(tty: bool, request: &HeaderMap) -> Self {
+    fn of_container(tty: bool, request: &HeaderMap) -> Self {
         let agent = request.get(header::USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
         match tty {
             true => Self::Raw,
@@ -91,7 +91,6 @@ pub(crate) struct TaskLogRequest {
     logs: Arc<dyn TaskLogs>,
     version: ApiVersion,
     params: Params,
-    headers: HeaderMap,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for TaskLogRequest
@@ -102,8 +101,8 @@ where
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
-        let (swarm, State(logs), Extension(version), params, headers) = parts.extract_with_state(state).await?;
-        Ok(Self { swarm, logs, version, params, headers })
+        let (swarm, State(logs), Extension(version), params) = parts.extract_with_state(state).await?;
+        Ok(Self { swarm, logs, version, params })
     }
 }
 
@@ -123,13 +122,14 @@ pub(crate) async fn of_task(Path(reference): Path, request: TaskLogRequest) -> R
 
 /// The logs of the given tasks, on any node. With `follow` and a service id, also the logs of the service's later tasks.
 async fn of_tasks(
-    TaskLogRequest { swarm, logs, version, params, headers }: TaskLogRequest,
+    TaskLogRequest { swarm, logs, version, params }: TaskLogRequest,
     tasks: Vec<TaskView>,
     service_id: Option<OwnedServiceId>,
     tty: bool,
 ) -> Result<Response, ApiError> {
     let options = options(&params)?;
-    let format = LineFormat::new(&params, Framing::of(tty, &headers));
+    // `docker service logs` reads the origin of a line from the start of a frame.
+    let format = LineFormat::new(&params, if tty { Framing::Raw } else { Framing::Line });
     // Tasks that are created later have the attributes of the newest one.
     let newest = tasks.iter().max_by_key(|view| view.task.as_ref().map_or(0, |task| task.meta().created_ns));
     let of_later_tasks = newest.map(attributes_of_task).unwrap_or_default();
@@ -194,7 +194,7 @@ pub(crate) async fn of_container(
 ) -> Result<Response, ApiError> {
     let container = engine.containers().inspect(&name)?.record;
     let spec = container.spec.clone().unwrap_or_default();
-    let format = LineFormat::new(&params, Framing::of(spec.tty, &headers));
+    let format = LineFormat::new(&params, Framing::of_container(spec.tty, &headers));
     let batches = read(&engine, &container, &options(&params)?)?;
     let details = joined(&attributes(container.log_driver.as_ref(), &spec.env, &spec.labels));
     Ok(answer(ending, version, format, batches, move |_| details.clone()))

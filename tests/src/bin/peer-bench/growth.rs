@@ -60,6 +60,10 @@ pub(crate) fn show() -> Result<()> {
         write!(text, "\n### {} nodes\n\n{}\n{}.\n", run.nodes, run.table, run.origin)?;
     }
     for (heading, file) in [("Tasks that wait", WAITING), ("Real and simulated nodes", "agents.json")] {
+        if !directory().join(file).exists() {
+            write!(text, "\n### {heading}\n\nNot measured yet.\n")?;
+            continue;
+        }
         let run = read(file)?;
         write!(text, "\n### {heading}\n\n{}\n{}.\n", run.table, run.origin)?;
     }
