@@ -11,13 +11,13 @@ const MAX_LENGTH: u32 = 64;
 /// The transfers of one image.
 #[derive(Debug, Default)]
 pub(super) struct Chains {
-    receivers: BTreeMap<OwnedNodeId, Link>,
+    receivers: BTreeMap<OwnedNodeId, ChainPosition>,
     /// The number of receivers to which a node sends; never zero.
     senders: BTreeMap<OwnedNodeId, u32>,
 }
 
 #[derive(Debug)]
-struct Link {
+struct ChainPosition {
     /// `None`: the registry.
     source: Option<OwnedNodeId>,
     /// 1 for the first receiver of a chain.
@@ -28,7 +28,7 @@ impl Chains {
     /// Records that a node gets the image from its registry.
     pub(super) fn pull(&mut self, node: &NodeId) {
         self.end(node);
-        self.receivers.insert(node.to_owned(), Link { source: None, position: 1 });
+        self.receivers.insert(node.to_owned(), ChainPosition { source: None, position: 1 });
     }
 
     /// Chooses the source of a node: the holder or receiver that sends to the fewest others. A receiver keeps its source.
@@ -46,7 +46,7 @@ impl Chains {
         let source = source.clone();
         self.end(node);
         *self.senders.entry(source.clone()).or_default() += 1;
-        self.receivers.insert(node.to_owned(), Link { source: Some(source.clone()), position: before + 1 });
+        self.receivers.insert(node.to_owned(), ChainPosition { source: Some(source.clone()), position: before + 1 });
         Some(source)
     }
 
