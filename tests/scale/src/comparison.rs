@@ -37,6 +37,7 @@ pub(crate) fn run(lab: &Lab) -> Result<Results> {
             Ok(())
         })
     };
+    // The sleep is the measurement, and waits for no condition.
     let idle = || {
         std::thread::sleep(IDLE_TIME);
         Ok(())

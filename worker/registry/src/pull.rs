@@ -54,7 +54,7 @@ impl RemoteImage {
         Self { origin, image, digest }
     }
 
-    /// Its documents.
+    /// Returns the indexes, the manifest and the config of the image.
     #[must_use]
     pub fn documents(&self) -> &Fetched {
         &self.image

@@ -21,7 +21,7 @@ pub(super) struct Arrivals(Mutex<HashMap<Digest, Weak<Transfer>>>);
 /// An image that this node is receiving.
 #[derive(Debug)]
 pub struct ArrivingImage {
-    /// Its documents, which match its digest.
+    /// The indexes, the manifest and the config. They match the digest of the image.
     pub documents: Arc<Fetched>,
     transfer: Weak<Transfer>,
 }
