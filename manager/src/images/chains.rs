@@ -1,62 +1,153 @@
 //! Arranges the nodes that receive an image at the same time in chains. Each passes on what it has got so far, so every link carries the
 //! image once in each direction, and the last node has it soon after the first.
+//!
+//! A slow node delays all nodes after it, and nobody can tell it from slow links everywhere. So the first place of a chain is only lent: when
+//! the time is over, the second node takes it, and the first one goes to the end. That costs an even chain almost nothing. A slow node
+//! becomes the first when those before it have finished.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use skep_proto::id::{NodeId, OwnedNodeId};
 
 /// The most nodes in a chain. Each delays the next one by a chunk, and may be slow.
 const MAX_LENGTH: u32 = 64;
+/// For this long, other nodes wait for the first node of a chain. It may never finish.
+pub(super) const LEAD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The transfers of one image.
 #[derive(Debug, Default)]
 pub(super) struct Chains {
     receivers: BTreeMap<OwnedNodeId, ChainPosition>,
-    /// The number of receivers to which a node sends; never zero.
-    senders: BTreeMap<OwnedNodeId, u32>,
+    /// The receivers to which a node sends; never empty.
+    followers: BTreeMap<OwnedNodeId, BTreeSet<OwnedNodeId>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct ChainPosition {
     /// `None`: the registry.
     source: Option<OwnedNodeId>,
-    /// 1 for the first receiver of a chain.
+    /// 1 for the first receiver of a chain. Higher than that of the source.
     position: u32,
+    /// Until then, the receiver keeps its source. The source can't postpone this.
+    review: Instant,
 }
 
 impl Chains {
     /// Records that a node gets the image from its registry.
-    pub(super) fn pull(&mut self, node: &NodeId) {
-        self.end(node);
-        self.receivers.insert(node.to_owned(), ChainPosition { source: None, position: 1 });
+    pub(super) fn pull(&mut self, now: Instant, node: &NodeId) {
+        if self.receivers.get(node).is_none_or(|link| link.source.is_some()) {
+            self.lead(now, node, None);
+        }
     }
 
-    /// Chooses the source of a node: the holder or receiver that sends to the fewest others. A receiver keeps its source.
-    /// If it `is_retry`, it gets a holder: other receivers may depend on it, and the fault may have come along the chain.
-    pub(super) fn join(&mut self, node: &NodeId, holders: &[OwnedNodeId], is_retry: bool) -> Option<OwnedNodeId> {
-        let link = self.receivers.get(node);
-        if let Some(source) = link.and_then(|link| link.source.clone()).filter(|_| !is_retry) {
-            return Some(source);
+    /// Chooses the source of a node, which asks again while it receives. `holders` lacks the sources that have `failed` for it.
+    /// `None`: no node is worth waiting for.
+    pub(super) fn join(
+        &mut self,
+        now: Instant,
+        node: &NodeId,
+        holders: &[OwnedNodeId],
+        failed: &[OwnedNodeId],
+    ) -> Option<OwnedNodeId> {
+        match self.receivers.get(node).cloned() {
+            Some(ChainPosition { source: Some(source), position, review }) if !failed.contains(&source) => {
+                if now < review || self.is_inside_chain(&source, position) {
+                    return Some(source);
+                }
+                self.overtake(now, node, &source, holders)
+            }
+            None if failed.is_empty() => self.append(now, node, holders),
+            // Other receivers may depend on the node, and the fault may have come along the chain.
+            _ => {
+                let holder = holders.iter().min_by_key(|holder| self.load(holder))?;
+                self.link(now, node, Some(holder), 1);
+                Some(holder.clone())
+            }
         }
-        let is_new = !is_retry && link.is_none();
-        let relays = self.receivers.iter().filter(|(_, link)| is_new && link.position < MAX_LENGTH);
-        let sources = holders.iter().map(|id| (id, 0)).chain(relays.map(|(id, link)| (id, link.position)));
-        let load = |id: &OwnedNodeId| self.senders.get(id).copied().unwrap_or_default();
-        let (source, before) = sources.min_by_key(|(id, position)| (load(id), *position))?;
-        let source = source.clone();
-        self.end(node);
-        *self.senders.entry(source.clone()).or_default() += 1;
-        self.receivers.insert(node.to_owned(), ChainPosition { source: Some(source.clone()), position: before + 1 });
-        Some(source)
     }
 
     /// Records that a node no longer receives the image.
     pub(super) fn end(&mut self, node: &NodeId) {
         let Some(source) = self.receivers.remove(node).and_then(|link| link.source) else { return };
-        match self.senders.get_mut(&source) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => drop(self.senders.remove(&source)),
+        if self.followers.get_mut(&source).is_some_and(|followers| followers.remove(node) && followers.is_empty()) {
+            self.followers.remove(&source);
         }
+    }
+
+    /// Gives a new receiver the holder or receiver that sends to the fewest others.
+    fn append(&mut self, now: Instant, node: &NodeId, holders: &[OwnedNodeId]) -> Option<OwnedNodeId> {
+        let is_open = |link: &ChainPosition| link.position < MAX_LENGTH && (link.source.is_some() || now < link.review);
+        let relays = self.receivers.iter().filter(|(_, link)| is_open(link)).map(|(id, link)| (id, link.position));
+        let sources = holders.iter().map(|id| (id, 0)).chain(relays);
+        let (source, before) = sources.min_by_key(|(id, position)| (self.load(id), *position))?;
+        let source = source.clone();
+        self.link(now, node, Some(&source), before + 1);
+        Some(source)
+    }
+
+    /// Makes `node` the first of its chain, with another holder than before if one is as free. `source` goes to the end if it still receives.
+    fn overtake(
+        &mut self,
+        now: Instant,
+        node: &NodeId,
+        source: &OwnedNodeId,
+        holders: &[OwnedNodeId],
+    ) -> Option<OwnedNodeId> {
+        let origin = self.receivers.get(source).map_or(Some(source), |first| first.source.as_ref());
+        let rank = |holder: &&OwnedNodeId| {
+            let is_origin = Some(*holder) == origin;
+            (self.load(holder).saturating_sub(is_origin.into()), is_origin)
+        };
+        let holder = holders.iter().min_by_key(rank)?;
+        if holder == source {
+            return Some(holder.clone());
+        }
+        self.lead(now, node, Some(holder));
+        if self.receivers.get(source).is_some_and(|first| first.source.is_some()) {
+            self.end(source);
+            let (last, position) = self.last_after(node);
+            self.link(now, source, Some(&last), position.saturating_add(1));
+        }
+        Some(holder.clone())
+    }
+
+    /// Makes a node the first of a chain, for the whole [`LEAD_TIMEOUT`].
+    fn lead(&mut self, now: Instant, node: &NodeId, source: Option<&OwnedNodeId>) {
+        self.link(now, node, source, 1);
+        for follower in self.followers.get(node).into_iter().flatten() {
+            self.receivers.get_mut(follower).into_iter().for_each(|link| link.review = now + LEAD_TIMEOUT);
+        }
+    }
+
+    fn link(&mut self, now: Instant, node: &NodeId, source: Option<&OwnedNodeId>, position: u32) {
+        debug_assert!(source.is_none_or(|source| *source != node), "a node would wait for itself");
+        self.end(node);
+        if let Some(source) = source {
+            self.followers.entry(source.clone()).or_default().insert(node.to_owned());
+        }
+        self.receivers
+            .insert(node.to_owned(), ChainPosition { source: source.cloned(), position, review: now + LEAD_TIMEOUT });
+    }
+
+    /// Whether a node before `position` gets the image from another receiver.
+    fn is_inside_chain(&self, node: &NodeId, position: u32) -> bool {
+        let link = self.receivers.get(node).filter(|link| link.position < position);
+        link.and_then(|link| link.source.as_ref()).is_some_and(|source| self.receivers.contains_key(source))
+    }
+
+    /// The last receiver of the chain that `first` leads, and its position.
+    fn last_after(&self, first: &NodeId) -> (OwnedNodeId, u32) {
+        let next = |(node, position): &(OwnedNodeId, u32)| {
+            let follower = self.followers.get(node)?.first()?;
+            Some((follower.clone(), self.receivers.get(follower)?.position)).filter(|(_, later)| later > position)
+        };
+        let start = (first.to_owned(), 1);
+        std::iter::successors(Some(start.clone()), next).last().unwrap_or(start)
+    }
+
+    fn load(&self, node: &NodeId) -> usize {
+        self.followers.get(node).map_or(0, BTreeSet::len)
     }
 }
 
@@ -65,17 +156,40 @@ impl Chains {
 mod tests {
     use super::*;
 
+    fn nodes(numbers: &[u32]) -> Vec<OwnedNodeId> {
+        numbers.iter().map(|n| format!("n{n}").as_str().into()).collect()
+    }
+
+    fn join(chains: &mut Chains, now: Instant, node: u32, holders: &[u32], failed: &[u32]) -> u32 {
+        let source = chains.join(now, &nodes(&[node])[0], &nodes(holders), &nodes(failed)).unwrap();
+        source.as_str()[1..].parse().unwrap()
+    }
+
     #[test]
     fn no_node_sends_twice_until_a_chain_is_full() {
-        let (mut chains, holders) = (Chains::default(), [OwnedNodeId::from("n0")]);
-        let mut join = |n: u32| chains.join(NodeId::new(&format!("n{n}")), &holders, false).unwrap().to_string();
+        let (chains, now) = (&mut Chains::default(), Instant::now());
         for n in 1..=MAX_LENGTH {
-            assert_eq!(join(n), format!("n{}", n - 1));
+            assert_eq!(join(chains, now, n, &[0], &[]), n - 1);
         }
-        assert_eq!([join(100), join(101)], ["n0", "n100"]);
-        assert_eq!(join(5), "n4");
-        assert_eq!(chains.join(NodeId::new("n5"), &holders, true).unwrap().as_str(), "n0", "n64 waits for n5");
-        (0..200).for_each(|n| chains.end(NodeId::new(&format!("n{n}"))));
-        assert!(chains.receivers.is_empty() && chains.senders.is_empty());
+        assert_eq!([100, 101, 5].map(|n| join(chains, now, n, &[0], &[])), [0, 100, 4]);
+        assert_eq!(join(chains, now, 5, &[0], &[4]), 0, "n64 waits for n5");
+        (0..200).for_each(|n| chains.end(&nodes(&[n])[0]));
+        assert!(chains.receivers.is_empty() && chains.followers.is_empty());
+    }
+
+    #[test]
+    fn a_slow_node_goes_to_the_end_of_its_chain() {
+        let (chains, start) = (&mut Chains::default(), Instant::now());
+        let sources =
+            |chains: &mut Chains, now, holders: &[u32]| [3, 2, 4, 1].map(|n| join(chains, now, n, holders, &[]));
+        for n in 1..=4 {
+            join(chains, start, n, &[0], &[]);
+        }
+        assert_eq!(sources(chains, start + LEAD_TIMEOUT / 2, &[0]), [2, 1, 3, 0]);
+        assert_eq!(sources(chains, start + LEAD_TIMEOUT, &[0]), [2, 0, 3, 4], "n0, n2, n3, n4, n1");
+        assert_eq!(sources(chains, start + LEAD_TIMEOUT * 3 / 2, &[0]), [2, 0, 3, 4]);
+        assert_eq!(sources(chains, start + LEAD_TIMEOUT * 2, &[0, 9]), [9, 1, 3, 4], "n0 may be the slow one");
+        chains.end(&nodes(&[3])[0]);
+        assert_eq!(join(chains, start + LEAD_TIMEOUT * 3, 4, &[3, 0], &[]), 0, "n3 claims to have the image");
     }
 }

@@ -5,14 +5,12 @@ use std::time::{Duration, Instant};
 
 use skep_proto::id::{NodeId, OwnedNodeId};
 
-use super::chains::Chains;
+use super::chains::{Chains, LEAD_TIMEOUT};
 
 /// How long nodes may take to answer that they have an image.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 /// A node that pulls an image repeats its request within this time. Otherwise another node may pull the image.
 const PULL_LEASE: Duration = Duration::from_secs(15);
-/// For this long, other nodes wait for a node that pulls an image. It may never finish.
-const PULL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Nodes that have not answered are asked again after this time, because messages may be lost.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that did not have an image is asked again after this time.
@@ -76,9 +74,9 @@ impl ImageLocation {
     }
 
     /// Gives `node` its place in a chain. The holders after its source are for the case that this one fails.
-    fn sources_for(&mut self, node: &NodeId, failed: &[OwnedNodeId]) -> Option<LocatorReply> {
+    fn sources_for(&mut self, now: Instant, node: &NodeId, failed: &[OwnedNodeId]) -> Option<LocatorReply> {
         let mut holders = self.holders_for(node, failed);
-        let source = self.chains.join(node, &holders, !failed.is_empty())?;
+        let source = self.chains.join(now, node, &holders, failed)?;
         holders.retain(|holder| *holder != source);
         Some(LocatorReply::Holders([source].into_iter().chain(holders).take(HOLDERS_RETURNED).collect()))
     }
@@ -88,7 +86,7 @@ impl ImageLocator {
     /// Where `node` can get an image. `failed`: the nodes from which it could not copy the image.
     pub(super) fn locate(&mut self, now: Instant, digest: &str, node: &NodeId, failed: &[OwnedNodeId]) -> LocatorReply {
         let image = self.image(now, digest);
-        if let Some(sources) = image.sources_for(node, failed) {
+        if let Some(sources) = image.sources_for(now, node, failed) {
             return sources;
         }
         match image.asked {
@@ -99,7 +97,7 @@ impl ImageLocator {
             Some(at) if now.duration_since(at) < ANSWER_TIMEOUT => return LocatorReply::Wait,
             Some(_) => {}
         }
-        if image.first_pulls.get(node).is_some_and(|began| now.duration_since(*began) > PULL_TIMEOUT) {
+        if image.first_pulls.get(node).is_some_and(|began| now.duration_since(*began) > LEAD_TIMEOUT) {
             return LocatorReply::Fetch;
         }
         if image.puller.as_ref().is_some_and(|(puller, until)| *puller != node && *until > now) {
@@ -107,7 +105,7 @@ impl ImageLocator {
         }
         image.first_pulls.entry(node.to_owned()).or_insert(now);
         image.puller = Some((node.to_owned(), now + PULL_LEASE));
-        image.chains.pull(node);
+        image.chains.pull(now, node);
         LocatorReply::Fetch
     }
 
@@ -126,7 +124,7 @@ impl ImageLocator {
         image.holders.retain(|holder| ready.contains(&**holder));
         // Without a holder, no chain has a beginning.
         if !image.holders_for(node, failed).is_empty()
-            && let Some(sources) = image.sources_for(node, failed)
+            && let Some(sources) = image.sources_for(now, node, failed)
         {
             return sources;
         }
@@ -262,17 +260,27 @@ mod tests {
         for seconds in 0..140 {
             locator.locate(at(seconds), "x", HOSTILE, &[]);
         }
-        assert_eq!(
-            locator.locate(at(140), "x", A, &[HOSTILE.to_owned()]),
-            LocatorReply::Fetch,
-            "the endless pull does not count"
-        );
+        assert_eq!(locator.locate(at(140), "x", A, &[]), LocatorReply::Fetch, "the endless pull does not count");
         locator.report(at(141), "x", A, true);
         locator.locate(at(142), "x", HOSTILE, &["a".into()]);
         for n in 0..2 * MAX_IMAGES {
             locator.report(at(143), &n.to_string(), HOSTILE, true);
         }
         assert_eq!(locator.locate(at(144), "x", B, &[]), LocatorReply::Holders(vec!["a".into()]));
+    }
+
+    #[test]
+    fn a_node_that_copies_from_an_endless_pull_begins_its_own() {
+        let (mut locator, start) = (ImageLocator::default(), Instant::now());
+        let mut round =
+            |seconds| [HOSTILE, A, B].map(|node| locator.locate(start + Duration::from_secs(seconds), "x", node, &[]));
+        let from = |node: &NodeId| LocatorReply::Holders(vec![node.to_owned()]);
+        round(0);
+        for seconds in 1..120 {
+            assert_eq!(round(seconds), [LocatorReply::Fetch, from(HOSTILE), from(A)]);
+        }
+        round(120);
+        assert_eq!(round(140), [LocatorReply::Fetch, LocatorReply::Fetch, from(A)]);
     }
 
     #[test]

@@ -48,6 +48,8 @@ const NODES_RETRY_DELAY: Duration = Duration::from_secs(1);
 const NODES_TIMEOUT: Duration = Duration::from_secs(600);
 /// While a node pulls an image, it tells the managers at this interval, because other nodes wait for it.
 const FETCH_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// While a node copies an image, it asks the managers at this interval whether it should change its source.
+const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// After this many requests without an answer from a manager, the node uses the registry.
 const MAX_UNANSWERED: u32 = 10;
 /// The most digests and names in one question to a manager, which accepts twice as many.
@@ -119,8 +121,10 @@ impl Images {
                 tokio::time::sleep(MANAGER_RETRY_DELAY).await;
             }
             for holder in answer.holders {
-                let Some(error) = holder_failure(self.fetch_from_node(&holder, &name, &digest).await)? else {
-                    return Ok(());
+                let error = match self.copy(&holder, &name, &digest, &failed, false).await? {
+                    CopyOutcome::Complete => return Ok(()),
+                    CopyOutcome::Reassigned => break,
+                    CopyOutcome::Failed(error) => error,
                 };
                 tracing::info!(node.id = holder.node_id, %digest, %error, "the node didn't provide the image");
                 failed.push(holder.node_id);
@@ -171,16 +175,21 @@ impl Images {
         if why.full_disk().is_some() {
             return Err(why);
         }
-        let (until, _transfer) = (Instant::now() + NODES_TIMEOUT, self.arrivals.begin(digest));
+        let (mut until, _transfer) = (Instant::now() + NODES_TIMEOUT, self.arrivals.begin(digest));
         let shown = WaitGuard { images: self, pinned };
         let (mut failed, mut waits) = (Vec::new(), "the managers to report which node has the image".to_owned());
-        while Instant::now() < until {
+        'sources: while Instant::now() < until {
             self.waits.lock().insert(shown.pinned.clone(), format!("{waits} ({why})"));
             let answer = self.locate(digest, &failed, true).await;
             for holder in answer.iter().flat_map(|answer| &answer.holders) {
                 self.waits.lock().insert(shown.pinned.clone(), "copying the image from another node".to_owned());
-                let Some(error) = holder_failure(self.fetch_from_node(holder, name, digest).await)? else {
-                    return Ok(());
+                let error = match self.copy(holder, name, digest, &failed, true).await? {
+                    CopyOutcome::Complete => return Ok(()),
+                    CopyOutcome::Reassigned => {
+                        until = Instant::now() + NODES_TIMEOUT;
+                        continue 'sources;
+                    }
+                    CopyOutcome::Failed(error) => error,
                 };
                 waits = format!("node {} to provide the image: {error}", holder.node_id);
                 failed.push(holder.node_id.clone());
@@ -313,6 +322,34 @@ impl Images {
         })
     }
 
+    /// Copies an image from a node until the managers name another source. The only error is a full disk on this node.
+    async fn copy(
+        &self,
+        holder: &ImageHolder,
+        name: &Reference,
+        digest: &Digest,
+        failed: &[String],
+        not_in_registry: bool,
+    ) -> Result<CopyOutcome, FetchError> {
+        let reassigned = async {
+            loop {
+                tokio::time::sleep(SOURCE_CHECK_INTERVAL).await;
+                let answer = self.locate(digest, failed, not_in_registry).await.unwrap_or_default();
+                if answer.fetch || answer.holders.first().is_some_and(|source| source.node_id != holder.node_id) {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = reassigned => Ok(CopyOutcome::Reassigned),
+            copied = self.fetch_from_node(holder, name, digest) => match copied {
+                Ok(()) => Ok(CopyOutcome::Complete),
+                Err(error) if error.full_disk().is_some() => Err(error),
+                Err(error) => Ok(CopyOutcome::Failed(error)),
+            },
+        }
+    }
+
     /// Copies an image from a node, and tells the managers that this node has it, too.
     async fn fetch_from_node(&self, holder: &ImageHolder, name: &Reference, digest: &Digest) -> Result<(), FetchError> {
         tracing::info!(node.id = holder.node_id, %digest, "copying the image from another node");
@@ -350,12 +387,12 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-/// Separates the failure of another node, after which the next source is tried, from a full disk on this node.
-fn holder_failure(copied: Result<(), FetchError>) -> Result<Option<FetchError>, FetchError> {
-    match copied {
-        Err(error) if error.full_disk().is_some() => Err(error),
-        copied => Ok(copied.err()),
-    }
+/// How the copy from one node has ended. The next source continues where it stopped.
+enum CopyOutcome {
+    Complete,
+    /// The managers have named another source.
+    Reassigned,
+    Failed(FetchError),
 }
 
 fn address_of(node: &ImageHolder) -> Result<String, FetchError> {

@@ -40,8 +40,7 @@ impl Store {
         self.blobs.contains(digest) || self.downloaded(digest).exists()
     }
 
-    /// Opens the download of a blob of `size` bytes. Continues an interrupted one. Only one caller at a time may write
-    /// a blob.
+    /// Opens the download of a blob of `size` bytes. Continues an interrupted one, after its [`Download`] is dropped.
     pub fn download(&self, digest: &Digest, size: u64, limits: &Limits) -> Result<Download> {
         LimitExceeded::check("bytes of a layer", size, limits.archive_bytes)?;
         let complete = self.downloaded(digest);
@@ -49,6 +48,8 @@ impl Store {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(&partial);
         let file = file.map_err(io_at("open", &partial))?;
+        // The writer of a cancelled transfer may still have chunks. They would replace bytes that this one has hashed.
+        file.lock().map_err(io_at("lock", &partial))?;
         let mut download =
             Download { file, partial, complete, hasher: Digester::default(), digest: digest.clone(), size, written: 0 };
         download.resume()?;
