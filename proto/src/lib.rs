@@ -36,6 +36,9 @@ pub const AUTHOR: &str = "skep-author";
 /// Metadata key of a call whose caller has limited rights: the encoded [`v1::Rights`].
 pub const RIGHTS: &str = "skep-rights-bin";
 
+/// Metadata key of a call that decides a request: the encoded [`v1::AuditEntry`] for its success. The leader stores it with the change.
+pub const AUDIT: &str = "skep-audit-bin";
+
 /// Metadata key with the id of the task whose socket has accepted a connection.
 pub const CALLING_TASK: &str = "skep-task";
 

@@ -35,7 +35,7 @@ impl Member {
         loop {
             let manager = self.manager();
             // Subscribed before the state is read, so that no change is missed.
-            let applied = manager.as_ref().map(|manager| manager.store().applied());
+            let applied = manager.as_ref().map(|manager| manager.store().changed());
             let seen = manager.as_ref().map_or_else(|| Some(Vec::new()), unlock_key);
             if applied_key != seen {
                 let wanted = match &manager {

@@ -38,6 +38,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use prost::Message;
 use skep_common::Hinted;
+use skep_plan::access::audit;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ApiCall, Command, Role, control_server};
 use skep_state::State;
@@ -206,7 +207,7 @@ impl Control {
     /// Starts an attempt of a call that changes the state. `id` is the same for all attempts.
     async fn begin(&self, id: String) -> Result<Call, Status> {
         let view = self.current().await?;
-        Ok(Call { id, author: String::new(), rights: None, view, is_confirmed: AtomicBool::new(true) })
+        Ok(Call { id, author: String::new(), rights: None, audit: None, view, is_confirmed: AtomicBool::new(true) })
     }
 
     /// Starts an attempt without a read barrier, if this leader has just committed a change: its state has all that it has
@@ -217,6 +218,7 @@ impl Control {
             id,
             author: String::new(),
             rights: None,
+            audit: None,
             view: self.store.view(),
             is_confirmed: AtomicBool::new(false),
         })
@@ -246,8 +248,9 @@ impl Control {
     }
 
     /// Proposes actions that succeed or fail together. The state stores the answer for later attempts of the call.
-    async fn change<T: Message>(&self, call: &Call, actions: Vec<Action>, answer: T) -> Result<T, Status> {
+    async fn change<T: Message>(&self, call: &Call, mut actions: Vec<Action>, answer: T) -> Result<T, Status> {
         let _checked = self.check_rights(call, &actions).await?;
+        actions.extend(call.audit.clone().and_then(|entry| audit::put(&self.store.view().state, entry)));
         let api_call = ApiCall { id: call.id.clone(), answer: answer.encode_to_vec().into() };
         let command = Command { at_ns: now().as_ns(), actions, call: Some(api_call), ..Command::default() };
         let term = self.raft.leadership().borrow().term;
@@ -268,6 +271,8 @@ pub(crate) struct Call {
     author: String,
     /// The limits of the caller. `None`: it has none.
     rights: Option<skep_proto::v1::Rights>,
+    /// Stored with the change, so that a crash can't separate them, and one commit is enough.
+    audit: Option<skep_proto::v1::AuditEntry>,
     /// The state when the attempt started.
     view: View,
     /// The call has passed a read barrier, or its answer comes from the log. Otherwise it may be wrong.
@@ -366,7 +371,8 @@ macro_rules! control_calls {
                                             Some(call) => call,
                                             None => self.begin(route.call.clone()).await?,
                                         };
-                                        let call = Call { author: route.author.clone(), rights: route.rights.clone(), ..call };
+                                        let (rights, audit) = (route.rights.clone(), route.audit.clone());
+                                        let call = Call { author: route.author.clone(), rights, audit, ..call };
                                         let answer = match call.answered() {
                                             Some(answer) => answer,
                                             None => $module::$handler(self, &call, message.clone()).await,
@@ -522,6 +528,26 @@ mod tests {
 
     fn version(meta: Option<Meta>) -> u64 {
         meta.unwrap().client_version()
+    }
+
+    #[tokio::test]
+    async fn a_change_and_its_entry_of_the_audit_log_are_one_commit() {
+        let cluster = Cluster { id: "c".into(), wire_version: skep_proto::formats::WIRE, ..Cluster::default() };
+        let (_dir, manager) = start_single_manager(vec![Action::put(cluster)]).await;
+        let control = manager.control();
+        for (id, is_created) in [("first", true), ("second", false)] {
+            let spec = ConfigSpec { annotations: named("c"), data: vec![1].into(), ..ConfigSpec::default() };
+            let mut request = Request::new(CreateConfigRequest { spec: Some(spec), id: id.into() });
+            let entry = AuditEntry { id: id.into(), ..AuditEntry::default() };
+            request.extensions_mut().insert(InProcess);
+            request
+                .metadata_mut()
+                .insert_bin(skep_proto::AUDIT, tonic::metadata::MetadataValue::from_bytes(&entry.encode_to_vec()));
+            assert_eq!(control.create_config(request).await.is_ok(), is_created);
+            let state = control.store.view().state;
+            let expected = is_created.then(|| state.find_config("c").unwrap().meta().version);
+            assert_eq!(state.audit_entry(entry.id()).map(|stored| stored.meta().version), expected, "{id}");
+        }
     }
 
     #[tokio::test]

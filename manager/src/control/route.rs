@@ -6,9 +6,9 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
-use skep_proto::v1::Rights;
 use skep_proto::v1::control_client::ControlClient;
-use skep_proto::{AUTHOR, RIGHTS};
+use skep_proto::v1::{AuditEntry, Rights};
+use skep_proto::{AUDIT, AUTHOR, RIGHTS};
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -62,6 +62,8 @@ pub(super) struct CallMetadata {
     pub(super) author: String,
     /// The limits of the caller. `None`: it has none.
     pub(super) rights: Option<Rights>,
+    /// See [`AUDIT`].
+    pub(super) audit: Option<AuditEntry>,
     /// The call creates an object.
     pub(super) creates: bool,
 }
@@ -74,7 +76,8 @@ impl CallMetadata {
         let hops = text(HOPS_KEY).and_then(|v| v.parse().ok()).unwrap_or(0);
         let call = text(CALL_KEY).map_or_else(skep_proto::id::new, str::to_owned);
         let author = text(AUTHOR).unwrap_or_default().to_owned();
-        Ok((request.into_inner(), Self { hops, call, author, rights, creates: false }))
+        let audit = request.metadata().get_bin(AUDIT).and_then(|value| AuditEntry::decode(value.to_bytes().ok()?).ok());
+        Ok((request.into_inner(), Self { hops, call, author, rights, audit, creates: false }))
     }
 
     /// Gives a new object and the call the same id. Managers of an earlier version send only the object's id.
@@ -98,6 +101,9 @@ impl CallMetadata {
         }
         if let Some(rights) = &self.rights {
             request.metadata_mut().insert_bin(RIGHTS, MetadataValue::from_bytes(&rights.encode_to_vec()));
+        }
+        if let Some(entry) = &self.audit {
+            request.metadata_mut().insert_bin(AUDIT, MetadataValue::from_bytes(&entry.encode_to_vec()));
         }
         request.set_timeout(ATTEMPT_DEADLINE);
         request

@@ -122,6 +122,11 @@ records! {
 }
 
 impl State {
+    /// The length of the audit log.
+    pub fn audit_entry_count(&self) -> usize {
+        self.records.audit_entries.len()
+    }
+
     /// Stores a record. Returns the one that it replaces.
     pub(crate) fn insert_record<T: Tabled>(&mut self, record: Arc<T>) -> Option<Arc<T>> {
         let id = record.key().to_owned();

@@ -30,8 +30,7 @@ const MAX_WAITING: usize = 2000;
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// How long a client waits for its entry. After that, the entry is stored later.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most characters of a name, and of a refusal.
-const MAX_NAME: usize = 100;
+/// The most characters of a refusal.
 const MAX_REFUSAL: usize = 200;
 
 /// The entries of this node that are not replicated yet.
@@ -82,8 +81,10 @@ impl AuditLog {
         } else {
             ""
         };
+        let at_ns = clock::now_ns();
         let entry = AuditEntry {
-            at_ns: clock::now_ns(),
+            id: format!("{at_ns:016x}{:.8}", skep_proto::id::new()),
+            at_ns,
             source: origin.source(),
             request: target.map_or_else(
                 || "unknown route".to_owned(),
@@ -113,6 +114,7 @@ impl AuditLog {
                 None => caller.note_object(&percent_decode_str(&target.name).decode_utf8_lossy(), None),
             }
         }
+        caller.inspect(|caller| caller.begin_audit(entry.clone()));
         // The containers of a node must not wait for the managers.
         let is_local = matches!(access, Some(Access::Change(On::Machine | On::Image) | Access::ExecAndFiles(_)));
         PendingEntry { log: self, caller: caller.cloned(), entry, is_wanted, is_local }
@@ -199,11 +201,8 @@ impl Drop for PendingEntry<'_> {
             return;
         }
         let mut entry = std::mem::take(&mut self.entry);
-        entry.id = format!("{:016x}{:.8}", entry.at_ns, skep_proto::id::new());
-        if let Some(caller) = &self.caller {
-            let (object, stack) = caller.object();
-            [entry.actor, entry.object, entry.stack] =
-                [&caller.name, &object, &stack].map(|name| text::line(name, MAX_NAME));
+        if let Some(of_caller) = self.caller.as_ref().and_then(Caller::audit_entry) {
+            entry = AuditEntry { status: entry.status, refusal: entry.refusal, ..of_caller };
         }
         self.log.add(entry);
     }

@@ -4,9 +4,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use skep_common::text;
 use skep_plan::access::tokens::{Credential, Principal};
 use skep_plan::access::{Permit, is_unlimited};
 use skep_proto::id::OwnedTaskId;
+use skep_proto::v1::AuditEntry;
+
+/// The most characters of a name in the audit log.
+const MAX_NAME: usize = 100;
 
 /// The other end of a connection. It decides about the requests that have no token.
 #[derive(Clone, Debug)]
@@ -47,17 +52,17 @@ pub(crate) struct Caller {
     pub(crate) name: String,
     /// `None`: the connection alone has authorised it.
     pub(crate) proof: Option<Arc<(Credential, Principal)>>,
-    /// The name and the stack of the request's object, for the audit log.
-    object: Arc<Mutex<(String, String)>>,
+    /// The request's entry for the audit log. It has an id once it is begun.
+    audit: Arc<Mutex<AuditEntry>>,
 }
 
 impl Caller {
     pub(crate) fn administrator(name: &str) -> Self {
-        Self { name: name.to_owned(), proof: None, object: Arc::default() }
+        Self { name: name.to_owned(), proof: None, audit: Arc::default() }
     }
 
     pub(crate) fn proven(credential: Credential, principal: Principal) -> Self {
-        Self { name: principal.name.clone(), proof: Some(Arc::new((credential, principal))), object: Arc::default() }
+        Self { name: principal.name.clone(), proof: Some(Arc::new((credential, principal))), audit: Arc::default() }
     }
 
     /// The limits of the caller, in the state at the start of the request. `None`: it has none.
@@ -77,11 +82,19 @@ impl Caller {
 
     /// Names the object of the request.
     pub(crate) fn note_object(&self, name: &str, stack: Option<&str>) {
-        *self.object.lock() = (name.to_owned(), stack.unwrap_or_default().to_owned());
+        let mut entry = self.audit.lock();
+        [entry.object, entry.stack] = [name, stack.unwrap_or_default()].map(|name| text::line(name, MAX_NAME));
     }
 
-    /// The name and the stack of the request's object.
-    pub(crate) fn object(&self) -> (String, String) {
-        self.object.lock().clone()
+    /// Begins the request's entry for the audit log. It keeps the object that was named before.
+    pub(crate) fn begin_audit(&self, begun: AuditEntry) {
+        let mut entry = self.audit.lock();
+        let AuditEntry { object, stack, .. } = std::mem::take(&mut *entry);
+        *entry = AuditEntry { actor: text::line(&self.name, MAX_NAME), object, stack, ..begun };
+    }
+
+    /// The request's entry, without a result. `None`: the request is not recorded.
+    pub(crate) fn audit_entry(&self) -> Option<AuditEntry> {
+        Some(self.audit.lock().clone()).filter(|entry| !entry.id.is_empty())
     }
 }

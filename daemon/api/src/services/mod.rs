@@ -124,7 +124,8 @@ pub(crate) async fn create(
         annotations.name = names::from_id(&id);
     }
     let request = v1::CreateServiceRequest { spec: Some(spec), id };
-    let mut response = control.create_service(swarm.authored_call(request).await).await?.into_inner();
+    let mut response =
+        control.create_service(swarm.deciding_call(request, StatusCode::CREATED).await).await?.into_inner();
     response.warnings.extend(port_warning);
     let created = Created { id: response.id, warnings: (!response.warnings.is_empty()).then_some(response.warnings) };
     Ok(with_warning((StatusCode::CREATED, SortedJson(created)), warning.as_deref()))
@@ -257,7 +258,7 @@ pub(crate) async fn update(
         warning = service_image::resolve(&swarm, &*resolver, spec, before, lookup, &headers).await?;
     }
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
-    let mut response = control.update_service(swarm.authored_call(request).await).await?.into_inner();
+    let mut response = control.update_service(swarm.deciding_call(request, StatusCode::OK).await).await?.into_inner();
     response.warnings.extend(port_warning);
     let warnings = (!response.warnings.is_empty()).then_some(response.warnings);
     // The revision is an extension. Revisions are shown starting at 1.
@@ -265,6 +266,10 @@ pub(crate) async fn update(
 }
 
 pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<StatusCode, ApiError> {
-    swarm.control().await?.remove_service(swarm.call(v1::GetRequest { reference })).await?;
+    swarm
+        .control()
+        .await?
+        .remove_service(swarm.deciding_call(v1::GetRequest { reference }, StatusCode::OK).await)
+        .await?;
     Ok(StatusCode::OK)
 }

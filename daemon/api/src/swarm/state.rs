@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::extract::{FromRef, FromRequestParts};
 use futures::future::BoxFuture;
+use http::StatusCode;
 use http::request::Parts;
 use prost::Message as _;
 use skep_proto::{AUTHOR, DRAINING, v1};
@@ -124,6 +125,18 @@ impl Swarm {
             if let Ok(author) = author.escape_default().to_string().parse() {
                 request.metadata_mut().insert(AUTHOR, author);
             }
+        }
+        request
+    }
+
+    /// Like [`Self::authored_call`], for the only change of a request that has `status` if the call succeeds. The audit log gets its entry
+    /// with the same commit.
+    pub(crate) async fn deciding_call<T>(&self, message: T, status: StatusCode) -> Request<T> {
+        let mut request = self.authored_call(message).await;
+        if let Some(entry) = self.caller.audit_entry() {
+            let entry =
+                v1::AuditEntry { node: self.node.facts().await.hostname, status: status.as_u16().into(), ..entry };
+            request.metadata_mut().insert_bin(skep_proto::AUDIT, MetadataValue::from_bytes(&entry.encode_to_vec()));
         }
         request
     }

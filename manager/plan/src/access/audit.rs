@@ -10,15 +10,15 @@ use crate::cluster::wire_version::has_routes_and_tokens;
 /// The most entries. They take about 3 MB of each manager's memory.
 pub const MAX_ENTRIES: usize = 5000;
 /// A full log drops this many entries at once, so that most requests do not read the whole log.
-const SLACK: usize = 100;
+const SLACK: usize = 250;
 
 /// The actions that add entries. Those that the log has already are skipped.
 ///
 /// The log loses the oldest entries of the largest group with the same actor, route and status. So a flood of requests displaces its own
 /// entries, and not those of other callers or of the change that it is meant to hide.
-pub fn append(state: &State, mut entries: Vec<AuditEntry>) -> Vec<Action> {
-    entries.retain(|entry| has_routes_and_tokens(state) && state.audit_entry(entry.id()).is_none());
-    let surplus = (state.audit_entries().count() + entries.len()).saturating_sub(MAX_ENTRIES);
+pub fn append(state: &State, entries: Vec<AuditEntry>) -> Vec<Action> {
+    let puts: Vec<Action> = entries.into_iter().filter_map(|entry| put(state, entry)).collect();
+    let surplus = (state.audit_entry_count() + puts.len()).saturating_sub(MAX_ENTRIES);
     let mut actions = Vec::new();
     if surplus > 0 {
         let mut groups: BTreeMap<_, VecDeque<&AuditEntry>> = BTreeMap::new();
@@ -31,6 +31,11 @@ pub fn append(state: &State, mut entries: Vec<AuditEntry>) -> Vec<Action> {
             actions.extend(largest.and_then(VecDeque::pop_front).map(|entry| Action::remove(entry.id(), 0)));
         }
     }
-    actions.extend(entries.into_iter().map(Action::put));
+    actions.extend(puts);
     actions
+}
+
+/// The action that adds an entry, unless the log has it. The next [`append`] restores the limit.
+pub fn put(state: &State, entry: AuditEntry) -> Option<Action> {
+    (has_routes_and_tokens(state) && state.audit_entry(entry.id()).is_none()).then(|| Action::put(entry))
 }
