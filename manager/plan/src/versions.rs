@@ -94,12 +94,16 @@ enum Fate {
 
 /// Removes former versions that nothing needs, and restores those to which services have returned.
 pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
+    if draft.state.former_secrets().next().is_none() && draft.state.former_configs().next().is_none() {
+        dirty.last = None;
+        return;
+    }
     let (view, before) = (draft.state.clone(), draft.activity());
     let difference = dirty.last.take().map(|last| view.since(&last));
     let of_objects = difference.as_ref().is_none_or(|it| it.files || !it.services.is_empty() || !it.stacks.is_empty());
     let of_tasks = difference.is_some_and(|it| it.has_tasks());
     let fate = |draft: &mut Draft<'_>, annotations: &Annotations, id: &str, meta: &Meta, is_used: &dyn Fn() -> bool| {
-        if !annotations.is_former_version() || !(of_objects || of_tasks) {
+        if !(of_objects || of_tasks) {
             return Fate::Stays;
         }
         if stack::keeps_version(&view, annotations, id) || is_used() {
@@ -116,7 +120,7 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
         }
         Fate::Ends
     };
-    for secret in view.secrets() {
+    for secret in view.former_secrets() {
         let is_used = || validate::is_secret_used(&view, secret.id());
         match fate(draft, secret.spec().annotations(), &secret.id, secret.meta(), &is_used) {
             Fate::Stays => {}
@@ -124,7 +128,7 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
             Fate::Ends => draft.remove(secret.id()),
         }
     }
-    for config in view.configs() {
+    for config in view.former_configs() {
         let is_used = || validate::is_config_used(&view, config.id());
         match fate(draft, config.spec().annotations(), &config.id, config.meta(), &is_used) {
             Fate::Stays => {}

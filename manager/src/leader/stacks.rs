@@ -54,13 +54,13 @@ async fn advance(control: &Control, led_for: Duration) -> Result<Option<Duration
             return Ok(None);
         }
         let now = UnixTime::from(control.clocks.now());
-        let reported_until = skep_plan::nodes::reported_until(state.nodes(), &inputs, now);
-        let times = RoundTimes {
-            now,
-            elected_at: now - led_for,
-            reported_until,
-            applied_by_routers: AppliedRoutes::of(&state, &inputs),
+        let elected_at = now - led_for;
+        // Only deployments use these, and each reads all nodes.
+        let (reported_until, applied_by_routers) = match state.stacks().any(|stack| stack.deploying().is_some()) {
+            true => (skep_plan::nodes::reported_until(state.nodes(), &inputs, now), AppliedRoutes::of(&state, &inputs)),
+            false => (elected_at, AppliedRoutes::ALL),
         };
+        let times = RoundTimes { now, elected_at, reported_until, applied_by_routers };
         let plan = move || stack::plan(&state, times, &mut skep_proto::id::new);
         let StackRound { commands, next_wake, continues } = match tokio::task::spawn_blocking(plan).await {
             Ok(round) => round,

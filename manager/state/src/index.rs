@@ -252,9 +252,9 @@ fn release_name<T>(names: &mut Names<T>, name: &str, id: &OwnedId<T>) {
     }
 }
 
-/// Tables whose only index is by name.
+/// Tables with an index by name, and perhaps one of their former versions.
 macro_rules! named_tables {
-    ($($object:ident: $table:ident, $names:ident, $insert:ident, $remove:ident, $has_name:expr $(, $note:ident)?;)*) => {
+    ($($object:ident: $table:ident, $names:ident, $insert:ident, $remove:ident, $has_name:expr $(, $note:ident)? $(=> $former:ident)?;)*) => {
         impl State {
             $(
                 pub(crate) fn $insert(&mut self, object: Arc<$object>) {
@@ -262,6 +262,10 @@ macro_rules! named_tables {
                     let name = Arc::from(object.name());
                     let has_name: fn(&$object) -> bool = $has_name;
                     let has_name = has_name(&object);
+                    $(match object.spec().annotations().is_former_version() {
+                        true => self.index.$former.insert(id.clone(), Arc::clone(&object)),
+                        false => self.index.$former.remove(&id),
+                    };)?
                     if let Some(old) = self.$table.insert(id.clone(), object) {
                         release_name(&mut self.index.$names, old.name(), &id);
                     }
@@ -272,6 +276,7 @@ macro_rules! named_tables {
                 }
 
                 pub(crate) fn $remove(&mut self, id: &Id<$object>) {
+                    $(self.index.$former.remove(id);)?
                     if let Some((id, old)) = self.$table.remove_with_key(id) {
                         release_name(&mut self.index.$names, old.name(), &id);
                     }
@@ -285,8 +290,8 @@ macro_rules! named_tables {
 named_tables! {
     // Another network can use the name of a network that is being removed.
     Network: networks, network_names, insert_network, remove_network, |network| !network.removing, update_ingress;
-    Secret: secrets, secret_names, insert_secret, remove_secret, |_| true;
-    Config: configs, config_names, insert_config, remove_config, |_| true;
+    Secret: secrets, secret_names, insert_secret, remove_secret, |_| true => former_secrets;
+    Config: configs, config_names, insert_config, remove_config, |_| true => former_configs;
 }
 
 /// Whether a change of a task is valid: its states only move forward, and it stays on its node.

@@ -86,6 +86,8 @@ pub(crate) struct Indexes {
     pub(crate) network_names: Names<Network>,
     pub(crate) secret_names: Names<Secret>,
     pub(crate) config_names: Names<Config>,
+    pub(crate) former_secrets: Table<Secret>,
+    pub(crate) former_configs: Table<Config>,
     /// The owners of ingress ports.
     pub(crate) ports: OrdMap<PublishedPort, OwnedServiceId>,
     pub(crate) addresses: OrdMap<NetworkAddress, Owner>,
@@ -293,6 +295,16 @@ impl State {
     /// All configs by id.
     pub fn configs(&self) -> impl Iterator<Item = &Arc<Config>> {
         self.configs.values()
+    }
+
+    /// The secrets that a newer version has replaced, by id.
+    pub fn former_secrets(&self) -> impl Iterator<Item = &Arc<Secret>> {
+        self.index.former_secrets.values()
+    }
+
+    /// The configs that a newer version has replaced, by id.
+    pub fn former_configs(&self) -> impl Iterator<Item = &Arc<Config>> {
+        self.index.former_configs.values()
     }
 
     /// The owner of an address of a network.
