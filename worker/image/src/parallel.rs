@@ -1,11 +1,12 @@
 //! Uses several cores for the compression and the digest of one layer. Each takes about as long as writing its files.
 
+use std::collections::VecDeque;
 use std::io::{self, Cursor, Read, Write};
 use std::num::NonZero;
 use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, sync_channel};
-use std::thread::{self, Builder, ScopedJoinHandle};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread::{self, Builder, JoinHandle, ScopedJoinHandle};
 
 use flate2::{Compression as Level, GzBuilder};
 
@@ -60,6 +61,33 @@ pub(crate) fn decompressed<T>(
     })
 }
 
+/// Lets two functions read a stream at the same time, `second` on a thread of its own. Each sees an end when the other one returns.
+pub(crate) fn teed<A, B: Send>(
+    stream: impl Read,
+    first: impl FnOnce(&mut dyn Read) -> A,
+    second: impl FnOnce(&mut dyn Read) -> B + Send,
+) -> io::Result<(A, B)> {
+    let (copies, chunks) = sync_channel(QUEUED_CHUNKS);
+    thread::scope(|scope| {
+        let read_copy = move || second(&mut ChunkReader { chunks, current: Cursor::default() });
+        let thread = Builder::new().spawn_scoped(scope, read_copy)?;
+        let result = first(&mut Tee { stream, copies });
+        Ok((result, join(thread)))
+    })
+}
+
+struct Tee<R> {
+    stream: R,
+    copies: SyncSender<io::Result<Chunk>>,
+}
+
+impl<R: Read> Read for Tee<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.stream.read(buffer)?;
+        Ok(self.copies.send(Ok(Chunk(Arc::new(buffer[..count].to_vec())))).map_or(0, |()| count))
+    }
+}
+
 fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
@@ -96,33 +124,32 @@ impl Read for ChunkReader {
 pub(crate) struct ParallelGzip<R> {
     plain: R,
     level: Level,
+    /// The next members, two for each core: their times differ, and the reader needs time as well.
+    members: VecDeque<JoinHandle<io::Result<Vec<u8>>>>,
     output: Cursor<Vec<u8>>,
 }
 
 impl<R: Read> ParallelGzip<R> {
     pub(crate) fn new(plain: R, level: Level) -> Self {
-        Self { plain, level, output: Cursor::default() }
+        Self { plain, level, members: VecDeque::new(), output: Cursor::default() }
     }
 
-    /// The next members, two for each core: their times differ, and the first ones are compressed while the others are read.
+    /// The next member; empty at the end.
     fn compress(&mut self) -> io::Result<Vec<u8>> {
-        let (level, members) =
-            (self.level, MAX_THREADS.min(2 * thread::available_parallelism().map_or(1, NonZero::get)));
-        thread::scope(|scope| {
-            let mut threads = Vec::new();
-            for _ in 0..members {
-                let mut input = Vec::with_capacity(MEMBER_BYTES);
-                if self.plain.by_ref().take(MEMBER_BYTES as u64).read_to_end(&mut input)? == 0 {
-                    break;
-                }
-                threads.push(Builder::new().spawn_scoped(scope, move || {
-                    let mut encoder = GzBuilder::new().mtime(0).write(Vec::new(), level);
-                    encoder.write_all(&input)?;
-                    encoder.finish()
-                })?);
+        let threads = MAX_THREADS.min(2 * thread::available_parallelism().map_or(1, NonZero::get));
+        while self.members.len() < threads {
+            let (mut input, level) = (Vec::with_capacity(MEMBER_BYTES), self.level);
+            if self.plain.by_ref().take(MEMBER_BYTES as u64).read_to_end(&mut input)? == 0 {
+                break;
             }
-            Ok(threads.into_iter().map(join).collect::<io::Result<Vec<_>>>()?.concat())
-        })
+            self.members.push_back(Builder::new().spawn(move || {
+                let mut encoder = GzBuilder::new().mtime(0).write(Vec::new(), level);
+                encoder.write_all(&input)?;
+                encoder.finish()
+            })?);
+        }
+        let next = self.members.pop_front();
+        next.map_or(Ok(Vec::new()), |thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     }
 }
 

@@ -9,10 +9,9 @@ use crate::codec::{Metered, decompress};
 use crate::config::{ConfigFile, History, ImageConfig, RootFs};
 use crate::error::{Error, Result};
 use crate::limits::{Budget, Limits};
-use crate::load::{Candidate, stage_document};
+use crate::load::{Candidate, stage_base_layer, stage_document};
 use crate::manifest::Platform;
 use crate::reference::Reference;
-use crate::store::blob;
 use crate::store::{Loaded, Store};
 
 impl Store {
@@ -42,7 +41,8 @@ impl Store {
         let mut staging = self.stage()?;
         let mut budget = Budget::new("bytes of the archive", limits.archive_bytes);
         let stream = decompress(rootfs_tar).map_err(Error::reading)?;
-        let layer = blob::stage(Metered { inner: stream, budget: &mut budget }, staging.fresh())?;
+        let (layer, dir) = stage_base_layer(Metered { inner: stream, budget: &mut budget }, &mut staging, limits)?;
+        let unpacked = [(layer.digest.clone(), dir)].into();
         let created = Some(Timestamp::now());
         let comment = comment.unwrap_or("Imported from -").to_owned();
         let file = ConfigFile {
@@ -57,7 +57,7 @@ impl Store {
         };
         let config = stage_document(&mut staging, &file)?;
         let candidate = Candidate::of_blobs(config, vec![layer], reference.into_iter().collect(), &mut staging)?;
-        let loaded = self.install(vec![candidate], &mut staging, limits, true, None)?;
+        let loaded = self.install(vec![candidate], &mut staging, limits, unpacked, None)?;
         loaded.into_iter().next().ok_or_else(|| Error::Invalid("the import created no image".to_owned()))
     }
 }

@@ -116,7 +116,7 @@ impl Store {
         let mut staging = self.stage()?;
         let bundle = Bundle::from_tar(archive, &mut staging, limits)?;
         let candidates = contents::candidates(&bundle, &mut staging, limits)?;
-        self.install(candidates, &mut staging, limits, false, None)
+        self.install(candidates, &mut staging, limits, HashMap::new(), None)
     }
 
     /// Loads all images of an OCI layout in a directory.
@@ -124,27 +124,26 @@ impl Store {
         let mut staging = self.stage()?;
         let bundle = Bundle::from_dir(oci_layout, &mut staging, limits)?;
         let candidates = contents::candidates(&bundle, &mut staging, limits)?;
-        self.install(candidates, &mut staging, limits, false, None)
+        self.install(candidates, &mut staging, limits, HashMap::new(), None)
     }
 
-    /// Verifies and unpacks layers, then makes the images visible. `require_end`: fail if a layer has no end-of-archive
-    /// mark. Needed for layers without a given digest. `source`: provides the layers that are not staged.
+    /// Verifies and unpacks layers, then makes the images visible. `unpacked`: staged layers by chain id.
+    /// `source`: provides the layers that are not staged.
     pub(crate) fn install(
         &self,
         candidates: Vec<Candidate>,
         staging: &mut Staging,
         limits: &Limits,
-        require_end: bool,
+        unpacked: HashMap<Digest, PathBuf>,
         source: Option<&mut dyn Source>,
     ) -> Result<Vec<Loaded>> {
         let mut installer = Installer {
             store: self,
             staging,
             limits,
-            require_end,
             budgets: Budgets::new(limits),
             raw: Budget::new("bytes of all layers", raw_limit(limits)),
-            unpacked: HashMap::new(),
+            unpacked,
             source,
         };
         let images = candidates.into_iter().map(|candidate| installer.plan(candidate)).collect::<Result<Vec<_>>>()?;
@@ -163,6 +162,24 @@ impl Store {
     }
 }
 
+/// Stages an uncompressed tar as the blob of a base layer, and unpacks it meanwhile. Returns the blob and the layer's directory.
+pub(crate) fn stage_base_layer(tar: impl Read, staging: &mut Staging, limits: &Limits) -> Result<(Staged, PathBuf)> {
+    let (path, dir) = (staging.fresh(), staging.fresh());
+    let (target, mut budgets) = (new_layer(&dir)?, Budgets::new(limits));
+    let unpack_from = |content: &mut dyn Read| {
+        let tar = Metered { inner: content, budget: &mut Budget::new("bytes of all layers", raw_limit(limits)) };
+        // Without a given digest, only the end-of-archive mark shows that the tar is complete.
+        unpack(tar, true, target, Vec::new(), limits, &mut budgets)
+    };
+    let (blob, unpacked) =
+        parallel::teed(tar, |content| blob::stage(content, path), unpack_from).map_err(Error::reading)?;
+    let blob = blob?;
+    unpacked.map_err(|error| Error::layer("of the archive", error))?;
+    let file = LayerFile { chain_id: blob.digest.clone(), diff_id: blob.digest.clone(), size: budgets.bytes.used() };
+    write_json(&dir.join(LAYER_FILE), &file)?;
+    Ok((blob, dir))
+}
+
 /// Maximum size of the layers' tars: content plus headers.
 fn raw_limit(limits: &Limits) -> u64 {
     limits.unpacked_bytes.saturating_add(limits.entries.saturating_mul(2048))
@@ -177,7 +194,6 @@ struct Installer<'a, 'source> {
     store: &'a Store,
     staging: &'a mut Staging,
     limits: &'a Limits,
-    require_end: bool,
     budgets: Budgets,
     /// Size of the layers' tars, which also limits padding.
     raw: Budget,
@@ -271,7 +287,7 @@ impl Installer<'_, '_> {
         blob.diff_id().map_or(Ok(()), |known| same(&layer.diff_id, known.clone()))?;
         let unpack_from = |content: &mut dyn std::io::Read| {
             let tar = Metered { inner: content, budget: &mut self.raw };
-            unpack(tar, self.require_end, target, parents, self.limits, &mut self.budgets)
+            unpack(tar, false, target, parents, self.limits, &mut self.budgets)
                 .map_err(|error| Error::layer(layer.diff_id.as_str(), error))
         };
         let (unpacked, digest) =

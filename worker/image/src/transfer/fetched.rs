@@ -2,6 +2,7 @@
 //! received, while others are still transferred.
 
 use std::cell::OnceCell;
+use std::collections::HashMap;
 
 use crate::config::ConfigFile;
 use crate::digest::{Digest, chain_ids};
@@ -107,7 +108,7 @@ impl Store {
             digests: Vec::new(),
             origin,
         };
-        let mut loaded = self.install(vec![candidate], &mut staging, limits, false, Some(source))?;
+        let mut loaded = self.install(vec![candidate], &mut staging, limits, HashMap::new(), Some(source))?;
         for layer in image.layers(limits)? {
             self.forget_download(&layer.digest);
         }
