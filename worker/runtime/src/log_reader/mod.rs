@@ -271,7 +271,7 @@ impl Cursor {
             return Ok(false);
         }
         if let Some(end) = self.rest.iter().rposition(|byte| *byte == b'\n') {
-            out.extend(self.rest[..end].split(|byte| *byte == b'\n').filter_map(parse));
+            parse(&self.rest[..=end], out);
             self.rest.drain(..=end);
         } else if self.rest.len() > MAX_RECORD {
             self.rest.clear();
@@ -311,12 +311,27 @@ fn skip_lines(file: &mut File, lines: usize) -> io::Result<u64> {
     file.seek(SeekFrom::Start(at))
 }
 
-/// Parses a record; `None` if it is damaged, for example after a crash.
-fn parse(line: &[u8]) -> Option<LogLine> {
-    let record: LogRecord = serde_json::from_slice(line).ok()?;
-    let mut bytes = record.log.into_bytes();
-    let partial = bytes.pop_if(|byte| *byte == b'\n').is_none();
-    Some(LogLine { stream: record.stream, time: record.time, bytes, partial })
+/// Parses whole records. Skips those that are damaged, for example after a crash.
+fn parse(records: &[u8], out: &mut Vec<LogLine>) {
+    // The lines of one write of the container differ only in their text. The rest of a record takes most of the time.
+    let (mut start, mut last) = (0, None::<(&[u8], Stream, Timestamp)>);
+    for end in memchr::memchr_iter(b'\n', records) {
+        let line = &records[std::mem::replace(&mut start, end + 1)..end];
+        let similar = last.and_then(|(rest, stream, time)| {
+            let text = line.strip_prefix(br#"{"log":"#)?.strip_suffix(rest)?;
+            Some(LogRecord { log: serde_json::from_slice(text).ok()?, stream, time })
+        });
+        let Some(LogRecord { log, stream, time }) = similar.or_else(|| {
+            let record: LogRecord = serde_json::from_slice(line).ok()?;
+            last = memchr::memmem::rfind(line, br#","stream":"#).map(|at| (&line[at..], record.stream, record.time));
+            Some(record)
+        }) else {
+            continue;
+        };
+        let mut bytes = log.into_bytes();
+        let partial = bytes.pop_if(|byte| *byte == b'\n').is_none();
+        out.push(LogLine { stream, time, bytes, partial });
+    }
 }
 
 #[cfg(test)]

@@ -150,3 +150,15 @@ async fn a_slow_reader_continues_with_the_oldest_line() {
     assert_eq!(rest.last().unwrap(), "1999");
     assert!(rest.len() < 2000);
 }
+
+#[test]
+fn a_record_like_the_one_before_is_parsed_like_any_other() {
+    let rest = r#","stream":"stdout","time":"2026-01-02T03:04:05Z"}"#;
+    let texts = [r#""a\n""#, r#""b,\"stream\":\"stderr\"""#, r#""torn"#, r#""c","stream":"stderr""#, r#""\u00e9\n""#];
+    let mut records = texts.map(|text| format!("{{\"log\":{text}{rest}\n")).to_vec();
+    records.push(records[0].replace("stdout", "stderr").replace("05Z", "06Z"));
+    let (mut together, mut alone) = (Vec::new(), Vec::new());
+    parse(records.concat().as_bytes(), &mut together);
+    records.iter().for_each(|record| parse(record.as_bytes(), &mut alone));
+    assert_eq!((together.len(), &together), (4, &alone));
+}

@@ -19,6 +19,9 @@ use crate::output::LogOptions;
 /// Longer lines are written in parts of this size.
 pub(crate) const MAX_LINE: usize = 16 << 10;
 
+/// Short records are written together, up to this size. Each shim keeps that much memory.
+const WRITE_BYTES: usize = 4 << 10;
+
 /// Name of a log file.
 pub(crate) fn file_name(number: u64) -> String {
     format!("{number:010}.log")
@@ -92,34 +95,50 @@ impl LogWriter {
         }
         if self.dropped > 0 {
             let note = format!("[skep: {} bytes of output lost, the log could not be written]", self.dropped);
-            if self.record("stderr", time, note.as_bytes(), true).is_err() {
+            if self.append("stderr", time, &[(note.as_bytes(), true)]).is_err() {
                 self.dropped += records.iter().map(|(text, _)| text.len() as u64).sum::<u64>();
                 return;
             }
             self.dropped = 0;
         }
-        for (text, complete) in records {
-            if self.record(stream, time, text, *complete).is_err() {
-                self.dropped += text.len() as u64;
-            }
+        let mut rest = records;
+        while let [(first, _), others @ ..] = rest {
+            rest = match self.append(stream, time, rest) {
+                Ok(count) => &rest[count..],
+                Err(_) => {
+                    self.dropped += first.len() as u64;
+                    others
+                }
+            };
         }
     }
 
-    fn record(&mut self, stream: &str, time: &str, text: &[u8], complete: bool) -> io::Result<()> {
-        let mut log = String::from_utf8_lossy(text).into_owned();
-        if complete {
-            log.push('\n');
-        }
-        let mut out = serde_json::to_vec(&RecordRef { log: &log, stream, time })?;
-        out.push(b'\n');
-        if self.file.is_none() || (self.size > 0 && self.size + out.len() as u64 > self.options.max_size) {
-            self.rotate()?;
+    /// Writes the first records with one system call, and returns their number: at least one.
+    fn append(&mut self, stream: &str, time: &str, records: &[(&[u8], bool)]) -> io::Result<usize> {
+        let (mut out, mut log, mut count) = (Vec::new(), String::new(), 0);
+        // After an error, each record has an attempt of its own.
+        let limit = if self.dropped > 0 { 1 } else { WRITE_BYTES };
+        for (text, complete) in records {
+            let before = out.len();
+            log.clear();
+            log.extend([&*String::from_utf8_lossy(text), if *complete { "\n" } else { "" }]);
+            serde_json::to_writer(&mut out, &RecordRef { log: &log, stream, time })?;
+            out.push(b'\n');
+            let is_full = self.size + out.len() as u64 > self.options.max_size;
+            if count > 0 && (is_full || out.len() > limit) {
+                out.truncate(before);
+                break;
+            }
+            if self.file.is_none() || (self.size > 0 && is_full) {
+                self.rotate()?;
+            }
+            count += 1;
         }
         let Some(file) = &mut self.file else { return Err(io::ErrorKind::NotFound.into()) };
         match file.write_all(&out) {
             Ok(()) => {
                 self.size += out.len() as u64;
-                Ok(())
+                Ok(count)
             }
             Err(error) => {
                 // Removes a partly written record.
