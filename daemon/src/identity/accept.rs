@@ -149,3 +149,29 @@ async fn close_politely(mut tcp: TcpStream) {
     let _ =
         timeout(Duration::from_millis(500), async { while tcp.read(&mut rest).await.is_ok_and(|n| n > 0) {} }).await;
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_address_takes_one_turn_and_another_one_waits_for_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.write_all(b"hello").await.unwrap();
+        let (tcp, _) = listener.accept().await.unwrap();
+        let (first, second) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let (place, handshakes) = (ConnectionSlots::new(WAITING).take(first), ConnectionSlots::new(HANDSHAKES));
+        let turns = Semaphore::new(1);
+        let begin = |address| admit(&tcp, address, &place, &handshakes, &turns);
+        let (_slot, turn) = begin(first).await.unwrap();
+        assert!(turn.is_some() && begin(first).await.unwrap().1.is_none());
+        let mut waiting = Box::pin(begin(second));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        drop(turn);
+        assert!(timeout(HANDSHAKE_DEADLINE, waiting).await.unwrap().unwrap().1.is_some());
+    }
+}

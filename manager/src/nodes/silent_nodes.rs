@@ -301,7 +301,26 @@ pub(crate) fn log_state_changes(actions: &[Action]) {
 
 #[cfg(test)]
 mod tests {
+    use skep_plan::LeaderTime;
+    use skep_proto::v1::{Command, NodeStatus};
+
     use super::*;
+
+    #[test]
+    fn an_overload_delays_new_probes_and_ends_none() {
+        let status = NodeStatus { state: NodeState::Ready.into(), ..NodeStatus::default() };
+        let node = |id: &str| Action::put(Node { id: id.into(), status: Some(status.clone()), ..Node::default() });
+        let mut state = State::default();
+        state.apply(1, &Command { at_ns: 1, actions: vec![node("new"), node("probed")], ..Command::default() });
+        for (heartbeats, factor, expected) in
+            [(1, 1, ""), (2, 1, "new probed"), (2, OVERLOAD_FACTOR, "probed"), (7, OVERLOAD_FACTOR, "new probed")]
+        {
+            let mut inputs = Inputs { now: LeaderTime(defaults::HEARTBEAT * heartbeats), ..Inputs::default() };
+            inputs.answers.insert("probed".into(), PortAnswer::Accepted);
+            let found: Vec<&str> = silent(&state, &inputs, factor).map(|node| node.id.as_str()).collect();
+            assert_eq!(found.join(" "), expected, "after {heartbeats} heartbeats, with the factor {factor}");
+        }
+    }
 
     #[test]
     fn only_a_known_cause_locks_a_node_out() {
