@@ -18,6 +18,7 @@ mod network_loop;
 mod peers;
 mod ports;
 mod program;
+pub mod reports;
 mod router;
 mod session;
 mod sockets;

@@ -26,6 +26,7 @@ use tracing::Instrument as _;
 use crate::assignments::{PartialChange, Refused};
 use crate::facts::Monitor;
 use crate::logs;
+use crate::reports::ReportSender;
 use crate::state::WorkerState;
 
 /// How long a manager may take to open a session, when processors are busy.
@@ -149,7 +150,7 @@ async fn run_session(worker: &WorkerState, address: &str) -> Result<Duration, St
     let heartbeat = heartbeat_period(registered.heartbeat_ns);
     let ended = tokio::select! {
         ended = receive_messages(worker, messages, &client) => ended,
-        ended = send_reports(worker, client.clone(), &route, &registered.session_id, heartbeat) => ended,
+        ended = send_reports(worker, ReportSender::new(client.clone()), &route, &registered.session_id, heartbeat) => ended,
         () = path_mtu_changed(worker, path_mtu) => Status::ok("the node's description has changed"),
         () = connector.ca_changed(&description) => Status::ok("another CA has signed the node's certificate"),
     };
@@ -271,7 +272,7 @@ async fn receive_messages(
 /// Sends reports: after each change, and with every heartbeat.
 async fn send_reports(
     worker: &WorkerState,
-    mut client: DispatcherClient<Channel>,
+    mut sender: ReportSender,
     address: &str,
     session_id: &str,
     mut heartbeat: Duration,
@@ -303,8 +304,8 @@ async fn send_reports(
         let sent = SystemTime::now();
         // If the report fails, its statuses are lost, but the next session sends all statuses and facts again.
         let probe_interval = PROBE_INTERVAL.max(heartbeat.mul_f32(0.9));
-        let answer = match wait_for_answer(address, REPORT_TIMEOUT, probe_interval, client.report(report)).await {
-            Ok(answer) => answer.into_inner(),
+        let answer = match wait_for_answer(address, REPORT_TIMEOUT, probe_interval, sender.send(report)).await {
+            Ok(answer) => answer,
             Err(status) => return status,
         };
         if answer.heartbeat_ns != 0 {

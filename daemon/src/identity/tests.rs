@@ -151,6 +151,13 @@ impl Dispatcher for TestDispatcher {
         assert_eq!(peer.node_id.as_str(), request.get_ref().session_id);
         Ok(Response::new(ReportResponse::default()))
     }
+    type HeartbeatsStream = tokio_stream::Empty<Result<ReportResponse, Status>>;
+    async fn heartbeats(
+        &self,
+        _: Request<tonic::Streaming<ReportRequest>>,
+    ) -> Result<Response<Self::HeartbeatsStream>, Status> {
+        Err(Status::unimplemented(""))
+    }
     async fn locate_image(&self, _: Request<LocateImageRequest>) -> Result<Response<LocateImageResponse>, Status> {
         Err(Status::unimplemented(""))
     }

@@ -18,6 +18,7 @@ mod service;
 mod session;
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -106,10 +107,18 @@ impl Dispatcher {
     /// The id of the caller, and its validated message.
     fn receive<T: Untrusted>(&self, request: Request<T>) -> Result<(OwnedNodeId, Checked<T::Content>), Status> {
         let node_id = require_node(&request)?.node_id;
-        let (state, address) = (&self.store.view().state, source_address(&request));
-        let source = Reporter { state, node_id: &node_id, address, now: crate::control::now() };
-        let message = request.into_inner().check(&source).map_err(refused)?;
+        let message = self.check(&node_id, source_address(&request), request.into_inner())?;
         Ok((node_id, message))
+    }
+
+    fn check<T: Untrusted>(
+        &self,
+        node_id: &NodeId,
+        address: Option<IpAddr>,
+        message: T,
+    ) -> Result<Checked<T::Content>, Status> {
+        let state = &self.store.view().state;
+        message.check(&Reporter { state, node_id, address, now: crate::control::now() }).map_err(refused)
     }
 
     /// Ends all sessions and waits for their tasks.
@@ -168,7 +177,7 @@ impl Dispatcher {
     }
 }
 
-fn source_address<T>(request: &Request<T>) -> Option<std::net::IpAddr> {
+fn source_address<T>(request: &Request<T>) -> Option<IpAddr> {
     request.extensions().get::<crate::peer::Address>().map(|address| address.0.ip())
 }
 

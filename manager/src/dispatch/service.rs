@@ -1,10 +1,10 @@
 //! The handlers of the calls that workers make.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use skep_plan::untrusted::{self, Registration};
+use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use skep_plan::untrusted::{self, Checked, Registration};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::v1::{
     AttachContainerRequest, AttachContainerResponse, AuthorizeImageRequest, AuthorizeImageResponse,
@@ -23,7 +23,7 @@ use super::relay::Item;
 use super::{Dispatcher, attachments, clones, generation_base, quota, refused, session, source_address};
 use crate::control::Control;
 use crate::images::Images;
-use crate::peer::require_node;
+use crate::peer::{removed, require_node};
 use crate::store::Store;
 
 use super::quota::CallPermit;
@@ -45,7 +45,8 @@ pub struct DispatcherService {
 
 #[tonic::async_trait]
 impl dispatcher_server::Dispatcher for DispatcherService {
-    type SessionStream = Pin<Box<dyn futures::Stream<Item = Result<SessionMessage, Status>> + Send>>;
+    type SessionStream = BoxStream<'static, Result<SessionMessage, Status>>;
+    type HeartbeatsStream = BoxStream<'static, Result<ReportResponse, Status>>;
 
     async fn session(&self, request: Request<SessionRequest>) -> Result<Response<Self::SessionStream>, Status> {
         let peer = require_node(&request)?;
@@ -102,59 +103,30 @@ impl dispatcher_server::Dispatcher for DispatcherService {
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        let this = &self.dispatcher;
-        let (node_id, message) = this.receive(request)?;
-        let mut message = message.into_inner();
-        let session = this
-            .session_of(&node_id)
-            .filter(|s| s.id == message.session_id)
-            .ok_or_else(|| Status::not_found("this session has ended; open a new one"))?;
-        let (state, published) = (this.store.view().state, this.feed.index());
-        let acknowledged = {
-            let mut generations = session.generations.lock();
-            generations.record_applied(message.applied_generation.saturating_sub(generation_base(&state)));
-            generations.record_published(published)
-        };
-        if !message.leaving {
-            // A report counts as a heartbeat, even if it can't be forwarded.
-            this.relay.heartbeats.record(&node_id);
-        }
-        if let Some(facts) = message.facts.take() {
-            this.facts.receive(&node_id, facts);
-        }
-        if let Some(facts) = this.facts.take_due(&node_id, &state, Instant::now()) {
-            // If the queue is full, a later heartbeat forwards them.
-            this.relay.try_send(Item::Facts(facts));
-        }
-        this.quotas.spend(&node_id, cost_of(&state, &message), Instant::now())?;
-        // A new session repeats all statuses. If the newest one is stored, no other one of its task can be on its way.
-        message.statuses.retain(|report| state.task(report.task_id()).is_none_or(|task| task.status != report.status));
-        drop(state);
-        // The statuses first, because decisions that depend on the acknowledgement need them.
-        debug_assert!(
-            message.statuses.iter().all(|report| report.node_id == node_id.as_str()),
-            "a node reports in the name of another one"
-        );
-        if !message.statuses.is_empty() {
-            this.relay.send_all(message.statuses.into_iter().map(Item::Status)).await?;
-        }
-        let left = message.leaving;
-        let beat = || {
-            Item::Beat(NodeBeat { node_id: node_id.to_string(), applied_generation: acknowledged, heard: !left, left })
-        };
-        this.relay.check_leader()?;
-        if left {
-            this.relay.send(beat()).await?;
-        } else if !this.relay.heartbeats.is_reported(&node_id, acknowledged) {
-            // If the queue is full, a later heartbeat forwards it. A wait could end the session, and a new one costs far more.
-            this.relay.try_send(beat());
-        }
-        let state = this.store.view().state;
-        Ok(Response::new(ReportResponse {
-            now_ns: skep_proto::time::unix_ns(self.control.clocks.now()),
-            facts_pending: this.facts.is_pending(&node_id, &state),
-            heartbeat_ns: session::heartbeat_ns(&state),
-        }))
+        let (node_id, message) = self.dispatcher.receive(request)?;
+        self.answer_report(&node_id, message).await.map(Response::new)
+    }
+
+    async fn heartbeats(
+        &self,
+        request: Request<Streaming<ReportRequest>>,
+    ) -> Result<Response<Self::HeartbeatsStream>, Status> {
+        let (peer, address) = (require_node(&request)?, source_address(&request));
+        let permit = request.extensions().get::<CallPermit>().cloned();
+        let caller = Arc::new((self.clone(), peer, permit));
+        // The connection is closed when the node's certificate expires.
+        let answers = request.into_inner().and_then(move |message| {
+            let caller = Arc::clone(&caller);
+            async move {
+                let (this, peer, _permit) = &*caller;
+                if this.dispatcher.store.view().state.was_removed(&peer.node_id) {
+                    return Err(removed(peer));
+                }
+                let message = this.dispatcher.check(&peer.node_id, address, message)?;
+                Box::pin(this.answer_report(&peer.node_id, message)).await
+            }
+        });
+        Ok(Response::new(Box::pin(answers.take_until(self.dispatcher.stop.clone().cancelled_owned()))))
     }
 
     async fn locate_image(
@@ -216,6 +188,63 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         let _permit = request.extensions().get::<CallPermit>().cloned();
         self.dispatcher.subscriptions.publish(&peer.node_id, request.into_inner()).await?;
         Ok(Response::new(PublishLogsResponse {}))
+    }
+}
+
+impl DispatcherService {
+    async fn answer_report(&self, node_id: &NodeId, message: Checked<ReportRequest>) -> Result<ReportResponse, Status> {
+        let this = &self.dispatcher;
+        let mut message = message.into_inner();
+        let session = this
+            .session_of(node_id)
+            .filter(|s| s.id == message.session_id)
+            .ok_or_else(|| Status::not_found("this session has ended; open a new one"))?;
+        let (state, published) = (this.store.view().state, this.feed.index());
+        let acknowledged = {
+            let mut generations = session.generations.lock();
+            generations.record_applied(message.applied_generation.saturating_sub(generation_base(&state)));
+            generations.record_published(published)
+        };
+        if !message.leaving {
+            // A report counts as a heartbeat, even if it can't be forwarded.
+            this.relay.heartbeats.record(node_id);
+        }
+        if let Some(facts) = message.facts.take() {
+            this.facts.receive(node_id, facts);
+        }
+        if let Some(facts) = this.facts.take_due(node_id, &state, Instant::now()) {
+            // If the queue is full, a later heartbeat forwards them.
+            this.relay.try_send(Item::Facts(facts));
+        }
+        this.quotas.spend(node_id, cost_of(&state, &message), Instant::now())?;
+        // A new session repeats all statuses. If the newest one is stored, no other one of its task can be on its way.
+        message.statuses.retain(|report| state.task(report.task_id()).is_none_or(|task| task.status != report.status));
+        drop(state);
+        // The statuses first, because decisions that depend on the acknowledgement need them.
+        debug_assert!(
+            message.statuses.iter().all(|report| report.node_id == node_id.as_str()),
+            "a node reports in the name of another one"
+        );
+        if !message.statuses.is_empty() {
+            this.relay.send_all(message.statuses.into_iter().map(Item::Status)).await?;
+        }
+        let left = message.leaving;
+        let beat = || {
+            Item::Beat(NodeBeat { node_id: node_id.to_string(), applied_generation: acknowledged, heard: !left, left })
+        };
+        this.relay.check_leader()?;
+        if left {
+            this.relay.send(beat()).await?;
+        } else if !this.relay.heartbeats.is_reported(node_id, acknowledged) {
+            // If the queue is full, a later heartbeat forwards it. A wait could end the session, and a new one costs far more.
+            this.relay.try_send(beat());
+        }
+        let state = this.store.view().state;
+        Ok(ReportResponse {
+            now_ns: skep_proto::time::unix_ns(self.control.clocks.now()),
+            facts_pending: this.facts.is_pending(node_id, &state),
+            heartbeat_ns: session::heartbeat_ns(&state),
+        })
     }
 }
 

@@ -22,11 +22,11 @@ use skep_proto::v1::{
     ReportRequest, Resources, SessionMessage, SessionRequest, TaskState, TaskStatus, TaskStatusReport, assignment,
     session_message,
 };
+use skep_worker::reports::ReportSender;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 /// The addresses of all agents.
@@ -211,7 +211,7 @@ impl Agent {
         }
         tokio::select! {
             ended = self.receive(messages) => ended,
-            ended = self.report(client, manager, registered.session_id) => ended,
+            ended = self.report(ReportSender::new(client), manager, registered.session_id) => ended,
         }
     }
 
@@ -227,17 +227,12 @@ impl Agent {
         Ok(())
     }
 
-    async fn report(
-        &self,
-        mut client: DispatcherClient<Channel>,
-        manager: &str,
-        session_id: String,
-    ) -> Result<(), Status> {
+    async fn report(&self, mut sender: ReportSender, manager: &str, session_id: String) -> Result<(), Status> {
         let mut probe_interval = PROBE_INTERVAL;
         loop {
             let report = self.node.lock().take_report(&session_id);
             let is_full = report.statuses.len() == REPORT_SIZE;
-            let answer = answer_of(manager, probe_interval, client.report(report)).await?.into_inner();
+            let answer = answer_of(manager, probe_interval, sender.send(report)).await?;
             probe_interval = PROBE_INTERVAL.max(duration(answer.heartbeat_ns).mul_f32(0.9));
             self.node.lock().count(answer.encoded_len());
             // Real nodes do not share a clock, so their heartbeats do not arrive together.

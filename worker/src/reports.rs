@@ -1,0 +1,53 @@
+//! Sends the reports of a session to its manager.
+
+use skep_proto::v1::dispatcher_client::DispatcherClient;
+use skep_proto::v1::{ReportRequest, ReportResponse};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+/// Sends reports that are only heartbeats on a stream: one frame in each direction, where a call has five and starts tasks on both sides.
+/// The others are calls, because a stream keeps the buffers of its largest message.
+#[derive(Debug)]
+pub struct ReportSender {
+    client: DispatcherClient<Channel>,
+    stream: Option<(mpsc::Sender<ReportRequest>, Streaming<ReportResponse>)>,
+    /// False if the manager has an older version of Skep.
+    has_streams: bool,
+}
+
+impl ReportSender {
+    /// Opens no stream yet.
+    pub fn new(client: DispatcherClient<Channel>) -> Self {
+        Self { client, stream: None, has_streams: true }
+    }
+
+    /// Returns the manager's answer. Has no deadline.
+    pub async fn send(&mut self, report: ReportRequest) -> Result<ReportResponse, Status> {
+        if self.has_streams && report.statuses.is_empty() && report.facts.is_none() && !report.leaving {
+            match self.heartbeat(report.clone()).await {
+                Err(status) if status.code() == Code::Unimplemented => self.has_streams = false,
+                answer => return answer,
+            }
+        }
+        Ok(self.client.report(report).await?.into_inner())
+    }
+
+    async fn heartbeat(&mut self, report: ReportRequest) -> Result<ReportResponse, Status> {
+        // Taken out, so that the stream is dropped if the caller stops waiting: the next answer would be that of this heartbeat.
+        let (requests, mut answers) = match self.stream.take() {
+            Some(open) => open,
+            None => {
+                let (requests, receiver) = mpsc::channel(1);
+                (requests, self.client.heartbeats(ReceiverStream::new(receiver)).await?.into_inner())
+            }
+        };
+        // If this fails, the answers have the reason.
+        let _ = requests.send(report).await;
+        let answer =
+            answers.message().await?.ok_or_else(|| Status::unavailable("the manager takes no more heartbeats"))?;
+        self.stream = Some((requests, answers));
+        Ok(answer)
+    }
+}
