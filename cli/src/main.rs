@@ -21,6 +21,9 @@ use skep_client::Client;
 
 use command_line::{Cli, Command};
 
+#[global_allocator]
+static ALLOCATOR: skep_runtime::Allocator = skep_runtime::Allocator;
+
 fn main() -> ExitCode {
     // Handle `shim` first: this process must stay single-threaded and small.
     let mut arguments = std::env::args_os();

@@ -71,7 +71,7 @@ pub enum Ended {
 /// Runs the daemon until SIGTERM or SIGINT. A second signal forces the stop. SIGHUP reloads the settings file and applies the
 /// log level. When the program was replaced, this process continues with the new one, except under a service manager.
 pub fn run(options: Options) -> Result<Ended> {
-    skep_runtime::share_heaps();
+    skep_runtime::Allocator::adapt();
     let config = config::load(&options)?;
     let level = logging::init(config.log.format, &config.log.level)?;
     let lock = data_dir::lock::take(&config.data_dir, LOCK_TIMEOUT)?;

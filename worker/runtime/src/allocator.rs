@@ -1,18 +1,104 @@
-//! Settings of the C library's memory allocator, for work of the daemon that needs much memory for a short time.
+//! The program's memory allocator.
+//!
+//! That of the C library needs the least memory in a small process, such as a shim or the daemon of a small cluster. With the millions of
+//! objects of a large cluster, it takes a fifth of a manager's time. So a daemon that has grown gets its small blocks from mimalloc.
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use libmimalloc_sys::{mi_any_heap_contains, mi_free, mi_malloc_aligned};
 
 /// The initial limit of the C library in bytes. Larger blocks are mappings of their own.
 const MAPPING_THRESHOLD: libc::c_int = 128 << 10;
+/// The resident peak in KiB at which a process has grown.
+const GROWN_KIB: libc::c_long = 128 << 10;
+/// The largest block from mimalloc, in bytes.
+const SMALL_BLOCK: usize = 32 << 10;
 
-/// The most heaps of the C library. Its default is eight for each core.
-const MAX_ARENAS: usize = 4;
+/// The stage of this process only rises. A thread that has a block of mimalloc therefore sees [`GROWN`].
+static STAGE: AtomicU8 = AtomicU8::new(0);
+const MAY_GROW: u8 = 1;
+const GROWN: u8 = 2;
 
-/// Lets threads share few heaps. Each heap keeps what was freed in it, and a manager plans on changing threads: with the default, a
-/// leader needs half as much memory again. Call this before the threads start.
-pub fn share_heaps() {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let arenas = libc::c_int::try_from((cores / 2).clamp(1, MAX_ARENAS)).unwrap_or(1);
-    // SAFETY: the call takes two integers, and changes a setting under the allocator's lock.
-    unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas) };
+thread_local! {
+    /// A thread looks at the size of the process when this overflows.
+    static ALLOCATIONS: Cell<u16> = const { Cell::new(0) };
+}
+
+/// The global allocator of the program. It is that of the C library until [`Allocator::adapt`] is called.
+#[derive(Debug)]
+pub struct Allocator;
+
+impl Allocator {
+    /// Lets this process change to mimalloc when it has grown. Only for a process that does not fork.
+    pub fn adapt() {
+        STAGE.fetch_max(MAY_GROW, Ordering::Relaxed);
+    }
+
+    fn is_for_mimalloc(size: usize) -> bool {
+        let stage = STAGE.load(Ordering::Relaxed);
+        if stage == MAY_GROW && ALLOCATIONS.replace(ALLOCATIONS.get().wrapping_add(1)) == u16::MAX && has_grown() {
+            STAGE.store(GROWN, Ordering::Relaxed);
+        }
+        stage == GROWN && size <= SMALL_BLOCK
+    }
+
+    fn is_of_mimalloc(block: *mut u8, size: usize) -> bool {
+        // SAFETY: the call looks the address up in a table, and accepts any address.
+        size <= SMALL_BLOCK && STAGE.load(Ordering::Relaxed) == GROWN && unsafe { mi_any_heap_contains(block.cast()) }
+    }
+}
+
+fn has_grown() -> bool {
+    // SAFETY: zeros are a valid value of the structure, which the call fills.
+    unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        libc::getrusage(libc::RUSAGE_SELF, &raw mut usage) == 0 && usage.ru_maxrss > GROWN_KIB
+    }
+}
+
+// SAFETY: each block comes from one of two allocators, and returns to the same one.
+unsafe impl GlobalAlloc for Allocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller passes a valid layout.
+        unsafe {
+            match Self::is_for_mimalloc(layout.size()) {
+                true => mi_malloc_aligned(layout.size(), layout.align()).cast(),
+                false => System.alloc(layout),
+            }
+        }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller passes a valid layout. The C library does not touch new mappings, which are zero already.
+        unsafe { System.alloc_zeroed(layout) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the caller passes a block of this allocator with its layout.
+        unsafe {
+            match Self::is_of_mimalloc(block, layout.size()) {
+                true => mi_free(block.cast()),
+                false => System.dealloc(block, layout),
+            }
+        }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        // SAFETY: the caller passes a block of this allocator with its layout, and a size that is valid with its alignment.
+        unsafe {
+            if !Self::is_of_mimalloc(block, layout.size()) && !Self::is_for_mimalloc(size) {
+                return System.realloc(block, layout, size);
+            }
+            let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+            if !moved.is_null() {
+                moved.copy_from_nonoverlapping(block, size.min(layout.size()));
+                self.dealloc(block, layout);
+            }
+            moved
+        }
+    }
 }
 
 /// From now on, this process returns large blocks to the kernel when they are freed. By default, the C library raises its limit
@@ -20,4 +106,28 @@ pub fn share_heaps() {
 pub fn release_large_blocks() {
     // SAFETY: the call takes two integers, and changes a setting under the allocator's lock.
     unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPING_THRESHOLD) };
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_keeps_its_content_between_the_allocators() {
+        let layout = |size| Layout::from_size_align(size, 64).unwrap();
+        // SAFETY: each call gets the block of the one before, with its size. Only the first byte is used.
+        unsafe {
+            let (mut block, mut size) = (Allocator.alloc(layout(10)), 10);
+            block.write(7);
+            STAGE.store(GROWN, Ordering::Relaxed);
+            assert!(!Allocator::is_of_mimalloc(block, size));
+            for next in [20, SMALL_BLOCK, SMALL_BLOCK + 1, 1 << 20, 1] {
+                (block, size) = (Allocator.realloc(block, layout(size), next), next);
+                assert_eq!((block.read(), block.addr() % 64), (7, 0), "{size} bytes");
+                assert_eq!(mi_any_heap_contains(block.cast()), size <= SMALL_BLOCK, "{size} bytes");
+            }
+            Allocator.dealloc(block, layout(size));
+        }
+    }
 }

@@ -26,7 +26,7 @@ mod state;
 mod usage;
 mod volume;
 
-pub use allocator::{release_large_blocks, share_heaps};
+pub use allocator::{Allocator, release_large_blocks};
 pub use cdi::{DIRECTORIES as DEVICE_DESCRIPTIONS, Error as DeviceError};
 pub use cgroup::Error as CgroupError;
 pub use client::{ANSWER_TIMEOUT, Config, Error, Runtime, Started, State};
