@@ -40,8 +40,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const PROBE_BACKOFF: ExponentialBuilder =
     ExponentialBuilder::new().with_min_delay(PROBE_INTERVAL).with_max_delay(PROBE_INTERVAL_MAX).without_max_times();
-/// Shortest time between two searches for silent nodes.
+/// Shortest time between two searches for silent nodes. It grows with the period of heartbeats, because a search reads all nodes.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_SEARCH_SLOWDOWN: u32 = 4;
 /// The number of nodes that are probed at a time. The others wait for their turn.
 const MAX_PROBED: usize = 1000;
 /// The number of slow nodes with which the leader talks in a period of heartbeats. Each costs two TLS handshakes, and many are slow
@@ -58,7 +59,7 @@ const OVERLOAD_FACTOR: u32 = 4;
 #[derive(Debug)]
 pub(crate) struct SilentNodes {
     probes: BTreeMap<OwnedNodeId, AbortOnDropHandle<()>>,
-    last_search: Option<Instant>,
+    next_search: Option<Instant>,
     last_overload: Option<Instant>,
     turns: Arc<Turns>,
 }
@@ -73,7 +74,7 @@ struct Turns {
 impl Default for SilentNodes {
     fn default() -> Self {
         let turns = Turns { probes: Semaphore::new(MAX_PROBED), examinations: Arc::new(Semaphore::new(MAX_EXAMINED)) };
-        Self { probes: BTreeMap::new(), last_search: None, last_overload: None, turns: Arc::new(turns) }
+        Self { probes: BTreeMap::new(), next_search: None, last_overload: None, turns: Arc::new(turns) }
     }
 }
 
@@ -81,12 +82,14 @@ impl SilentNodes {
     /// Starts to probe nodes that have become silent, and stops for those that send heartbeats again. Cheap enough to be
     /// called before every plan.
     pub(crate) fn update(&mut self, control: &Control) {
-        if self.last_search.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL) {
+        let now = Instant::now();
+        if self.next_search.is_some_and(|at| now < at) {
             return;
         }
-        let now = Instant::now();
-        self.last_search = Some(now);
         let (view, inputs) = (control.store.view(), control.liveness.inputs(now));
+        // An idle leader plans once a second, and has to search each time.
+        let slowdown = defaults::slowdown(&view.state).min(MAX_SEARCH_SLOWDOWN);
+        self.next_search = Some(now + SEARCH_INTERVAL * slowdown);
         if inputs.answers.values().filter(|answer| **answer == PortAnswer::Accepted).count() > OVERLOAD_NODES {
             self.last_overload = Some(now);
         }

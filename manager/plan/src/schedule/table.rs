@@ -66,6 +66,8 @@ pub(super) struct Rank {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct NodeTable {
     rows: Vec<Row>,
+    /// The [`prefix`] of each row. A placement looks up each node of its service, and these fit into the processor's cache.
+    prefixes: Vec<u64>,
     /// Rows of nodes that can start tasks, and have a hindrance.
     impaired: BTreeSet<usize>,
     /// Rows with tasks that were added or taken away, which the state may never get.
@@ -80,7 +82,8 @@ impl NodeTable {
     pub(super) fn of(view: &State) -> Self {
         let rows: Vec<Row> = view.nodes().map(|node| Row::of(view, node)).collect();
         let impaired = (0..rows.len()).filter(|at| rows[*at].is_impaired()).collect();
-        Self { rows, impaired, ..Self::default() }
+        let prefixes = rows.iter().map(|row| prefix(&row.id)).collect();
+        Self { rows, prefixes, impaired, ..Self::default() }
     }
 
     /// Brings the table to a later state with the same nodes, in which those in `changed` differ. Returns the rows that were read again.
@@ -114,7 +117,10 @@ impl NodeTable {
     }
 
     pub(super) fn index_of(&self, node_id: &NodeId) -> Option<usize> {
-        self.rows.binary_search_by(|row| row.id.as_str().cmp(node_id.as_str())).ok()
+        let wanted = prefix(node_id);
+        let first = self.prefixes.partition_point(|other| *other < wanted);
+        let count = self.prefixes[first..].iter().take_while(|other| **other == wanted).count();
+        Some(first + self.rows[first..first + count].binary_search_by(|row| (*row.id).cmp(node_id)).ok()?)
     }
 
     /// The index of the node of a task.
@@ -253,6 +259,13 @@ impl NodeTable {
             self.rows[at].of_service += 1;
         }
     }
+}
+
+/// The first bytes of an id, as a number with the same order.
+fn prefix(id: &NodeId) -> u64 {
+    let mut bytes = [0; 8];
+    bytes.iter_mut().zip(id.as_str().bytes()).for_each(|(byte, of_id)| *byte = of_id);
+    u64::from_be_bytes(bytes)
 }
 
 impl Row {
