@@ -34,6 +34,8 @@ pub(crate) const SUBNET: &str = "100.64.0.0/16";
 const NODE_PORT: u16 = 7946;
 /// Managers accept 64 connections without a certificate from one address.
 const PARALLEL_JOINS: usize = 8;
+/// The nice value of agents.
+const PRIORITY: i32 = -10;
 /// As in the worker.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -87,7 +89,16 @@ pub(crate) fn serve(options: Options) -> Result<()> {
         rustix::process::Resource::Nofile,
         rustix::process::Rlimit { current: limit.maximum, ..limit },
     )?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    // Real nodes have processors of their own. So the agents come before the managers, and each gets its turn in order: with the queues of
+    // a runtime for several threads, some would wait until their connections are closed.
+    rustix::process::setpriority_process(None, PRIORITY)?;
+    // The kernel may share the processors between sessions first.
+    if rustix::process::setsid().is_ok() {
+        std::fs::write("/proc/self/autogroup", PRIORITY.to_string()).ok();
+    }
+    let driver = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = driver.handle().clone();
+    std::thread::spawn(move || driver.block_on(std::future::pending::<()>()));
     let (options, reconnect) = (Arc::new(options), watch::Sender::new(()));
     let numbers = options.first..options.first + options.count;
     let joins = stream::iter(numbers).map(|number| start(number, Arc::clone(&options), reconnect.subscribe()));
