@@ -15,6 +15,7 @@ mod logs;
 mod moves;
 pub mod network_config;
 mod network_loop;
+pub mod pace;
 mod peers;
 mod ports;
 mod program;

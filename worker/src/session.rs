@@ -26,6 +26,7 @@ use tracing::Instrument as _;
 use crate::assignments::{PartialChange, Refused};
 use crate::facts::Monitor;
 use crate::logs;
+use crate::pace::Pace;
 use crate::reports::ReportSender;
 use crate::state::WorkerState;
 
@@ -33,10 +34,7 @@ use crate::state::WorkerState;
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a manager may take to answer a report, before the worker tries the next manager.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
-/// While a manager doesn't answer, the worker checks at this interval whether the manager's host is reachable. In a large
-/// cluster it checks once for each heartbeat, because the checks of all nodes would slow a busy manager down further.
-const PROBE_INTERVAL: Duration = Duration::from_millis(900);
-/// How long that host may take to accept a TCP connection.
+/// How long the host of a manager that doesn't answer may take to accept a TCP connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// While tasks are starting, reports are delayed by this time, because each report costs all managers a log entry.
 const REPORT_DELAY: Duration = Duration::from_millis(100);
@@ -77,7 +75,7 @@ pub(crate) fn start(worker: Arc<WorkerState>, node_id: OwnedNodeId, monitor: Mon
 async fn run(worker: &WorkerState, node_id: &NodeId) {
     let (link, stop) = (&worker.link, &worker.link.session);
     let mut next_manager = first_manager(node_id);
-    let mut pauses = RETRY.build();
+    let (mut pauses, mut pace) = (RETRY.build(), Pace::default());
     loop {
         let addresses = link.managers.borrow().clone();
         for _ in 0..addresses.len() {
@@ -85,7 +83,7 @@ async fn run(worker: &WorkerState, node_id: &NodeId) {
             next_manager = next_manager.wrapping_add(1);
             let span = tracing::info_span!("session", manager.address = address, session.id = tracing::field::Empty);
             let outcome = tokio::select! {
-                outcome = run_session(worker, address).instrument(span) => outcome,
+                outcome = run_session(worker, address, &mut pace).instrument(span) => outcome,
                 () = stop.cancelled() => return,
             };
             link.connected.send_replace(None);
@@ -101,6 +99,10 @@ async fn run(worker: &WorkerState, node_id: &NodeId) {
                     }
                     tracing::debug!(manager.address = address, error = status.message(), code = ?status.code(), "no session");
                 }
+            }
+            let pause = pace.next_pause();
+            if !pause.is_zero() && stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+                return;
             }
         }
         if stop.run_until_cancelled(tokio::time::sleep(pauses.next().unwrap_or(RETRY_MAX))).await.is_none() {
@@ -122,7 +124,7 @@ fn pauses_after(pauses: ExponentialBackoff, open: Duration) -> ExponentialBackof
 }
 
 /// Runs one session until it ends. Returns how long it was open.
-async fn run_session(worker: &WorkerState, address: &str) -> Result<Duration, Status> {
+async fn run_session(worker: &WorkerState, address: &str, pace: &mut Pace) -> Result<Duration, Status> {
     let (link, connector) = (&worker.link, &worker.connector);
     let channel = connector.channel(address).map_err(|e| Status::unavailable(e.to_string()))?;
     let mut client = DispatcherClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
@@ -139,7 +141,7 @@ async fn run_session(worker: &WorkerState, address: &str) -> Result<Duration, St
         }
     };
     let route = connector.route(address);
-    let (registered, messages) = wait_for_answer(&route, SESSION_TIMEOUT, PROBE_INTERVAL, opened).await?;
+    let (registered, messages) = wait_for_answer(&route, SESSION_TIMEOUT, pace.probe_interval(), opened).await?;
     tracing::Span::current().record("session.id", &registered.session_id);
     tracing::info!("session open");
     let begun = Instant::now();
@@ -147,20 +149,16 @@ async fn run_session(worker: &WorkerState, address: &str) -> Result<Duration, St
     link.set_known(true);
     link.set_refusal(None);
     worker.statuses.report_all();
-    let heartbeat = heartbeat_period(registered.heartbeat_ns);
+    pace.answered(registered.heartbeat_ns);
     let ended = tokio::select! {
         ended = receive_messages(worker, messages, &client) => ended,
-        ended = send_reports(worker, ReportSender::new(client.clone()), &route, &registered.session_id, heartbeat) => ended,
+        ended = send_reports(worker, ReportSender::new(client.clone()), &route, &registered.session_id, pace) => ended,
         () = path_mtu_changed(worker, path_mtu) => Status::ok("the node's description has changed"),
         () = connector.ca_changed(&description) => Status::ok("another CA has signed the node's certificate"),
     };
     update_known(worker, &ended);
     tracing::info!(why = ended.message(), "session ended");
     Ok(begun.elapsed())
-}
-
-fn heartbeat_period(nanoseconds: i64) -> Duration {
-    skep_proto::time::duration(nanoseconds).max(Duration::from_millis(100))
 }
 
 /// Waits for a manager's answer until the deadline, or until the manager's host is not reachable. So a slow manager
@@ -275,7 +273,7 @@ async fn send_reports(
     mut sender: ReportSender,
     address: &str,
     session_id: &str,
-    mut heartbeat: Duration,
+    pace: &mut Pace,
 ) -> Status {
     let mut changes = worker.statuses.changes();
     let mut applied = worker.applied.clone();
@@ -303,14 +301,12 @@ async fn send_reports(
         };
         let sent = SystemTime::now();
         // If the report fails, its statuses are lost, but the next session sends all statuses and facts again.
-        let probe_interval = PROBE_INTERVAL.max(heartbeat.mul_f32(0.9));
-        let answer = match wait_for_answer(address, REPORT_TIMEOUT, probe_interval, sender.send(report)).await {
+        let answer = match wait_for_answer(address, REPORT_TIMEOUT, pace.probe_interval(), sender.send(report)).await {
             Ok(answer) => answer,
             Err(status) => return status,
         };
-        if answer.heartbeat_ns != 0 {
-            heartbeat = heartbeat_period(answer.heartbeat_ns);
-        }
+        pace.answered(answer.heartbeat_ns);
+        let heartbeat = pace.heartbeat();
         worker.facts.compare_clock(sent, UnixTime::from_ns(answer.now_ns));
         let pause = unsent_facts.answered(answer.facts_pending).map_or(heartbeat, |soon| soon.min(heartbeat));
         if leaving {

@@ -15,13 +15,14 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use skep_daemon::identity::{self, Clock, Dialer, Holder, JoiningNode};
 use skep_proto::id::{TaskId, task_container_id};
-use skep_proto::time::{duration, unix_ns};
+use skep_proto::time::unix_ns;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{
     AssignmentChange, AssignmentKind, ContainerStatus, ImageAnswer, NodeDescription, NodeFacts, NodeVolumes, Platform,
     ReportRequest, Resources, SessionMessage, SessionRequest, TaskState, TaskStatus, TaskStatusReport, assignment,
     session_message,
 };
+use skep_worker::pace::Pace;
 use skep_worker::reports::ReportSender;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
@@ -39,7 +40,6 @@ const PRIORITY: i32 = -10;
 /// As in the worker.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 const REPORT_DELAY: Duration = Duration::from_millis(100);
 const REPORT_SIZE: usize = 400;
 const RETRY_MIN: Duration = Duration::from_millis(50);
@@ -187,13 +187,14 @@ struct SimulatedNode {
 
 impl Agent {
     async fn run(&self, first: usize, managers: &[String], mut reconnect: watch::Receiver<()>) {
-        let mut pause = RETRY_MIN;
+        let (mut pause, mut pace) = (RETRY_MIN, Pace::default());
         for (attempt, manager) in managers.iter().cycle().skip(first % managers.len()).enumerate() {
             tokio::select! {
-                _ = self.session(manager) => {}
+                _ = self.session(manager, &mut pace) => {}
                 _ = reconnect.changed() => {}
             }
             let was_open = std::mem::take(&mut self.node.lock().traffic.open_sessions) > 0;
+            sleep(pace.next_pause()).await;
             if (attempt + 1) % managers.len() == 0 {
                 pause = if was_open { RETRY_MIN } else { RETRY_MAX.min(pause * 2) };
                 sleep(pause).await;
@@ -201,7 +202,7 @@ impl Agent {
         }
     }
 
-    async fn session(&self, manager: &str) -> Result<(), Status> {
+    async fn session(&self, manager: &str, pace: &mut Pace) -> Result<(), Status> {
         let mut client =
             DispatcherClient::new(self.dialer.channel(manager, CONNECT_TIMEOUT)?).max_decoding_message_size(64 << 20);
         let request = SessionRequest { description: Some(self.description.clone()), ..SessionRequest::default() };
@@ -210,10 +211,11 @@ impl Agent {
             Ok((messages.message().await?.and_then(|message| message.kind), messages))
         };
         let (Some(session_message::Kind::Registered(registered)), messages) =
-            answer_of(manager, PROBE_INTERVAL, opened).await?
+            answer_of(manager, pace.probe_interval(), opened).await?
         else {
             return Err(Status::internal("no registration"));
         };
+        pace.answered(registered.heartbeat_ns);
         {
             let mut node = self.node.lock();
             node.traffic.sessions += 1;
@@ -222,7 +224,7 @@ impl Agent {
         }
         tokio::select! {
             ended = self.receive(messages) => ended,
-            ended = self.report(ReportSender::new(client), manager, registered.session_id) => ended,
+            ended = self.report(ReportSender::new(client), manager, registered.session_id, pace) => ended,
         }
     }
 
@@ -238,16 +240,21 @@ impl Agent {
         Ok(())
     }
 
-    async fn report(&self, mut sender: ReportSender, manager: &str, session_id: String) -> Result<(), Status> {
-        let mut probe_interval = PROBE_INTERVAL;
+    async fn report(
+        &self,
+        mut sender: ReportSender,
+        manager: &str,
+        session_id: String,
+        pace: &mut Pace,
+    ) -> Result<(), Status> {
         loop {
             let report = self.node.lock().take_report(&session_id);
             let is_full = report.statuses.len() == REPORT_SIZE;
-            let answer = answer_of(manager, probe_interval, sender.send(report)).await?;
-            probe_interval = PROBE_INTERVAL.max(duration(answer.heartbeat_ns).mul_f32(0.9));
+            let answer = answer_of(manager, pace.probe_interval(), sender.send(report)).await?;
+            pace.answered(answer.heartbeat_ns);
             self.node.lock().count(answer.encoded_len());
             // Real nodes do not share a clock, so their heartbeats do not arrive together.
-            let period = duration(answer.heartbeat_ns).mul_f64(rand::random_range(0.9..1.0));
+            let period = pace.heartbeat().mul_f64(rand::random_range(0.9..1.0));
             if !is_full && timeout(period, self.changed.notified()).await.is_ok() {
                 sleep(REPORT_DELAY).await;
             }

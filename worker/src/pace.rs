@@ -1,0 +1,68 @@
+//! How often a node tries to reach a manager. Managers lengthen the period of heartbeats in a large cluster, and the pauses follow it:
+//! if 10,000 nodes each tried once a second, the managers would do nothing but accept connections that have been given up.
+
+use std::time::Duration;
+
+/// The period of heartbeats up to which nodes hurry.
+const USUAL_HEARTBEAT: Duration = Duration::from_secs(1);
+const MIN_HEARTBEAT: Duration = Duration::from_millis(100);
+/// The longest pause, as a multiple of the time by which the period exceeds the usual one.
+const MAX_PAUSE_FACTOR: u32 = 6;
+
+/// What a node remembers from one session to the next.
+#[derive(Debug, Clone, Copy)]
+pub struct Pace {
+    heartbeat: Duration,
+    /// The factor of the last pause. 0: a manager has answered since.
+    factor: u32,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self { heartbeat: USUAL_HEARTBEAT, factor: 0 }
+    }
+}
+
+impl Pace {
+    /// Records an answer of a manager, with its period of heartbeats in nanoseconds. 0: the period stays.
+    pub fn answered(&mut self, heartbeat_ns: i64) {
+        self.factor = 0;
+        if heartbeat_ns != 0 {
+            self.heartbeat = skep_proto::time::duration(heartbeat_ns).max(MIN_HEARTBEAT);
+        }
+    }
+
+    /// The period of heartbeats.
+    pub fn heartbeat(&self) -> Duration {
+        self.heartbeat
+    }
+
+    /// While a manager does not answer, the node checks at this interval whether its host is reachable.
+    pub fn probe_interval(&self) -> Duration {
+        self.heartbeat.max(USUAL_HEARTBEAT).mul_f32(0.9)
+    }
+
+    /// A random pause before the next attempt to open a session. Zero in a small cluster.
+    pub fn next_pause(&mut self) -> Duration {
+        self.factor = MAX_PAUSE_FACTOR.min(self.factor * 2).max(1);
+        (self.heartbeat.saturating_sub(USUAL_HEARTBEAT) * self.factor).mul_f32(rand::random())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_nodes_of_a_large_cluster_spread_their_attempts() {
+        for (heartbeat, expected) in [(1, [0; 5]), (5, [4, 8, 16, 24, 24])] {
+            let mut longest = [Duration::ZERO; 5];
+            let mut pace = Pace::default();
+            for _ in 0..2000 {
+                pace.answered(heartbeat * 1_000_000_000);
+                longest = longest.map(|before| before.max(pace.next_pause()));
+            }
+            assert_eq!(longest.map(|pause| (pause + Duration::from_millis(999)).as_secs()), expected, "{heartbeat} s");
+        }
+    }
+}
