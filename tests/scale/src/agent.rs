@@ -24,7 +24,7 @@ use skep_proto::v1::{
 };
 use skep_worker::pace::Pace;
 use skep_worker::reports::ReportSender;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -156,7 +156,13 @@ async fn start(number: u32, options: Arc<Options>, reconnect: watch::Receiver<()
     // The certificate is never renewed, so nothing is written.
     let holder = Holder::new("/nonexistent".into(), identity, Clock::default());
     let dialer = Dialer::new(holder).with_source(address(number).into());
-    let agent = Arc::new(Agent { dialer, description, node: Mutex::default(), changed: Notify::new() });
+    let agent = Arc::new(Agent {
+        address: address(number),
+        dialer,
+        description,
+        node: Mutex::default(),
+        changed: Notify::new(),
+    });
     // The leader connects to this port of a silent node, to learn whether the node is slow or gone.
     let listener = TcpListener::bind((address(number), NODE_PORT)).await?;
     let own = Arc::clone(&agent);
@@ -168,6 +174,7 @@ async fn start(number: u32, options: Arc<Options>, reconnect: watch::Receiver<()
 }
 
 struct Agent {
+    address: Ipv4Addr,
     dialer: Dialer,
     description: NodeDescription,
     node: Mutex<SimulatedNode>,
@@ -211,7 +218,7 @@ impl Agent {
             Ok((messages.message().await?.and_then(|message| message.kind), messages))
         };
         let (Some(session_message::Kind::Registered(registered)), messages) =
-            answer_of(manager, pace.probe_interval(), opened).await?
+            self.answer_of(manager, pace, opened).await?
         else {
             return Err(Status::internal("no registration"));
         };
@@ -250,7 +257,7 @@ impl Agent {
         loop {
             let report = self.node.lock().take_report(&session_id);
             let is_full = report.statuses.len() == REPORT_SIZE;
-            let answer = answer_of(manager, pace.probe_interval(), sender.send(report)).await?;
+            let answer = self.answer_of(manager, pace, sender.send(report)).await?;
             pace.answered(answer.heartbeat_ns);
             self.node.lock().count(answer.encoded_len());
             // Real nodes do not share a clock, so their heartbeats do not arrive together.
@@ -260,23 +267,30 @@ impl Agent {
             }
         }
     }
-}
 
-/// Waits for an answer as long as the manager's port accepts connections.
-async fn answer_of<T>(
-    manager: &str,
-    probe_interval: Duration,
-    answer: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Status> {
-    let gone = async {
-        sleep(probe_interval).await;
-        while matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(manager)).await, Ok(Ok(_))) {
-            sleep(probe_interval).await;
+    /// Waits for an answer as long as the manager's port accepts connections.
+    async fn answer_of<T>(
+        &self,
+        manager: &str,
+        pace: &Pace,
+        answer: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        // From the agent's own address: one for all agents would run out of ports.
+        let probe = || async {
+            let socket = TcpSocket::new_v4()?;
+            socket.bind((self.address, 0).into())?;
+            socket.connect(manager.parse().map_err(std::io::Error::other)?).await
+        };
+        let gone = async {
+            sleep(pace.probe_interval()).await;
+            while matches!(timeout(CONNECT_TIMEOUT, probe()).await, Ok(Ok(_))) {
+                sleep(pace.probe_interval()).await;
+            }
+        };
+        tokio::select! {
+            answer = timeout(ANSWER_TIMEOUT, answer) => answer.map_err(|_| Status::deadline_exceeded("no answer"))?,
+            () = gone => Err(Status::unavailable("no connection")),
         }
-    };
-    tokio::select! {
-        answer = timeout(ANSWER_TIMEOUT, answer) => answer.map_err(|_| Status::deadline_exceeded("no answer"))?,
-        () = gone => Err(Status::unavailable("no connection")),
     }
 }
 
