@@ -178,7 +178,9 @@ mod tests {
                 }
                 let within = if expected.is_some() { Duration::from_secs(5) } else { Duration::from_millis(20) };
                 let answer = tokio::time::timeout(within, routes.clone().oneshot(request)).await;
-                let code = answer.ok().map(|answer| Status::from_header_map(answer.unwrap().headers()).unwrap().code());
+                // An accepted stream has headers without a status.
+                let code =
+                    answer.ok().and_then(|answer| Some(Status::from_header_map(answer.unwrap().headers())?.code()));
                 assert_eq!(code, expected, "{service}/{call} by {caller:?}");
             }
         }

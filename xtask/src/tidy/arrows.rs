@@ -147,6 +147,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-resolver",
             "skep-state",
             "skep-tests",
+            "skep-worker",
         ],
     ),
     ("xtask", &[]),
