@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// The period of heartbeats up to which nodes hurry.
+/// The default period of heartbeats. Only a longer one causes pauses.
 const USUAL_HEARTBEAT: Duration = Duration::from_secs(1);
 const MIN_HEARTBEAT: Duration = Duration::from_millis(100);
 /// The longest pause, as a multiple of the time by which the period exceeds the usual one.
@@ -42,7 +42,7 @@ impl Pace {
         self.heartbeat.max(USUAL_HEARTBEAT).mul_f32(0.9)
     }
 
-    /// A random pause before the next attempt to open a session. Zero in a small cluster.
+    /// A random pause before the next attempt to open a session. Zero unless the period of heartbeats exceeds a second.
     pub fn next_pause(&mut self) -> Duration {
         self.factor = MAX_PAUSE_FACTOR.min(self.factor * 2).max(1);
         (self.heartbeat.saturating_sub(USUAL_HEARTBEAT) * self.factor).mul_f32(rand::random())

@@ -1,9 +1,9 @@
 //! Arranges the nodes that receive an image at the same time in chains. Each passes on what it has got so far, so every link carries the
 //! image once in each direction, and the last node has it soon after the first.
 //!
-//! A slow node delays all nodes after it, and nobody can tell it from slow links everywhere. So the first place of a chain is only lent: when
-//! the time is over, the second node takes it, and the first one goes to the end. That costs an even chain almost nothing. A slow node
-//! becomes the first when those before it have finished.
+//! A slow node delays all nodes after it, and the leader does not know which node is slow. So the order rotates: after a timeout, the
+//! first node moves to the end of its chain. If all links have the same speed, this costs little time. A slow node becomes the first
+//! when the nodes before it have finished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
