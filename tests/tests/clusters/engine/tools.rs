@@ -146,6 +146,8 @@ fn compose_watch_copies_removes_restarts_and_rebuilds() -> Result<()> {
     let mut watch = Command::new("docker");
     watch.args(["compose", "-f", &file, "watch", "--no-up"]).env("DOCKER_CONFIG", &config).env_remove("DOCKER_CONTEXT");
     watch.env("DOCKER_HOST", format!("unix://{}", cluster.lab.socket("n1").display())).stdin(Stdio::null());
+    // Compose leaves a file with its pid there, and refuses to watch if a later process has the same one.
+    watch.env("XDG_RUNTIME_DIR", directory.path());
     let watch = Running(watch.stdout(output.try_clone()?).stderr(output).spawn()?);
     let said = || fs::read_to_string(&log).unwrap_or_default();
     eventually("compose watches", || {
