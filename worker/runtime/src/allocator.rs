@@ -8,11 +8,12 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use libmimalloc_sys::{mi_any_heap_contains, mi_free, mi_malloc_aligned};
+use rustix::fs::{Mode, OFlags};
 
 /// The initial limit of the C library in bytes. Larger blocks are mappings of their own.
 const MAPPING_THRESHOLD: libc::c_int = 128 << 10;
-/// The resident peak in KiB at which a process has grown.
-const GROWN_KIB: libc::c_long = 128 << 10;
+/// A process with more anonymous memory has grown.
+const GROWN_BYTES: usize = 128 << 20;
 /// The largest block from mimalloc, in bytes.
 const SMALL_BLOCK: usize = 32 << 10;
 
@@ -50,12 +51,15 @@ impl Allocator {
     }
 }
 
+/// Allocates nothing. Pages of the program's file do not count: those of a debug build alone exceed the limit.
 fn has_grown() -> bool {
-    // SAFETY: zeros are a valid value of the structure, which the call fills.
-    unsafe {
-        let mut usage: libc::rusage = std::mem::zeroed();
-        libc::getrusage(libc::RUSAGE_SELF, &raw mut usage) == 0 && usage.ru_maxrss > GROWN_KIB
-    }
+    let mut buffer = [0; 128];
+    let file = rustix::fs::open(c"/proc/self/statm", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
+    let Ok(length) = file.and_then(|file| rustix::io::read(file, &mut buffer)) else { return false };
+    // The second field has all resident pages, and the third those of files.
+    let mut pages = str::from_utf8(&buffer[..length]).unwrap_or_default().split(' ').skip(1).map(str::parse::<usize>);
+    let (Some(Ok(resident)), Some(Ok(of_files))) = (pages.next(), pages.next()) else { return false };
+    resident.saturating_sub(of_files) * rustix::param::page_size() > GROWN_BYTES
 }
 
 // SAFETY: each block comes from one of two allocators, and returns to the same one.
@@ -112,6 +116,13 @@ pub fn release_large_blocks() {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_process_has_grown_when_it_uses_much_memory() {
+        let used = std::hint::black_box(vec![1_u8; GROWN_BYTES]);
+        assert!(has_grown());
+        drop(used);
+    }
 
     #[test]
     fn a_block_keeps_its_content_between_the_allocators() {
