@@ -2,22 +2,27 @@
 //!
 //! Connections without a certificate are for joining only. Their number is limited by [`ConnectionSlots`], and each is closed after
 //! a deadline.
+//!
+//! In a large cluster, most connections of workers are served by a second runtime. Its tasks may wait for seconds when thousands of
+//! nodes reconnect. Raft's messages must not wait among them, or the leader's lease ends.
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::Arc;
+use std::os::fd::AsFd as _;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use skep_manager::ca::certificate;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::Role;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
@@ -33,6 +38,9 @@ const UNAUTHENTICATED_LIMITS: ConnectionLimits = ConnectionLimits { total: 128, 
 
 /// The most connections of one worker. It needs one for its session, and one for each image that it fetches.
 const MAX_WORKER_CONNECTIONS: usize = 128;
+
+/// So many connections of workers are served by the daemon's own runtime. A small cluster therefore needs no further threads.
+pub(super) const WORKERS_ON_MAIN_RUNTIME: usize = 200;
 
 /// Connections without a certificate are closed after this time. A join needs two calls.
 const UNAUTHENTICATED_DEADLINE: Duration = Duration::from_secs(30);
@@ -74,30 +82,53 @@ impl std::fmt::Debug for Serving {
 /// The server failed.
 pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Error> {
     let Serving { listener, routes, holder, peer_check } = serving;
-    let (connections, incoming) = mpsc::channel(ACCEPT_QUEUE);
+    let (connections, mut incoming) = mpsc::channel(ACCEPT_QUEUE);
     let close_all = CancellationToken::new();
     let _close_on_return = close_all.clone().drop_guard();
     let guard = GuardLayer { clock: holder.clock().clone(), peer_check };
-    let (unauthenticated, current_identity) = (ConnectionSlots::new(UNAUTHENTICATED_LIMITS), holder.clone());
-    let mut workers = WorkerConnections::default();
-    let incoming = ReceiverStream::new(incoming).map(move |accepted| {
-        Ok::<_, io::Error>(connection(accepted, &current_identity, &unauthenticated, &mut workers, &close_all))
+    let server = |connections| {
+        Server::builder()
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .layer(guard.clone())
+            .add_routes(routes.clone())
+            .serve_with_incoming_shutdown(
+                ReceiverStream::new(connections).map(Ok::<_, io::Error>),
+                stop.clone().cancelled_owned(),
+            )
+    };
+    let (to_main, for_main) = mpsc::channel(ACCEPT_QUEUE);
+    let current_identity = holder.clone();
+    let distribute = Box::pin(async {
+        let (unauthenticated, mut workers) =
+            (ConnectionSlots::new(UNAUTHENTICATED_LIMITS), WorkerConnections::default());
+        let mut second = None;
+        while let Some(Some(accepted)) = stop.run_until_cancelled(incoming.recv()).await {
+            let (connection, runtime) =
+                connection(accepted, &current_identity, &unauthenticated, &mut workers, &close_all);
+            let queue = runtime.map_or(&to_main, |runtime| {
+                let start = || {
+                    let (queue, connections) = mpsc::channel(ACCEPT_QUEUE);
+                    (queue, AbortOnDropHandle::new(runtime.spawn(server(connections))))
+                };
+                &second.get_or_insert_with(start).0
+            });
+            stop.run_until_cancelled(queue.send(connection)).await;
+        }
+        if let Some((_, served)) = second {
+            served.await.ok();
+        }
     });
-    let server = Server::builder()
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .layer(guard)
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
+    let server = server(for_main);
     let config = move || Arc::clone(&holder.current().server);
     let accepting = stop.run_until_cancelled(accept(listener, config, connections));
     let forced = async {
         stop.cancelled().await;
         sleep(GRACE_PERIOD).await;
     };
-    let served = async { tokio::join!(server, accepting).0 };
+    let served = async { tokio::join!(server, accepting, distribute).0 };
     tokio::select! {
         served = served => served.map_err(|e| Error::Tls(skep_common::error_chain(&e))),
         () = forced => {
@@ -107,40 +138,64 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
     }
 }
 
-/// The open connections of each worker. Each connection has a clone of the value.
+/// Moves a socket to the second runtime, which starts at the first call. `None`: the process lacks threads or descriptors.
+fn move_to_second_runtime(socket: &mut TcpStream) -> Option<&'static Runtime> {
+    static RUNTIME: OnceLock<io::Result<Runtime>> = OnceLock::new();
+    let start = || Builder::new_multi_thread().thread_name("sessions").enable_all().build();
+    let runtime = RUNTIME.get_or_init(start).as_ref().ok()?;
+    let _entered = runtime.enter();
+    *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned().ok()?.into()).ok()?;
+    Some(runtime)
+}
+
+/// Counts open connections: each has a clone of its counters.
 #[derive(Default)]
-struct WorkerConnections(HashMap<OwnedNodeId, Arc<()>>);
+struct WorkerConnections {
+    of_worker: HashMap<OwnedNodeId, Arc<()>>,
+    on_main_runtime: Arc<()>,
+}
 
 impl WorkerConnections {
     /// Counts a connection until the result is dropped. `None`: the worker has reached its limit.
     fn count(&mut self, node_id: &NodeId) -> Option<Arc<()>> {
         // Workers without a connection are forgotten before the map grows.
-        if self.0.len() == self.0.capacity() {
-            self.0.retain(|_, open| Arc::strong_count(open) > 1);
+        if self.of_worker.len() == self.of_worker.capacity() {
+            self.of_worker.retain(|_, open| Arc::strong_count(open) > 1);
         }
-        let open = self.0.entry(node_id.to_owned()).or_default();
+        let open = self.of_worker.entry(node_id.to_owned()).or_default();
         (Arc::strong_count(open) <= MAX_WORKER_CONNECTIONS).then(|| Arc::clone(open))
+    }
+
+    /// Counts a connection on the daemon's own runtime until the result is dropped. `None`: that has enough of them.
+    fn count_on_main_runtime(&self) -> Option<Arc<()>> {
+        (Arc::strong_count(&self.on_main_runtime) <= WORKERS_ON_MAIN_RUNTIME).then(|| Arc::clone(&self.on_main_runtime))
     }
 }
 
-/// Adds the identity of the client to a connection, and decides when the connection is closed.
+/// Adds the identity of the client to a connection, and decides when the connection is closed. Also returns the runtime
+/// that has to serve it, unless that is the current one.
 fn connection(
-    (stream, address): Accepted,
+    (mut stream, address): Accepted,
     holder: &Holder,
     unauthenticated: &ConnectionSlots,
     workers: &mut WorkerConnections,
     close_all: &CancellationToken,
-) -> Revocable<Caller> {
+) -> (Revocable<Caller>, Option<&'static Runtime>) {
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     // The handshake has verified the signature of the certificate. This checks the cluster id.
     let certificate = chain
         .first()
         .and_then(|leaf| certificate::read(leaf).ok())
         .filter(|read| read.subject.cluster_id == holder.current().subject.cluster_id);
+    let mut needs_second_runtime = false;
     let revoked = match &certificate {
         Some(certificate) if certificate.subject.role == Role::Manager => rights_lost(holder, certificate, chain),
         Some(certificate) => match workers.count(&certificate.subject.node_id) {
-            Some(counted) => rights_lost(holder, certificate, chain).inspect(move |_| drop(counted)).boxed(),
+            Some(counted) => {
+                let on_main = workers.count_on_main_runtime();
+                needs_second_runtime = on_main.is_none();
+                rights_lost(holder, certificate, chain).inspect(move |_| drop((counted, on_main))).boxed()
+            }
             None => std::future::ready("the other node has too many connections").boxed(),
         },
         None => {
@@ -154,7 +209,8 @@ fn connection(
     let close_all = close_all.clone();
     let closed = async move { close_all.run_until_cancelled(revoked).await.unwrap_or("the server has stopped") };
     let peer = certificate.map(|read| (read.subject, read.not_after));
-    Revocable::new(stream.into(), Caller { address: Some(address), peer }, Box::pin(closed))
+    let runtime = needs_second_runtime.then(|| move_to_second_runtime(stream.get_mut().0)).flatten();
+    (Revocable::new(stream.into(), Caller { address: Some(address), peer }, Box::pin(closed)), runtime)
 }
 
 impl Connected for Revocable<Caller> {

@@ -132,6 +132,10 @@ struct TestDispatcher {
 }
 
 const MANAGERS_ONLY: &str = "managers only";
+/// This report blocks its thread until [`UNBLOCK`] is free, and is counted in [`BLOCKED`].
+const BLOCKS: &str = "blocks";
+static UNBLOCK: Mutex<()> = Mutex::new(());
+static BLOCKED: AtomicUsize = AtomicUsize::new(0);
 
 #[tonic::async_trait]
 impl Dispatcher for TestDispatcher {
@@ -144,6 +148,11 @@ impl Dispatcher for TestDispatcher {
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
         if request.get_ref().session_id == MANAGERS_ONLY {
             require_manager(&request)?;
+            return Ok(Response::new(ReportResponse::default()));
+        }
+        if request.get_ref().session_id == BLOCKS {
+            BLOCKED.fetch_add(1, Ordering::SeqCst);
+            drop(UNBLOCK.lock());
             return Ok(Response::new(ReportResponse::default()));
         }
         let peer = require_node(&request)?;
@@ -367,6 +376,28 @@ async fn thousands_of_idle_connections_do_not_block_a_node() {
     }
     let identity = manager.join(&manager.state.tokens().worker, &Clock::default()).await.unwrap();
     assert_eq!(identity.subject.role, Role::Worker);
+}
+
+/// The test's runtime has one thread, which a call of the last worker would block.
+#[tokio::test]
+#[allow(clippy::await_holding_lock)]
+async fn the_calls_of_many_workers_do_not_delay_those_of_a_manager() {
+    let manager = Manager::start(State::new(DAY)).await;
+    let mut clients = Vec::new();
+    for _ in 0..=serve::WORKERS_ON_MAIN_RUNTIME {
+        let node = manager.node(manager.state.identity(Role::Worker, DAY, &Clock::default()), Clock::default());
+        let mut client = manager.client(&node);
+        client.report(report_of(&node)).await.unwrap();
+        clients.push(client);
+    }
+    let (blocking, mut last) = (UNBLOCK.lock().unwrap(), clients.pop().unwrap());
+    let call = tokio::spawn(async move { last.report(report(BLOCKS)).await });
+    wait_until("a blocked call", || BLOCKED.load(Ordering::SeqCst) > 0).await;
+    manager.client(&manager.holder).report(report(MANAGERS_ONLY)).await.unwrap();
+    drop(blocking);
+    call.await.unwrap().unwrap();
+    manager.stop.cancel();
+    manager.served.await.unwrap().unwrap();
 }
 
 /// There are more inactive connections than one address may have.
