@@ -149,7 +149,7 @@ async fn run_session(worker: &WorkerState, address: &str, pace: &mut Pace) -> Re
     link.set_known(true);
     link.set_refusal(None);
     worker.statuses.report_all();
-    pace.answered(registered.heartbeat_ns);
+    pace.answered(registered.heartbeat_ns, registered.spread_ns);
     let ended = tokio::select! {
         ended = receive_messages(worker, messages, &client) => ended,
         ended = send_reports(worker, ReportSender::new(client.clone()), &route, &registered.session_id, pace) => ended,
@@ -305,7 +305,7 @@ async fn send_reports(
             Ok(answer) => answer,
             Err(status) => return status,
         };
-        pace.answered(answer.heartbeat_ns);
+        pace.answered(answer.heartbeat_ns, answer.spread_ns);
         let heartbeat = pace.heartbeat();
         worker.facts.compare_clock(sent, UnixTime::from_ns(answer.now_ns));
         let pause = unsent_facts.answered(answer.facts_pending).map_or(heartbeat, |soon| soon.min(heartbeat));

@@ -244,6 +244,7 @@ impl DispatcherService {
             now_ns: skep_proto::time::unix_ns(self.control.clocks.now()),
             facts_pending: this.facts.is_pending(node_id, &state),
             heartbeat_ns: session::heartbeat_ns(&state),
+            spread_ns: session::spread_ns(&state),
         })
     }
 }

@@ -91,8 +91,8 @@ impl SentState {
         view.state.node(node_id).ok_or(Ended::Removed)?;
         let earlier = self.managers.replace(Arc::clone(&published.managers));
         if earlier.is_none() {
-            let heartbeat_ns = heartbeat_ns(&view.state);
-            messages.push(Kind::Registered(Registered { session_id: session.id.clone(), heartbeat_ns }));
+            let (heartbeat_ns, spread_ns) = (heartbeat_ns(&view.state), spread_ns(&view.state));
+            messages.push(Kind::Registered(Registered { session_id: session.id.clone(), heartbeat_ns, spread_ns }));
         }
         if earlier.unwrap_or_default() != published.managers {
             messages.push(Kind::Managers(ManagerList { addresses: published.managers.to_vec() }));
@@ -120,6 +120,10 @@ impl SentState {
 
 pub(super) fn heartbeat_ns(state: &State) -> i64 {
     skep_proto::time::duration_ns(skep_plan::defaults::heartbeat(state))
+}
+
+pub(super) fn spread_ns(state: &State) -> i64 {
+    skep_proto::time::duration_ns(skep_plan::defaults::session_spread(state))
 }
 
 /// Acknowledges a generation for a node whose assignment it does not change.

@@ -222,7 +222,7 @@ impl Agent {
         else {
             return Err(Status::internal("no registration"));
         };
-        pace.answered(registered.heartbeat_ns);
+        pace.answered(registered.heartbeat_ns, registered.spread_ns);
         {
             let mut node = self.node.lock();
             node.traffic.sessions += 1;
@@ -258,7 +258,7 @@ impl Agent {
             let report = self.node.lock().take_report(&session_id);
             let is_full = report.statuses.len() == REPORT_SIZE;
             let answer = self.answer_of(manager, pace, sender.send(report)).await?;
-            pace.answered(answer.heartbeat_ns);
+            pace.answered(answer.heartbeat_ns, answer.spread_ns);
             self.node.lock().count(answer.encoded_len());
             // Real nodes do not share a clock, so their heartbeats do not arrive together.
             let period = pace.heartbeat().mul_f64(rand::random_range(0.9..1.0));
