@@ -82,19 +82,14 @@ impl Dispatcher {
     ) -> Self {
         let (feed, tasks) = (Arc::new(Feed::new(Arc::clone(&store))), TaskTracker::new());
         tasks.spawn(Arc::clone(&feed).run(liveness, stop.clone()));
+        let barrier = SharedBarrier::new();
+        let read_barrier = move || {
+            let raft = Arc::clone(&raft);
+            async move { raft.read_barrier(barrier::TIMEOUT).await.map(drop).map_err(crate::control::raft_error) }
+        };
+        tasks.spawn(barrier.clone().run(read_barrier, stop.clone()));
         let (sessions, subscriptions) = (Mutex::default(), Subscriptions::default());
-        Self {
-            barrier: SharedBarrier::new(raft),
-            store,
-            relay,
-            sessions,
-            feed,
-            subscriptions,
-            facts,
-            quotas: Quotas::default(),
-            tasks,
-            stop,
-        }
+        Self { barrier, store, relay, sessions, feed, subscriptions, facts, quotas: Quotas::default(), tasks, stop }
     }
 
     /// Counts a call of a node while its message is read. Refuses it if the node has too many unfinished calls.
