@@ -117,12 +117,12 @@ impl ReplicatedRegistry {
             store::propose_command(&self.0.raft, command, DEADLINE).await.map_err(store_error)?
         } else {
             let leader = leadership.leader.ok_or_else(|| Status::unavailable("the managers are electing a leader"))?;
-            let channel = self.0.dialer.channel(&leader.address).map_err(|e| Status::unavailable(e.to_string()))?;
+            let channel = self.0.leader.to(&leader.address).map_err(|e| Status::unavailable(e.to_string()))?;
             let mut client = PeersClient::new(channel);
             let call = client.propose(ProposeRequest { command: Some(command.clone()) });
             let answer = tokio::time::timeout(DEADLINE, call).await;
-            let answer = answer.map_err(|_| Status::unavailable("the leader did not answer"))??;
-            answer.into_inner().reply.unwrap_or_default()
+            let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("the leader did not answer")));
+            answer.inspect_err(|_| self.0.leader.close())?.into_inner().reply.unwrap_or_default()
         };
         store::accepted(reply).map(|_| ()).map_err(store_error)
     }

@@ -12,6 +12,7 @@ use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt};
+use parking_lot::Mutex;
 use skep_common::phrases::NodeProblem;
 use skep_plan::cluster::clocks::Verdict;
 use skep_plan::{Inputs, defaults};
@@ -22,6 +23,7 @@ use skep_state::State;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
 
 use crate::clocks::{self, NodeClock};
 use crate::control::Control;
@@ -34,6 +36,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1200);
 const ASK_OTHERS_AFTER: Duration = Duration::from_millis(300);
 /// The number of other managers that the leader asks.
 const OTHERS_ASKED: usize = 2;
+/// The channels to these managers are replaced after this time, in case one has stopped working.
+const CHANNEL_LIFETIME: Duration = Duration::from_secs(10);
 /// Shortest time between two probes of a node. The interval doubles while the result stays the same: the connections stay in
 /// the accept queue of a daemon that hangs, and with a full queue the node would look like one that is down.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,11 +73,31 @@ pub(crate) struct SilentNodes {
 struct Turns {
     probes: Semaphore,
     examinations: Arc<Semaphore>,
+    /// The channels to other managers by address, with their age. With a handshake for each probe, a thousand silent nodes would
+    /// keep all managers too busy for Raft.
+    channels: Mutex<BTreeMap<String, (Instant, Channel)>>,
+}
+
+impl Turns {
+    fn channel(&self, control: &Control, address: String) -> Option<Channel> {
+        let mut channels = self.channels.lock();
+        channels.retain(|_, (opened, _)| opened.elapsed() < CHANNEL_LIFETIME);
+        if let Some((_, channel)) = channels.get(&address) {
+            return Some(channel.clone());
+        }
+        let channel = control.dialer.channel(&address).ok()?;
+        channels.insert(address, (Instant::now(), channel.clone()));
+        Some(channel)
+    }
 }
 
 impl Default for SilentNodes {
     fn default() -> Self {
-        let turns = Turns { probes: Semaphore::new(MAX_PROBED), examinations: Arc::new(Semaphore::new(MAX_EXAMINED)) };
+        let turns = Turns {
+            probes: Semaphore::new(MAX_PROBED),
+            examinations: Arc::new(Semaphore::new(MAX_EXAMINED)),
+            channels: Mutex::default(),
+        };
         Self { probes: BTreeMap::new(), next_search: None, last_overload: None, turns: Arc::new(turns) }
     }
 }
@@ -102,6 +126,9 @@ impl SilentNodes {
             }
             is_silent
         });
+        if silent.is_empty() {
+            self.turns.channels.lock().clear();
+        }
         for node in silent {
             if !self.probes.contains_key(node.id()) {
                 let task =
@@ -147,7 +174,7 @@ async fn probe_repeatedly(control: Control, id: OwnedNodeId, turns: Arc<Turns>) 
             (PortAnswer::None, None)
         } else {
             let _turn = turns.probes.acquire().await;
-            probe_from_managers(&control, &node).await
+            probe_from_managers(&control, &node, &turns).await
         };
         if last.replace(answer) != Some(answer) {
             intervals = PROBE_BACKOFF.build();
@@ -231,7 +258,7 @@ impl Lockout {
 
 /// Probes a node from this manager and, if it does not answer soon, also from other managers: only the network between the
 /// node and this manager may be broken.
-async fn probe_from_managers(control: &Control, node: &Node) -> (PortAnswer, Option<TcpStream>) {
+async fn probe_from_managers(control: &Control, node: &Node, turns: &Turns) -> (PortAnswer, Option<TcpStream>) {
     // The leader's own daemon runs. Behind NAT, a machine often can't reach its own address.
     if node.raft_id() == Some(control.raft.id()) {
         return (PortAnswer::Accepted, None);
@@ -242,10 +269,10 @@ async fn probe_from_managers(control: &Control, node: &Node) -> (PortAnswer, Opt
         let others = view.state.managers().filter(|other| other.id != node.id).filter_map(|other| {
             let manager = other.manager.as_ref()?;
             let can_ask = manager.raft_id != control.raft.id() && control.raft.is_reachable(manager.raft_id);
-            can_ask.then(|| manager.address.clone())
+            can_ask.then(|| turns.channel(control, manager.address.clone()))?
         });
         let mut answers: FuturesUnordered<_> =
-            others.take(OTHERS_ASKED).map(|address| probe_from(control, address, node.id())).collect();
+            others.take(OTHERS_ASKED).map(|channel| probe_from(channel, node.id())).collect();
         while let Some(answer) = answers.next().await {
             if !matches!(answer, PortAnswer::None | PortAnswer::Unknown) {
                 return answer;
@@ -262,9 +289,8 @@ async fn probe_from_managers(control: &Control, node: &Node) -> (PortAnswer, Opt
     }
 }
 
-/// Has the manager at `address` probe a node.
-async fn probe_from(control: &Control, address: String, node_id: &NodeId) -> PortAnswer {
-    let Ok(channel) = control.dialer.channel(&address) else { return PortAnswer::Unknown };
+/// Has another manager probe a node.
+async fn probe_from(channel: Channel, node_id: &NodeId) -> PortAnswer {
     let mut client = PeersClient::new(channel);
     let call = client.probe_node(ProbeNodeRequest { node_id: node_id.to_string() });
     match tokio::time::timeout(CONNECT_TIMEOUT * 2, call).await {
