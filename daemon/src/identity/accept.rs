@@ -3,15 +3,19 @@
 //! The number of concurrent handshakes is limited, and each has a deadline. Above the limit, [`ConnectionSlots`] closes inactive
 //! connections first, so that they can't block other clients.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
-use tokio::task::JoinSet;
+use tokio::task::coop::unconstrained;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::rustls::ServerConfig;
@@ -19,6 +23,7 @@ use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::connection_slots::{ConnectionLimits, ConnectionSlot, ConnectionSlots};
+use super::second_runtime;
 
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -34,25 +39,55 @@ const TURN_TIME: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
+/// So many unfinished handshakes run on the daemon's own runtime. [`second_runtime`] gets the others, except those of managers.
+const HANDSHAKES_ON_MAIN_RUNTIME: usize = 32;
+/// So many connections are accepted before other tasks can run. Tokio's own limit of 128 lets the kernel's queue overflow.
+const ACCEPT_BATCH: u32 = 2048;
+/// The most addresses in [`ManagerAddresses`].
+const MAX_MANAGERS: usize = 16;
+
 /// The capacity of the queue of accepted connections.
 pub(crate) const ACCEPT_QUEUE: usize = 64;
 
 /// A connection after its handshake, and the address of the client.
 pub(crate) type Accepted = (TlsStream<TcpStream>, SocketAddr);
 
+/// The last addresses from which managers have connected. Their next connections do not wait among those of workers. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ManagerAddresses(Arc<Mutex<VecDeque<IpAddr>>>);
+
+impl ManagerAddresses {
+    /// Call this when a client has shown the certificate of a manager.
+    pub(super) fn record(&self, address: IpAddr) {
+        let mut known = self.0.lock();
+        known.retain(|other| *other != address);
+        known.truncate(MAX_MANAGERS - 1);
+        known.push_front(address);
+    }
+
+    fn contains(&self, address: IpAddr) -> bool {
+        self.0.lock().contains(&address)
+    }
+}
+
 /// Accepts connections until the future is dropped, which also closes unfinished handshakes. Calls `config` for each handshake, so
 /// that a renewed certificate is used.
 pub(crate) async fn accept(
     listener: TcpListener,
     config: impl Fn() -> Arc<ServerConfig> + Clone + Send + Sync + 'static,
+    managers: ManagerAddresses,
     accepted: mpsc::Sender<Accepted>,
 ) {
-    let (waiting, handshakes) = (ConnectionSlots::new(WAITING), ConnectionSlots::new(HANDSHAKES));
-    let turns = Arc::new(Semaphore::new(TURNS));
+    let queue = || (ConnectionSlots::new(WAITING), Arc::new(Semaphore::new(TURNS)));
+    let (of_managers, of_others, handshakes) = (queue(), queue(), ConnectionSlots::new(HANDSHAKES));
     let mut tasks = JoinSet::new();
-    loop {
+    for count in (1..=ACCEPT_BATCH).cycle() {
+        if count == ACCEPT_BATCH {
+            yield_now().await;
+        }
+        let next = unconstrained(listener.accept()).await;
         while tasks.try_join_next().is_some() {}
-        let (tcp, address) = match listener.accept().await {
+        let (tcp, address) = match next {
             Ok(accepted) => accepted,
             Err(error) => {
                 // Usually too many open files. The pause avoids a busy loop.
@@ -61,9 +96,11 @@ pub(crate) async fn accept(
                 continue;
             }
         };
+        let is_manager = managers.contains(address.ip());
+        let (waiting, turns) = if is_manager { &of_managers } else { &of_others };
         let (config, accepted, place) = (config.clone(), accepted.clone(), waiting.take(address.ip()));
-        let (handshakes, turns) = (handshakes.clone(), Arc::clone(&turns));
-        tasks.spawn(async move {
+        let (handshakes, turns) = (handshakes.clone(), Arc::clone(turns));
+        let task = async move {
             let stream = async {
                 let admitted = admit(&tcp, address.ip(), &place, &handshakes, &turns);
                 let (slot, turn) = place.evicted().run_until_cancelled(admitted).await??;
@@ -84,7 +121,11 @@ pub(crate) async fn accept(
                 Ok(None) => {}
                 Err(_) => tracing::debug!(peer = %address, "no TLS handshake within 10 s"),
             }
-        });
+        };
+        match (!is_manager && tasks.len() >= HANDSHAKES_ON_MAIN_RUNTIME).then(second_runtime::handle).flatten() {
+            Some(runtime) => tasks.spawn_on(task, runtime),
+            None => tasks.spawn(task),
+        };
     }
 }
 
@@ -104,6 +145,10 @@ async fn admit<'a>(
     place.mark_active();
     let mut pause = PAUSE_MIN;
     while !handshakes.has(address) {
+        // A client that has given up would use a turn for nothing.
+        if tcp.ready(Interest::READABLE).now_or_never().is_some_and(|ready| ready.is_ok_and(|it| it.is_read_closed())) {
+            return None;
+        }
         if let Ok(turn) = turns.try_acquire() {
             return Some((handshakes.take(address), Some(turn)));
         }
@@ -153,8 +198,6 @@ async fn close_politely(mut tcp: TcpStream) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use futures::FutureExt as _;
-
     use super::*;
 
     #[tokio::test]
@@ -172,6 +215,10 @@ mod tests {
         let mut waiting = Box::pin(begin(second));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(turn);
-        assert!(timeout(HANDSHAKE_DEADLINE, waiting).await.unwrap().unwrap().1.is_some());
+        let (_slot, turn) = timeout(HANDSHAKE_DEADLINE, waiting).await.unwrap().unwrap();
+        assert!(turn.is_some());
+        drop(client);
+        let given_up = timeout(HANDSHAKE_DEADLINE, begin(IpAddr::from([10, 0, 0, 3]))).await;
+        assert!(given_up.unwrap().is_none());
     }
 }

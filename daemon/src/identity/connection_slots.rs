@@ -4,7 +4,7 @@
 //! with the most connections, inactive ones first, then the oldest. A node sends data at once and needs only one or two
 //! connections, so it can always connect, even if a task on the same machine opens many.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -35,8 +35,10 @@ struct SlotTable {
     limits: ConnectionLimits,
     /// By id: the oldest comes first.
     connections: BTreeMap<u64, SlotEntry>,
-    /// The number of connections of each origin; never zero.
-    counts: HashMap<IpAddr, usize>,
+    /// The ids of each origin's connections; never empty.
+    of_origin: HashMap<IpAddr, BTreeSet<u64>>,
+    /// Each origin with the number of its connections. In a full table, each new connection needs the last one.
+    counts: BTreeSet<(usize, IpAddr)>,
     next_id: u64,
 }
 
@@ -53,14 +55,15 @@ impl ConnectionSlots {
         Self(Arc::new(Mutex::new(SlotTable {
             limits,
             connections: BTreeMap::new(),
-            counts: HashMap::new(),
+            of_origin: HashMap::new(),
+            counts: BTreeSet::new(),
             next_id: 0,
         })))
     }
 
     /// Whether a connection from this address has a slot.
     pub(super) fn has(&self, address: IpAddr) -> bool {
-        self.0.lock().counts.contains_key(&origin(address))
+        self.0.lock().of_origin.contains_key(&origin(address))
     }
 
     /// Takes a slot for a new connection from this address. Above a limit, another connection loses its slot.
@@ -102,33 +105,42 @@ impl SlotTable {
         }
         let id = self.next_id;
         self.next_id += 1;
-        *self.counts.entry(new.origin).or_default() += 1;
+        self.change(new.origin, |ids| ids.insert(id));
         self.connections.insert(id, new);
         id
     }
 
     fn remove(&mut self, id: u64) -> Option<SlotEntry> {
         let removed = self.connections.remove(&id)?;
-        match self.counts.get_mut(&removed.origin) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => drop(self.counts.remove(&removed.origin)),
-        }
+        self.change(removed.origin, |ids| ids.remove(&id));
         Some(removed)
+    }
+
+    /// Changes the ids of an origin's connections. `change` returns whether it has done so.
+    fn change(&mut self, origin: IpAddr, change: impl FnOnce(&mut BTreeSet<u64>) -> bool) {
+        let ids = self.of_origin.entry(origin).or_default();
+        self.counts.remove(&(ids.len(), origin));
+        let has_changed = change(ids);
+        debug_assert!(has_changed, "each connection is listed once under its origin");
+        if ids.is_empty() {
+            self.of_origin.remove(&origin);
+        } else {
+            self.counts.insert((ids.len(), origin));
+        }
     }
 
     /// The connection that must be closed before a new one from `new` is added; `None` below the limits.
     fn connection_to_evict(&self, new: IpAddr) -> Option<u64> {
-        let same_origin = self.counts.get(&new).copied().unwrap_or_default();
+        let same_origin = self.of_origin.get(&new).map_or(0, BTreeSet::len);
         let from = if same_origin >= self.limits.per_address {
             new
         } else if self.connections.len() >= self.limits.total {
-            // Compares the address too, so that the choice does not depend on the order of the map.
-            *self.counts.iter().max_by_key(|(origin, count)| (**count, **origin))?.0
+            self.counts.last()?.1
         } else {
             return None;
         };
-        let candidates = self.connections.iter().filter(|(_, connection)| connection.origin == from);
-        candidates.min_by_key(|(id, connection)| (connection.is_active, **id)).map(|(id, _)| *id)
+        let is_active = |id: &u64| self.connections.get(id).is_some_and(|connection| connection.is_active);
+        self.of_origin.get(&from)?.iter().copied().min_by_key(|id| (is_active(id), *id))
     }
 }
 

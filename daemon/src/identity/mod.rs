@@ -16,6 +16,7 @@ mod guard;
 mod holder;
 mod join;
 mod renew;
+mod second_runtime;
 mod serve;
 #[cfg(test)]
 mod tests;

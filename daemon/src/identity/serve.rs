@@ -3,21 +3,19 @@
 //! Connections without a certificate are for joining only. Their number is limited by [`ConnectionSlots`], and each is closed after
 //! a deadline.
 //!
-//! In a large cluster, most connections of workers are served by a second runtime. Its tasks may wait for seconds when thousands of
-//! nodes reconnect. Raft's messages must not wait among them, or the leader's lease ends.
+//! In a large cluster, [`second_runtime`] serves most connections of workers.
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::AsFd as _;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
 use skep_manager::ca::certificate;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::Role;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::{Builder, Runtime};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,11 +25,11 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
-use super::accept::{ACCEPT_QUEUE, Accepted, accept};
+use super::accept::{ACCEPT_QUEUE, Accepted, ManagerAddresses, accept};
 use super::connection::{Revocable, rights_lost};
 use super::connection_slots::{ConnectionLimits, ConnectionSlots};
 use super::guard::{Caller, GuardLayer, PeerCheck};
-use super::{Error, Holder};
+use super::{Error, Holder, second_runtime};
 
 /// The limits of connections without a certificate. This is also the number of nodes that can join at the same moment.
 const UNAUTHENTICATED_LIMITS: ConnectionLimits = ConnectionLimits { total: 128, per_address: 64 };
@@ -39,8 +37,11 @@ const UNAUTHENTICATED_LIMITS: ConnectionLimits = ConnectionLimits { total: 128, 
 /// The most connections of one worker. It needs one for its session, and one for each image that it fetches.
 const MAX_WORKER_CONNECTIONS: usize = 128;
 
-/// So many connections of workers are served by the daemon's own runtime. A small cluster therefore needs no further threads.
+/// So many connections of workers are served by the daemon's own runtime.
 pub(super) const WORKERS_ON_MAIN_RUNTIME: usize = 200;
+
+/// So many connections can wait for the second runtime. Beyond that, they delay those of managers.
+const SECOND_QUEUE: usize = 1024;
 
 /// Connections without a certificate are closed after this time. A join needs two calls.
 const UNAUTHENTICATED_DEADLINE: Duration = Duration::from_secs(30);
@@ -100,17 +101,17 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
             )
     };
     let (to_main, for_main) = mpsc::channel(ACCEPT_QUEUE);
-    let current_identity = holder.clone();
+    let (current_identity, managers) = (holder.clone(), ManagerAddresses::default());
     let distribute = Box::pin(async {
         let (unauthenticated, mut workers) =
             (ConnectionSlots::new(UNAUTHENTICATED_LIMITS), WorkerConnections::default());
         let mut second = None;
         while let Some(Some(accepted)) = stop.run_until_cancelled(incoming.recv()).await {
             let (connection, runtime) =
-                connection(accepted, &current_identity, &unauthenticated, &mut workers, &close_all);
+                connection(accepted, &current_identity, &unauthenticated, &mut workers, &managers, &close_all);
             let queue = runtime.map_or(&to_main, |runtime| {
                 let start = || {
-                    let (queue, connections) = mpsc::channel(ACCEPT_QUEUE);
+                    let (queue, connections) = mpsc::channel(SECOND_QUEUE);
                     (queue, AbortOnDropHandle::new(runtime.spawn(server(connections))))
                 };
                 &second.get_or_insert_with(start).0
@@ -123,7 +124,7 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
     });
     let server = server(for_main);
     let config = move || Arc::clone(&holder.current().server);
-    let accepting = stop.run_until_cancelled(accept(listener, config, connections));
+    let accepting = stop.run_until_cancelled(accept(listener, config, managers.clone(), connections));
     let forced = async {
         stop.cancelled().await;
         sleep(GRACE_PERIOD).await;
@@ -136,16 +137,6 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
             Ok(())
         }
     }
-}
-
-/// Moves a socket to the second runtime, which starts at the first call. `None`: the process lacks threads or descriptors.
-fn move_to_second_runtime(socket: &mut TcpStream) -> Option<&'static Runtime> {
-    static RUNTIME: OnceLock<io::Result<Runtime>> = OnceLock::new();
-    let start = || Builder::new_multi_thread().thread_name("sessions").enable_all().build();
-    let runtime = RUNTIME.get_or_init(start).as_ref().ok()?;
-    let _entered = runtime.enter();
-    *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned().ok()?.into()).ok()?;
-    Some(runtime)
 }
 
 /// Counts open connections: each has a clone of its counters.
@@ -179,8 +170,9 @@ fn connection(
     holder: &Holder,
     unauthenticated: &ConnectionSlots,
     workers: &mut WorkerConnections,
+    managers: &ManagerAddresses,
     close_all: &CancellationToken,
-) -> (Revocable<Caller>, Option<&'static Runtime>) {
+) -> (Revocable<Caller>, Option<&'static Handle>) {
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     // The handshake has verified the signature of the certificate. This checks the cluster id.
     let certificate = chain
@@ -189,7 +181,10 @@ fn connection(
         .filter(|read| read.subject.cluster_id == holder.current().subject.cluster_id);
     let mut needs_second_runtime = false;
     let revoked = match &certificate {
-        Some(certificate) if certificate.subject.role == Role::Manager => rights_lost(holder, certificate, chain),
+        Some(certificate) if certificate.subject.role == Role::Manager => {
+            managers.record(address.ip());
+            rights_lost(holder, certificate, chain)
+        }
         Some(certificate) => match workers.count(&certificate.subject.node_id) {
             Some(counted) => {
                 let on_main = workers.count_on_main_runtime();
@@ -209,7 +204,7 @@ fn connection(
     let close_all = close_all.clone();
     let closed = async move { close_all.run_until_cancelled(revoked).await.unwrap_or("the server has stopped") };
     let peer = certificate.map(|read| (read.subject, read.not_after));
-    let runtime = needs_second_runtime.then(|| move_to_second_runtime(stream.get_mut().0)).flatten();
+    let runtime = needs_second_runtime.then(|| second_runtime::adopt(stream.get_mut().0)).flatten();
     (Revocable::new(stream.into(), Caller { address: Some(address), peer }, Box::pin(closed)), runtime)
 }
 

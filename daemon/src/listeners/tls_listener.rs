@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::server_certificate::ServerCertificates;
 use crate::config::{TLS_DIRECTORY, Tls};
-use crate::identity::accept::{ACCEPT_QUEUE, Accepted, accept};
+use crate::identity::accept::{ACCEPT_QUEUE, Accepted, ManagerAddresses, accept};
 use crate::node::Node;
 use crate::pem;
 
@@ -31,7 +31,12 @@ impl TlsListener {
         let listener = TcpListener::bind(address).await.with_context(|| format!("can't listen on tcp://{address}"))?;
         let address = listener.local_addr()?;
         let (sender, accepted) = mpsc::channel(ACCEPT_QUEUE);
-        let accept_loop = AbortOnDropHandle::new(tokio::spawn(accept(listener, move || Arc::clone(&config), sender)));
+        let accept_loop = AbortOnDropHandle::new(tokio::spawn(accept(
+            listener,
+            move || Arc::clone(&config),
+            ManagerAddresses::default(),
+            sender,
+        )));
         Ok(Self { address, accepted, _accept_loop: accept_loop })
     }
 }
