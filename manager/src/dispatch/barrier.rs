@@ -14,10 +14,10 @@ use tonic::Status;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
-pub(super) struct SharedBarrier(Arc<Shared>);
+pub(super) struct SharedBarrier(Arc<BarrierState>);
 
 #[derive(Debug)]
-struct Shared {
+struct BarrierState {
     /// The number of the last request.
     requested: watch::Sender<u64>,
     /// The last barrier that has ended: the number of the last request before its beginning, and its result.
@@ -26,7 +26,7 @@ struct Shared {
 
 impl SharedBarrier {
     pub(super) fn new() -> Self {
-        Self(Arc::new(Shared { requested: watch::Sender::new(0), ended: watch::Sender::new((0, Ok(()))) }))
+        Self(Arc::new(BarrierState { requested: watch::Sender::new(0), ended: watch::Sender::new((0, Ok(()))) }))
     }
 
     /// Calls `barrier` whenever there are new requests, until `stop` is cancelled.
