@@ -1,6 +1,7 @@
 //! Explains why no node is suitable for a task. The messages are those of Docker Swarm.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::id::{NetworkId, OwnedNodeId};
@@ -15,6 +16,8 @@ use crate::nodes::node_state;
 
 /// The most avoided nodes that a message names. Each assigned task stores the message.
 const MAX_NAMED_NODES: usize = 10;
+/// The most waiting tasks of a group whose message counts nodes. Such a message is written again whenever a node joins or is lost.
+pub(super) const MAX_TASKS_WITH_COUNTS: usize = 10;
 
 /// The message of a task that waits for a node.
 pub(super) fn no_suitable_node(why: &str) -> String {
@@ -84,11 +87,24 @@ pub(super) fn on_nodes(
 
 /// Why no node is suitable for the tasks of a group.
 pub(super) fn unbound(table: &NodeTable, group: &Group<'_>, full: &[&NetworkId]) -> String {
-    let mut counts: BTreeMap<Refusal, usize> = BTreeMap::new();
-    for at in 0..table.len() {
-        *counts.entry(reason(table, at, group, full)).or_default() += 1;
+    if table.len() == 0 { "the cluster has no node".to_owned() } else { on_nodes(table, 0..table.len(), group, full) }
+}
+
+/// The message that each of `tasks` waiting tasks of a group stores. Many tasks name only the reasons of the nodes that come closest to
+/// being suitable. These rarely change, so a lost node does not cost a write for each task.
+pub(super) fn stored(table: &NodeTable, group: &Group<'_>, full: &[&NetworkId], tasks: usize) -> String {
+    if tasks <= MAX_TASKS_WITH_COUNTS || table.len() == 0 {
+        return unbound(table, group, full);
     }
-    if counts.is_empty() { "the cluster has no node".to_owned() } else { text(&counts) }
+    let with_distance = |at| match (mismatch(table, at, group), reason(table, at, group, full)) {
+        (Some(mismatch), _) => (2, mismatch),
+        (None, reason @ (Refusal::NotReady | Refusal::Hindered(_))) => (1, reason),
+        (None, reason) => (0, reason),
+    };
+    let reasons: BTreeSet<(u8, Refusal)> = (0..table.len()).map(with_distance).collect();
+    let closest = reasons.first().map(|(distance, _)| *distance);
+    let reasons = reasons.into_iter().take_while(|(distance, _)| Some(*distance) == closest);
+    reasons.map(|(_, reason)| cause(reason)).collect::<Vec<_>>().join("; ")
 }
 
 /// Names the nodes that were avoided because of their faults, or because the service fails there repeatedly.
@@ -112,30 +128,40 @@ pub(super) fn avoided(table: &NodeTable, failing: &[usize]) -> Option<String> {
 
 /// The first reason why the node is not suitable. A node without one was filled by this group.
 fn reason(table: &NodeTable, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Refusal {
-    match (table.refusal(at, group, full), group.class.check(table.node(at))) {
-        (Some(Refusal::NotReady), _) => Refusal::NotReady,
-        (_, Err(Mismatch::Constraint)) => Refusal::Constraint,
-        (_, Err(Mismatch::Platform)) => Refusal::Platform,
-        (refusal, Ok(())) => refusal.unwrap_or(Refusal::Resources),
+    match table.refusal(at, group, full) {
+        Some(Refusal::NotReady) => Refusal::NotReady,
+        refusal => mismatch(table, at, group).or(refusal).unwrap_or(Refusal::Resources),
     }
+}
+
+fn mismatch(table: &NodeTable, at: usize, group: &Group<'_>) -> Option<Refusal> {
+    group.class.check(table.node(at)).err().map(|mismatch| match mismatch {
+        Mismatch::Constraint => Refusal::Constraint,
+        Mismatch::Platform => Refusal::Platform,
+    })
 }
 
 fn text(counts: &BTreeMap<Refusal, usize>) -> String {
     let nodes = |count: usize| if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
-    let words = |(reason, count): (&Refusal, &usize)| {
-        let nodes = nodes(*count);
-        match reason {
-            Refusal::NotReady => format!("{nodes} not available for new tasks"),
-            Refusal::Hindered(hindrance) => format!("{} on {nodes}", hindrance.cause()),
-            Refusal::Tasks => format!("no room for more than {TASKS_PER_NODE} tasks on {nodes}"),
-            Refusal::Resources => format!("insufficient resources on {nodes}"),
-            Refusal::Plugin => format!("missing plugin on {nodes}"),
-            Refusal::Constraint => format!("scheduling constraints not satisfied on {nodes}"),
-            Refusal::Platform => format!("unsupported platform on {nodes}"),
-            Refusal::HostPort => format!("host-mode port already in use on {nodes}"),
-            Refusal::MaxReplicas => format!("max replicas per node limit exceeded on {nodes}"),
-            Refusal::Network => format!("no free network address for {nodes}"),
-        }
+    let words = |(reason, count): (&Refusal, &usize)| match reason {
+        Refusal::NotReady => format!("{} not available for new tasks", nodes(*count)),
+        Refusal::Network => format!("{} for {}", cause(*reason), nodes(*count)),
+        _ => format!("{} on {}", cause(*reason), nodes(*count)),
     };
     counts.iter().map(words).collect::<Vec<_>>().join("; ")
+}
+
+fn cause(reason: Refusal) -> Cow<'static, str> {
+    match reason {
+        Refusal::NotReady => "nodes not available for new tasks".into(),
+        Refusal::Hindered(hindrance) => hindrance.cause().into(),
+        Refusal::Tasks => format!("no room for more than {TASKS_PER_NODE} tasks").into(),
+        Refusal::Resources => "insufficient resources".into(),
+        Refusal::Plugin => "missing plugin".into(),
+        Refusal::Constraint => "scheduling constraints not satisfied".into(),
+        Refusal::Platform => "unsupported platform".into(),
+        Refusal::HostPort => "host-mode port already in use".into(),
+        Refusal::MaxReplicas => "max replicas per node limit exceeded".into(),
+        Refusal::Network => "no free network address".into(),
+    }
 }

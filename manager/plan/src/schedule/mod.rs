@@ -137,7 +137,8 @@ impl Candidates {
         self.table.count_service(view, group, now);
         let fits = |at| self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok();
         !(0..self.table.len()).any(fits) && {
-            let message = explain::no_suitable_node(&explain::unbound(&self.table, group, full));
+            let tasks = view.pending_tasks_of(group.service_id).take(explain::MAX_TASKS_WITH_COUNTS + 1).count();
+            let message = explain::no_suitable_node(&explain::stored(&self.table, group, full, tasks));
             group.unbound.iter().all(|task| task.status().message == message)
         }
     }
@@ -202,7 +203,7 @@ impl Candidates {
             assign(draft, task, node, &message);
         }
         if chosen.len() < group.unbound.len() {
-            let why = explain::unbound(&self.table, group, full);
+            let why = explain::stored(&self.table, group, full, group.unbound.len() - chosen.len());
             let has_older_tasks = view.crowded_slots(group.service_id).next().is_some();
             for task in &group.unbound[chosen.len()..] {
                 set_reason(draft, task, &why);

@@ -86,7 +86,33 @@ fn a_node_takes_as_many_tasks_as_its_bridge_has_ports() {
     w.rest(2);
     assert_eq!(w.ready("one").len() + w.ready("two").len(), 1000);
     let waiting = w.tasks("two").into_iter().find(|t| t.observed() == TaskState::Pending).unwrap();
-    assert_eq!(waiting.status.unwrap().error, "no suitable node (no room for more than 1000 tasks on 1 node)");
+    assert_eq!(waiting.status.unwrap().error, "no suitable node (no room for more than 1000 tasks)");
+}
+
+#[test]
+fn a_lost_node_rewrites_the_messages_of_few_waiting_tasks_only() {
+    let mut w = world(3);
+    for (name, replicas, constraint) in [("few", 10, "none"), ("many", 11, "none"), ("pinned", 11, "node1")] {
+        let mut wanted = spec(name, replicas);
+        let constraints = vec![format!("node.id == {constraint}")];
+        task(&mut wanted).placement = Some(Placement { constraints, ..Placement::default() });
+        if name == "pinned" {
+            w.node("node1", |s| s.availability = Availability::Pause.into());
+        }
+        w.create(name, wanted).unwrap();
+    }
+    w.rest(2);
+    let before = ["many", "pinned"].map(|name| w.tasks(name));
+    w.node("node0", |s| s.availability = Availability::Pause.into());
+    w.rest(2);
+    assert_eq!(["many", "pinned"].map(|name| w.tasks(name)), before);
+    for (name, why) in [
+        ("few", "2 nodes not available for new tasks; scheduling constraints not satisfied on 1 node"),
+        ("many", "scheduling constraints not satisfied"),
+        ("pinned", "nodes not available for new tasks"),
+    ] {
+        assert!(w.tasks(name).iter().all(|task| task.status().error == format!("no suitable node ({why})")), "{name}");
+    }
 }
 
 #[test]
