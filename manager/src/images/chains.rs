@@ -12,6 +12,8 @@ use skep_proto::id::{NodeId, OwnedNodeId};
 
 /// The most nodes in a chain. Each delays the next one by a chunk, and may be slow.
 const MAX_LENGTH: u32 = 64;
+/// A node for which more sources have failed gets the image from a holder. A hostile node can get into each new chain.
+const MAX_FAILURES_IN_CHAIN: usize = 2;
 /// For this long, other nodes wait for the first node of a chain. It may never finish.
 pub(super) const LEAD_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -31,6 +33,8 @@ struct ChainPosition {
     position: u32,
     /// Until then, the receiver keeps its source. The source can't postpone this.
     review: Instant,
+    /// How many sources had failed for the receiver when it was appended.
+    failures: usize,
 }
 
 impl Chains {
@@ -51,19 +55,22 @@ impl Chains {
         failed: &[OwnedNodeId],
     ) -> Option<OwnedNodeId> {
         match self.receivers.get(node).cloned() {
-            Some(ChainPosition { source: Some(source), position, review }) if !failed.contains(&source) => {
+            Some(ChainPosition { source: Some(source), position, review, .. }) if !failed.contains(&source) => {
                 if now < review || self.is_inside_chain(&source, position) {
                     return Some(source);
                 }
                 self.overtake(now, node, &source, holders)
             }
-            None if failed.is_empty() => self.append(now, node, holders),
-            // Other receivers may depend on the node, and the fault may have come along the chain.
-            _ => {
-                let holder = holders.iter().min_by_key(|holder| self.load(holder))?;
-                self.link(now, node, Some(holder), 1);
-                Some(holder.clone())
-            }
+            None if failed.is_empty() => self.append(now, node, holders, failed),
+            _ if holders.is_empty() => None,
+            _ => self.append(now, node, holders, failed),
+        }
+    }
+
+    /// Records that a node does not have the image. That ends its pull, but not its copy: a node also answers this while it receives.
+    pub(super) fn miss(&mut self, node: &NodeId) {
+        if self.receivers.get(node).is_some_and(|link| link.source.is_none()) {
+            self.end(node);
         }
     }
 
@@ -75,15 +82,40 @@ impl Chains {
         }
     }
 
-    /// Gives a new receiver the holder or receiver that sends to the fewest others.
-    fn append(&mut self, now: Instant, node: &NodeId, holders: &[OwnedNodeId]) -> Option<OwnedNodeId> {
-        let is_open = |link: &ChainPosition| link.position < MAX_LENGTH && (link.source.is_some() || now < link.review);
-        let relays = self.receivers.iter().filter(|(_, link)| is_open(link)).map(|(id, link)| (id, link.position));
+    /// Gives a receiver the holder or receiver that sends to the fewest others. A fault may come along a chain, so the nodes for which
+    /// a source has failed form new chains among themselves. If they all turned to a holder, it would be too slow for each of them.
+    fn append(
+        &mut self,
+        now: Instant,
+        node: &NodeId,
+        holders: &[OwnedNodeId],
+        failed: &[OwnedNodeId],
+    ) -> Option<OwnedNodeId> {
+        let (dependents, failures) = (self.dependents(node), failed.len());
+        let is_open = |link: &ChainPosition| {
+            link.position < MAX_LENGTH
+                && (link.source.is_some() || now < link.review)
+                && (failures..=MAX_FAILURES_IN_CHAIN).contains(&link.failures)
+        };
+        let relays = self.receivers.iter().filter(|(id, link)| is_open(link) && !dependents.contains(*id));
+        let relays = relays.filter(|(id, _)| !failed.contains(id)).map(|(id, link)| (id, link.position));
         let sources = holders.iter().map(|id| (id, 0)).chain(relays);
         let (source, before) = sources.min_by_key(|(id, position)| (self.load(id), *position))?;
         let source = source.clone();
         self.link(now, node, Some(&source), before + 1);
+        self.receivers.get_mut(node).into_iter().for_each(|link| link.failures = failures);
         Some(source)
+    }
+
+    /// A node, and all that get the image through it.
+    fn dependents(&self, node: &NodeId) -> BTreeSet<OwnedNodeId> {
+        let (mut found, mut open) = (BTreeSet::new(), vec![node.to_owned()]);
+        while let Some(node) = open.pop() {
+            if found.insert(node.clone()) {
+                open.extend(self.followers.get(&node).into_iter().flatten().cloned());
+            }
+        }
+        found
     }
 
     /// Makes `node` the first of its chain, with another holder than before if one is as free. `source` goes to the end if it still receives.
@@ -122,12 +154,13 @@ impl Chains {
 
     fn link(&mut self, now: Instant, node: &NodeId, source: Option<&OwnedNodeId>, position: u32) {
         debug_assert!(source.is_none_or(|source| *source != node), "a node would wait for itself");
+        let failures = self.receivers.get(node).map_or(0, |link| link.failures);
         self.end(node);
         if let Some(source) = source {
             self.followers.entry(source.clone()).or_default().insert(node.to_owned());
         }
-        self.receivers
-            .insert(node.to_owned(), ChainPosition { source: source.cloned(), position, review: now + LEAD_TIMEOUT });
+        let link = ChainPosition { source: source.cloned(), position, review: now + LEAD_TIMEOUT, failures };
+        self.receivers.insert(node.to_owned(), link);
     }
 
     /// Whether a node before `position` gets the image from another receiver.
@@ -175,6 +208,20 @@ mod tests {
         assert_eq!(join(chains, now, 5, &[0], &[4]), 0, "n64 waits for n5");
         (0..200).for_each(|n| chains.end(&nodes(&[n])[0]));
         assert!(chains.receivers.is_empty() && chains.followers.is_empty());
+    }
+
+    #[test]
+    fn the_nodes_after_a_silent_one_form_a_new_chain_without_a_cycle() {
+        let (chains, now) = (&mut Chains::default(), Instant::now());
+        for n in 1..=6 {
+            join(chains, now, n, &[0], &[]);
+        }
+        chains.miss(&nodes(&[3])[0]);
+        assert_eq!(join(chains, now, 3, &[0], &[]), 2, "it does not have the image yet");
+        assert_eq!([4, 2, 6, 3, 5].map(|n| join(chains, now, n, &[0], &[n - 1])), [0, 4, 2, 6, 3]);
+        chains.end(&nodes(&[6])[0]);
+        assert_eq!(join(chains, now, 6, &[0], &[]), 1, "n5 waits for n6");
+        assert_eq!(join(chains, now, 5, &[0], &[1, 3, 4]), 0);
     }
 
     #[test]

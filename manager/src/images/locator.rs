@@ -73,11 +73,13 @@ impl ImageLocation {
         usable.cloned().collect()
     }
 
-    /// Gives `node` its place in a chain. The holders after its source are for the case that this one fails.
+    /// Gives `node` its place in a chain. A node with a holder as its source gets further ones, for the case that this one fails.
+    /// Other nodes ask again then, so that a fault in a chain does not send them all to the same holder.
     fn sources_for(&mut self, now: Instant, node: &NodeId, failed: &[OwnedNodeId]) -> Option<LocatorReply> {
         let mut holders = self.holders_for(node, failed);
         let source = self.chains.join(now, node, &holders, failed)?;
-        holders.retain(|holder| *holder != source);
+        let is_holder = holders.contains(&source);
+        holders.retain(|holder| is_holder && *holder != source);
         Some(LocatorReply::Holders([source].into_iter().chain(holders).take(HOLDERS_RETURNED).collect()))
     }
 }
@@ -154,10 +156,12 @@ impl ImageLocator {
         image.puller.take_if(|(puller, _)| *puller == node);
         image.holders.retain(|holder| *holder != node);
         image.missing.remove(node);
-        image.chains.end(node);
         if !present {
             image.missing.insert(node.to_owned(), now);
-        } else if image.holders.len() < MAX_HOLDERS {
+            return image.chains.miss(node);
+        }
+        image.chains.end(node);
+        if image.holders.len() < MAX_HOLDERS {
             image.holders.push(node.to_owned());
         }
     }
@@ -214,7 +218,7 @@ mod tests {
         locator.report(at(6200), "x", A, true);
         assert_eq!(locator.locate(at(6300), "x", C, &["a".into()]), holders(&["b"]));
         assert_eq!(locator.locate(at(6400), "x", D, &[]), holders(&["a", "b"]), "b sends already");
-        assert_eq!(locator.locate(at(6500), "x", D, &["a".into()]), holders(&["b"]));
+        assert_eq!(locator.locate(at(6500), "x", D, &["a".into()]), holders(&["c"]), "a has failed for c, too");
     }
 
     #[test]
