@@ -14,7 +14,11 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// Starts the runtime at the first call, so that a small cluster needs no further threads. `None`: it can't be started.
 pub(super) fn handle() -> Option<&'static Handle> {
     static RUNTIME: OnceLock<io::Result<Runtime>> = OnceLock::new();
-    let start = || Builder::new_multi_thread().thread_name("connections").enable_all().build();
+    let start = || {
+        Builder::new_multi_thread().thread_name("connections").enable_all().build().inspect_err(|error| {
+            tracing::warn!(%error, "can't start the threads for many workers; restart the daemon, or reconnects may cause elections");
+        })
+    };
     RUNTIME.get_or_init(start).as_ref().ok().map(Runtime::handle)
 }
 

@@ -118,8 +118,10 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
             });
             stop.run_until_cancelled(queue.send(connection)).await;
         }
-        if let Some((_, served)) = second {
-            served.await.ok();
+        if let Some((_, served)) = second
+            && let Ok(Err(error)) = served.await
+        {
+            tracing::error!(error = skep_common::error_chain(&error), "the server for many workers failed");
         }
     });
     let server = server(for_main);
