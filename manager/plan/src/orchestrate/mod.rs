@@ -20,7 +20,7 @@ pub(crate) mod update_config;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::v1::{Service, Task, UpdateState, service_spec};
+use skep_proto::v1::{Service, Task, service_spec};
 use skep_state::State;
 
 use crate::constraint::Class;
@@ -169,8 +169,7 @@ fn reconcile_service(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>
         None => {}
     }
     update::run(draft, service, &mut slots, ids);
-    let updating = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted);
-    !updating
+    !update::is_updating(service)
         && match service.spec().mode {
             Some(service_spec::Mode::Global(_)) => slots.values().all(|s| s.is_steady() || s.state == SlotState::Empty),
             Some(service_spec::Mode::Replicated(replicated)) => {

@@ -22,11 +22,12 @@ use std::sync::Arc;
 
 use skep_proto::id::{NetworkId, NodeId, OwnedServiceId, ServiceId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, Task, TaskChange, TaskState, TaskStatus, UpdateState};
+use skep_proto::v1::{Task, TaskChange, TaskState, TaskStatus};
 use skep_state::State;
 
 use crate::allocate::Pools;
 use crate::images::requests;
+use crate::orchestrate::update::is_updating;
 use crate::retire::drain::stop;
 use crate::round::draft::Draft;
 use crate::volumes::Mounters;
@@ -40,9 +41,26 @@ use waiting::{Attempt, Wait};
 
 /// Assigns all pending tasks for which a node is available.
 pub(crate) fn run(draft: &mut Draft<'_>, waiting: &mut WaitingServices, pools: &mut Pools) {
+    let due = waiting.take(&draft.state);
+    place_services(draft, &due, waiting, pools);
+}
+
+/// Assigns the pending tasks of a service and those of all updates, which get their nodes first. The other tasks that wait do not
+/// change the result, and may be very many.
+pub(crate) fn run_for_update(draft: &mut Draft<'_>, service_id: &ServiceId, pools: &mut Pools) {
+    let services = draft.state.services().filter(|service| service.id() == service_id || is_updating(service));
+    let due = services.map(|service| (service.id().to_owned(), Attempt::All)).collect();
+    place_services(draft, &due, &mut WaitingServices::default(), pools);
+}
+
+fn place_services(
+    draft: &mut Draft<'_>,
+    due: &BTreeMap<OwnedServiceId, Attempt>,
+    waiting: &mut WaitingServices,
+    pools: &mut Pools,
+) {
     let view = draft.state.clone();
-    let due = waiting.take(&view);
-    let groups = pending(draft, &view, &due, waiting);
+    let groups = pending(draft, &view, due, waiting);
     if groups.is_empty() {
         return draft.candidates.follow(&view);
     }
@@ -83,11 +101,8 @@ pub(crate) fn is_refused(task: &Task) -> bool {
 /// Whether an update has just created tasks of the group. These are placed first: their predecessors were stopped to make room
 /// for them, and not for waiting tasks of other services.
 fn has_successors(view: &State, group: &Group<'_>) -> bool {
-    let is_updating = |service: Arc<Service>| {
-        matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted)
-    };
     let mut tasks = group.unbound.iter().copied().chain(group.bound.iter().map(|(task, _)| *task));
-    view.service(group.service_id).is_some_and(is_updating) && tasks.any(|task| !is_refused(task))
+    view.service(group.service_id).is_some_and(|service| is_updating(&service)) && tasks.any(|task| !is_refused(task))
 }
 
 /// What the tasks of a group have in common.

@@ -197,6 +197,11 @@ pub(crate) fn is_due(state: &State, service: &Service, slots: &Slots<'_>) -> boo
     !is_paused(service) && slots.values().filter_map(current_task).any(|task| target.is_outdated(task))
 }
 
+/// Whether an update or a rollback is replacing tasks.
+pub(crate) fn is_updating(service: &Service) -> bool {
+    matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted)
+}
+
 fn is_paused(service: &Service) -> bool {
     matches!(service.update_status().state(), UpdateState::Paused | UpdateState::RollbackPaused)
 }

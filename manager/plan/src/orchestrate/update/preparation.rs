@@ -182,7 +182,7 @@ fn dry_run(
     }
     let mut pools = Pools::default();
     allocate::tasks(&mut scratch, &mut pools);
-    schedule::run(&mut scratch, &mut schedule::WaitingServices::default(), &mut pools);
+    schedule::run_for_update(&mut scratch, service.id(), &mut pools);
     let node = |at: usize| scratch.state.task(TaskId::new(&successor(at)))?.node_id().map(NodeId::to_owned);
     (0..slots.len()).map(node).collect()
 }
