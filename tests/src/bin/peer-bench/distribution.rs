@@ -22,6 +22,8 @@ const TIMEOUT: Duration = Duration::from_mins(30);
 struct Durations {
     /// Of one copy over one link.
     limit_seconds: f64,
+    /// Until the slowest node has received and verified the layer.
+    received_seconds: f64,
     /// Until the tasks of all nodes run.
     seconds: f64,
 }
@@ -33,18 +35,22 @@ pub(crate) fn measure() -> Result<()> {
     let plan = Plan { name, nodes, managers: 1, stage: Stage::Swarm, disk: None, virtual_machines: false };
     let seconds = Lab::up(&plan, &released("skep")?, &mut |_| {}).and_then(|lab| distribute(&lab));
     Lab::down(&plan.name)?;
-    let (seconds, limit_seconds) = (seconds?, f64::from(BYTES) * 8.0 / f64::from(BITS_PER_SECOND));
+    let ((received_seconds, seconds), limit_seconds) = (seconds?, f64::from(BYTES) * 8.0 / f64::from(BITS_PER_SECOND));
     let text = format!(
-        "one node has an image with {} MB of random data, and {RECEIVERS} others get a task with it. Each node sends {} Mbit/s at most.\n\n\
-         | one copy over one link (s) | until all tasks run (s) | ratio |\n|---|---|---|\n| {limit_seconds:.0} | {seconds:.0} | {:.2} |\n",
+        "one node has an image with {} MB of random data, and {RECEIVERS} others get a task with it. Each node sends {} Mbit/s at most. \
+         All nodes unpack the layer at the same time, on the processors and the disk of one machine.\n\n\
+         | what | s | ratio |\n|---|---|---|\n| one copy over one link | {limit_seconds:.0} | 1 |\n\
+         | until the slowest node has the layer | {received_seconds:.0} | {:.2} |\n| until all tasks run | {seconds:.0} | {:.2} |\n",
         BYTES / 1_000_000,
         BITS_PER_SECOND / 1_000_000,
+        received_seconds / limit_seconds,
         seconds / limit_seconds
     );
-    publish("distribution", "An image for many nodes", &text, &Durations { limit_seconds, seconds })
+    publish("distribution", "An image for many nodes", &text, &Durations { limit_seconds, received_seconds, seconds })
 }
 
-fn distribute(lab: &Lab) -> Result<f64> {
+/// The seconds until all nodes have the layer, and until all tasks run.
+fn distribute(lab: &Lab) -> Result<(f64, f64)> {
     let (archive, dir) = (shell_archive()?, tempfile::tempdir()?);
     let mut random = File::open("/dev/urandom")?.take(BYTES.into());
     std::io::copy(&mut random, &mut File::create(dir.path().join("data"))?)?;
@@ -60,9 +66,24 @@ fn distribute(lab: &Lab) -> Result<f64> {
         "n1",
         &["service", "create", "--detach", "--name", "all", "--mode", "global", "large", "sleep", "9999"],
     )?;
+    let receiving = |wanted: usize| {
+        retry(TIMEOUT, Duration::from_millis(500), "the transfers", || {
+            let count = lab.nodes().iter().filter(|node| is_receiving(lab, node)).count();
+            ensure!(count == wanted, "{count} nodes are receiving the layer");
+            Ok(begun.elapsed().as_secs_f64())
+        })
+    };
+    receiving(RECEIVERS)?;
+    let received = receiving(0)?;
     retry(TIMEOUT, Duration::from_millis(500), "the tasks", || {
         let replicas = lab.skep_ok("n1", &["service", "ls", "--format", "{{.Replicas}}"])?;
         ensure!(replicas.starts_with(&format!("{}/", RECEIVERS + 1)), "{replicas}");
-        Ok(begun.elapsed().as_secs_f64())
+        Ok((received, begun.elapsed().as_secs_f64()))
     })
+}
+
+/// A download loses its extension when its digest is verified.
+fn is_receiving(lab: &Lab, node: &str) -> bool {
+    let mut downloads = std::fs::read_dir(lab.data_dir(node).join("images/downloads")).into_iter().flatten().flatten();
+    downloads.any(|entry| entry.path().extension().is_some())
 }
