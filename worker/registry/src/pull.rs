@@ -190,6 +190,22 @@ impl Registries {
     /// Fetches the layers of an image and adds it to the store.
     pub async fn pull(&self, found: RemoteImage, progress: &Progress) -> Result<Pulled> {
         let RemoteImage { origin, image, .. } = found;
+        let error = match self.pull_once(origin.as_ref(), image.clone(), progress).await {
+            // The digest of a download is that of the bytes that arrived. The disk may have others.
+            Err(error @ Error::Image(_)) => error,
+            done => return done,
+        };
+        let (store, layers) = (Arc::clone(&self.store), image.layers(&Limits::default())?);
+        let remove = move || {
+            layers.iter().filter(|layer| store.remove_damaged_download(&layer.digest).unwrap_or_default()).count()
+        };
+        match spawn_blocking(remove).await? {
+            0 => Err(error),
+            _ => self.pull_once(origin.as_ref(), image, progress).await,
+        }
+    }
+
+    async fn pull_once(&self, origin: &dyn Origin, image: Fetched, progress: &Progress) -> Result<Pulled> {
         let limits = Limits::default();
         let store = Arc::clone(&self.store);
         let (present, before, image) = spawn_blocking(move || {
@@ -215,7 +231,7 @@ impl Registries {
         let store = Arc::clone(&self.store);
         let mut source = ExpectedLayers { layers: expected, unpacking: None, progress: progress.clone() };
         let install = spawn_blocking(move || store.install_fetched(&image, &mut source, &limits));
-        let fetched = self.fetch_all(origin.as_ref(), missing, progress).await;
+        let fetched = self.fetch_all(origin, missing, progress).await;
         // If a layer failed, its sender was dropped, so the installation ends with an error.
         let loaded = install.await;
         fetched?;

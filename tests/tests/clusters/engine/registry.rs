@@ -229,11 +229,14 @@ fn images_are_pushed_to_a_registry_and_pulled() -> Result<()> {
     let content = fs::read(&layer)?;
     let mut damaged = content.clone();
     damaged[1000] ^= 1;
-    fs::write(&layer, damaged)?;
+    fs::write(&layer, &damaged)?;
     assert_refused(docker(lab, "n2", config, &["pull", &large]), "corrupt")?;
     assert_refused(id("n2", &large), "No such")?;
     ensure!(fs::read_dir(downloads(lab, "n2")?)?.next().is_none(), "the corrupt layer was not removed");
     fs::write(&layer, content)?;
+    // A power loss can damage a download that was verified. It is fetched again.
+    let hex = layer.parent().and_then(Path::file_name).context("the layer has no directory")?;
+    fs::write(downloads(lab, "n2")?.join(hex), damaged)?;
     docker(lab, "n2", config, &["pull", &large])?;
     drop(registry);
     cluster.down()

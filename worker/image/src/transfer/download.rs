@@ -88,6 +88,21 @@ impl Store {
         Ok(())
     }
 
+    /// Removes the complete download of a blob if its file has another digest, as after a power loss. Returns whether it did.
+    pub fn remove_damaged_download(&self, digest: &Digest) -> Result<bool> {
+        let path = self.downloaded(digest);
+        let mut file = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            opened => opened.map_err(io_at("open", &path))?,
+        };
+        let mut hasher = Digester::default();
+        if hash_file(&mut file, &mut hasher).is_ok() && hasher.finish() == *digest {
+            return Ok(false);
+        }
+        tracing::warn!(%digest, "a downloaded layer is damaged on this node's disk, and is removed");
+        fs::remove_file(&path).map(|()| true).map_err(io_at("remove", &path))
+    }
+
     fn downloaded(&self, digest: &Digest) -> PathBuf {
         self.downloads().join(digest.hex())
     }
@@ -118,6 +133,16 @@ impl Store {
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(%digest, %error, "download not removed");
+        }
+    }
+}
+
+fn hash_file(file: &mut File, hasher: &mut Digester) -> io::Result<()> {
+    let mut buffer = vec![0; 1 << 20];
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return Ok(()),
+            read => hasher.update(&buffer[..read]),
         }
     }
 }
@@ -156,13 +181,7 @@ impl Download {
 
     /// Reads the received part, because the digest includes it.
     fn resume(&mut self) -> Result<()> {
-        let mut buffer = vec![0; 1 << 20];
-        loop {
-            match self.file.read(&mut buffer).map_err(io_at("read", &self.partial))? {
-                0 => break,
-                read => self.hasher.update(&buffer[..read]),
-            }
-        }
+        hash_file(&mut self.file, &mut self.hasher).map_err(io_at("read", &self.partial))?;
         self.written = self.file.stream_position().map_err(io_at("read", &self.partial))?;
         if self.written > self.size { self.restart() } else { Ok(()) }
     }

@@ -38,7 +38,7 @@ const DRAIN_DELAY: Duration = Duration::from_secs(1);
 /// Describes a command for errors and for a task's status; `None`: a long duration is normal, and needs no explanation.
 pub(crate) fn describe(command: Command) -> Option<&'static str> {
     Some(match command {
-        Command::EnsureImage => "reading the image",
+        Command::EnsureImage => "getting the image",
         Command::Reserve => "finding out what other containers of this node use",
         Command::OpenSandbox => "creating the network namespace",
         Command::AwaitNetworks => "connecting the container to its networks",
