@@ -154,7 +154,7 @@ async fn run_session(worker: &WorkerState, address: &str, pace: &mut Pace) -> Re
         ended = receive_messages(worker, messages, &client) => ended,
         ended = send_reports(worker, ReportSender::new(client.clone()), &route, &registered.session_id, pace) => ended,
         () = path_mtu_changed(worker, path_mtu) => Status::ok("the node's description has changed"),
-        () = connector.ca_changed(&description) => Status::ok("another CA has signed the node's certificate"),
+        () = connector.description_changed(&description) => Status::ok("the node's CA or the subnets of its machine have changed"),
     };
     update_known(worker, &ended);
     tracing::info!(why = ended.message(), "session ended");

@@ -7,9 +7,11 @@ use futures::future::BoxFuture;
 use skep_proto::id::NodeId;
 use skep_proto::v1::NodeDescription;
 
+use crate::addresses::subnets;
 use crate::identity::{Dialer, Identity};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const SUBNET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A certificate is overdue after this part of its lifetime. Its renewal begins at 0.8 at the latest.
 const OVERDUE_AFTER: f64 = 0.85;
 
@@ -41,6 +43,7 @@ impl skep_worker::Connector for WorkerConnector {
         let identity = self.0.holder().current();
         identity.root_pem().clone_into(&mut description.root_ca_pem);
         description.certificate_issuer = Some(identity.issuer.clone());
+        description.networks = subnets();
     }
 
     fn overdue_certificate(&self) -> Option<SystemTime> {
@@ -48,13 +51,26 @@ impl skep_worker::Connector for WorkerConnector {
         (self.0.holder().clock().now() > identity.renewal_at(OVERDUE_AFTER)).then_some(identity.not_after)
     }
 
-    fn ca_changed<'a>(&'a self, sent: &'a NodeDescription) -> BoxFuture<'a, ()> {
+    fn description_changed<'a>(&'a self, sent: &'a NodeDescription) -> BoxFuture<'a, ()> {
         let mut identity = self.0.holder().watch();
         Box::pin(async move {
             let is_other = |identity: &Arc<Identity>| {
                 identity.root_pem() != sent.root_ca_pem || Some(&identity.issuer) != sent.certificate_issuer.as_ref()
             };
-            let _ = identity.wait_for(is_other).await;
+            tokio::select! {
+                _ = identity.wait_for(is_other) => {}
+                () = subnets_changed(&sent.networks) => {}
+            }
         })
+    }
+}
+
+/// A VPN may come up after the daemon. Managers must not give its subnet to a network, or containers would lose their way there.
+async fn subnets_changed(sent: &[String]) {
+    loop {
+        tokio::time::sleep(SUBNET_CHECK_INTERVAL).await;
+        if tokio::task::spawn_blocking(subnets).await.is_ok_and(|now| now != sent) {
+            return;
+        }
     }
 }

@@ -24,6 +24,7 @@ fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
     on("n1", "network create --driver overlay --attachable net")?;
     on("n1", "service create --name web --publish 8080:80 --network net --label skep.http=web.test whoami")?;
     let first = cluster.wait_for_tasks("n1", "web", 1)?;
+    ensure!(cluster.lab.exec("n2", "ip")?.args("address add 10.99.0.1/24 dev eth0".split(' ')).status()?.success());
 
     let load = Load::start(&cluster.lab, &[cluster.published_address("n1")?, cluster.published_address("n2")?]);
     on("n1", "service scale web=6")?;
@@ -53,6 +54,15 @@ fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
     cluster.load_shell("n3")?;
     let script = "for n in $(seq 24); do timeout 5 wget -qO /dev/null http://web/ || exit; done";
     cluster.skep("n3", &["run", "--rm", "--network", "net", "busybox", "sh", "-c", script])?;
+
+    eventually("the managers know the subnet that n2 got while it ran", || {
+        let Err(error) = on("n1", "network create --driver overlay --subnet 10.99.0.0/24 late") else {
+            on("n1", "network rm late")?;
+            anyhow::bail!("the subnet was accepted");
+        };
+        ensure!(format!("{error:#}").contains("a network of node n2's machine"), error);
+        Ok(())
+    })?;
     cluster.down()
 }
 
