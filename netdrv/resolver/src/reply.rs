@@ -111,11 +111,15 @@ fn encode(question: &Message, records: Vec<Record>, code: ResponseCode, udp: boo
     answer.add_answers(records);
     let limit = if question.edns.is_some() { question.max_payload() } else { 0 };
     let limit = usize::from(limit.clamp(UDP_SIZES.0, UDP_SIZES.1));
-    let Ok(bytes) = answer.to_vec() else { return Reply::Nothing };
-    if udp && bytes.len() > limit {
-        return answer.truncate().to_vec().map_or(Reply::Nothing, Reply::Answer);
+    loop {
+        let Ok(bytes) = answer.to_vec() else { return Reply::Nothing };
+        if !udp || bytes.len() <= limit || answer.answers.is_empty() {
+            return Reply::Answer(bytes);
+        }
+        // Some clients do not ask again over TCP. They get the records that fit.
+        answer.metadata.truncation = true;
+        answer.answers.truncate(answer.answers.len() * limit / bytes.len());
     }
-    Reply::Answer(bytes)
 }
 
 /// A header with an error code, for messages that can't be parsed; `None`: the message has no header or is an answer.
@@ -237,10 +241,13 @@ mod tests {
     fn large_answers_are_truncated_over_udp() {
         let names = world(100);
         let size = |udp| match reply(&question("rr.", RecordType::A), &names, &scope(), 0, udp) {
-            Reply::Answer(bytes) => (bytes.len() <= 512, Message::from_vec(&bytes).unwrap().metadata.truncation),
+            Reply::Answer(bytes) => {
+                let answer = Message::from_vec(&bytes).unwrap();
+                (bytes.len() <= 512, answer.metadata.truncation, answer.answers.len())
+            }
             other => panic!("{other:?}"),
         };
-        assert_eq!((size(true), size(false)), ((true, true), (false, false)));
+        assert_eq!((size(true), size(false)), ((true, true, 30), (false, false, 100)));
     }
 
     #[test]
