@@ -103,6 +103,9 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     }
     let is_up = |id: &NodeId| state.node(id).is_none_or(|node| node_state(&node) != NodeState::Down);
     let mut progress = summary(service, &tasks, is_up, state.nodes().next().is_some());
+    if service.is_global() && !service.is_job() && !progress.converged {
+        progress.wanted += outdated_nodes(&tasks, &outdated, is_up);
+    }
     for task in requests::waiting_tasks(state, service).take(MAX_TASKS.saturating_sub(progress.tasks.len())) {
         let slot = if task.slot == 0 { progress.tasks.len() as u64 + 1 } else { task.slot };
         progress.tasks.push(TaskProgress { slot, state: TaskState::Preparing.into(), ..TaskProgress::default() });
@@ -123,6 +126,14 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
         progress.converged = false;
     }
     progress
+}
+
+/// The number of nodes on which the update of a global service has not created a task yet.
+fn outdated_nodes(tasks: &[&Task], outdated: &[&Arc<Task>], is_up: impl Fn(&NodeId) -> bool) -> u64 {
+    let updated: BTreeSet<&NodeId> =
+        tasks.iter().filter(|task| task.in_service()).filter_map(|task| task.node_id()).collect();
+    let nodes = outdated.iter().filter(|task| task.occupies_node()).filter_map(|task| task.node_id());
+    nodes.filter(|node| is_up(node) && !updated.contains(node)).collect::<BTreeSet<_>>().len() as u64
 }
 
 /// Removes the ended tasks that an outdated one has followed in their slot. After a rollback they have the present specification

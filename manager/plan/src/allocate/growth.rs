@@ -36,7 +36,7 @@ pub(super) fn next_subnet(state: &State, network: &Network) -> Option<Ipv4Net> {
 }
 
 /// Whether the user has left the choice of addresses to the managers.
-fn is_automatic(state: &State, network: &Network) -> bool {
+pub(super) fn is_automatic(state: &State, network: &Network) -> bool {
     let spec = network.spec();
     // A swarm that was taken over from Docker names all subnets, also the one that Docker chose for the ingress network.
     let is_first_of_pool = || {

@@ -207,7 +207,12 @@ fn exhausted(state: &State, network_id: &NetworkId) -> String {
             let name = network.name();
             let subnets: Vec<String> = subnets_of(&network).map(|subnet| subnet.to_string()).collect();
             let subnets = subnets.join(" and ");
-            format!("network {name} has no free address left in {subnets}: remove tasks, or use a larger subnet")
+            let may_grow = growth::is_automatic(state, &network) && network.ipv6.is_none();
+            let advice = match may_grow && growth::next_subnet(state, &network).is_none() {
+                true => ", and can't get another subnet from the address pool: remove tasks or other networks",
+                false => ": remove tasks, or use a larger subnet",
+            };
+            format!("network {name} has no free address left in {subnets}{advice}")
         }
         None => format!("network {network_id} does not exist any more: update the service"),
     }

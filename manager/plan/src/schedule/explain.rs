@@ -153,7 +153,7 @@ fn text(counts: &BTreeMap<Refusal, usize>) -> String {
 
 fn cause(reason: Refusal) -> Cow<'static, str> {
     match reason {
-        Refusal::NotReady => "nodes not available for new tasks".into(),
+        Refusal::NotReady => "the nodes that match the service are not available for new tasks".into(),
         Refusal::Hindered(hindrance) => hindrance.cause().into(),
         Refusal::Tasks => format!("no room for more than {TASKS_PER_NODE} tasks").into(),
         Refusal::Resources => "insufficient resources".into(),

@@ -109,7 +109,7 @@ fn a_lost_node_rewrites_the_messages_of_few_waiting_tasks_only() {
     for (name, why) in [
         ("few", "2 nodes not available for new tasks; scheduling constraints not satisfied on 1 node"),
         ("many", "scheduling constraints not satisfied"),
-        ("pinned", "nodes not available for new tasks"),
+        ("pinned", "the nodes that match the service are not available for new tasks"),
     ] {
         assert!(w.tasks(name).iter().all(|task| task.status().error == format!("no suitable node ({why})")), "{name}");
     }

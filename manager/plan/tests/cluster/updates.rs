@@ -205,6 +205,7 @@ fn a_global_service_is_updated_too() {
     wanted.mode = Some(service_spec::Mode::Global(Global {}));
     w.start("web", wanted);
     w.update("web", |s| container(s).image = "image:2".into());
+    assert_eq!(skep_plan::progress::of(&w.state, &w.service("web")).wanted, 3, "also the nodes that are to come");
     w.rest(30);
     assert_eq!((new_ones(&w), state(&w)), (3, UpdateState::Completed));
 }
