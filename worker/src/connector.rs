@@ -22,6 +22,6 @@ pub trait Connector: Send + Sync + 'static {
     fn describe(&self, description: &mut NodeDescription);
     /// When the node's certificate expires, if it should have been renewed by now.
     fn overdue_certificate(&self) -> Option<SystemTime>;
-    /// Returns when [`Connector::describe`] would add something else than the description that was sent has.
+    /// Returns when the root certificate, the issuer or the subnets differ from those in `sent`.
     fn description_changed<'a>(&'a self, sent: &'a NodeDescription) -> BoxFuture<'a, ()>;
 }

@@ -65,7 +65,7 @@ impl skep_worker::Connector for WorkerConnector {
     }
 }
 
-/// A VPN may come up after the daemon. Managers must not give its subnet to a network, or containers would lose their way there.
+/// A VPN may come up after the daemon. Managers must not give its subnet to a network, or containers could not reach the VPN.
 async fn subnets_changed(sent: &[String]) {
     loop {
         tokio::time::sleep(SUBNET_CHECK_INTERVAL).await;

@@ -12,7 +12,7 @@ use skep_proto::id::{NodeId, OwnedNodeId};
 
 /// The most nodes in a chain. Each delays the next one by a chunk, and may be slow.
 const MAX_LENGTH: u32 = 64;
-/// A node for which more sources have failed gets the image from a holder. A hostile node can get into each new chain.
+/// After more failed sources, a node copies from a holder, because a hostile node can join each new chain.
 const MAX_FAILURES_IN_CHAIN: usize = 2;
 /// For this long, other nodes wait for the first node of a chain. It may never finish.
 pub(super) const LEAD_TIMEOUT: Duration = Duration::from_secs(120);
@@ -67,7 +67,7 @@ impl Chains {
         }
     }
 
-    /// Records that a node does not have the image. That ends its pull, but not its copy: a node also answers this while it receives.
+    /// Records that a node does not have the image. This ends a pull from the registry. A node that copies keeps its position.
     pub(super) fn miss(&mut self, node: &NodeId) {
         if self.receivers.get(node).is_some_and(|link| link.source.is_none()) {
             self.end(node);

@@ -73,8 +73,8 @@ impl ImageLocation {
         usable.cloned().collect()
     }
 
-    /// Gives `node` its place in a chain. A node with a holder as its source gets further ones, for the case that this one fails.
-    /// Other nodes ask again then, so that a fault in a chain does not send them all to the same holder.
+    /// Gives `node` its place in a chain. If its source is a holder, the reply adds other holders as fallbacks.
+    /// Otherwise the node asks again after a failure, so that a fault in a chain does not send all nodes to one holder.
     fn sources_for(&mut self, now: Instant, node: &NodeId, failed: &[OwnedNodeId]) -> Option<LocatorReply> {
         let mut holders = self.holders_for(node, failed);
         let source = self.chains.join(now, node, &holders, failed)?;

@@ -1,4 +1,4 @@
-//! Explains why no node is suitable for a task. The messages are those of Docker Swarm.
+//! Explains why no node is suitable for a task. For up to ten waiting tasks, the messages are those of Docker Swarm.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,8 +90,8 @@ pub(super) fn unbound(table: &NodeTable, group: &Group<'_>, full: &[&NetworkId])
     if table.len() == 0 { "the cluster has no node".to_owned() } else { on_nodes(table, 0..table.len(), group, full) }
 }
 
-/// The message that each of `tasks` waiting tasks of a group stores. Many tasks name only the reasons of the nodes that come closest to
-/// being suitable. These rarely change, so a lost node does not cost a write for each task.
+/// The message that each of `tasks` waiting tasks of a group stores. Above [`MAX_TASKS_WITH_COUNTS`], it has no numbers, and names only the
+/// first kind of reason that occurs: capacity, availability, placement. That rarely changes, so a lost node does not rewrite each task.
 pub(super) fn stored(table: &NodeTable, group: &Group<'_>, full: &[&NetworkId], tasks: usize) -> String {
     if tasks <= MAX_TASKS_WITH_COUNTS || table.len() == 0 {
         return unbound(table, group, full);
@@ -155,7 +155,7 @@ fn cause(reason: Refusal) -> Cow<'static, str> {
     match reason {
         Refusal::NotReady => "the nodes that match the service are not available for new tasks".into(),
         Refusal::Hindered(hindrance) => hindrance.cause().into(),
-        Refusal::Tasks => format!("no room for more than {TASKS_PER_NODE} tasks").into(),
+        Refusal::Tasks => format!("node limit of {TASKS_PER_NODE} tasks reached").into(),
         Refusal::Resources => "insufficient resources".into(),
         Refusal::Plugin => "missing plugin".into(),
         Refusal::Constraint => "scheduling constraints not satisfied".into(),

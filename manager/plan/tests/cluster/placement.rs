@@ -86,7 +86,7 @@ fn a_node_takes_as_many_tasks_as_its_bridge_has_ports() {
     w.rest(2);
     assert_eq!(w.ready("one").len() + w.ready("two").len(), 1000);
     let waiting = w.tasks("two").into_iter().find(|t| t.observed() == TaskState::Pending).unwrap();
-    assert_eq!(waiting.status.unwrap().error, "no suitable node (no room for more than 1000 tasks)");
+    assert_eq!(waiting.status.unwrap().error, "no suitable node (node limit of 1000 tasks reached)");
 }
 
 #[test]
