@@ -180,7 +180,11 @@ pub(crate) async fn copy_streams<T>(
         let copied = copy(&mut from_client, &mut input).await;
         // The process sees the end of its input, and may continue to write output.
         let _ = input.shutdown().await;
-        copied.is_ok()
+        match copied {
+            // The process takes no more input, but the client still waits for output. Unread input would reset its connection.
+            Err(CopyError::Write) => copy(&mut from_client, &mut tokio::io::sink()).await.is_ok(),
+            copied => copied.is_ok(),
+        }
     };
     let output = async {
         let _ = copy(&mut output, &mut to_client).await;
@@ -194,12 +198,18 @@ pub(crate) async fn copy_streams<T>(
     }
 }
 
+/// The side of a copy that has failed.
+enum CopyError {
+    Read,
+    Write,
+}
+
 /// Like `tokio::io::copy`, with a buffer that grows while reads fill it. A terminal needs little memory, and a large stream few calls.
-async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> std::io::Result<()> {
+async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> Result<(), CopyError> {
     let mut buffer = Vec::with_capacity(*COPY_BYTES.start());
-    while from.read_buf(&mut buffer).await? > 0 {
-        to.write_all(&buffer).await?;
-        to.flush().await?;
+    while from.read_buf(&mut buffer).await.map_err(|_| CopyError::Read)? > 0 {
+        to.write_all(&buffer).await.map_err(|_| CopyError::Write)?;
+        to.flush().await.map_err(|_| CopyError::Write)?;
         let wanted = (buffer.len() * 2).min(*COPY_BYTES.end());
         buffer.clear();
         buffer.reserve(wanted);
@@ -252,9 +262,8 @@ async fn copy_websocket(mut socket: WebSocket, mut program: UnixStream, tty: boo
                     Some(Ok(Message::Ping(_) | Message::Pong(_))) => continue,
                     Some(Ok(Message::Close(_)) | Err(_)) | None => return,
                 };
-                if program.write_all(&bytes).await.is_err() {
-                    return;
-                }
+                // Ignored: a process that takes no more input may have more output.
+                let _ = program.write_all(&bytes).await;
             }
         }
     }

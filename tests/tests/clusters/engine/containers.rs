@@ -355,6 +355,21 @@ fn attach_through_a_websocket(cluster: &Cluster) -> Result<()> {
     cluster.skep("n1", &["rm", "--force", "echo"]).map(drop)
 }
 
+/// The reader begins when the process has ended, and the client still sends.
+fn unread_input_costs_no_output(cluster: &Cluster) -> Result<()> {
+    let script = r#"set -eo pipefail
+        ended() { until [ "$(docker inspect -f '{{.State.Status}}' counts 2>&1)" = exited ]; do :; done; }
+        docker run -i --name counts busybox seq 100000 </dev/zero | (ended; wc -c)
+        docker run -d --name idle busybox sleep 1000 >/dev/null
+        for n in 1 2 3 4 5; do docker exec -i idle head -c 5 </dev/zero | wc -c; done
+        docker rm -f counts idle >/dev/null"#;
+    let mut shell = Command::new("timeout");
+    shell.env("DOCKER_HOST", format!("unix://{}", cluster.lab.socket("n1").display()));
+    let output = shell.args(["60", "bash", "-c", script]).output()?;
+    ensure!(output.status.success() && output.stdout == b"588895\n5\n5\n5\n5\n5\n", "{output:?}");
+    Ok(())
+}
+
 /// The cgroup of a container is created in the one that `--cgroup-parent` names.
 fn cgroup_parent_is_used(cluster: &Cluster) -> Result<()> {
     let lab = &cluster.lab;
@@ -403,5 +418,6 @@ fn copying_never_follows_links_out_of_a_container() -> Result<()> {
     assert!(cluster.skep("n1", &["exec", "hostile", "ls", "/started"]).is_err(), "a program of the container was run");
     cluster.skep("n1", &["rm", "--force", "hostile"])?;
     attach_through_a_websocket(&cluster)?;
+    unread_input_costs_no_output(&cluster)?;
     cluster.down()
 }
