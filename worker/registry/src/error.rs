@@ -78,7 +78,7 @@ pub enum Error {
         why: String,
     },
     /// The digest of a layer differs from the manifest.
-    #[error("layer {expected} of the registry {registry} is corrupt: its content has the digest {actual}")]
+    #[error("layer {expected} from {registry} is corrupt: its content has the digest {actual}")]
     Corrupt {
         /// `HOST[:PORT]`.
         registry: String,

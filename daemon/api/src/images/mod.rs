@@ -338,7 +338,8 @@ pub(crate) async fn prune(State(images): State<Images>, params: Params) -> Resul
         // If a container uses the image by now, the store refuses to remove it.
         all_removed.extend(images.remove(&image.id, true).await.unwrap_or_default());
     }
-    let reclaimed = disk_usage::reclaimed(&layers, &all_removed);
+    let partial = images.blocking(Store::remove_interrupted_downloads).await?;
+    let reclaimed = disk_usage::reclaimed(&layers, &all_removed) + partial;
     images.events.pruned(EventKind::Image, reclaimed);
     let deleted: Option<Vec<Value>> = (!all_removed.is_empty()).then(|| all_removed.iter().map(removed_out).collect());
     Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": reclaimed })))

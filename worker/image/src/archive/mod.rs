@@ -11,7 +11,7 @@ use std::io::{self, Read, Write};
 
 use tar::{EntryType, Header};
 
-use crate::codec::{Compression, Hashing};
+use crate::codec::Compression;
 use crate::config::{ConfigFile, History, ImageConfig, RootFs, host_architecture};
 use crate::digest::Digest;
 use crate::error::{Error, Result};
@@ -129,18 +129,20 @@ impl<W: Write> Writer<W> {
         self.blobs.contains(digest)
     }
 
-    /// Writes a blob and verifies its digest. After an error, the archive is incomplete.
+    /// Writes a blob, whose digest the reader verifies at its end. After an error, the archive is incomplete.
     pub(crate) fn blob(&mut self, descriptor: &Descriptor, content: impl Read) -> Result<()> {
         if !self.blobs.insert(descriptor.digest.clone()) {
             return Ok(());
         }
-        let mut content = Hashing::new(content.take(descriptor.size));
+        let mut content = content.take(descriptor.size);
         let mut header = header(EntryType::Regular, descriptor.size, 0o444);
         self.tar.append_data(&mut header, blob_path(&descriptor.digest), &mut content).map_err(written)?;
-        let (_, actual, _) = content.finish();
-        if actual != descriptor.digest {
-            let what = "a blob of the store".to_owned();
-            return Err(Error::DigestMismatch { what, expected: descriptor.digest.clone(), actual });
+        let (missing, mut rest) = (content.limit(), content.into_inner());
+        if missing + io::copy(&mut rest, &mut io::sink()).map_err(written)? > 0 {
+            return Err(Error::Invalid(format!(
+                "{} does not have the stated {} bytes",
+                descriptor.digest, descriptor.size
+            )));
         }
         Ok(())
     }

@@ -337,6 +337,8 @@ impl Installer<'_, '_> {
             if !image.candidate.origin.for_task {
                 self.store.claim(&id)?;
             }
+            let layers = image.candidate.layers.iter().filter_map(|blob| blob.staged.get());
+            layers.chain([&image.candidate.config]).try_for_each(|blob| self.store.blobs.refresh(blob))?;
             if self.intact(&id) {
                 self.note_origin(&id, &image.candidate.origin)?;
             } else {

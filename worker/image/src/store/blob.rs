@@ -3,20 +3,24 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
 
 use crate::codec::{Compression, Hashing, sniff};
-use crate::digest::Digest;
+use crate::digest::{Digest, Digester};
 use crate::error::{Error, Result, io_at};
 use crate::manifest::Descriptor;
+use crate::store::damaged;
+use crate::store::staging::sync_parent;
 
 /// Content below this size in bytes is not compressed.
 const PACK_FROM: usize = 64 << 10;
 const PACK_LEVEL: i32 = 1;
 const PACKED: &str = "zst";
+const MISMATCH: &str = "the content does not match the digest";
 /// What is read at once, and how many such chunks wait for the disk.
 const CHUNK_BYTES: usize = 256 << 10;
 const QUEUED_CHUNKS: usize = 4;
@@ -143,26 +147,48 @@ impl Blobs {
         fs::rename(&blob.path, &path).map_err(io_at("create", &path))
     }
 
+    /// Replaces the store's copy of a blob with one that was just verified and synced: the old one may be damaged. The caller must hold
+    /// the lock.
+    pub(crate) fn refresh(&self, blob: &Staged) -> Result<()> {
+        if !blob.new || !self.contains(&blob.digest) || !blob.path.exists() {
+            return Ok(());
+        }
+        let (path, other) = (self.path(&blob.digest, blob.packed), self.path(&blob.digest, !blob.packed));
+        fs::rename(&blob.path, &path).map_err(io_at("replace", &path))?;
+        sync_parent(&path)?;
+        if other.exists() { fs::remove_file(&other).map_err(io_at("remove", &other)) } else { Ok(()) }
+    }
+
     pub(crate) fn contains(&self, digest: &Digest) -> bool {
         [false, true].into_iter().any(|packed| self.path(digest, packed).exists())
     }
 
-    /// The original content. Does not verify the digest.
+    /// The original content. If it is damaged, the last read fails and the blob is removed, so that a transfer of the image restores it.
     pub(crate) fn open(&self, digest: &Digest) -> Result<Box<dyn Read + Send>> {
-        let packed = self.path(digest, true);
-        if packed.exists() { open_file(&packed, true) } else { open_file(&self.path(digest, false), false) }
+        let (path, packed) = self.file(digest);
+        let inode = match fs::metadata(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(damaged(&path, "the file is missing")),
+            found => found.map_err(io_at("open", &path))?.ino(),
+        };
+        let (content, expected) = (open_file(&path, packed)?, digest.clone());
+        Ok(Box::new(Verified { content, hasher: Some(Digester::default()), expected, path, inode }))
+    }
+
+    /// The file of a blob, and whether it is packed.
+    fn file(&self, digest: &Digest) -> (PathBuf, bool) {
+        let packed = self.path(digest, true).exists();
+        (self.path(digest, packed), packed)
     }
 
     /// Reads a small document and verifies its digest.
     pub(crate) fn document(&self, digest: &Digest) -> Result<Vec<u8>> {
-        let path = self.path(digest, false);
+        let (path, packed) = self.file(digest);
         let mut bytes = Vec::new();
-        self.open(digest)?.read_to_end(&mut bytes).map_err(io_at("read", &path))?;
+        open_file(&path, packed)?.read_to_end(&mut bytes).map_err(io_at("read", &path))?;
         if Digest::of(&bytes) == *digest {
             return Ok(bytes);
         }
-        let why = "the content does not match the digest".to_owned();
-        Err(Error::Damaged { path: path.display().to_string(), why })
+        Err(damaged(&path, MISMATCH))
     }
 
     /// Removes all blobs for which `keep` returns false. Returns their number and size on disk.
@@ -182,6 +208,47 @@ impl Blobs {
 
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
+    }
+}
+
+/// The reader of [`Blobs::open`].
+struct Verified {
+    content: Box<dyn Read + Send>,
+    /// `None`: the end was reached, and the digest is right.
+    hasher: Option<Digester>,
+    expected: Digest,
+    path: PathBuf,
+    inode: u64,
+}
+
+impl Verified {
+    fn discard(&self) -> io::Error {
+        // A load may have replaced the file meanwhile.
+        if fs::metadata(&self.path).is_ok_and(|now| now.ino() == self.inode) && fs::remove_file(&self.path).is_ok() {
+            tracing::error!(digest = %self.expected, "a layer is damaged on this node's disk, and is removed; get its image again");
+        }
+        io::Error::other(damaged(&self.path, MISMATCH))
+    }
+}
+
+impl Read for Verified {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = match self.content.read(buffer) {
+            // An error of the decoder. Those of the kernel may be temporary.
+            Err(error) if error.raw_os_error().is_none() => return Err(self.discard()),
+            read => read?,
+        };
+        match &mut self.hasher {
+            Some(hasher) if read > 0 || buffer.is_empty() => hasher.update(&buffer[..read]),
+            hasher => {
+                if hasher.take().is_some_and(|hasher| hasher.finish() != self.expected) {
+                    // Further reads fail, too.
+                    self.hasher = Some(Digester::default());
+                    return Err(self.discard());
+                }
+            }
+        }
+        Ok(read)
     }
 }
 

@@ -88,6 +88,22 @@ impl Store {
         Ok(())
     }
 
+    /// Removes the received parts of layers that no transfer is writing. Returns their size in bytes.
+    pub fn remove_interrupted_downloads(&self) -> Result<u64> {
+        let (dir, mut bytes) = (self.downloads(), 0);
+        for entry in fs::read_dir(&dir).map_err(io_at("read", &dir))? {
+            let path = entry.map_err(io_at("read", &dir))?.path();
+            if path.extension().is_some_and(|extension| extension == PARTIAL)
+                && let Ok(file) = File::open(&path)
+                && file.try_lock().is_ok()
+                && fs::remove_file(&path).is_ok()
+            {
+                bytes += file.metadata().map_or(0, |metadata| metadata.len());
+            }
+        }
+        Ok(bytes)
+    }
+
     /// Removes the complete download of a blob if its file has another digest, as after a power loss. Returns whether it did.
     pub fn remove_damaged_download(&self, digest: &Digest) -> Result<bool> {
         let path = self.downloaded(digest);

@@ -101,7 +101,7 @@ impl Store {
         }
     }
 
-    /// The original content of a blob. The reader must verify the digest.
+    /// The original content of a blob. If it is damaged, the last read fails.
     pub fn open_blob(&self, digest: &Digest) -> Result<Box<dyn Read + Send>> {
         self.blobs.open(digest)
     }
@@ -119,7 +119,8 @@ impl Store {
 
     /// Compresses uncompressed layers, and adds a second manifest with compressed layers to the record.
     fn compressed(&self, mut record: Record) -> Result<Record> {
-        if record.compressed.is_some() {
+        let is_stored = |layer: &Descriptor| self.blobs.contains(&layer.digest);
+        if record.compressed.as_ref().is_some_and(|compressed| compressed.layers.iter().all(is_stored)) {
             return Ok(record);
         }
         let mut staging = self.stage()?;

@@ -175,6 +175,33 @@ fn decompression_bombs_exceed_the_limits() {
     assert!(matches!(refused(&place, &docker_save(&pair, &["x"]), &none), Error::Limit(_)));
 }
 
+/// Loading the image again repairs a layer, whether or not a reader has found the damage.
+#[test]
+fn a_damaged_blob_is_never_sent_and_a_load_repairs_it() {
+    // The store packs the large layer.
+    for layer in [layer(), Layer::new().file("large", &layer().repeat(8)).tar()] {
+        for finder in ["nobody", "save", "push"] {
+            let (place, archive) = (TestStore::new(), docker_save(std::slice::from_ref(&layer), &["x:1"]));
+            place.load(&archive).unwrap();
+            let (saved, plain) =
+                (place.save(&["x:1"]), place.path("store/blobs/sha256").join(Digest::of(&layer).hex()));
+            let path = if plain.exists() { plain } else { plain.with_extension("zst") };
+            let mut bytes = std::fs::read(&path).unwrap();
+            bytes[10_000] ^= 1;
+            std::fs::write(&path, bytes).unwrap();
+            let error = match finder {
+                "save" => Some(place.store.save(&["x:1"], std::io::sink()).unwrap_err()),
+                "push" => Some(place.store.portable("x:1").unwrap_err()),
+                _ => None,
+            };
+            assert!(error.iter().all(|error| format!("{error:?}").contains("Damaged")), "{error:?}");
+            assert_eq!(path.exists(), error.is_none(), "{finder}");
+            place.load(&archive).unwrap();
+            assert!(place.save(&["x:1"]) == saved, "{finder}");
+        }
+    }
+}
+
 /// Truncates, empties and overwrites every record of the store. Each command must still work, and loading the image
 /// again must restore the lost data.
 #[test]
