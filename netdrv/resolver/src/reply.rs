@@ -6,9 +6,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
 use skep_net_plan::{LookupResult, NameTable, Scope};
 
 /// Answers must not be cached: otherwise clients would continue to use a removed endpoint.
@@ -43,6 +44,9 @@ pub fn reply(bytes: &[u8], names: &NameTable, scope: &Scope, rotation: usize, ud
     let code = |code| encode(&question, Vec::new(), code, udp);
     if question.metadata.op_code != OpCode::Query {
         return code(ResponseCode::NotImp);
+    }
+    if question.version() > 0 {
+        return code(ResponseCode::BADVERS);
     }
     let [query] = question.queries.as_slice() else { return code(ResponseCode::FormErr) };
     match known(query, names, scope) {
@@ -109,17 +113,19 @@ fn encode(question: &Message, records: Vec<Record>, code: ResponseCode, udp: boo
     // A valid query has one question. Repeating all of an invalid one could exceed a datagram.
     answer.add_queries(question.queries.iter().take(1).cloned());
     answer.add_answers(records);
-    let limit = if question.edns.is_some() { question.max_payload() } else { 0 };
-    let limit = usize::from(limit.clamp(UDP_SIZES.0, UDP_SIZES.1));
-    loop {
-        let Ok(bytes) = answer.to_vec() else { return Reply::Nothing };
-        if !udp || bytes.len() <= limit || answer.answers.is_empty() {
-            return Reply::Answer(bytes);
-        }
-        // Some clients do not ask again over TCP. They get the records that fit.
-        answer.metadata.truncation = true;
-        answer.answers.truncate(answer.answers.len() * limit / bytes.len());
+    if question.edns.is_some() {
+        answer.edns.insert(Edns::new()).set_max_payload(UDP_SIZES.1);
     }
+    let limit = if question.edns.is_some() { question.max_payload() } else { 0 };
+    let mut bytes = Vec::new();
+    let mut encoder = BinEncoder::new(&mut bytes);
+    // The encoder keeps the records that fit, for clients that do not ask again over TCP, and marks the truncation.
+    encoder.set_max_size(if udp { limit.clamp(UDP_SIZES.0, UDP_SIZES.1) } else { u16::MAX });
+    let Ok(()) = answer.emit(&mut encoder) else { return Reply::Nothing };
+    // It leaves the beginning of the first record that did not fit in the buffer.
+    let end = encoder.offset();
+    bytes.truncate(end);
+    Reply::Answer(bytes)
 }
 
 /// A header with an error code, for messages that can't be parsed; `None`: the message has no header or is an answer.
@@ -248,6 +254,17 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert_eq!((size(true), size(false)), ((true, true, 30), (false, false, 100)));
+    }
+
+    #[test]
+    fn a_query_with_edns_gets_an_answer_with_it() {
+        for (version, code) in [(0, ResponseCode::NoError), (1, ResponseCode::BADVERS)] {
+            let mut query = Message::from_vec(&question("web.", RecordType::A)).unwrap();
+            query.edns.insert(Edns::new()).set_version(version);
+            let Reply::Answer(bytes) = reply(&query.to_vec().unwrap(), &world(1), &scope(), 0, true) else { panic!() };
+            let answer = Message::from_vec(&bytes).unwrap();
+            assert_eq!((u16::from(answer.metadata.response_code), answer.max_payload()), (code.into(), 1400));
+        }
     }
 
     #[test]
