@@ -19,6 +19,10 @@ pub use machine::{
     Uplink, UsedPort,
 };
 
+/// The prefix length of the widest route that overlay networks avoid. Wider routes are summaries, such as all of 10.0.0.0/8, and would
+/// forbid most subnets that stack files name.
+pub const WIDEST_AVOIDED_ROUTE: u8 = 16;
+
 /// A port on which the daemon listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NeededPort {

@@ -2,9 +2,11 @@
 
 mod origins;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use skep_common::Hinted;
+use skep_net_plan::Ipv4Net;
 
 pub(crate) use origins::{AddressSettings, Origins};
 
@@ -236,21 +238,24 @@ pub(crate) fn interfaces() -> std::io::Result<Vec<Interface>> {
 /// The most subnets that a node reports.
 const MAX_SUBNETS: usize = 32;
 
-/// The subnets of this machine's interfaces, without those of container networks.
+/// The subnets of this machine's interfaces and then those of its routes, without those of container networks.
 pub(crate) fn subnets() -> Vec<String> {
     let links = if_addrs::get_if_addrs().unwrap_or_default();
-    let mut found: Vec<String> = links.iter().filter(|link| !link.is_loopback()).filter_map(subnet).collect();
-    found.sort_unstable();
-    found.dedup();
-    found.truncate(MAX_SUBNETS);
-    found
+    let own = links.iter().filter(|link| !link.is_loopback()).filter_map(|link| match &link.addr {
+        if_addrs::IfAddr::V4(address) => subnet(&link.name, address.ip, address.netmask),
+        if_addrs::IfAddr::V6(_) => None,
+    });
+    let routes = procfs::net::route().unwrap_or_default();
+    let routed = routes.iter().filter_map(|route| subnet(&route.iface, route.destination, route.mask));
+    let own: BTreeSet<Ipv4Net> = own.collect();
+    let routed: BTreeSet<Ipv4Net> = routed.filter(|it| it.prefix_len() >= skep_doctor::WIDEST_AVOIDED_ROUTE).collect();
+    own.iter().chain(routed.difference(&own)).take(MAX_SUBNETS).map(Ipv4Net::to_string).collect()
 }
 
-fn subnet(link: &if_addrs::Interface) -> Option<String> {
-    let of_containers = ["skep", "docker", "br-"].iter().any(|prefix| link.name.starts_with(prefix));
-    let if_addrs::IfAddr::V4(address) = &link.addr else { return None };
-    let subnet = skep_net_plan::Ipv4Net::with_netmask(address.ip, address.netmask).ok()?;
-    (!of_containers && subnet.prefix_len() < 32).then(|| subnet.trunc().to_string())
+fn subnet(link: &str, address: Ipv4Addr, mask: Ipv4Addr) -> Option<Ipv4Net> {
+    let of_containers = ["skep", "docker", "br-"].iter().any(|prefix| link.starts_with(prefix));
+    let subnet = Ipv4Net::with_netmask(address, mask).ok()?;
+    (!of_containers && subnet.prefix_len() < 32).then(|| subnet.trunc())
 }
 
 #[cfg(test)]

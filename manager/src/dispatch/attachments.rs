@@ -1,8 +1,12 @@
 //! Attaches containers that users run (`docker run`) to attachable overlay networks. Each attachment is a hidden service with
 //! one task on the container's node, so that it gets an address and all nodes learn it, as for other tasks.
 
+use std::time::Duration;
+
+use backon::{ConstantBuilder, Retryable as _};
 use skep_common::Hinted;
 use skep_plan::untrusted::Checked;
+use skep_plan::validate;
 use skep_proto::id::{NetworkId, NodeId, ServiceId};
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{
@@ -12,6 +16,10 @@ use skep_proto::v1::{
 use tonic::{Request, Status};
 
 use crate::control::{Control, InProcess};
+
+/// How long a container waits on a full network. One that has just ended may not have released its address yet.
+const WAIT_FOR_ADDRESS: ConstantBuilder =
+    ConstantBuilder::new().with_delay(Duration::from_millis(250)).with_max_times(32);
 
 /// A request with this manager's own permissions. Workers may not call the cluster's API.
 fn as_manager<T>(message: T) -> Request<T> {
@@ -32,6 +40,10 @@ pub(super) async fn attach(
     if !network.spec().attachable {
         let text = format!("network {} not manually attachable: only services can join it", request.network);
         return Err(Status::permission_denied(Hinted::new(text, "create it with --attachable")));
+    }
+    if request.address.is_empty() {
+        let check = || std::future::ready(validate::free_address(&control.store.view().state, &network));
+        check.retry(WAIT_FOR_ADDRESS).await.map_err(|why| Status::resource_exhausted(why.to_string()))?;
     }
     let service_id = request.service_id.clone();
     let spec = attachment_spec(node_id, network.id(), request);

@@ -118,8 +118,10 @@ pub(super) fn addresses(routes: &[HostRoute], settings: &Settings) -> Vec<Findin
         let advice = format!("Write another subnet into /etc/skep/skep.toml: {name} = \"…\"");
         problems.push(finding("addresses", severity, message, advice));
     }
-    // Managers avoid the subnets of nodes' links, but don't know what is behind gateways.
-    let is_behind_gateway = |route: &&HostRoute| route.has_gateway && overlap(settings.overlay_pool, route.destination);
+    let is_behind_gateway = |route: &&HostRoute| {
+        let is_avoided = !route.has_gateway || route.destination.prefix_len() >= crate::WIDEST_AVOIDED_ROUTE;
+        !is_avoided && overlap(settings.overlay_pool, route.destination)
+    };
     if let Some(route) = routes.iter().find(is_behind_gateway) {
         let message = format!(
             "the machine reaches {} through {}, and new overlay networks can get these addresses",

@@ -156,7 +156,7 @@ fn each_problem_has_one_finding() -> Result<()> {
         row(|machine| machine.uplink = None, "mtu", Note, "no default route", ""),
         row(route("172.19.4.0/24", false), "addresses", Error, "172.19.4.0/24 through wg0", "gateway-subnet = "),
         row(route("172.16.0.0/12", false), "addresses", Warning, "172.16.0.0/12", "gateway-subnet = "),
-        row(route("10.8.0.0/16", true), "addresses", Warning, "new overlay networks", "--default-addr-pool"),
+        row(route("10.8.0.0/14", true), "addresses", Warning, "new overlay networks", "--default-addr-pool"),
         row(behind(Duration::from_secs(600)), "clock", Warning, "10 minutes behind", "Set the clock"),
         row(behind(Duration::from_secs(86400)), "clock", Error, "1440 minutes behind", "Set the clock"),
         row(|machine| machine.clock.is_synchronized = Some(false), "clock", Warning, "no time server", "chrony"),
@@ -201,7 +201,7 @@ fn what_is_allowed_or_unknown_is_no_problem() -> Result<()> {
     };
     let changes: [Change; 5] = [
         Box::new(drops(Hook::Input, "ufw", true)),
-        Box::new(route("10.8.0.0/16", false)),
+        Box::new(route("10.8.0.0/16", true)),
         Box::new(route("192.168.1.0/24", true)),
         Box::new(behind(Duration::from_secs(5))),
         Box::new(unknown),

@@ -239,6 +239,15 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     }
 }
 
+/// The message for users if a new task would get no address on a network, and the network can't grow.
+pub(crate) fn lack_of_addresses(state: &State, network: &NetworkId) -> Option<Arc<str>> {
+    let mut pools = Pools::default();
+    let is_full = config_of(state, network).is_none()
+        && NodeReserve::default().take(state, &mut pools, network, None).is_none()
+        && !pools.grows(state, network);
+    is_full.then(|| pools.exhausted(state, network))
+}
+
 /// Reserves addresses for balancers. Each node needs one on the networks of its tasks: if tasks used all addresses of a
 /// network, none of them could run.
 #[derive(Debug, Default)]

@@ -164,7 +164,7 @@ pub(crate) fn can_join(state: &State, networks: &[String]) -> Result<(), Error> 
 /// The error if the pools have no free subnet.
 fn no_subnet(state: &State) -> Error {
     for pool in pools(state) {
-        if let Some((other, node)) = host_networks(state).find(|(other, _)| other.overlaps(&pool)) {
+        if let Some((other, node)) = host_networks(state).find(|(other, _)| other.contains(&pool)) {
             return Error::CoveredPool { pool, other, node: node.name().to_owned() };
         }
     }
@@ -177,7 +177,7 @@ fn gateways(state: &State) -> impl Iterator<Item = (Ipv4Net, &Node)> {
     state.nodes().filter_map(move |node| Some((gateway(node)?, node.as_ref())))
 }
 
-/// The subnets of the nodes' network interfaces.
+/// The subnets of the nodes' network interfaces and routes.
 fn host_networks(state: &State) -> impl Iterator<Item = (Ipv4Net, &Node)> {
     state.nodes().flat_map(|node| {
         let subnets = node.description().networks.iter().filter_map(|subnet| parse_subnet(subnet).ok());

@@ -1,5 +1,6 @@
 //! Conditions of nodes: what the managers know about them, and the faults that they report.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings};
 use super::{Observations, explained, names, subjects};
+use crate::allocate::uses_ingress;
 use crate::defaults;
 use crate::facts::{NodeReport, hindrance_of, report};
 use crate::nodes::{LEFT, NO_HEARTBEAT_YET, OTHER_SWARM};
@@ -102,6 +104,7 @@ pub(super) fn derive(
 ) -> NodeCauses {
     let mut causes = NodeCauses::default();
     let isolated = isolated_nodes(state);
+    let has_ingress_users = LazyCell::new(|| state.services().any(|it| !it.removing && uses_ingress(it.spec())));
     for stored in state.nodes() {
         let node = observed.listed_nodes.get(stored.id()).unwrap_or(stored);
         if let Some((found, danger)) = absence(node) {
@@ -129,6 +132,7 @@ pub(super) fn derive(
                 remark(node, observed).filter(|found| !(has_clock_fault && found.kind == ConditionKind::ClockDiffers));
             for found in remark
                 .into_iter()
+                .chain(outside_of_ingress(state, stored).filter(|_| *has_ingress_users))
                 .chain(unreachable(node, observed).map(|found| found.caused_by(causes.harm(node.id()))))
             {
                 findings.add(found);
@@ -199,6 +203,15 @@ fn remark(node: &Node, observed: &Observations) -> Option<Finding> {
         _ => (ConditionKind::Misconfigured, on(node, "skep info")),
     };
     Some(finding(node, kind, &format!(": {message}")).hint(hint))
+}
+
+/// Finds that a node has joined while the ingress network was full.
+fn outside_of_ingress(state: &State, node: &Node) -> Option<Finding> {
+    let ingress = state.ingress().filter(|ingress| node.attachments.iter().all(|it| it.network_id != ingress.id))?;
+    let predicate =
+        format!("serves no published port and no host name: network {} has no address for it", ingress.name());
+    let hint = "remove tasks with published ports or host names, or other networks if the address pool is full";
+    Some(finding(node, ConditionKind::NetworkError, &predicate).critical().hint(hint))
 }
 
 /// Only the leader knows which managers follow its log.

@@ -36,7 +36,7 @@ use skep_state::subnet::parse_subnet;
 
 use crate::access::squatting;
 
-pub use network::{default_ingress, joining, network, network_removal, only_overlay};
+pub use network::{default_ingress, free_address, joining, network, network_removal, only_overlay};
 pub use notifications::notification_target;
 pub use ports::manager_address;
 pub use routes::warnings as route_warnings;

@@ -265,6 +265,14 @@ fn check_inside(config: &IpamConfig, subnet: Ipv4Net) -> Result<(), Error> {
     Ok(())
 }
 
+/// Checks that a container can get an address on a network.
+///
+/// # Errors
+/// The network is full, and can't get another subnet.
+pub fn free_address(state: &State, network: &Network) -> Result<(), Error> {
+    allocate::lack_of_addresses(state, network.id()).map_or(Ok(()), |why| Err(Error::InUse(why.to_string())))
+}
+
 /// Checks the address that a user chose for a container; empty: any address. A restarted container may still own the address.
 pub(super) fn check_address(state: &State, network: &Network, address: &str, container: &str) -> Result<(), Error> {
     const FIELD: &str = "IPAMConfig.IPv4Address";

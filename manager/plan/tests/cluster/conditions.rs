@@ -109,6 +109,12 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             &["node1 disk-full!", ">db at-risk!", ">data at-risk", ">web at-risk"],
             "service db can't write its data: task db.1 runs on host-node1",
         ),
+        (
+            "the ingress network had no address for a node",
+            |w| change_node(w, "node2", |node| node.attachments.clear()),
+            &["node2 network-error!"],
+            "serves no published port and no host name: network ingress has no address for it",
+        ),
         ("a disk is nearly full", |w| report(w, "node1", [disk(DiskState::Low)]), &["node1 disk-low"], "of 21 GB"),
         (
             "a disk hangs",

@@ -150,9 +150,17 @@ fn a_full_network_keeps_tasks_waiting_with_the_reason() {
     let mut w = World::new(1);
     // Six usable addresses: gateway, virtual address, four for tasks and the balancer.
     w.create_network("tiny-id", "tiny", "10.99.0.0/29");
+    let for_container = |w: &World| {
+        skep_plan::validate::free_address(
+            &w.state,
+            &w.state.network(skep_proto::id::NetworkId::new("tiny-id")).unwrap(),
+        )
+    };
+    assert_eq!(for_container(&w), Ok(()));
     let mut wanted = spec("web", 9);
     attach(&mut wanted, "tiny");
     w.start("web", wanted);
+    assert!(for_container(&w).unwrap_err().to_string().starts_with("network tiny has no free address"));
     let waiting: Vec<_> = w.tasks("web").into_iter().filter(|t| t.observed() == TaskState::New).collect();
     assert!(!waiting.is_empty());
     let status = waiting[0].status.as_ref().unwrap();
