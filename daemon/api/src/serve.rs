@@ -28,6 +28,7 @@ use crate::access::connection::{Closable, ConnectionHandle};
 use crate::access::gate::Gate;
 use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::json::UnknownFields;
+use crate::protocol::lists::{ListTurns, is_list};
 use crate::protocol::negotiate;
 use crate::protocol::request_line::{Escaping, MAX_BUFFERED};
 use crate::routes::route::Route;
@@ -51,6 +52,7 @@ pub struct Api {
     table: Arc<[Route]>,
     /// `None`: only administrators are served.
     gate: Option<Gate>,
+    lists: ListTurns,
     ending: CancellationToken,
 }
 
@@ -60,7 +62,7 @@ impl Api {
         let Routes { router, table } = routes.merge(routes::unsupported());
         let router =
             router.method_not_allowed_fallback(unsupported::page_not_found).fallback(unsupported::page_not_found);
-        Self { router, table: table.into(), gate: None, ending }
+        Self { router, table: table.into(), gate: None, lists: ListTurns::default(), ending }
     }
 
     /// The same API, which checks tokens and keeps the audit log.
@@ -73,9 +75,9 @@ impl Api {
     /// `list_all_containers`: lists have the containers of all nodes unless the client asks for another scope.
     #[must_use]
     pub fn forwarding(&self, engine: Engine, nodes: Arc<dyn OtherNodes>, list_all_containers: bool) -> Self {
-        let Self { router, table, gate, ending } = self.clone();
+        let Self { router, table, gate, lists, ending } = self.clone();
         let router = forward::router(router, Arc::clone(&table), engine, nodes, list_all_containers, ending.clone());
-        Self { router, table, gate, ending }
+        Self { router, table, gate, lists, ending }
     }
 
     /// Answers `GET /history` for the daemon itself.
@@ -181,7 +183,14 @@ async fn negotiated(State(api): State<Api>, request: Request) -> Response {
         http.route = target.as_ref().map(|target| target.route.path),
     );
     let (started, uri) = (Instant::now(), request.uri().clone());
-    let response = answer(api, split, target.clone(), request).instrument(span.clone()).await;
+    let wants_list = target.as_ref().is_some_and(|target| is_list(&target.route));
+    let (lists, client) =
+        (api.lists.clone(), request.extensions().get::<ConnectionHandle>().filter(|_| wants_list).cloned());
+    let response = Box::pin(answer(api, split, target.clone(), request).instrument(span.clone()));
+    let response = match client {
+        Some(client) => lists.answer(client, response).await,
+        None => response.await,
+    };
     span.in_scope(|| {
         tracing::debug!(
             http.path = uri.path(),

@@ -44,7 +44,7 @@ pub(crate) struct ConnectionHandle {
 }
 
 impl ConnectionHandle {
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         if let Some(slot) = self.slot.upgrade() {
             slot.close();
         }

@@ -7,6 +7,7 @@ pub(crate) mod file_mode;
 pub(crate) mod filters;
 pub(crate) mod json;
 pub(crate) mod limits;
+pub(crate) mod lists;
 pub(crate) mod negotiate;
 pub(crate) mod params;
 pub(crate) mod pipe;

@@ -1,8 +1,11 @@
 //! Networks that get further subnets while their tasks run.
 
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+
 use anyhow::{Result, ensure};
 use skep_lab::Stage;
-use skep_tests::{Cluster, Load, eventually, program};
+use skep_tests::{Cluster, DEADLINE, Load, eventually, program};
 
 use crate::routes::Visitor;
 
@@ -24,7 +27,9 @@ fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
     on("n1", "network create --driver overlay --attachable net")?;
     on("n1", "service create --name web --publish 8080:80 --network net --label skep.http=web.test whoami")?;
     let first = cluster.wait_for_tasks("n1", "web", 1)?;
-    ensure!(cluster.lab.exec("n2", "ip")?.args("address add 10.99.0.1/24 dev eth0".split(' ')).status()?.success());
+    for change in ["address add 10.99.0.1/24 dev eth0", "route add 10.98.0.0/24 via 10.99.0.2"] {
+        ensure!(cluster.lab.exec("n2", "ip")?.args(change.split(' ')).status()?.success());
+    }
 
     let load = Load::start(&cluster.lab, &[cluster.published_address("n1")?, cluster.published_address("n2")?]);
     on("n1", "service scale web=6")?;
@@ -55,14 +60,16 @@ fn networks_grow_without_a_restart_or_a_failed_request() -> Result<()> {
     let script = "for n in $(seq 24); do timeout 5 wget -qO /dev/null http://web/ || exit; done";
     cluster.skep("n3", &["run", "--rm", "--network", "net", "busybox", "sh", "-c", script])?;
 
-    eventually("the managers know the subnet that n2 got while it ran", || {
-        let Err(error) = on("n1", "network create --driver overlay --subnet 10.99.0.0/24 late") else {
-            on("n1", "network rm late")?;
-            anyhow::bail!("the subnet was accepted");
-        };
-        ensure!(format!("{error:#}").contains("a network of node n2's machine"), error);
-        Ok(())
-    })?;
+    for subnet in ["10.99.0.0/24", "10.98.0.0/24"] {
+        eventually("the managers know the subnet that n2 got while it ran", || {
+            let Err(error) = on("n1", &format!("network create --driver overlay --subnet {subnet} late")) else {
+                on("n1", "network rm late")?;
+                anyhow::bail!("{subnet} was accepted");
+            };
+            ensure!(format!("{error:#}").contains("a network of node n2's machine"), error);
+            Ok(())
+        })?;
+    }
     cluster.down()
 }
 
@@ -85,5 +92,20 @@ fn all_nodes_of_a_large_cluster_publish_a_port_and_all_tasks_are_listed() -> Res
         ensure!([ids.len(), distinct] == [2102; 2], "{} tasks, {distinct} distinct", ids.len());
         Ok(())
     })?;
+
+    // One more client than there are turns. It begins only when the node has disconnected one that does not read.
+    let stall = |_| {
+        let mut client = UnixStream::connect(cluster.lab.socket("n1"))?;
+        client.set_read_timeout(Some(DEADLINE))?;
+        client.write_all(b"GET /tasks HTTP/1.1\r\nHost: skep\r\nConnection: close\r\n\r\n")?;
+        client.read_exact(&mut [0]).map(|()| client)
+    };
+    let mut complete = 0;
+    for mut client in (0..33).map(stall).collect::<std::io::Result<Vec<_>>>()? {
+        let mut answer = Vec::new();
+        client.read_to_end(&mut answer)?;
+        complete += usize::from(answer.ends_with(b"]\r\n0\r\n\r\n"));
+    }
+    ensure!((1..33).contains(&complete), "{complete} lists are complete");
     cluster.down()
 }
