@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod clock;
+pub mod cost;
 pub mod lookups;
 pub mod notes;
 pub mod peer;

@@ -23,14 +23,6 @@ pub(crate) struct ProcessUsage {
     pub(crate) peak_megabytes: f64,
 }
 
-/// The CPU time of all processes and the kernel since the start of the machine.
-pub(crate) fn machine_cpu_seconds() -> Result<f64> {
-    const IDLE_FIELDS: [usize; 2] = [3, 4];
-    let stat = fs::read_to_string("/proc/stat")?;
-    let fields = stat.split_whitespace().skip(1).take(7).enumerate().filter(|(at, _)| !IDLE_FIELDS.contains(at));
-    fields.map(|(_, ticks)| Ok(ticks.parse::<f64>()? / 100.0)).sum()
-}
-
 impl Managers<'_> {
     fn connect(self) -> Result<UnixStream> {
         // The last one is rarely the leader.

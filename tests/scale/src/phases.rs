@@ -6,11 +6,12 @@ use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 use serde_json::{Value, json};
 use skep_lab::Lab;
+use skep_tests::cost::Cost;
 use skep_tests::retry;
 
 use crate::agent::{Order, Traffic};
 use crate::fleet::Fleet;
-use crate::managers::{Managers, machine_cpu_seconds};
+use crate::managers::Managers;
 use crate::{Results, Size};
 
 const TIMEOUT: Duration = Duration::from_mins(15);
@@ -124,10 +125,9 @@ impl Simulation<'_> {
         let managers = self.managers;
         managers.reset_peaks();
         let (traffic, elections, down) = (self.fleet.send(&Order::Count)?, managers.elections(), managers.nodes_down());
-        let (before, machine, begun) = (managers.usage(), machine_cpu_seconds()?, Instant::now());
-        work(self).with_context(|| name.to_owned())?;
-        let (seconds, after, machine) =
-            (begun.elapsed().as_secs_f64(), managers.usage(), machine_cpu_seconds()? - machine);
+        let before = managers.usage();
+        let (Cost { elapsed: seconds, cpu: machine, .. }, ()) = Cost::of(|| work(self)).context(name.to_owned())?;
+        let after = managers.usage();
         let (leader, now) = (managers.leader()?, self.fleet.send(&Order::Count)?);
         let cpu = after.get(&leader).zip(before.get(&leader)).context("the leader has ended")?;
         let it = PhaseFigures {

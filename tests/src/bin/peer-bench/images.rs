@@ -8,10 +8,11 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use skep_tests::cost::Cost;
 use skep_tests::retry;
 
 use crate::report::{Summary, publish};
-use crate::stage::{Contestant, Fresh, command, in_turns};
+use crate::stage::{Contestant, Fresh, command, costs_in_turns};
 use crate::{POLL_INTERVAL, WAIT_TIMEOUT};
 
 /// The size of the layer's files in bytes.
@@ -26,17 +27,21 @@ pub(crate) fn compare() -> Result<()> {
     let layer = dir.path().join("layer.tar");
     let files = pack_installed_files(&layer)?;
     let rows = ["`docker import` (s)", "`docker push` (s)", "`docker pull` (s)"];
-    let comparison = in_turns(ROUNDS, 1, &rows, |contestant| contestant.transfers(&layer))?;
+    let comparison = costs_in_turns(ROUNDS, &rows, |contestant| contestant.transfers(&layer))?;
+    let compress =
+        |_| Cost::of(|| command(&["sh", "-c", r#"pigz -1 <"$1" >/dev/null"#, "sh", &layer.to_string_lossy()]));
+    let compressions = (0..ROUNDS).map(|round| Ok(compress(round)?.0.elapsed)).collect::<Result<Vec<_>>>()?;
     command(&["pigz", "--keep", &layer.to_string_lossy()])?;
     let limits = (0..ROUNDS).map(|_| extract(&layer.with_extension("tar.gz"))).collect::<Result<Vec<_>>>()?;
     let text = format!(
         "one layer of {} MB with {files} files of the machine's /usr, and `docker-registry` on loopback. Medians of {ROUNDS} rounds in \
          turns, with minimum and maximum.\n\n{comparison}\n`pigz -d | tar x` and `sync` of the same layer take {} s; they compute no \
-         SHA-256, of which a pull needs two.\n",
+         SHA-256, of which a pull needs two. `pigz -1` alone compresses it in {} s.\n",
         LAYER_SIZE / 1_000_000,
-        Summary::of(&limits)
+        Summary::of(&limits),
+        Summary::of(&compressions)
     );
-    publish("images", "Import, push and pull", &text, &(comparison, limits))
+    publish("images", "Import, push and pull", &text, &(comparison, limits, compressions))
 }
 
 /// The seconds in which the usual programs put the files of a layer on a new disk.
@@ -71,8 +76,8 @@ fn pack_installed_files(archive: &Path) -> Result<usize> {
 }
 
 impl Contestant {
-    /// The seconds of import, push and pull.
-    fn transfers(&self, layer: &Path) -> Result<Vec<f64>> {
+    /// The costs of import, push and pull.
+    fn transfers(&self, layer: &Path) -> Result<Vec<Cost>> {
         let address = format!("{}:{REGISTRY_PORT}", Ipv4Addr::LOCALHOST);
         let storage = tempfile::tempdir()?;
         let config = storage.path().join("config.yml");
@@ -99,14 +104,15 @@ impl Contestant {
         Ok(vec![import, push, pull])
     }
 
-    /// Runs Docker's client with n1. Returns its seconds and its output.
-    fn timed(&self, args: &[&str]) -> Result<(f64, String)> {
+    /// Runs Docker's client with n1. Returns its cost and its output.
+    fn timed(&self, args: &[&str]) -> Result<(Cost, String)> {
         // Otherwise this command would wait for the writes of the one before it.
         command(&["sync"])?;
         let (limit, host) = (WAIT_TIMEOUT.as_secs().to_string(), format!("unix://{}", self.socket("n1").display()));
-        let begun = Instant::now();
-        let output = Command::new("timeout").args([&limit, "/usr/bin/docker", "-H", &host]).args(args).output()?;
+        let mut client = Command::new("timeout");
+        client.args([&limit, "/usr/bin/docker", "-H", &host]).args(args);
+        let (cost, output) = Cost::of(|| Ok(client.output()?))?;
         ensure!(output.status.success(), "docker {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr));
-        Ok((begun.elapsed().as_secs_f64(), String::from_utf8(output.stdout)?))
+        Ok((cost, String::from_utf8(output.stdout)?))
     }
 }

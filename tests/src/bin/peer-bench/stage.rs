@@ -9,6 +9,7 @@ use std::{fmt, fs};
 
 use anyhow::{Context, Result, bail, ensure};
 use skep_lab::{Lab, Plan, Stage};
+use skep_tests::cost::Cost;
 use skep_tests::{released, retry, shell_archive};
 
 use crate::report::Comparison;
@@ -72,6 +73,18 @@ pub(crate) fn in_turns(
 ) -> Result<Comparison> {
     let engines = [Engine::Skep, Engine::Docker20, Engine::Docker28];
     Comparison::measure(rounds, rows, &engines, |engine| on_stage(*engine, nodes, &measure))
+}
+
+/// The same on one node, with rows for the time, the CPU time and the kernel's part of each step.
+pub(crate) fn costs_in_turns(
+    rounds: usize,
+    steps: &[&str],
+    measure: impl Fn(&Contestant) -> Result<Vec<Cost>>,
+) -> Result<Comparison> {
+    let rows = steps.iter().flat_map(|step| [*step, "- the machine's CPU time (s)", "- of that in the kernel (s)"]);
+    in_turns(rounds, 1, &rows.collect::<Vec<_>>(), |contestant| {
+        Ok(measure(contestant)?.iter().flat_map(|cost| [cost.elapsed, cost.cpu, cost.kernel]).collect())
+    })
 }
 
 /// Runs a test of an engine with new nodes and disks.

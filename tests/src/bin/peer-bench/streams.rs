@@ -1,13 +1,13 @@
 //! Measures the output of `exec`, and the logs of a container. Docker's client reads them from both engines.
 
 use std::process::{Command, Stdio};
-use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use skep_tests::cost::Cost;
 
 use crate::WAIT_TIMEOUT;
 use crate::report::publish;
-use crate::stage::{Contestant, in_turns};
+use crate::stage::{Contestant, costs_in_turns};
 
 /// The number of rounds for each engine.
 const ROUNDS: usize = 3;
@@ -16,7 +16,7 @@ const ROWS: [&str; 3] =
 
 /// Measures both engines in turns, and writes the results into the document.
 pub(crate) fn compare() -> Result<()> {
-    let comparison = in_turns(ROUNDS, 1, &ROWS, |contestant| contestant.streams())?;
+    let comparison = costs_in_turns(ROUNDS, &ROWS, Contestant::streams)?;
     let text = format!(
         "with `wc` at the other end. Medians of {ROUNDS} rounds in turns, with minimum and maximum.\n\n{comparison}"
     );
@@ -24,7 +24,7 @@ pub(crate) fn compare() -> Result<()> {
 }
 
 impl Contestant {
-    fn streams(&self) -> Result<Vec<f64>> {
+    fn streams(&self) -> Result<Vec<Cost>> {
         self.pipeline("docker run -d --name idle --network none busybox sleep 600 | wc -l", 1)?;
         self.pipeline(
             "docker run -d --name lines --network none --log-opt max-size=1g busybox seq 2000000 | wc -l",
@@ -41,14 +41,13 @@ impl Contestant {
         ])
     }
 
-    /// The seconds of a shell command that has to print `expected`.
-    fn pipeline(&self, line: &str, expected: u64) -> Result<f64> {
+    /// The cost of a shell command that has to print `expected`.
+    fn pipeline(&self, line: &str, expected: u64) -> Result<Cost> {
         let mut shell = Command::new("timeout");
         shell.args([&WAIT_TIMEOUT.as_secs().to_string(), "sh", "-c", line]).stdin(Stdio::null());
         shell.env("PATH", "/usr/bin:/bin").env("DOCKER_HOST", format!("unix://{}", self.socket("n1").display()));
-        let begun = Instant::now();
-        let output = shell.output()?;
+        let (cost, output) = Cost::of(|| Ok(shell.output()?))?;
         ensure!(String::from_utf8_lossy(&output.stdout).trim().parse() == Ok(expected), "{line}: {output:?}");
-        Ok(begun.elapsed().as_secs_f64())
+        Ok(cost)
     }
 }
