@@ -68,15 +68,15 @@ impl ListTurns {
         let mut pages = body.into_data_stream();
         while let Some(page) = pages.next().await {
             for chunk in page.ok()?.chunks(CHUNK_BYTES) {
-                let room = loop {
+                let permit = loop {
                     match timeout(STALL_TIMEOUT, chunks.reserve()).await {
-                        Ok(room) => break room.ok()?,
+                        Ok(permit) => break permit.ok()?,
                         Err(_) if self.0.available_permits() == 0 => return None,
                         Err(_) => {}
                     }
                 };
                 // A copy, because a slice would keep the whole page after the end of the turn.
-                room.send(Ok(Bytes::copy_from_slice(chunk)));
+                permit.send(Ok(Bytes::copy_from_slice(chunk)));
             }
         }
         Some(())

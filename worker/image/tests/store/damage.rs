@@ -180,7 +180,7 @@ fn decompression_bombs_exceed_the_limits() {
 fn a_damaged_blob_is_never_sent_and_a_load_repairs_it() {
     // The store packs the large layer.
     for layer in [layer(), Layer::new().file("large", &layer().repeat(8)).tar()] {
-        for finder in ["nobody", "save", "push"] {
+        for first_reader in ["none", "save", "push"] {
             let (place, archive) = (TestStore::new(), docker_save(std::slice::from_ref(&layer), &["x:1"]));
             place.load(&archive).unwrap();
             let (saved, plain) =
@@ -189,15 +189,15 @@ fn a_damaged_blob_is_never_sent_and_a_load_repairs_it() {
             let mut bytes = std::fs::read(&path).unwrap();
             bytes[10_000] ^= 1;
             std::fs::write(&path, bytes).unwrap();
-            let error = match finder {
+            let error = match first_reader {
                 "save" => Some(place.store.save(&["x:1"], std::io::sink()).unwrap_err()),
                 "push" => Some(place.store.portable("x:1").unwrap_err()),
                 _ => None,
             };
             assert!(error.iter().all(|error| format!("{error:?}").contains("Damaged")), "{error:?}");
-            assert_eq!(path.exists(), error.is_none(), "{finder}");
+            assert_eq!(path.exists(), error.is_none(), "{first_reader}");
             place.load(&archive).unwrap();
-            assert!(place.save(&["x:1"]) == saved, "{finder}");
+            assert!(place.save(&["x:1"]) == saved, "{first_reader}");
         }
     }
 }
