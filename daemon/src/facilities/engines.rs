@@ -80,8 +80,7 @@ pub(crate) fn task_container(node: &Node, reference: &str) -> Option<TaskContain
 pub(crate) fn running_tasks(node: &Node, service_name: &str) -> Option<Vec<String>> {
     let state = node.manager()?.store().view().state;
     let id = state.services().find(|known| known.name() == service_name)?.id();
-    let is_running =
-        |task: &Task| task.desired_state() <= TaskState::Running && task.status().state() == TaskState::Running;
+    let is_running = |task: &Task| task.in_service() && task.observed() == TaskState::Running;
     let running = state.tasks_of_service(id).filter(|task| is_running(task));
     // During an update that starts the new task first, a slot has two tasks and still one name.
     let slots: BTreeSet<(u64, &str)> = running.filter_map(|task| Some((task.slot, slot_name(task)?))).collect();
@@ -98,14 +97,13 @@ fn slot_name(task: &Task) -> Option<&str> {
 fn find<'a>(tasks: impl Iterator<Item = &'a Task>, reference: &str) -> Option<TaskContainer> {
     let is_short = |id: &str| reference.len() >= SHORT_ID && id.starts_with(reference);
     let in_slot = |task: &Task| slot_name(task) == Some(reference);
-    let is_wanted = |task: &Task| task.desired_state() <= TaskState::Running;
     let tasks: Vec<&Task> = tasks.collect();
     // Until a node has its successor, the name of the slot still means the former task.
-    let has_successor = tasks.iter().any(|&task| in_slot(task) && is_wanted(task) && !task.node_id.is_empty());
+    let has_successor = tasks.iter().any(|&task| in_slot(task) && task.in_service() && !task.node_id.is_empty());
     let found = tasks.into_iter().filter_map(|task| {
         let status = task.status.as_ref()?;
         let container = status.container.as_ref().filter(|container| !container.container_id.is_empty())?;
-        let is_running = status.state() == TaskState::Running && (is_wanted(task) || !has_successor);
+        let is_running = status.state() == TaskState::Running && (task.in_service() || !has_successor);
         let is_named = task.name == reference
             || is_short(&task.id)
             || (is_short(&container.container_id) && is_short(&task_container_id(task.id())));
@@ -159,12 +157,16 @@ mod tests {
             Task { desired_state: TaskState::Shutdown.into(), ..task(3, "e", 9, TaskState::Running) },
             task(3, "f", 10, TaskState::Starting),
             Task { desired_state: TaskState::Shutdown.into(), ..task(4, "g", 11, TaskState::Running) },
+            // A rollback has taken the newer task out of service. It is told to stop when the balancers have removed it.
+            task(5, "h", 12, TaskState::Running),
+            Task { drain_version: 7, ..task(5, "i", 13, TaskState::Running) },
         ];
         for (reference, expected) in [
             ("web.1", Some("node-a")),
             ("web.2", Some("node-d")),
             ("web.3", None),
             ("web.4", Some("node-g")),
+            ("web.5", Some("node-h")),
             ("web", None),
             (tasks[1].name.as_str(), Some("node-b")),
             ("bbbbbbbbbbbb", Some("node-b")),

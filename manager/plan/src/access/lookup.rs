@@ -68,7 +68,7 @@ impl Permit {
         let is_running_as = |task: &&Arc<Task>| {
             let rest = task.name.strip_prefix(reference).and_then(|rest| rest.strip_prefix('.'));
             task.observed() == TaskState::Running
-                && task.desired_state() <= TaskState::Running
+                && task.in_service()
                 && rest.is_some_and(|rest| rest == task.id || right == Right::Exec)
         };
         let running: Vec<_> = self.tasks().filter(is_running_as).collect();
