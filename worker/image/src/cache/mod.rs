@@ -89,7 +89,11 @@ impl Workspace {
         }
         let _lock = store.lock()?;
         let Some(entry) = store.cache_entry(key) else { return Ok(None) };
-        if !entry.snapshot.layers.iter().all(|layer| store.layer_path(&layer.chain_id).is_dir()) {
+        // A damaged blob is removed, and the step makes it again.
+        let is_complete = |layer: &LayerRecord| {
+            store.layer_path(&layer.chain_id).is_dir() && store.blobs.contains(&layer.blob.digest)
+        };
+        if !entry.snapshot.layers.iter().all(is_complete) {
             return Ok(None);
         }
         self.lease(&entry.snapshot)?;

@@ -1,7 +1,7 @@
 //! Tests with truncated, inconsistent and too large archives: they cause a clear error, and the store is not changed.
 
 use serde_json::json;
-use skep_image::{Digest, Error, Limits};
+use skep_image::{CacheEntry, Digest, Error, Limits, Snapshot};
 
 use crate::kit::{Layer, TestStore, config, docker_save, docker_save_with, gzip, oci, zst};
 
@@ -200,6 +200,21 @@ fn a_damaged_blob_is_never_sent_and_a_load_repairs_it() {
             assert!(place.save(&["x:1"]) == saved, "{first_reader}");
         }
     }
+}
+
+#[test]
+fn a_step_whose_blob_was_removed_is_not_taken_from_the_cache() {
+    let place = TestStore::new();
+    let (workspace, key) = (place.store.workspace().unwrap(), Digest::of(b"step"));
+    let upper = workspace.directory().unwrap();
+    std::fs::write(upper.join("file"), "x").unwrap();
+    let snapshot = workspace.add_layer(&Snapshot::default(), &upper).unwrap();
+    let blob = place.path("store/blobs/sha256").join(snapshot.diff_ids()[0].hex());
+    let entry = CacheEntry { snapshot, note: String::new(), description: String::new(), created: Default::default() };
+    workspace.remember(&[(key.clone(), entry)]).unwrap();
+    assert!(workspace.recall(&key).unwrap().is_some());
+    std::fs::remove_file(blob.with_extension("zst")).unwrap();
+    assert!(workspace.recall(&key).unwrap().is_none());
 }
 
 /// Truncates, empties and overwrites every record of the store. Each command must still work, and loading the image
