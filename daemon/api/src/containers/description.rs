@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use skep_engine::{ContainerInfo, Engine, Health, Owner, Phase, RunState, spec};
 use skep_proto::v1::{
-    LocalAttachment, LocalContainer, LocalNetworkMode, Mount, MountType, PortConfig, Protocol, SwarmAttachment,
-    TaskNetwork,
+    LocalAttachment, LocalContainer, LocalNetwork, LocalNetworkMode, Mount, MountType, PortConfig, Protocol,
+    SwarmAttachment, TaskNetwork,
 };
 use skep_runtime::{ContainerSpec, Names, ProcessSpec};
 
@@ -91,19 +91,30 @@ pub(crate) struct MountPoint {
     pub(crate) volume_path: Option<String>,
 }
 
+/// What is the same for all containers of a list.
+struct NodeNetworks {
+    networks: Vec<Arc<LocalNetwork>>,
+    /// The ports at which the node also answers IPv6 clients.
+    ipv6_ports: BTreeSet<u16>,
+}
+
 impl Containers {
     /// All containers, including stopped ones.
     pub(crate) async fn list(&self) -> Vec<Container> {
-        let mut all = Vec::new();
+        let (node, mut all) = (self.node_networks(), Vec::new());
         for container in self.engine.containers().list() {
-            all.push(self.describe(container).await);
+            all.push(self.describe(container, &node).await);
         }
         all
     }
 
     /// Describes the container with this id, unambiguous prefix of an id, or name.
     pub(crate) async fn inspect(&self, name: &str) -> Result<Container, ApiError> {
-        Ok(self.describe(self.engine.containers().inspect(name)?).await)
+        Ok(self.describe(self.engine.containers().inspect(name)?, &self.node_networks()).await)
+    }
+
+    fn node_networks(&self) -> NodeNetworks {
+        NodeNetworks { networks: self.engine.networks().list(), ipv6_ports: self.engine.network().ipv6_ports() }
     }
 
     fn mount_points(&self, mounts: &[Mount]) -> Vec<MountPoint> {
@@ -115,7 +126,7 @@ impl Containers {
         mounts.iter().map(point).collect()
     }
 
-    async fn describe(&self, container: ContainerInfo) -> Container {
+    async fn describe(&self, container: ContainerInfo, node: &NodeNetworks) -> Container {
         let ContainerInfo { owner, record, run_state } = &container;
         let wanted = record.spec.clone().unwrap_or_default();
         let made = self.engine.runtime().inspect(&record.id).await.ok().map(|made| made.spec);
@@ -125,7 +136,6 @@ impl Containers {
             ContainerSpec { process, names, ..ContainerSpec::default() }
         });
         let selinux = self.engine.runtime().labels(&made);
-        let networks = self.engine.networks().list();
         let running = matches!(run_state.phase, Phase::Running { .. });
         let paused = running && self.engine.runtime().is_paused(&record.id);
         let attached = |attachment: &LocalAttachment| {
@@ -147,7 +157,7 @@ impl Containers {
                     ..Default::default()
                 }));
             }
-            let network = networks.iter().find(|network| network.id == attachment.network_id)?;
+            let network = node.networks.iter().find(|network| network.id == attachment.network_id)?;
             Some(local_network(network, attachment, running))
         };
         Container {
@@ -170,7 +180,7 @@ impl Containers {
                     record.networks.iter().filter_map(attached).chain(on_swarm).collect()
                 }
             },
-            ports: if running { with_exposed(record, &self.engine.network().ipv6_ports()) } else { Vec::new() },
+            ports: if running { with_exposed(record, &node.ipv6_ports) } else { Vec::new() },
             mounts: self.mount_points(&wanted.mounts),
             record: Arc::clone(record),
         }

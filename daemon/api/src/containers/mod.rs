@@ -210,7 +210,7 @@ pub(super) fn summary(container: &Container, size: Option<(u64, u64)>) -> Value 
         "Created": UnixTime::from_ns(container.record.created_ns).as_secs(),
         "Ports": port_list(&container.ports),
         "Labels": container.labels, "State": state_name(container.status.state),
-        "Status": status_text(container, clock::now_ns()), "HostConfig": short_host_config(container),
+        "Status": status_text(container, clock::now_ns()), "HostConfig": inspect::ListedHostConfig::of(&container.record),
         "NetworkSettings": { "Networks": networks(container) }, "Mounts": mounts(container),
     });
     if let Some(health) = &container.status.health {
@@ -220,16 +220,6 @@ pub(super) fn summary(container: &Container, size: Option<(u64, u64)>) -> Value 
         (summary["SizeRw"], summary["SizeRootFs"]) = (written.into(), all.into());
     }
     summary
-}
-
-/// The part of `HostConfig` that lists have.
-fn short_host_config(container: &Container) -> Value {
-    let all = inspect::host_config(&container.record);
-    let mut config = json!({ "NetworkMode": all["NetworkMode"] });
-    if let Some(annotations) = all.get("Annotations").filter(|annotations| !annotations.is_null()) {
-        config["Annotations"] = annotations.clone();
-    }
-    config
 }
 
 /// Formats a command line; arguments with spaces are quoted.
@@ -294,6 +284,9 @@ fn networks(container: &Container) -> Value {
 }
 
 fn mounts(container: &Container) -> Vec<Value> {
+    if container.mounts.is_empty() {
+        return Vec::new();
+    }
     let given: Value = serde_json::from_str(&container.record.host_config).unwrap_or_default();
     // As in Docker, what `--tmpfs` mounts is only in `HostConfig`.
     let is_shown = |point: &&MountPoint| given["Tmpfs"].get(&point.mount.target).is_none();

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bollard_stubs::models;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use skep_image::{Healthcheck, ImageConfig};
 use skep_proto::time::NS_PER_SECOND;
@@ -143,6 +144,32 @@ pub(crate) fn given_host_config(record: &LocalContainer) -> Value {
     }
 }
 
+/// The part of `HostConfig` that lists have. It takes a fraction of the time of [`host_config`].
+#[derive(Default, Deserialize, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ListedHostConfig {
+    network_mode: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    annotations: Option<BTreeMap<String, String>>,
+}
+
+impl ListedHostConfig {
+    pub(crate) fn of(record: &LocalContainer) -> Self {
+        let given: Self = serde_json::from_str(&record.host_config).unwrap_or_default();
+        Self { network_mode: Some(network_mode(record, given.network_mode.as_deref())), ..given }
+    }
+}
+
+/// `given`: what the client has sent.
+fn network_mode(record: &LocalContainer, given: Option<&str>) -> String {
+    match (record.network_mode(), given.filter(|given| !given.is_empty())) {
+        (LocalNetworkMode::Container, _) => format!("container:{}", record.network_container),
+        (_, Some(given)) => given.to_owned(),
+        (LocalNetworkMode::Host, None) if record.host_config.is_empty() => "host".to_owned(),
+        (_, None) => "default".to_owned(),
+    }
+}
+
 /// The container's `HostConfig`.
 pub(crate) fn host_config(record: &LocalContainer) -> Value {
     let given = given_host_config(record);
@@ -154,9 +181,7 @@ pub(crate) fn host_config(record: &LocalContainer) -> Value {
     if let (Some(config), Value::Object(given)) = (config.as_object_mut(), given) {
         config.extend(given.into_iter().filter(|(_, value)| !value.is_null()));
     }
-    if record.network_mode() == LocalNetworkMode::Container {
-        config["NetworkMode"] = json!(format!("container:{}", record.network_container));
-    }
+    config["NetworkMode"] = network_mode(record, config["NetworkMode"].as_str()).into();
     if !record.links.is_empty() {
         let shown = |link: &String| {
             let (name, alias) = link.split_once(':').unwrap_or((link, link));
@@ -176,7 +201,6 @@ pub(crate) fn host_config(record: &LocalContainer) -> Value {
         ("/LogConfig/Type", json!("json-file")),
         ("/IpcMode", json!("private")),
         ("/ShmSize", json!(SHM_SIZE)),
-        ("/NetworkMode", json!("default")),
         ("/CgroupnsMode", json!("private")),
         ("/Runtime", json!("runc")),
         ("/RestartPolicy/Name", json!("no")),
