@@ -115,12 +115,23 @@ impl<T: Stored> Id<T> {
     }
 }
 
+/// The order of `str`. Two generated ids are compared as numbers, because calls of `memcmp` took a tenth of a large manager's time.
+#[inline]
+fn compare(a: &str, b: &str) -> Ordering {
+    let numbers = |text: &str| {
+        let bytes: &[u8; LENGTH] = text.as_bytes().try_into().ok()?;
+        Some((u128::from_be_bytes(*bytes.first_chunk()?), u128::from_be_bytes(*bytes.last_chunk()?)))
+    };
+    numbers(a).zip(numbers(b)).map_or_else(|| a.cmp(b), |(a, b)| a.cmp(&b))
+}
+
 /// Implements the traits that depend only on the text. A derived implementation would require the trait of `T`, too.
 macro_rules! by_text {
     ($($id:ident)*) => {$(
         impl<T> PartialEq for $id<T> {
+            #[inline]
             fn eq(&self, other: &Self) -> bool {
-                self.as_str() == other.as_str()
+                self.cmp(other).is_eq()
             }
         }
 
@@ -133,8 +144,9 @@ macro_rules! by_text {
         }
 
         impl<T> Ord for $id<T> {
+            #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
-                self.as_str().cmp(other.as_str())
+                compare(self.as_str(), other.as_str())
             }
         }
 
@@ -222,6 +234,24 @@ pub fn new() -> String {
     (0..LENGTH).map(|_| char::from(DIGITS[rng.random_range(0..DIGITS.len())])).collect()
 }
 
+/// Generates the ids of the objects that one step adds to a table with `existing` objects.
+///
+/// In a large table they begin with the same two characters, and so are neighbours. Otherwise each would be in another leaf of each
+/// index, and the next state would share almost no memory with the one before.
+pub fn batch<T>(mut existing: usize) -> impl FnMut() -> OwnedId<T> {
+    const LARGE_TABLE: usize = 10_000;
+    const SHARED: usize = 2;
+    let first = new();
+    move || {
+        let mut id = new();
+        existing += 1;
+        if existing > LARGE_TABLE {
+            id.replace_range(..SHARED, &first[..SHARED]);
+        }
+        id.into()
+    }
+}
+
 /// Whether a text has the form of an id.
 ///
 /// ```
@@ -247,13 +277,35 @@ pub fn is_container_id(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+
     use super::*;
 
     #[test]
     fn a_map_with_owned_ids_is_searched_with_borrowed_ones() {
         let owned = ["b", "a", &"a".repeat(99)].map(OwnedNodeId::from);
-        assert!(std::collections::HashSet::from(owned.clone()).contains(NodeId::new("a")));
+        assert!(HashSet::from(owned.clone()).contains(NodeId::new("a")));
         assert!(std::collections::BTreeSet::from(owned).contains(NodeId::new("a")));
+    }
+
+    #[test]
+    fn ids_have_the_order_of_their_texts() {
+        let with = |at: usize, letter| format!("{}{letter}{}", "m".repeat(at), "m".repeat(LENGTH - 1 - at));
+        let generated = (0..LENGTH).flat_map(|at| [with(at, 'a'), with(at, 'z')]);
+        let texts: Vec<String> = generated.chain([0, 1, LENGTH, LENGTH + 1].map(|length| "m".repeat(length))).collect();
+        for (a, b) in texts.iter().flat_map(|a| texts.iter().map(move |b| (a, b))) {
+            assert_eq!(NodeId::new(a).cmp(NodeId::new(b)), a.cmp(b), "{a} {b}");
+        }
+    }
+
+    #[test]
+    fn only_the_ids_of_a_large_table_are_neighbours() {
+        for (existing, are_neighbours) in [(0, false), (10_000, true)] {
+            let ids: Vec<OwnedTaskId> = std::iter::repeat_with(batch(existing)).take(100).collect();
+            let distinct = |length| ids.iter().map(|id| &id.as_str()[..length]).collect::<HashSet<_>>().len();
+            assert_eq!((distinct(2) == 1, distinct(12)), (are_neighbours, ids.len()), "{existing}");
+            assert!(ids.iter().all(|id| is_id(id.as_str())));
+        }
     }
 
     #[test]

@@ -241,12 +241,12 @@ async fn plan_once(
     tracing::Span::current().record("generation", view.index);
     let now = UnixTime::from(control.clocks.now());
     control.liveness.retain(state.node_count(), |id| state.node(id).is_some());
-    let began = Instant::now();
+    let (began, is_small) = (Instant::now(), assignment::is_small(state));
     let plan = {
-        let (view, mut planner) = (view.clone(), std::mem::take(planner));
+        let mut planner = std::mem::take(planner);
         // The first plan of a big cluster takes long, and would block the other tasks of this thread.
         tokio::task::spawn_blocking(move || {
-            let plan = planner.plan(&view.state, now, &inputs, &mut || skep_proto::id::new().into());
+            let plan = planner.plan(&view.state, now, &inputs, &mut skep_proto::id::batch(view.state.task_count()));
             (plan, planner)
         })
         .await
@@ -268,7 +268,7 @@ async fn plan_once(
         work.actions += plan.actions.len() as u64;
     }
     *reasons = plan.reasons;
-    if plan.actions.is_empty() && !assignment::is_small(state) {
+    if plan.actions.is_empty() && !is_small {
         // Each report wakes the planner during an update. Plans without a result leave half of the time to the reports.
         let pause = began.elapsed().min(PLAN_INTERVAL_MAX);
         if pause > DEBOUNCE {
