@@ -196,12 +196,15 @@ impl Class {
         if !allowed {
             return Err(Mismatch::Constraint);
         }
+        if self.platforms.is_empty() {
+            return Ok(());
+        }
         let own = normalised(node.description().platform());
         let fits = |wanted: &NormalPlatform| {
             (wanted.architecture.is_empty() || wanted.architecture == own.architecture)
                 && (wanted.os.is_empty() || wanted.os == own.os)
         };
-        if self.platforms.is_empty() || self.platforms.iter().any(fits) { Ok(()) } else { Err(Mismatch::Platform) }
+        if self.platforms.iter().any(fits) { Ok(()) } else { Err(Mismatch::Platform) }
     }
 }
 

@@ -100,7 +100,8 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
     }
     let (view, before) = (draft.state.clone(), draft.activity());
     let difference = dirty.last.take().map(|last| view.since(&last));
-    let of_objects = difference.as_ref().is_none_or(|it| it.files || !it.services.is_empty() || !it.stacks.is_empty());
+    let of_objects =
+        difference.as_ref().is_none_or(|it| !it.services.is_empty() || !it.stacks.is_empty() || it.has_files());
     let of_tasks = difference.is_some_and(|it| it.has_tasks());
     let fate = |draft: &mut Draft<'_>, annotations: &Annotations, id: &str, meta: &Meta, is_used: &dyn Fn() -> bool| {
         if !(of_objects || of_tasks) {

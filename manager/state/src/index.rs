@@ -254,7 +254,7 @@ fn release_name<T>(names: &mut Names<T>, name: &str, id: &OwnedId<T>) {
 
 /// Tables with an index by name, and perhaps one of their former versions.
 macro_rules! named_tables {
-    ($($object:ident: $table:ident, $names:ident, $insert:ident, $remove:ident, $has_name:expr $(, $note:ident)? $(=> $former:ident)?;)*) => {
+    ($($object:ident: $table:ident, $names:ident, $insert:ident, $remove:ident, $has_name:expr $(, $note:ident)? $(=> $former:ident, $replaced:ident)?;)*) => {
         impl State {
             $(
                 pub(crate) fn $insert(&mut self, object: Arc<$object>) {
@@ -268,6 +268,7 @@ macro_rules! named_tables {
                     };)?
                     if let Some(old) = self.$table.insert(id.clone(), object) {
                         release_name(&mut self.index.$names, old.name(), &id);
+                        $(self.index.$replaced = ChangeMark::default();)?
                     }
                     if has_name {
                         self.index.$names.insert(name, id);
@@ -277,6 +278,7 @@ macro_rules! named_tables {
 
                 pub(crate) fn $remove(&mut self, id: &Id<$object>) {
                     $(self.index.$former.remove(id);)?
+                    $(self.index.$replaced = ChangeMark::default();)?
                     if let Some((id, old)) = self.$table.remove_with_key(id) {
                         release_name(&mut self.index.$names, old.name(), &id);
                     }
@@ -290,8 +292,8 @@ macro_rules! named_tables {
 named_tables! {
     // Another network can use the name of a network that is being removed.
     Network: networks, network_names, insert_network, remove_network, |network| !network.removing, update_ingress;
-    Secret: secrets, secret_names, insert_secret, remove_secret, |_| true => former_secrets;
-    Config: configs, config_names, insert_config, remove_config, |_| true => former_configs;
+    Secret: secrets, secret_names, insert_secret, remove_secret, |_| true => former_secrets, replaced_files;
+    Config: configs, config_names, insert_config, remove_config, |_| true => former_configs, replaced_files;
 }
 
 /// Whether a change of a task is valid: its states only move forward, and it stays on its node.

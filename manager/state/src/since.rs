@@ -45,10 +45,6 @@ pub struct Difference {
     pub service_failures: Vec<Pair<ServiceFailures>>,
     /// The cluster object or the ingress network differs.
     pub cluster: bool,
-    /// A secret or a config differs.
-    pub files: bool,
-    /// A secret or a config is in both states, and differs.
-    pub replaced_files: bool,
     /// The settings of routes or a certificate of a host name differ.
     pub routing: bool,
 }
@@ -67,6 +63,17 @@ impl Difference {
     /// Whether any task differs.
     pub fn has_tasks(&self) -> bool {
         differ(&self.old.tasks, &self.new.tasks)
+    }
+
+    /// Whether a secret or a config differs.
+    pub fn has_files(&self) -> bool {
+        differ(&self.old.secrets, &self.new.secrets) || differ(&self.old.configs, &self.new.configs)
+    }
+
+    /// Whether a secret or a config is in both states, and differs.
+    pub fn has_replaced_files(&self) -> bool {
+        self.old.index.replaced_files != self.new.index.replaced_files
+            && (is_replaced(&self.old.secrets, &self.new.secrets) || is_replaced(&self.old.configs, &self.new.configs))
     }
 
     /// Whether any object differs that the planner reads to allocate addresses or to choose nodes.
@@ -118,8 +125,6 @@ impl State {
             node_facts: pairs(&old.records.all_node_facts, &self.records.all_node_facts),
             service_failures: pairs(&old.records.all_service_failures, &self.records.all_service_failures),
             cluster: old.cluster != self.cluster || old.index.ingress != self.index.ingress,
-            files: differ(&old.secrets, &self.secrets) || differ(&old.configs, &self.configs),
-            replaced_files: is_replaced(&old.secrets, &self.secrets) || is_replaced(&old.configs, &self.configs),
             routing: differ(&old.records.all_routing, &self.records.all_routing)
                 || differ(&old.records.host_certificates, &self.records.host_certificates),
         }

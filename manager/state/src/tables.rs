@@ -106,6 +106,8 @@ pub(crate) struct Indexes {
     pub(crate) workload: Workload,
     /// For each service with tasks, a value that is replaced whenever one of them changes.
     pub(crate) last_changes: OrdMap<OwnedServiceId, ChangeMark>,
+    /// Replaced whenever a secret or a config is replaced or removed.
+    pub(crate) replaced_files: ChangeMark,
 }
 
 /// Equal only to its clones. A counter would not do: the planner's copy of a state and the next state have different histories.

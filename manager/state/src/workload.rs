@@ -27,6 +27,8 @@ pub struct TaskTotals {
     pub ready: u64,
     /// Tasks that have ended successfully.
     pub completed: u64,
+    /// Tasks that have ended in any way.
+    pub ended: u64,
     /// Tasks that were not told to stop.
     pub in_service: u64,
     /// Tasks that lists show as running, on nodes that are not down.
@@ -115,6 +117,7 @@ impl Workload {
         let totals = self.totals.entry(task.service_id().to_owned()).or_default();
         totals.ready = totals.ready + new.ready - old.ready;
         totals.completed = totals.completed + new.completed - old.completed;
+        totals.ended = totals.ended + new.ended - old.ended;
         totals.in_service = totals.in_service + new.in_service - old.in_service;
         totals.running = totals.running + new.running - old.running;
         totals.flawless = totals.flawless + new.flawless - old.flawless;
@@ -203,6 +206,7 @@ impl TaskTotals {
             flawless: u64::from(is_ready && !has_flaw),
             unreported: u64::from(is_up && observed == TaskState::Assigned),
             completed: u64::from(task.observed() == TaskState::Complete),
+            ended: u64::from(observed.is_terminal()),
             in_service: u64::from(task.in_service()),
         }
     }

@@ -55,7 +55,7 @@ impl Delta {
             nodes: changes.nodes,
             keepers: copies::affected(old, new, &difference).into_iter().map(NodeId::to_owned).collect(),
             all_nodes: difference.cluster
-                || difference.replaced_files
+                || difference.has_replaced_files()
                 || difference.networks.iter().any(|(_, new)| new.is_none())
                 || is_small(old) != is_small(new)
                 || routing::settings::stored(old) != routing::settings::stored(new),
@@ -122,7 +122,31 @@ fn encode(id: &NetworkId, items: Items) -> Vec<Bytes> {
 
 /// Whether a node that has one version of a task needs the other one. It has reported the status itself.
 fn must_be_sent(old: &Task, new: &Task) -> bool {
-    let desired = |task: &Task| Task { meta: None, status: None, ..task.clone() };
+    // Names all fields, so that a new one can't be forgotten.
+    fn desired(task: &Task) -> impl PartialEq {
+        let Task {
+            id: _,
+            meta: _,
+            status: _,
+            service_id,
+            spec_version,
+            slot,
+            node_id,
+            desired_state,
+            networks,
+            host_ports,
+            drain_version,
+            drain_ns,
+            not_before_ns,
+            name,
+            job,
+            history,
+            run,
+            http_port,
+        } = task;
+        let fixed = (service_id, spec_version, slot, not_before_ns, name, job, history, run, http_port);
+        (node_id, desired_state, networks, host_ports, drain_version, drain_ns, fixed)
+    }
     !is_assigned(old) || desired(old) != desired(new)
 }
 

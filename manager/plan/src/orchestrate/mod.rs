@@ -48,7 +48,7 @@ const FEW_TASKS: u64 = 20;
 /// Reconciles all dirty services.
 pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices, ids: &mut Ids<'_>) {
     let view = draft.state.clone();
-    for (id, mut part) in services.take(&view) {
+    for (id, mut part) in services.take(&view, |_| true) {
         let Some(service) = view.service(&id) else {
             services.mark_clean(id, part, Outcome::default());
             continue;

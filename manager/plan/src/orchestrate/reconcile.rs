@@ -39,8 +39,8 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
             node.spec().availability() != Availability::Drain && update::is_displaced(view, service, class, task)
         };
         let leaves = moves || node.as_ref().is_some_and(|n| is_unsuitable(n, class) && !is_for_update(n));
-        let waits = node.is_some() && !leaves && !service.is_job() && is_tied(view, task);
-        if is_lost(view, task) && !waits {
+        let waits = || node.is_some() && !leaves && !service.is_job() && is_tied(view, task);
+        if is_lost(view, task) && !waits() {
             stop(draft, task, "its node is down");
             slot.lost = true;
         } else if is_stuck(view, service, task) {

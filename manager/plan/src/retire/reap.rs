@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_proto::id::ServiceId;
 use skep_proto::v1::{Service, Task, TaskState, service_spec};
 use skep_state::State;
 
@@ -17,7 +18,9 @@ use crate::round::slot_key::{OwnedSlotKey, SlotKey, tasks_in};
 pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
     let view = draft.state.clone();
     let history = defaults::task_history(&view);
-    for (id, mut part) in services.take(&view) {
+    let has_ended_tasks = |id: &ServiceId| view.task_totals(id).ended > 0;
+    let has_work = |id: &ServiceId| has_ended_tasks(id) || view.service(id).is_some_and(|service| service.removing);
+    for (id, mut part) in services.take(&view, has_work) {
         let before = draft.activity();
         let mut coupled = false;
         match view.service(&id) {
@@ -26,6 +29,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
                 ended.for_each(|task| draft.remove(task.id()));
             }
             Some(service) if service.removing => complete_removal(draft, &view, &service),
+            Some(_) if !has_ended_tasks(&id) => {}
             Some(service) => {
                 if !matches!(&part, Dirty::Slots(slots) if reap_slots(draft, &view, &service, slots, history)) {
                     part = Dirty::Service;

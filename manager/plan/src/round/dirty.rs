@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::id::{NodeId, OwnedId, OwnedServiceId};
+use skep_proto::id::{NodeId, OwnedId, OwnedServiceId, ServiceId};
 use skep_proto::v1::{Node, Task};
 use skep_state::{Difference, State};
 
@@ -73,8 +73,12 @@ pub(crate) struct Outcome {
 }
 
 impl DirtyServices {
-    /// The dirty services by id. Some may no longer exist.
-    pub(crate) fn take(&mut self, view: &State) -> BTreeMap<OwnedServiceId, Dirty> {
+    /// The dirty services by id. Some may no longer exist. Changes of tasks may be left out if their service is not `wanted`.
+    pub(crate) fn take(
+        &mut self,
+        view: &State,
+        wanted: impl Fn(&ServiceId) -> bool,
+    ) -> BTreeMap<OwnedServiceId, Dirty> {
         let mut dirty = std::mem::take(&mut self.pending);
         let Some((last, difference)) = since(&mut self.last, view) else {
             self.coupled.clear();
@@ -85,7 +89,8 @@ impl DirtyServices {
         for (old, new) in &difference.services {
             dirty.extend(old.iter().chain(new).map(|service| (service.id().to_owned(), Dirty::Service)));
         }
-        for (old, new) in difference.tasks() {
+        let tasks = if difference.services_of_tasks().any(wanted) { difference.tasks() } else { &[] };
+        for (old, new) in tasks {
             // A task keeps its slot, but one of a global service may get its node later.
             let old = old.iter().filter(|old| new.is_none() || old.slot == 0);
             old.chain(new).for_each(|task| add(&mut dirty, task));

@@ -14,7 +14,7 @@ pub(crate) fn may_differ(difference: &Difference) -> bool {
     let of_services = difference.services.iter().any(|(old, new)| {
         old.as_deref().filter(is_routed).map(Service::labels) != new.as_deref().filter(is_routed).map(Service::labels)
     });
-    of_services || difference.routing || difference.files || difference.cluster
+    of_services || difference.routing || difference.cluster || difference.has_files()
 }
 
 /// The services and the host names. Both are empty if no router is needed.

@@ -62,7 +62,7 @@ impl Candidates {
         let global = std::mem::take(&mut group.bound).into_iter().map(|(task, _)| task);
         let tasks: Vec<&'v Arc<Task>> = global.chain(std::mem::take(&mut group.unbound)).collect();
         let (mut bound, mut unbound, mut ties) = (Vec::new(), Vec::new(), BTreeMap::new());
-        self.table.count_service(view, &group, draft.now);
+        self.table.count_service(view, &group);
         let service = view.service(group.service_id);
         let prepared = service.as_ref().map(|service| requests::chosen_nodes(view, service)).unwrap_or_default();
         for &task in &tasks {
@@ -95,7 +95,7 @@ impl Candidates {
             }
         }
         (group.bound, group.unbound, group.ties) = (bound, unbound, ties);
-        self.bind_successors(view, &mut group, full, draft.now);
+        self.bind_successors(view, &mut group, full);
         self.place_group(draft, view, &group, full);
         let assigned = tasks.iter().filter_map(|task| draft.state.task(task.id())).filter(|task| task.occupies_node());
         let assigned: Vec<Arc<Task>> = assigned.collect();

@@ -21,7 +21,6 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use skep_proto::id::{NetworkId, NodeId, OwnedServiceId, ServiceId};
-use skep_proto::time::UnixTime;
 use skep_proto::v1::{Task, TaskChange, TaskState, TaskStatus};
 use skep_state::State;
 
@@ -75,7 +74,7 @@ fn place_services(
         let (service_id, wait, before) =
             (group.service_id, Wait::of(&view, &group, !full.is_empty()), draft.activity());
         if due.get(service_id) == Some(&Attempt::First) {
-            if nodes.refuses_as_before(&view, &group, &full, draft.now) {
+            if nodes.refuses_as_before(&view, &group, &full) {
                 waiting.set(service_id, wait);
                 continue;
             }
@@ -84,7 +83,7 @@ fn place_services(
         match group.has_data {
             true => nodes.place_with_data(draft, &view, &mounters, group, &full),
             false => {
-                nodes.bind_successors(&view, &mut group, &full, draft.now);
+                nodes.bind_successors(&view, &mut group, &full);
                 nodes.place_group(draft, &view, &group, &full);
             }
         }
@@ -148,8 +147,8 @@ fn pending<'a>(
 
 impl Candidates {
     /// Whether no node is suitable for the unbound tasks of a group, for the reason that they show already.
-    fn refuses_as_before(&mut self, view: &State, group: &Group<'_>, full: &[&NetworkId], now: UnixTime) -> bool {
-        self.table.count_service(view, group, now);
+    fn refuses_as_before(&mut self, view: &State, group: &Group<'_>, full: &[&NetworkId]) -> bool {
+        self.table.count_service(view, group);
         let fits = |at| self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok();
         !(0..self.table.len()).any(fits) && {
             let tasks = view.pending_tasks_of(group.service_id).take(explain::MAX_TASKS_WITH_COUNTS + 1).count();
@@ -159,12 +158,12 @@ impl Candidates {
     }
 
     /// Binds the next tasks of an update to the nodes that have got their images for them, if these still have room.
-    fn bind_successors(&mut self, view: &State, group: &mut Group<'_>, full: &[&NetworkId], now: UnixTime) {
+    fn bind_successors(&mut self, view: &State, group: &mut Group<'_>, full: &[&NetworkId]) {
         let Some(service) = view.service(group.service_id).filter(|service| service.preparation.is_some()) else {
             return;
         };
         let chosen = requests::chosen_nodes(view, &service);
-        self.table.count_service(view, group, now);
+        self.table.count_service(view, group);
         for task in std::mem::take(&mut group.unbound) {
             let is_suitable = |id: &&NodeId| {
                 let fits = |at: usize| {

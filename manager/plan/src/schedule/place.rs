@@ -5,7 +5,7 @@
 //! heap is corrected when its entry is popped.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BinaryHeap;
 
 use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
@@ -61,28 +61,27 @@ impl ClassHeap {
         full: &[&NetworkId],
         now: UnixTime,
     ) -> Vec<usize> {
-        let mut ranked = table.count_service(view, group, now);
-        ranked.retain(|at, _| self.members.binary_search(at).is_ok());
-
-        let mut heap: BinaryHeap<Reverse<Rank>> =
-            ranked.iter().map(|(at, bad)| Reverse(table.rank(*at, *bad))).collect();
+        table.count_service(view, group);
+        let failing = table.failing(view, group.service_id, now);
         let mut popped = Vec::new();
         let mut chosen = Vec::with_capacity(group.unbound.len());
-        while chosen.len() < group.unbound.len() {
-            let at = match self.next_without_tasks(table, group, full, &ranked, &mut popped) {
-                Some(at) => {
-                    ranked.insert(at, false);
-                    at
-                }
-                None => match next_ranked(&mut heap, table, group, full) {
-                    Some(at) => at,
-                    None => break,
-                },
-            };
+        while chosen.len() < group.unbound.len()
+            && let Some(at) = self.next_without_tasks(table, group, full, &failing, &mut popped)
+        {
             table.occupy(at, group);
-            let bad = ranked.get(&at).copied().unwrap_or(false);
-            heap.push(Reverse(table.rank(at, bad)));
             chosen.push(at);
+        }
+        // A large cluster has nodes without a task of the service, and seldom needs the ranks of the others.
+        if chosen.len() < group.unbound.len() {
+            let members = table.ranked(&failing).into_iter().filter(|(at, _)| self.members.binary_search(at).is_ok());
+            let mut heap: BinaryHeap<_> = members.map(|(at, fails)| Reverse(table.rank(at, fails))).collect();
+            while chosen.len() < group.unbound.len()
+                && let Some(at) = next_ranked(&mut heap, table, group, full)
+            {
+                table.occupy(at, group);
+                heap.push(Reverse(table.rank(at, failing.binary_search(&at).is_ok())));
+                chosen.push(at);
+            }
         }
         self.heap.extend(popped.into_iter().map(|at| Reverse((table.load(at), at))));
         chosen
@@ -94,7 +93,7 @@ impl ClassHeap {
         table: &NodeTable,
         group: &Group<'_>,
         full: &[&NetworkId],
-        ranked: &BTreeMap<usize, bool>,
+        failing: &[usize],
         popped: &mut Vec<usize>,
     ) -> Option<usize> {
         while let Some(Reverse((load, at))) = self.heap.pop() {
@@ -106,7 +105,8 @@ impl ClassHeap {
                 continue;
             }
             popped.push(at);
-            if !ranked.contains_key(&at) && table.refusal(at, group, full).is_none() {
+            let is_ranked = table.of_service(at) > 0 || failing.binary_search(&at).is_ok();
+            if !is_ranked && table.refusal(at, group, full).is_none() {
                 return Some(at);
             }
         }

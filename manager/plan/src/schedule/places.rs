@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use skep_proto::id::NodeId;
-use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task};
 use skep_state::State;
 
@@ -35,7 +34,7 @@ impl<'v> Places<'v> {
         let table = &mut candidates.table;
         if let Some(group) = group_of(view, &successor(service, SlotKey::Number(1))) {
             // Recent failures only change the ranks of nodes, so the time does not matter.
-            table.count_service(view, &group, UnixTime::EPOCH);
+            table.count_service(view, &group);
         }
         Self { view, service, table, mounters: Mounters::new(view), first_free: 0, opens_somewhere: None }
     }

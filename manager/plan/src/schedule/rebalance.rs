@@ -88,7 +88,8 @@ impl<'v> NodeLoads<'v> {
     /// Spreads the tasks of one service. `None`: it has no task.
     fn spread(&mut self, tasks: &[&'v Arc<Task>], now: UnixTime) -> Option<ServiceSpread<'v>> {
         let group = group_of(self.view, tasks.first()?)?;
-        let ranked = self.table.count_service(self.view, &group, now);
+        self.table.count_service(self.view, &group);
+        let ranked = self.table.ranked(&self.table.failing(self.view, group.service_id, now));
         let mut staying: BTreeMap<usize, Vec<&'v Arc<Task>>> = BTreeMap::new();
         for task in tasks {
             if let Some(at) = self.table.index_of_task(task) {
@@ -135,7 +136,7 @@ impl<'v> NodeLoads<'v> {
     /// less. The service stays spread, because that is the scheduler's first criterion.
     fn relieve(&mut self, service: &mut ServiceSpread<'v>, from: usize) -> bool {
         let count = service.count(from);
-        self.table.count_service(self.view, &service.group, UnixTime::EPOCH);
+        self.table.count_service(self.view, &service.group);
         service.counts.insert(from, count.saturating_sub(1));
         let to = self.destination(service, &service.nodes, &service.group.spread);
         service.counts.insert(from, count);

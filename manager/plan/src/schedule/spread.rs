@@ -33,7 +33,8 @@ pub(super) fn place(
     full: &[&NetworkId],
     now: UnixTime,
 ) -> Vec<usize> {
-    let bad: BTreeMap<usize, bool> = table.count_service(view, group, now);
+    table.count_service(view, group);
+    let bad = table.ranked(&table.failing(view, group.service_id, now));
     let mut root = build(table, members.to_vec(), &group.spread);
     std::iter::from_fn(|| root.take(table, group, full, &bad)).take(group.unbound.len()).collect()
 }

@@ -150,10 +150,8 @@ impl NodeTable {
         self.rows[at].of_service
     }
 
-    /// Counts the tasks of the group's service on each node. Returns the nodes with such tasks, and the nodes on which the
-    /// service fails repeatedly, marked with `true`.
-    pub(super) fn count_service(&mut self, view: &State, group: &Group<'_>, now: UnixTime) -> BTreeMap<usize, bool> {
-        let mut ranked: BTreeMap<usize, bool> = BTreeMap::new();
+    /// Counts the tasks of the group's service on each node.
+    pub(super) fn count_service(&mut self, view: &State, group: &Group<'_>) {
         if self.service != group.service_id {
             self.forget_service();
             group.service_id.clone_into(&mut self.service);
@@ -169,12 +167,17 @@ impl NodeTable {
                 }
             }
         }
-        ranked.extend(self.touched.iter().filter(|at| self.rows[**at].of_service > 0).map(|at| (*at, false)));
-        ranked.extend(self.failing(view, group.service_id, now).into_iter().map(|at| (at, true)));
+    }
+
+    /// The nodes with tasks of the counted service, and those in `failing`, which are marked with `true`.
+    pub(super) fn ranked(&self, failing: &[usize]) -> BTreeMap<usize, bool> {
+        let with_tasks = self.touched.iter().filter(|at| self.rows[**at].of_service > 0);
+        let mut ranked: BTreeMap<usize, bool> = with_tasks.map(|at| (*at, false)).collect();
+        ranked.extend(failing.iter().map(|at| (*at, true)));
         ranked
     }
 
-    /// The nodes that are chosen last: the service fails there repeatedly, or they report a fault that may make it fail.
+    /// The nodes that are chosen last, in ascending order: the service fails there repeatedly, or they report a fault that may make it fail.
     pub(super) fn failing(&self, view: &State, service_id: &ServiceId, now: UnixTime) -> Vec<usize> {
         let mut failures: BTreeMap<usize, usize> = BTreeMap::new();
         // Tasks that were replaced or told to stop are not among them, even if their node reports a failure later.

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Resources, Service, Task};
 use skep_state::State;
 
@@ -49,7 +48,7 @@ impl<'v> Vacancies<'v> {
         let mut nodes: Vec<usize> = (0..self.table.len()).filter(|at| is_allowed(self.table.node(*at))).collect();
         for group in &mut groups {
             // Recent failures only change the ranks of nodes, so the time does not matter.
-            self.table.count_service(view, group, UnixTime::EPOCH);
+            self.table.count_service(view, group);
             let (table, own) = (&self.table, std::mem::replace(&mut group.reserved, total));
             let fits =
                 |at: &usize| group.class.check(table.node(*at)).is_ok() && table.refusal(*at, group, &[]).is_none();
