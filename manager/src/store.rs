@@ -38,7 +38,7 @@ pub struct View {
     /// Log index of the last applied command.
     pub index: u64,
     /// The tables.
-    pub state: State,
+    pub state: Arc<State>,
 }
 
 /// The state machine that Raft replicates.
@@ -53,7 +53,7 @@ pub struct Store {
 impl Default for Store {
     fn default() -> Self {
         Self {
-            current: RwLock::new(View { index: 0, state: State::default() }),
+            current: RwLock::new(View { index: 0, state: Arc::default() }),
             applied: watch::Sender::new(0),
             changed: watch::Sender::new(()),
             events: RwLock::new(broadcast::Sender::new(EVENT_BACKLOG)),
@@ -100,12 +100,13 @@ impl raft::StateMachine for Store {
             }
         };
         // On a copy, so that readers do not wait for a large command. Raft applies one command at a time.
-        let mut state = self.view().state;
+        let mut state = State::clone(&self.view().state);
         debug_assert!(outdated::reason(&state).is_none(), "an outdated manager applies entry {index}");
         let (reply, changes) = state.apply(index, &command);
         let is_current = outdated::check(&state);
         let index_of_view = if is_current.is_ok() { index } else { self.view().index };
-        let replaced = std::mem::replace(&mut *self.current.write(), View { index: index_of_view, state });
+        let replaced =
+            std::mem::replace(&mut *self.current.write(), View { index: index_of_view, state: state.into() });
         drop(replaced);
         is_current?;
         self.applied.send_replace(index);
@@ -128,7 +129,7 @@ impl raft::StateMachine for Store {
     fn restore(&self, snapshot: &mut dyn std::io::Read) -> std::io::Result<()> {
         let (index, state) = State::decode_snapshot(snapshot).map_err(std::io::Error::other)?;
         outdated::check(&state)?;
-        *self.current.write() = View { index, state };
+        *self.current.write() = View { index, state: state.into() };
         *self.events.write() = broadcast::Sender::new(EVENT_BACKLOG);
         self.applied.send_replace(index);
         self.changed.send_replace(());

@@ -220,7 +220,7 @@ impl Manager {
     pub async fn backup(&self, header: Header) -> Result<Backup, Error> {
         self.raft.read_barrier(READ_DEADLINE).await?;
         let view = self.store.view();
-        Ok(Backup { header, index: view.index, state: view.state })
+        Ok(Backup { header, index: view.index, state: State::clone(&view.state) })
     }
 
     /// Starts the only manager of a new cluster with the state of a backup; see [`Backup::with_sole_manager`].

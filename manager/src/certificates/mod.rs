@@ -7,6 +7,7 @@ mod records;
 mod transport;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -78,7 +79,7 @@ async fn carry_out(client: &AcmeClient<'_>, host: HostName, errand: Errand) -> H
 }
 
 /// Waits for a change that may affect certificates.
-async fn changed(control: &Control, mut seen: State) {
+async fn changed(control: &Control, mut seen: Arc<State>) {
     let mut applied = control.store.applied();
     loop {
         sleep(DEBOUNCE).await;

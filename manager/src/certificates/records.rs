@@ -25,7 +25,7 @@ const ROUTERS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct CertificateStore<'a>(pub(super) &'a Control);
 
 impl CertificateStore<'_> {
-    pub(super) fn state(self) -> State {
+    pub(super) fn state(self) -> Arc<State> {
         self.0.store.view().state
     }
 

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn get(control: &Control, request: HealthRequest) -> Result<HealthReport, Status> {
     let observed = observe(control).await;
     // Managers whose disks are full can't store the facts that say so.
-    let state = control.reported_facts.applied_to(control.store.view().state, observed.now);
+    let state = control.reported_facts.applied_to(&control.store.view().state, observed.now);
     // A large cluster would block the other tasks of this thread.
     let derived = tokio::task::spawn_blocking(move || match request.reference.as_str() {
         "" => Ok(conditions::of_swarm(&state, &observed)),

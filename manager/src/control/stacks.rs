@@ -1,5 +1,6 @@
 //! Calls for stacks. They store a revision or start a removal; the leader's loop does the rest.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use skep_plan::conditions;
@@ -59,7 +60,7 @@ pub(super) async fn deploy(
 }
 
 /// The dry run of a large stack would block the other tasks of this thread.
-async fn prepare(state: State, request: DeployStackRequest, author: String) -> Result<Prepared, Status> {
+async fn prepare(state: Arc<State>, request: DeployStackRequest, author: String) -> Result<Prepared, Status> {
     let run = move || stack::prepare(&state, &request, &author, super::now(), &mut skep_proto::id::new);
     match tokio::task::spawn_blocking(run).await {
         Ok(prepared) => prepared.map_err(errors::stack),

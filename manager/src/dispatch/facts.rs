@@ -83,7 +83,8 @@ impl ReportedFacts {
 
     /// A copy of the state with the facts that it lacks, only to be read. A manager whose disk is full or hangs can't store that
     /// very fact.
-    pub(crate) fn applied_to(&self, mut state: State, now: UnixTime) -> State {
+    pub(crate) fn applied_to(&self, state: &State, now: UnixTime) -> State {
+        let mut state = state.clone();
         let unstored = |latest: &mut LatestFacts| latest.is_unstored(&state).then(|| Arc::clone(&latest.facts));
         let unstored: Vec<_> = self.nodes.lock().values_mut().filter_map(unstored).collect();
         for reported in unstored {
@@ -132,7 +133,7 @@ mod tests {
         assert!(!is_due(&cluster(skep_plan::cluster::wire_version::APPLICATIONS - 1), 0), "a manager would lose them");
         let mut state = cluster(WIRE);
         assert_eq!([0, 1, 3].map(|seconds| is_due(&state, seconds)), [true, false, true]);
-        assert_eq!(reported.applied_to(state.clone(), UnixTime::EPOCH).all_node_facts().count(), 1);
+        assert_eq!(reported.applied_to(&state, UnixTime::EPOCH).all_node_facts().count(), 1);
         store(&mut state, 2, ahead(1));
         assert!(!is_due(&state, 10) && !is_due(&state, 20));
         store(&mut state, 3, ahead(2));

@@ -72,7 +72,7 @@ impl Feed {
 
     /// Publishes each new state until `stop` is cancelled.
     pub(super) async fn run(self: Arc<Self>, liveness: Arc<Liveness>, stop: CancellationToken) {
-        let mut last = State::default();
+        let mut last = Arc::<State>::default();
         let mut applied = self.store.applied();
         let mut debounce = Debounce::default();
         loop {

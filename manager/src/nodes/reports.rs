@@ -66,7 +66,10 @@ impl ReportHandler {
         let outdated = request.registrations.iter().filter_map(|change| facts::outdated_by(&state, change));
         let stored = request.facts.iter().filter_map(|reported| facts::change(&state, reported, at));
         let facts: Vec<Action> = stored.chain(outdated).collect();
-        let actions = [facts, failures, changes(&state, request.reports, request.registrations)].concat();
+        let changes = changes(&state, request.reports, request.registrations);
+        let actions: Vec<Action> = [facts, failures, changes].into_iter().flatten().collect();
+        // It would keep the memory of all objects that are replaced during the commit.
+        drop(state);
         if !actions.is_empty() {
             store::propose_plan(&self.raft, at, actions, DEADLINE).await.map_err(control::store_error)?;
         }

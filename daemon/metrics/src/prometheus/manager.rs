@@ -1,5 +1,6 @@
 //! What only managers report: consensus, planner, and the state of the whole swarm.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_plan::conditions::{count_tasks, kind_name};
@@ -13,7 +14,7 @@ use super::families::Families;
 #[derive(Debug, Clone, Default)]
 pub struct ManagerFigures {
     /// Its copy of the swarm's state.
-    pub state: State,
+    pub state: Arc<State>,
     /// The log index of that copy.
     pub applied_index: u64,
     /// The Raft term.
