@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::json;
+use skep_tests::cost::Cost;
 use skep_tests::{request, retry};
 
 use crate::report::{Comparison, Summary, publish};
@@ -22,9 +23,13 @@ const MANY: usize = 300;
 const PARALLEL_REQUESTS: usize = 4;
 
 /// The measured values, in this order.
-const ROWS: [&str; 7] = [
+const ROWS: [&str; 11] = [
     "`docker run --rm` of a program that ends at once (s)",
+    "- with `--network none` (s)",
+    "- the client alone, with `docker version` (s)",
     "`service create` of 30 tasks on an overlay network, until all run (s)",
+    "- the machine's CPU time (s)",
+    "- of that in the kernel (s)",
     "scaled from 30 to 60, until all run (s)",
     "leader killed, until the next service is accepted (s)",
     "node killed, until its tasks run elsewhere (s)",
@@ -109,14 +114,14 @@ impl Contestant {
         Ok(rows)
     }
 
-    /// The median duration of containers that end immediately, in seconds.
-    fn short_runs(&self) -> Result<f64> {
+    /// The median duration of a short command of Docker's client, in seconds.
+    fn short_runs(&self, command: &str) -> Result<f64> {
         let mut times = Vec::new();
         for _ in 0..11 {
             let begun = Instant::now();
             let mut run = Command::new("/usr/bin/docker");
             let host = format!("unix://{}", self.socket("n3").display());
-            let output = run.args(["-H", &host, "run", "--rm", "busybox", "true"]).output()?;
+            let output = run.args(["-H", &host]).args(command.split(' ')).output()?;
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             times.push(begun.elapsed().as_secs_f64());
         }
@@ -125,36 +130,24 @@ impl Contestant {
     }
 
     fn measure(&mut self) -> Result<Vec<f64>> {
-        let short = self.short_runs()?;
+        let commands = ["run --rm busybox true", "run --rm --network none busybox true", "version"];
+        let mut rows = commands.into_iter().map(|command| self.short_runs(command)).collect::<Result<Vec<_>>>()?;
         let info = self.get("n1", "/info")?;
         self.first = info["Swarm"]["NodeID"].as_str().context("n1 has no identifier")?.to_owned();
         self.ok("n1", &["network", "create", "--driver", "overlay", "net"])?;
-        let begun = Instant::now();
-        self.ok(
-            "n1",
-            &[
-                "service",
-                "create",
-                "--detach",
-                "--no-resolve-image",
-                "--name",
-                "web",
-                "--replicas",
-                "30",
-                "--network",
-                "net",
-                "whoami",
-            ][..],
-        )?;
-        self.wait("n1", 30, false)?;
-        let mut rows = vec![short, begun.elapsed().as_secs_f64()];
-        eprintln!("{}: a container in {short:.3} s, 30 tasks in {:.2} s", self.engine, rows[1]);
+        let create = "service create --detach --no-resolve-image --name web --replicas 30 --network net whoami";
+        let (cost, ()) = Cost::of(|| {
+            self.ok("n1", &create.split(' ').collect::<Vec<_>>())?;
+            self.wait("n1", 30, false)
+        })?;
+        rows.extend([cost.elapsed, cost.cpu, cost.kernel]);
+        eprintln!("{}: a container in {:.3} s, 30 tasks in {:.2} s", self.engine, rows[0], cost.elapsed);
         let (daemons, supervisor) = self.memory("n2")?;
         let begun = Instant::now();
         self.ok("n1", &["service", "scale", "--detach", "web=60"])?;
         self.wait("n1", 60, false)?;
         rows.push(begun.elapsed().as_secs_f64());
-        eprintln!("{}: 60 tasks in {:.2} s", self.engine, rows[2]);
+        eprintln!("{}: 60 tasks in {:.2?}", self.engine, begun.elapsed());
         rows.extend(self.losses()?);
         rows.extend([daemons, supervisor]);
         Ok(rows)

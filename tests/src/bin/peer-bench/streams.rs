@@ -6,21 +6,27 @@ use anyhow::{Result, ensure};
 use skep_tests::cost::Cost;
 
 use crate::WAIT_TIMEOUT;
-use crate::report::publish;
-use crate::stage::{Contestant, costs_in_turns};
+use crate::report::{Summary, publish};
+use crate::stage::{Contestant, command, costs_in_turns};
 
 /// The number of rounds for each engine.
 const ROUNDS: usize = 3;
 const ROWS: [&str; 3] =
     ["1 GB out of `docker exec` (s)", "1 GB into `docker exec` (s)", "2 million lines of `docker logs` (s)"];
+/// The input of `exec`, through two processes that only copy.
+const PIPES: &str = "head -c 1000000000 /dev/zero | cat | cat | dd of=/dev/null bs=1M";
 
 /// Measures both engines in turns, and writes the results into the document.
 pub(crate) fn compare() -> Result<()> {
     let comparison = costs_in_turns(ROUNDS, &ROWS, Contestant::streams)?;
+    let copy = |_| Ok(Cost::of(|| command(&["sh", "-c", PIPES]))?.0.elapsed);
+    let limits = (0..ROUNDS).map(copy).collect::<Result<Vec<_>>>()?;
     let text = format!(
-        "with `wc` at the other end. Medians of {ROUNDS} rounds in turns, with minimum and maximum.\n\n{comparison}"
+        "with `wc` at the other end. Medians of {ROUNDS} rounds in turns, with minimum and maximum.\n\n{comparison}\n\
+         With `cat` in the places of client and daemon, 1 GB takes {} s.\n",
+        Summary::of(&limits)
     );
-    publish("streams", "Streams", &text, &comparison)
+    publish("streams", "Streams", &text, &(comparison, limits))
 }
 
 impl Contestant {
