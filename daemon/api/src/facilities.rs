@@ -17,7 +17,7 @@ pub use skep_model::import::{ObjectKind, Refused};
 pub use skep_model::swarm::Restored;
 use skep_plan::access::Permit;
 use skep_plan::access::tokens::{Credential, Principal};
-use skep_proto::id::{NetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
+use skep_proto::id::{AuditEntryId, NetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     self, Availability, ClusterEvent, ClusterSpec, LogBatch, LogOptions, NetworkAssignment, PortConfig, Resources,
@@ -44,6 +44,9 @@ pub type Control = dyn control_server::Control<WatchEventsStream = BoxStream<Res
 pub trait NodeInfo: Send + Sync + 'static {
     /// The node's current properties. Cheap, because each `docker info` calls it.
     fn facts(&self) -> BoxFuture<'_, NodeFacts>;
+
+    /// [`NodeFacts::hostname`], for each change that is recorded.
+    fn hostname(&self) -> &str;
 
     /// Warnings for `docker info`. Expensive, so only `/info` calls it.
     fn warnings(&self) -> BoxFuture<'_, Vec<String>>;
@@ -217,6 +220,9 @@ pub trait Authority: Send + Sync + 'static {
 
     /// Whether this node is a manager of a swarm that has an audit log.
     fn has_audit_log(&self) -> bool;
+
+    /// Whether that log has the entry with this id, and is within its limit. Then an append would change nothing.
+    fn is_audited(&self, id: &AuditEntryId) -> bool;
 
     /// A random token for this swarm.
     ///

@@ -56,7 +56,7 @@ macro_rules! resource_routes {
                 let mut spec = $spec_in(body)?;
                 swarm.adopt(&mut spec.annotations);
                 let request = v1::$create_request { spec: Some(spec), id: skep_proto::id::new() };
-                let request = swarm.deciding_call(request, StatusCode::CREATED).await;
+                let request = swarm.deciding_call(request, StatusCode::CREATED);
                 let created = control.$create(request).await?.into_inner();
                 Ok((StatusCode::CREATED, Json(json!({ "ID": created.id }))))
             }
@@ -79,7 +79,7 @@ macro_rules! resource_routes {
                 let (version, spec) = (params.number("version")?, Some($spec_in(body)?));
                 // Services that use the object change as well.
                 let request = v1::$update_request { reference, version, spec };
-                let request = swarm.deciding_call(request, StatusCode::OK).await;
+                let request = swarm.deciding_call(request, StatusCode::OK);
                 control.$update(request).await?;
                 Ok(StatusCode::OK)
             }

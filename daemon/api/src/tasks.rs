@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::header;
 use skep_model::task::Task;
 use skep_plan::orchestrate::update;
 use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
 use skep_proto::v1::{self, service_spec::Mode};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::facilities::Control;
@@ -79,22 +81,34 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
     let body = match page.next_id.is_empty() {
         true => Body::from(first),
         false => {
-            let rest = stream::try_unfold((list, swarm, page.next_id), move |(mut list, swarm, from_id)| {
-                let request = v1::ListTasksRequest { from_id, ..request.clone() };
-                async move {
-                    if request.from_id.is_empty() {
-                        return Ok(None);
-                    }
-                    let page = swarm.control().await?.list_tasks(swarm.call(request)).await?.into_inner();
-                    Ok::<_, ApiError>(Some((list.text(b"", &page)?, (list, swarm, page.next_id))))
-                }
-            });
+            let rest = pages(swarm, request, page.next_id).map(move |page| list.text(b"", &page?));
             // After an error, the connection ends without the last chunk, and the JSON is incomplete.
             let rest = rest.map_err(|error| std::io::Error::other(error.to_string()));
             Body::from_stream(stream::iter([Ok(first)]).chain(rest))
         }
     };
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+/// The pages that begin with a task. Another task reads the next page while the caller writes the last one as JSON.
+fn pages(
+    swarm: Swarm,
+    request: v1::ListTasksRequest,
+    mut from_id: String,
+) -> impl Stream<Item = Result<v1::ListTasksResponse, ApiError>> {
+    let (pages, receiver) = mpsc::channel(1);
+    tokio::spawn(async move {
+        while !from_id.is_empty()
+            && let Ok(permit) = pages.reserve().await
+        {
+            let request = v1::ListTasksRequest { from_id, ..request.clone() };
+            let read = async { Ok(swarm.control().await?.list_tasks(swarm.call(request)).await?.into_inner()) };
+            let page: Result<v1::ListTasksResponse, ApiError> = read.await;
+            from_id = page.as_ref().map(|page| page.next_id.clone()).unwrap_or_default();
+            permit.send(page);
+        }
+    });
+    ReceiverStream::new(receiver)
 }
 
 /// A JSON array that is being written.

@@ -6,9 +6,10 @@ use skep_api::ApiError;
 use skep_api::facilities::Authority;
 use skep_common::Hinted;
 use skep_common::token::TokenText;
-use skep_plan::access::Permit;
 use skep_plan::access::tokens::{Credential, Principal, authenticate};
+use skep_plan::access::{Permit, audit};
 use skep_plan::cluster::wire_version::has_routes_and_tokens;
+use skep_proto::id::AuditEntryId;
 use skep_proto::v1::Rights;
 
 use super::cluster::ClusterFacility;
@@ -38,6 +39,10 @@ impl Authority for ClusterFacility {
 
     fn has_audit_log(&self) -> bool {
         self.0.manager().is_some_and(|manager| has_routes_and_tokens(&manager.store().view().state))
+    }
+
+    fn is_audited(&self, id: &AuditEntryId) -> bool {
+        self.0.manager().is_some_and(|manager| audit::is_stored(&manager.store().view().state, id))
     }
 
     fn new_token(&self) -> Result<TokenText, ApiError> {

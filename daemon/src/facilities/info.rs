@@ -46,6 +46,10 @@ impl NodeInfo for InfoFacility {
         })
     }
 
+    fn hostname(&self) -> &str {
+        &self.0.host_info().hostname
+    }
+
     fn counts(&self) -> BoxFuture<'_, Result<Counts, ApiError>> {
         Box::pin(async move {
             let containers = self.0.engine().containers().list();

@@ -19,7 +19,8 @@ pub(super) async fn get(control: &Control, request: GetRequest) -> Result<TaskVi
 
 /// A page of all tasks, or those of one service or node.
 pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result<ListTasksResponse, Status> {
-    let view = control.current().await?;
+    // This manager has answered the first page, too, and its state has not become older since.
+    let view = if request.from_id.is_empty() { control.current().await? } else { control.store.view() };
     let state = &view.state;
     let is_attachment =
         |task: &Task| state.service(task.service_id()).is_some_and(|service| service.attached_container().is_some());

@@ -141,8 +141,7 @@ impl AuditLog {
         let mut entries: Vec<_> = self.waiting.lock().iter().cloned().collect();
         let count = entries.len();
         if let Some(control) = self.swarm.cluster.control().filter(|_| count > 0) {
-            let node = self.swarm.node.facts().await.hostname;
-            entries.iter_mut().for_each(|entry| entry.node.clone_from(&node));
+            entries.iter_mut().for_each(|entry| self.swarm.node.hostname().clone_into(&mut entry.node));
             if let Err(status) = control.append_audit(self.swarm.call(AuditEntries { entries })).await {
                 return tracing::debug!(error = status.message(), "entries of the audit log wait for a leader");
             }
@@ -187,6 +186,8 @@ impl PendingEntry<'_> {
                 text::line(error.and_then(|error| error.message.lines().next()).unwrap_or("refused"), MAX_REFUSAL);
         }
         self.entry.status = status.as_u16().into();
+        // Most changes of the swarm are committed together with their entries.
+        self.is_wanted = self.is_wanted && !self.log.authority.is_audited(self.entry.id());
         let (log, waits) = (self.log, self.is_wanted && (has_proof || status.is_success() && !self.is_local));
         drop(self);
         if waits {

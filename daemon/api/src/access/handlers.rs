@@ -91,7 +91,7 @@ pub(crate) async fn create_token(
         token.expires_ns = parent.expires_at.map_or(expires_ns, |at| at.as_ns().min(expires_ns));
     }
     let created = NewToken { token: text.reveal().to_owned(), expires_at: rfc3339(token.expires_ns) };
-    control.create_token(swarm.authored_call(token).await).await.map_err(of_leader)?;
+    control.create_token(swarm.authored_call(token)).await.map_err(of_leader)?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 

@@ -20,7 +20,10 @@ impl Target {
     /// Looks up a request. `None`: it has no route.
     pub(crate) fn find(table: &[Route], method: &Method, path: &str) -> Option<Self> {
         let unescaped = path.replace("%2F", "/").replace("%2f", "/");
-        let candidates = table.iter().filter_map(|route| {
+        // Most routes differ in their first letter, and each request is looked up.
+        let initial = |path: &str| path.as_bytes().get(1).copied();
+        let similar = table.iter().filter(|route| initial(route.path) == initial(path));
+        let candidates = similar.filter_map(|route| {
             let rank = route.verb.rank(method);
             // `GET /volumes/n2/backup` can only be about a volume of n2. For a request that may change something, a route with
             // another method counts too, so that a wrong method is an error and does not select another object.

@@ -39,7 +39,8 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
         let brief = is_brief.then(|| brief(service));
         Some(convert::service::service_out(brief.as_ref().unwrap_or(service), &networks, false, counts.then_some(view)))
     });
-    if is_brief { json_list(chosen) } else { json_list(chosen.map(SortedJson)) }
+    // Only specs have hash maps, and their members are sorted anyway.
+    json_list(chosen)
 }
 
 /// What a table shows of a service. Most of the time of a long list goes into the JSON of whole specs.
@@ -124,8 +125,7 @@ pub(crate) async fn create(
         annotations.name = names::from_id(&id);
     }
     let request = v1::CreateServiceRequest { spec: Some(spec), id };
-    let mut response =
-        control.create_service(swarm.deciding_call(request, StatusCode::CREATED).await).await?.into_inner();
+    let mut response = control.create_service(swarm.deciding_call(request, StatusCode::CREATED)).await?.into_inner();
     response.warnings.extend(port_warning);
     let created = Created { id: response.id, warnings: (!response.warnings.is_empty()).then_some(response.warnings) };
     Ok(with_warning((StatusCode::CREATED, SortedJson(created)), warning.as_deref()))
@@ -258,7 +258,7 @@ pub(crate) async fn update(
         warning = service_image::resolve(&swarm, &*resolver, spec, before, lookup, &headers).await?;
     }
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
-    let mut response = control.update_service(swarm.deciding_call(request, StatusCode::OK).await).await?.into_inner();
+    let mut response = control.update_service(swarm.deciding_call(request, StatusCode::OK)).await?.into_inner();
     response.warnings.extend(port_warning);
     let warnings = (!response.warnings.is_empty()).then_some(response.warnings);
     // The revision is an extension. Revisions are shown starting at 1.
@@ -266,10 +266,6 @@ pub(crate) async fn update(
 }
 
 pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<StatusCode, ApiError> {
-    swarm
-        .control()
-        .await?
-        .remove_service(swarm.deciding_call(v1::GetRequest { reference }, StatusCode::OK).await)
-        .await?;
+    swarm.control().await?.remove_service(swarm.deciding_call(v1::GetRequest { reference }, StatusCode::OK)).await?;
     Ok(StatusCode::OK)
 }

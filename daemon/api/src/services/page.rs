@@ -40,7 +40,7 @@ pub(crate) async fn publish(
     let Some(service) = services.filter_map(|view| view.service).find(|service| service.name() == NAME) else {
         let request =
             v1::CreateServiceRequest { spec: Some(new_spec(&swarm, &images, &host).await?), id: skep_proto::id::new() };
-        let id = control.create_service(swarm.authored_call(request).await).await?.into_inner().id;
+        let id = control.create_service(swarm.authored_call(request)).await?.into_inner().id;
         return Ok(Json(PageService { id, revision: 1 }));
     };
     let mut spec = service.spec().clone();
@@ -53,7 +53,7 @@ pub(crate) async fn publish(
     spec.annotations.get_or_insert_default().labels.insert(HTTP.name.to_owned(), host.to_string());
     let (reference, version) = (service.id.clone(), service.meta().client_version());
     let request = v1::UpdateServiceRequest { reference, version, spec: Some(spec), rollback: false, revision: 0 };
-    let updated = control.update_service(swarm.authored_call(request).await).await?.into_inner();
+    let updated = control.update_service(swarm.authored_call(request)).await?.into_inner();
     Ok(Json(PageService { id: service.id, revision: updated.revision + 1 }))
 }
 

@@ -146,7 +146,7 @@ async fn send(swarm: &Swarm, request: v1::DeployStackRequest) -> Result<DeployAn
     if request.dry_run {
         swarm.caller.note_object(&format!("{} (plan)", request.name), Some(&request.name));
     }
-    let (metadata, extensions, request) = swarm.authored_call(request).await.into_parts();
+    let (metadata, extensions, request) = swarm.authored_call(request).into_parts();
     let call = || control.deploy_stack(Request::from_parts(metadata.clone(), extensions.clone(), request.clone()));
     // A stack or a subnet may still be in use by what was just removed.
     Ok(convert::answer_out(swarm.retry_while_draining(call).await.map_err(of_leader)?.into_inner()))

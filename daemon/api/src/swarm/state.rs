@@ -117,10 +117,10 @@ impl Swarm {
     }
 
     /// Like [`Self::call`], for a change whose author is recorded.
-    pub(crate) async fn authored_call<T>(&self, message: T) -> Request<T> {
+    pub(crate) fn authored_call<T>(&self, message: T) -> Request<T> {
         let mut request = self.call(message);
         if !self.caller.name.is_empty() {
-            let author = format!("{}@{}", self.caller.name, self.node.facts().await.hostname);
+            let author = format!("{}@{}", self.caller.name, self.node.hostname());
             // Metadata has printable ASCII characters only.
             if let Ok(author) = author.escape_default().to_string().parse() {
                 request.metadata_mut().insert(AUTHOR, author);
@@ -131,11 +131,11 @@ impl Swarm {
 
     /// Like [`Self::authored_call`], for the only change of a request that has `status` if the call succeeds. The audit log gets its entry
     /// with the same commit.
-    pub(crate) async fn deciding_call<T>(&self, message: T, status: StatusCode) -> Request<T> {
-        let mut request = self.authored_call(message).await;
+    pub(crate) fn deciding_call<T>(&self, message: T, status: StatusCode) -> Request<T> {
+        let mut request = self.authored_call(message);
         if let Some(entry) = self.caller.audit_entry() {
             let entry =
-                v1::AuditEntry { node: self.node.facts().await.hostname, status: status.as_u16().into(), ..entry };
+                v1::AuditEntry { node: self.node.hostname().to_owned(), status: status.as_u16().into(), ..entry };
             request.metadata_mut().insert_bin(skep_proto::AUDIT, MetadataValue::from_bytes(&entry.encode_to_vec()));
         }
         request

@@ -11,11 +11,15 @@ use skep_proto::v1;
 use super::{Fake, SECOND, now_ns};
 
 impl NodeInfo for Fake {
+    fn hostname(&self) -> &'static str {
+        "fake"
+    }
+
     fn facts(&self) -> BoxFuture<'_, NodeFacts> {
         Box::pin(async move {
             NodeFacts {
                 engine_id: "fake-engine".to_owned(),
-                hostname: "fake".to_owned(),
+                hostname: self.hostname().to_owned(),
                 software: Software {
                     version: "0.1.0".to_owned(),
                     commit: String::new(),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use skep_proto::id::AuditEntryId;
 use skep_proto::v1::{Action, AuditEntry};
 use skep_state::State;
 
@@ -33,6 +34,11 @@ pub fn append(state: &State, entries: Vec<AuditEntry>) -> Vec<Action> {
     }
     actions.extend(puts);
     actions
+}
+
+/// Whether an [`append`] of the entry with this id would have no action.
+pub fn is_stored(state: &State, id: &AuditEntryId) -> bool {
+    state.audit_entry_count() <= MAX_ENTRIES && state.audit_entry(id).is_some()
 }
 
 /// The action that adds an entry, unless the log has it. The next [`append`] restores the limit.
