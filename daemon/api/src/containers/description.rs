@@ -8,7 +8,7 @@ use skep_proto::v1::{
     LocalAttachment, LocalContainer, LocalNetwork, LocalNetworkMode, Mount, MountType, PortConfig, Protocol,
     SwarmAttachment, TaskNetwork,
 };
-use skep_runtime::{ContainerSpec, Names, ProcessSpec};
+use skep_runtime::ContainerSpec;
 
 use super::endpoints::{ContainerNetwork, addresses, local_network, mac, plain_network};
 use crate::ApiError;
@@ -34,7 +34,7 @@ pub(crate) struct Container {
     /// The full command line of the main process.
     pub(crate) command: Vec<String>,
     pub(crate) hostname: String,
-    /// SELinux labels, if the container has its own.
+    /// SELinux labels, if the container has its own. Lists leave them out.
     pub(crate) selinux: Option<skep_runtime::Labels>,
     pub(crate) networks: Vec<ContainerNetwork>,
     /// Ports of a running container. An exposed port that is not published has `published_port` 0.
@@ -103,14 +103,25 @@ impl Containers {
     pub(crate) async fn list(&self) -> Vec<Container> {
         let (node, mut all) = (self.node_networks(), Vec::new());
         for container in self.engine.containers().list() {
-            all.push(self.describe(container, &node).await);
+            // The runtime's record is a file. Only the containers of tasks need it, for their commands.
+            let made = if container.record.command.is_empty() { self.made(&container).await } else { None };
+            all.push(self.describe(&container, made, &node));
         }
         all
     }
 
     /// Describes the container with this id, unambiguous prefix of an id, or name.
     pub(crate) async fn inspect(&self, name: &str) -> Result<Container, ApiError> {
-        Ok(self.describe(self.engine.containers().inspect(name)?, &self.node_networks()).await)
+        let container = self.engine.containers().inspect(name)?;
+        let made = self.made(&container).await;
+        let unknown = ContainerSpec::default();
+        let selinux = self.engine.runtime().labels(made.as_ref().unwrap_or(&unknown));
+        Ok(Container { selinux, ..self.describe(&container, made, &self.node_networks()) })
+    }
+
+    /// What the runtime has made of a container. `None`: nothing yet.
+    async fn made(&self, container: &ContainerInfo) -> Option<ContainerSpec> {
+        self.engine.runtime().inspect(&container.record.id).await.ok().map(|made| made.spec)
     }
 
     fn node_networks(&self) -> NodeNetworks {
@@ -126,16 +137,13 @@ impl Containers {
         mounts.iter().map(point).collect()
     }
 
-    async fn describe(&self, container: ContainerInfo, node: &NodeNetworks) -> Container {
-        let ContainerInfo { owner, record, run_state } = &container;
+    fn describe(&self, container: &ContainerInfo, made: Option<ContainerSpec>, node: &NodeNetworks) -> Container {
+        let ContainerInfo { owner, record, run_state } = container;
         let wanted = record.spec.clone().unwrap_or_default();
-        let made = self.engine.runtime().inspect(&record.id).await.ok().map(|made| made.spec);
-        let made = made.unwrap_or_else(|| {
-            let process = ProcessSpec { args: record.command.clone(), ..ProcessSpec::default() };
-            let names = Names { hostname: spec::hostname(record), ..Names::default() };
-            ContainerSpec { process, names, ..ContainerSpec::default() }
-        });
-        let selinux = self.engine.runtime().labels(&made);
+        let (command, hostname) = match made {
+            Some(made) => (made.process.args, made.names.hostname),
+            None => (record.command.clone(), spec::hostname(record)),
+        };
         let running = matches!(run_state.phase, Phase::Running { .. });
         let paused = running && self.engine.runtime().is_paused(&record.id);
         let attached = |attachment: &LocalAttachment| {
@@ -169,9 +177,9 @@ impl Containers {
                 self.engine.containers().health(&record.id),
                 self.engine.containers().execs_of(&record.id),
             ),
-            command: made.process.args,
-            hostname: made.names.hostname,
-            selinux,
+            command,
+            hostname,
+            selinux: None,
             networks: match record.network_mode() {
                 LocalNetworkMode::Host => vec![plain_network("host")],
                 LocalNetworkMode::None => vec![plain_network("none")],
