@@ -90,7 +90,7 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
 
-/// The pages that begin with a task. Another task reads the next page while the caller writes the last one as JSON.
+/// The rest of the list, beginning at `from_id`. The next page is read in the background while the caller writes this one as JSON.
 fn pages(
     swarm: Swarm,
     request: v1::ListTasksRequest,

@@ -20,7 +20,7 @@ impl Target {
     /// Looks up a request. `None`: it has no route.
     pub(crate) fn find(table: &[Route], method: &Method, path: &str) -> Option<Self> {
         let unescaped = path.replace("%2F", "/").replace("%2f", "/");
-        // Most routes differ in their first letter, and each request is looked up.
+        // The first letter excludes most routes, and costs less than their patterns. No route begins with a variable.
         let initial = |path: &str| path.as_bytes().get(1).copied();
         let similar = table.iter().filter(|route| initial(route.path) == initial(path));
         let candidates = similar.filter_map(|route| {

@@ -39,7 +39,7 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
         let brief = is_brief.then(|| brief(service));
         Some(convert::service::service_out(brief.as_ref().unwrap_or(service), &networks, false, counts.then_some(view)))
     });
-    // Only specs have hash maps, and their members are sorted anyway.
+    // The text is deterministic without `SortedJson`: only specs have hash maps, and the model sorts their members.
     json_list(chosen)
 }
 
