@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_api::ApiError;
 use skep_api::facilities::{EngineNode, NodeConnection, TaskContainer};
 use skep_common::{Hinted, text};
-use skep_proto::id::{NodeId, task_container_id};
+use skep_proto::id::{NodeId, TaskId, task_container_id};
 use skep_proto::v1::{self, Task, TaskState};
-use skep_state::FindError;
+use skep_state::{FindError, State};
 use skep_worker::images::PORT;
 
 use crate::identity::{self, Dialer};
@@ -73,7 +74,22 @@ pub(crate) fn task_containers(node: &Node, prefix: &str) -> Vec<TaskContainer> {
 /// The container of the task with this name or id.
 pub(crate) fn task_container(node: &Node, reference: &str) -> Option<TaskContainer> {
     let state = node.manager()?.store().view().state;
-    find(state.tasks().map(AsRef::as_ref), reference)
+    find(candidates(&state, reference).into_iter().map(AsRef::as_ref), reference)
+}
+
+/// The tasks that a name or an id may mean. Only the id of a container needs a search of all tasks.
+fn candidates<'a>(state: &'a State, reference: &'a str) -> Vec<&'a Arc<Task>> {
+    let with_prefix = |id: &'a str| state.tasks_from(TaskId::new(id)).take_while(move |task| task.id.starts_with(id));
+    match reference.rsplit_once('.') {
+        // The last part is a slot, a node or the task's id.
+        Some((name, last)) => {
+            let services = state.services().filter(|service| service.name() == name);
+            services.flat_map(|service| state.tasks_of_service(service.id())).chain(with_prefix(last).take(1)).collect()
+        }
+        None if reference.len() < SHORT_ID => Vec::new(),
+        None if reference.bytes().all(|byte| byte.is_ascii_hexdigit()) => state.tasks().collect(),
+        None => with_prefix(reference).collect(),
+    }
 }
 
 /// The names of the running tasks of a service, in the order of their slots; `None` if no service has this name.

@@ -242,16 +242,16 @@ async fn locate(
     container: &str,
 ) -> Result<(Option<EngineNode>, String), ApiError> {
     let other = |node: EngineNode| (!node.is_self).then_some(node);
-    let task = forwarder.others.task_container(container);
+    let task = || forwarder.others.task_container(container);
     if let Some(name) = node_name {
         let node = forwarder.others.node(name)?;
-        let task = task.filter(|task| task.node_id == node.id);
+        let task = task().filter(|task| task.node_id == node.id);
         return Ok((other(node), task.map_or_else(|| container.to_owned(), |task| task.container_id)));
     }
     if !matches!(forwarder.engine.containers().inspect(container), Err(skep_engine::Error::NotFound { .. })) {
         return Ok((None, container.to_owned()));
     }
-    if let Some(task) = task {
+    if let Some(task) = task() {
         return Ok((other(forwarder.others.node(task.node_id.as_str())?), task.container_id));
     }
     if !is_id(container) {
