@@ -18,6 +18,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         // Several times as large as a task. Each action of a plan would have this size.
         .boxed(".skep.v1.Object.kind.service")
+        // Each endpoint that a node keeps would have this size, almost 2 kB.
+        .boxed(".skep.v1.Assignment.kind.task")
+        // Only restarted tasks have it.
+        .boxed(".skep.v1.Task.history")
         .enum_attribute(".skep.v1.Object.kind", "#[derive(derive_more::From)]")
         .enum_attribute(".skep.v1.Action.kind", "#[derive(derive_more::From)]")
         .build_transport(true)

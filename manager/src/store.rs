@@ -204,24 +204,20 @@ pub async fn propose_plan(
 }
 
 /// Splits a list of actions into parts of at most `max_bytes` encoded bytes. A larger action is a part of its own.
-fn split_by_size(actions: Vec<Action>, max_bytes: usize) -> Vec<Vec<Action>> {
-    let mut parts: Vec<Vec<Action>> = Vec::new();
-    let mut size = 0;
-    for action in actions {
-        // The tag and the length prefix of a repeated field.
-        let len = action.encoded_len() + 6;
-        match parts.last_mut() {
-            Some(part) if size + len <= max_bytes => {
-                size += len;
-                part.push(action);
+fn split_by_size(actions: Vec<Action>, max_bytes: usize) -> impl Iterator<Item = Vec<Action>> {
+    let mut actions = actions.into_iter().peekable();
+    std::iter::from_fn(move || {
+        let (mut part, mut size) = (Vec::new(), 0);
+        while let Some(action) = actions.peek() {
+            // The tag and the length prefix of a repeated field.
+            size += action.encoded_len() + 6;
+            if size > max_bytes && !part.is_empty() {
+                break;
             }
-            _ => {
-                size = len;
-                parts.push(vec![action]);
-            }
+            part.extend(actions.next());
         }
-    }
-    parts
+        (!part.is_empty()).then_some(part)
+    })
 }
 
 #[cfg(test)]
@@ -252,11 +248,11 @@ mod tests {
     #[test]
     fn actions_are_split_in_order_and_within_the_size_limit() {
         let actions: Vec<Action> = (0..100).map(|i| action(&format!("task-{i:03}"))).collect();
-        let parts = split_by_size(actions.clone(), 100);
+        let parts: Vec<_> = split_by_size(actions.clone(), 100).collect();
         assert!(parts.len() > 1);
         assert!(parts.iter().all(|part| part.iter().map(|a| a.encoded_len() + 6).sum::<usize>() <= 100));
         assert_eq!(parts.into_iter().flatten().collect::<Vec<_>>(), actions);
-        assert_eq!(split_by_size(vec![action(&"x".repeat(500))], 100).len(), 1);
-        assert!(split_by_size(Vec::new(), 100).is_empty());
+        assert_eq!(split_by_size(vec![action(&"x".repeat(500))], 100).count(), 1);
+        assert_eq!(split_by_size(Vec::new(), 100).count(), 0);
     }
 }

@@ -13,6 +13,8 @@ impl From<Service> for object::Kind {
 impl Eq for Task {}
 impl Eq for crate::v1::Node {}
 impl Eq for crate::v1::NodeFacts {}
+/// Its only fraction, the ratio of failures, is a number in a valid service.
+impl Eq for Service {}
 
 impl Action {
     /// The action for a `TaskChange` or a `NodeChange`.

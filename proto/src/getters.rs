@@ -34,7 +34,10 @@ macro_rules! getters {
             #[doc = concat!("The message in `", stringify!($field), "`, or its default value if the field is not set.")]
             pub fn $field(&self) -> &$type {
                 static ABSENT: LazyLock<$type> = LazyLock::new($type::default);
-                self.$field.as_ref().unwrap_or_else(|| &ABSENT)
+                match &self.$field {
+                    Some(message) => message,
+                    None => &ABSENT,
+                }
             }
         )*}
     )*};

@@ -206,7 +206,7 @@ impl Assignments {
     pub(crate) fn tasks(&self) -> impl Iterator<Item = &TaskAssignment> {
         let all = self.items.range(Key::new(AssignmentKind::Task, "")..);
         all.map_while(|(_, item)| match &item.kind {
-            Some(Kind::Task(assigned)) => Some(assigned),
+            Some(Kind::Task(assigned)) => Some(&**assigned),
             _ => None,
         })
     }
@@ -327,7 +327,10 @@ mod tests {
         let task = |id: &str| {
             let task = Task { id: id.into(), ..Default::default() };
             Assignment {
-                kind: Some(Kind::Task(skep_proto::v1::TaskAssignment { task: Some(task), ..Default::default() })),
+                kind: Some(Kind::Task(Box::new(skep_proto::v1::TaskAssignment {
+                    task: Some(task),
+                    ..Default::default()
+                }))),
             }
         };
         let confirmed = Assignments::default().take(change(5, true, vec![task("a"), task("b")], &[]))?;

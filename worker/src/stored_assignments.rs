@@ -104,7 +104,7 @@ mod tests {
             spec: Some(TaskSpec { container: Some(container), ..TaskSpec::default() }),
             ..TaskAssignment::default()
         };
-        let put = vec![Assignment { kind: Some(Kind::Task(task)) }];
+        let put = vec![Assignment { kind: Some(Kind::Task(Box::new(task))) }];
         let old = AssignmentChange { generation: 7, complete: true, put, ..AssignmentChange::default() };
         let directory = tempfile::tempdir()?;
         let path = directory.path().join("assignments");

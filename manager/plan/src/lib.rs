@@ -66,6 +66,7 @@ pub struct Planner {
     new_tasks: allocate::DirtyTasks,
     pending_tasks: schedule::WaitingServices,
     candidates: schedule::Candidates,
+    dry_run_candidates: schedule::Candidates,
     node_attachments: dirty::DirtyObjects<Node>,
     task_history: dirty::DirtyServices,
     volumes: volumes::DirtyVolumes,
@@ -87,6 +88,10 @@ impl Planner {
         let mut draft = draft::Draft::new(state, now);
         draft.inputs = inputs.clone();
         draft.candidates = std::mem::take(&mut self.candidates);
+        if state.preparing_services().next().is_some() {
+            self.dry_run_candidates.follow(state);
+            draft.dry_run_candidates = std::mem::take(&mut self.dry_run_candidates);
+        }
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
         allocate::services(&mut draft, &mut self.service_endpoints, &mut pools);
@@ -104,7 +109,25 @@ impl Planner {
         cluster::rotation::run(&mut draft);
         cluster::wire_version::run(&mut draft);
         self.candidates = std::mem::take(&mut draft.candidates);
+        self.dry_run_candidates = std::mem::take(&mut draft.dry_run_candidates);
+        self.forget_new_tasks(&draft);
         draft.finish()
+    }
+
+    /// The steps after the orchestrator have seen up to three versions of each new task. None of these is in the next state, so
+    /// keeping them saves no work.
+    fn forget_new_tasks(&mut self, draft: &draft::Draft<'_>) {
+        let baselines = [
+            &mut self.new_tasks.last,
+            &mut self.pending_tasks.last,
+            &mut self.candidates.shown,
+            &mut self.node_attachments.last,
+            &mut self.task_history.last,
+            &mut self.versions.last,
+        ];
+        for baseline in baselines.into_iter().flatten() {
+            draft.grown_services().for_each(|id| baseline.forget_tasks_of(id));
+        }
     }
 }
 

@@ -304,7 +304,7 @@ fn joined_again(state: &State, node: &Node) -> bool {
     let Some(own) = host(node) else { return false };
     let since = node.meta().created_ns;
     let is_next = |other: &Node| has_connected(other) && other.meta().created_ns > since;
-    state.nodes().any(|other| is_next(other) && host(other).as_ref() == Some(&own))
+    state.nodes_named(&own.1).any(|other| is_next(other) && host(other).as_ref() == Some(&own))
 }
 
 /// Replaces the status of a node. The address stays.

@@ -376,7 +376,7 @@ mod tests {
             // The newest first.
             let tasks = states.iter().enumerate().map(|(age, state)| {
                 let restarts = (states.len() - 1 - age) as u64;
-                let history = Some(RestartHistory { restarts, ..RestartHistory::default() });
+                let history = Some(Box::new(RestartHistory { restarts, ..RestartHistory::default() }));
                 Task { history, ..ended(1, *state, 9 - age as i64, "exit (1)") }
             });
             let found = judged(&service, &tasks.collect::<Vec<_>>());

@@ -5,7 +5,7 @@
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Annotations, Config, ConfigSpec, Meta, Secret, SecretSpec, Service, ServiceSpec};
-use skep_state::State;
+use skep_state::{Baseline, State};
 
 use crate::round::draft::Draft;
 use crate::stack;
@@ -81,7 +81,7 @@ versions! {
 #[derive(Debug, Default)]
 pub(crate) struct DirtyVersions {
     /// The state of the last round, unless that round has decided something or waits for a point in time.
-    last: Option<State>,
+    pub(crate) last: Option<Baseline>,
 }
 
 /// What becomes of a former version.
@@ -99,7 +99,7 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
         return;
     }
     let (view, before) = (draft.state.clone(), draft.activity());
-    let difference = dirty.last.take().map(|last| view.since(&last));
+    let difference = dirty.last.take().map(|last| last.until(&view));
     let of_objects =
         difference.as_ref().is_none_or(|it| !it.services.is_empty() || !it.stacks.is_empty() || it.has_files());
     let of_tasks = difference.is_some_and(|it| it.has_tasks());
@@ -137,5 +137,5 @@ pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
             Fate::Ends => draft.remove(config.id()),
         }
     }
-    dirty.last = (draft.activity() == before).then_some(view);
+    dirty.last = (draft.activity() == before).then(|| Baseline::of(&view));
 }

@@ -45,7 +45,8 @@ impl NodeRegistry for ReplicatedRegistry {
 
     fn expected_id(&self, hostname: &str) -> Option<OwnedNodeId> {
         let state = self.0.store.view().state;
-        let mut found = state.nodes().filter(|node| node.expected && node.description().hostname == hostname);
+        let mut found =
+            state.nodes_named(hostname).filter(|node| node.expected && node.description().hostname == hostname);
         // Several machines may have the same name: then it is not known which one joins.
         match (found.next(), found.next()) {
             (Some(node), None) => Some(node.id().to_owned()),

@@ -34,13 +34,12 @@ impl State {
         if let Some(node) = self.nodes.get(Id::new(reference)) {
             return Ok(Arc::clone(node));
         }
-        let is_prefix = |node: &Node| reference.len() >= MIN_CONFLICTING_NAME && node.id.starts_with(reference);
-        let named: Vec<_> = self
-            .nodes
-            .values()
-            .filter(|n| (!reference.is_empty() && n.description().hostname == reference) || is_prefix(n))
-            .take(MAX_CANDIDATES)
-            .collect();
+        let with_name =
+            self.nodes_named(reference).filter(|n| !reference.is_empty() && n.description().hostname == reference);
+        let with_prefix = self.nodes_with_prefix(reference).take_while(|_| reference.len() >= MIN_CONFLICTING_NAME);
+        let mut named: Vec<_> = with_name.chain(with_prefix).take(MAX_CANDIDATES).collect();
+        named.sort_by_key(|node| node.id());
+        named.dedup_by_key(|node| node.id());
         match named.as_slice() {
             [] => by_prefix(&self.nodes, reference),
             [node] => Ok(Arc::clone(node)),

@@ -1,6 +1,7 @@
 //! Inserts and removes objects in the tables and updates the indexes. Only this module writes to the tables. It does not validate
 //! objects: `apply` does.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use skep_common::labels::ServiceSettings;
@@ -9,7 +10,7 @@ use skep_proto::id::{Id, NetworkId, NodeId, OwnedId, OwnedNodeId, OwnedServiceId
 use skep_proto::v1::{Config, Network, Node, NodeState, PortConfig, PublishMode, Secret, Service, Task, TaskSpec};
 
 use crate::subnet::parse_address;
-use crate::tables::{ChangeMark, Names, NetworkAddress, Owner, SharedSpec, State};
+use crate::tables::{ChangeMark, Names, NetworkAddress, NodeKey, Owner, SharedSpec, State};
 use crate::workload::{TaskTotals, serves};
 
 impl State {
@@ -21,7 +22,7 @@ impl State {
             self.release_node(&id, old);
         }
         self.recount_tasks_of(&id, old.is_some_and(|old| is_up(&old)), is_up(&node));
-        self.index.node_addresses.insert((node.description().data_path_address.clone(), id.clone()));
+        self.index.node_keys.extend(node_keys(&node).map(|key| (key, id.clone())));
         for key in node_addresses(&node) {
             self.set_owner(key, Owner::Node(id.clone()));
         }
@@ -51,7 +52,9 @@ impl State {
     }
 
     fn release_node(&mut self, id: &OwnedNodeId, old: &Node) {
-        self.index.node_addresses.remove(&(old.description().data_path_address.clone(), id.clone()));
+        for key in node_keys(old) {
+            self.index.node_keys.remove(&(key, id.clone()));
+        }
         for key in node_addresses(old) {
             self.release(&key, &Owner::Node(id.clone()));
         }
@@ -78,10 +81,10 @@ impl State {
                 self.set_owner(key, Owner::Task(id.clone()));
             }
         }
-        self.index.by_service.insert((service, task.slot, id.clone()), Arc::clone(&task));
+        self.index.by_service.insert(service, (task.slot, id.clone()), Arc::clone(&task));
         self.update_workload(&id, old.as_deref(), Some(&task));
         if let Some(node_id) = task.node_id() {
-            self.index.by_node.insert((node_id.to_owned(), id), task);
+            self.index.by_node.insert(node_id.to_owned(), id, task);
         }
     }
 
@@ -89,10 +92,10 @@ impl State {
         let Some((id, old)) = self.tasks.remove_with_key(id) else { return };
         self.release_task(&id, &old);
         let service = old.service_id().to_owned();
-        self.index.by_service.remove(&(service.clone(), old.slot, id.clone()));
+        self.index.by_service.remove(service.clone(), &(old.slot, id.clone()));
         self.update_workload(&id, Some(&old), None);
         if let Some(node_id) = old.node_id() {
-            self.index.by_node.remove(&(node_id.to_owned(), id));
+            self.index.by_node.remove(node_id.to_owned(), &id);
         }
         if let Some(shared) = self.specs.get_mut(&(service.clone(), old.spec_version)) {
             debug_assert!(shared.tasks > 0, "task {} was not counted as a user of its specification", old.id);
@@ -107,13 +110,9 @@ impl State {
         let spec = || self.specs.get(&(task.service_id().to_owned(), task.spec_version));
         let reserved = || spec().and_then(|shared| shared.spec.resources.as_ref()?.reservations).unwrap_or_default();
         self.index.workload.replace(id, old, new, reserved);
-        if new.is_some() || self.tasks_of_service(task.service_id()).next().is_some() {
-            self.index.last_changes.insert(task.service_id().to_owned(), ChangeMark::default());
-        } else {
-            self.index.last_changes.remove(task.service_id());
-        }
-        let is_node_up = || task.node_id().is_none_or(|id| self.nodes.get(id).is_some_and(|node| is_up(node)));
-        let share = |task: Option<&Task>| task.map(|task| TaskTotals::of(task, is_node_up)).unwrap_or_default();
+        let is_node_up =
+            LazyCell::new(|| task.node_id().is_none_or(|id| self.nodes.get(id).is_some_and(|node| is_up(node))));
+        let share = |task: Option<&Task>| task.map(|task| TaskTotals::of(task, || *is_node_up)).unwrap_or_default();
         self.index.workload.recount(task, share(old), share(new.map(AsRef::as_ref)));
         // Tasks of a global service have no slot.
         if task.slot != 0 && old.is_some_and(serves) != new.is_some_and(|new| serves(new)) {
@@ -131,7 +130,7 @@ impl State {
     pub(crate) fn computed_workload(&self) -> crate::workload::Workload {
         let mut state = Self { specs: self.specs.clone(), nodes: self.nodes.clone(), ..Self::default() };
         for (id, task) in &self.tasks {
-            state.index.by_service.insert((task.service_id().to_owned(), task.slot, id.clone()), Arc::clone(task));
+            state.index.by_service.insert(task.service_id().to_owned(), (task.slot, id.clone()), Arc::clone(task));
             state.update_workload(id, None, Some(task));
         }
         state.index.workload
@@ -200,6 +199,15 @@ impl State {
         if service.preparation.is_some() {
             self.index.preparing.insert(id.clone(), Arc::clone(&service));
         }
+        if self.settings(&service).http.is_some() {
+            self.index.routed.insert(id.clone(), Arc::clone(&service));
+        }
+        if service.is_global() {
+            self.index.global.insert(id.clone(), Arc::clone(&service));
+        }
+        if let Some(node_id) = service.attached_node() {
+            self.index.attachments.insert(node_id.to_owned(), id.clone(), Arc::clone(&service));
+        }
         // Another service can use the name and the ports of a service that is being removed.
         if !service.removing {
             self.index.service_names.insert(service.name().into(), id.clone());
@@ -224,6 +232,11 @@ impl State {
     fn release_service(&mut self, id: &OwnedServiceId, old: &Service) {
         release_name(&mut self.index.service_names, old.name(), id);
         self.index.preparing.remove(id);
+        self.index.routed.remove(id);
+        self.index.global.remove(id);
+        if let Some(node_id) = old.attached_node() {
+            self.index.attachments.remove(node_id.to_owned(), id);
+        }
         for key in ingress_ports(old) {
             if self.index.ports.get(&key) == Some(id) {
                 self.index.ports.remove(&key);
@@ -239,6 +252,15 @@ impl State {
         let ingress = self.networks.iter().find(|(_, n)| is_ingress(n));
         self.index.ingress = ingress.map(|(id, _)| id.clone());
     }
+}
+
+pub(crate) fn node_keys(node: &Node) -> [NodeKey; 3] {
+    let description = node.description();
+    [
+        NodeKey::Address(description.data_path_address.clone()),
+        NodeKey::Hostname(description.hostname.to_ascii_lowercase()),
+        NodeKey::Tunnel(description.tunnel_key.to_vec()),
+    ]
 }
 
 fn is_up(node: &Node) -> bool {

@@ -2,7 +2,6 @@
 //!
 //! Successive states share their unchanged objects, so the cost depends on the number of changed objects.
 
-use std::cell::OnceCell;
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -13,22 +12,25 @@ use skep_proto::v1::{
 };
 
 use crate::change::without_allocation;
+use crate::groups::{Groups, changed_keys};
 use crate::tables::{State, Table};
 
 /// An object in the old and in the new state.
 pub type Pair<T> = (Option<Arc<T>>, Option<Arc<T>>);
 
+/// A task in the old and in the new state. Borrowed, because very many may differ.
+type TaskPair<'a> = (Option<&'a Arc<Task>>, Option<&'a Arc<Task>>);
+
 /// The objects that differ between two states.
 #[derive(Debug)]
 pub struct Difference {
+    /// May be a [`Baseline`].
     old: State,
     new: State,
     /// Nodes by id.
     pub nodes: Vec<Pair<Node>>,
     /// Services by id.
     pub services: Vec<Pair<Service>>,
-    /// Computed on first use: there may be very many, and most callers need none.
-    tasks: OnceCell<Vec<Pair<Task>>>,
     /// Networks by id. A change of the last allocated address alone does not count, because each new task causes one.
     pub networks: Vec<Pair<Network>>,
     /// Stacks by name.
@@ -49,20 +51,29 @@ pub struct Difference {
     pub routing: bool,
 }
 
+/// A state that is kept only to be compared with a later one, and therefore needs fewer of its tasks.
+#[derive(Debug)]
+pub struct Baseline(State);
+
 impl Difference {
     /// Tasks by service and slot.
-    pub fn tasks(&self) -> &[Pair<Task>] {
-        self.tasks.get_or_init(|| pairs(&self.old.index.by_service, &self.new.index.by_service))
+    pub fn tasks(&self) -> impl Iterator<Item = TaskPair<'_>> {
+        self.services_of_tasks().flat_map(|id| self.tasks_of(id))
+    }
+
+    /// The tasks of a service by slot.
+    pub fn tasks_of(&self, id: &ServiceId) -> impl Iterator<Item = TaskPair<'_>> {
+        changed_values(self.old.index.by_service.of(id), self.new.index.by_service.of(id))
     }
 
     /// The services of which a task differs, by id. Much cheaper than [`Difference::tasks`].
     pub fn services_of_tasks(&self) -> impl Iterator<Item = &ServiceId> {
-        changed_keys(&self.old.index.last_changes, &self.new.index.last_changes).map(|id| &**id)
+        self.new.index.by_service.changed_since(&self.old.index.by_service).map(|id| &**id)
     }
 
     /// Whether any task differs.
     pub fn has_tasks(&self) -> bool {
-        differ(&self.old.tasks, &self.new.tasks)
+        self.services_of_tasks().next().is_some()
     }
 
     /// Whether a secret or a config differs.
@@ -83,15 +94,16 @@ impl Difference {
         self.cluster || of_objects.iter().chain(&of_data).any(|count| *count > 0) || self.has_tasks()
     }
 
-    /// The service of each task that differs among those that need a node.
+    /// The services of which a task differs among those that need a node.
     pub fn services_of_pending(&self) -> impl Iterator<Item = &ServiceId> {
-        changed_keys(&self.old.index.workload.pending, &self.new.index.workload.pending).map(|key| &*key.0)
+        self.new.index.workload.pending.changed_since(&self.old.index.workload.pending).map(|id| &**id)
     }
 
     /// The nodes that got their first task on a network, or lost their last one there. May repeat a node.
     pub fn hosts(&self) -> impl Iterator<Item = &NodeId> {
-        self.old.index.workload.hosts.diff(&self.new.index.workload.hosts).filter_map(|item| match item {
-            DiffItem::Add(key, _) | DiffItem::Remove(key, _) => Some(&*key.1),
+        let (old, new) = (&self.old.index.workload.hosts, &self.new.index.workload.hosts);
+        new.changed_since(old).flat_map(|network| old.of(network).diff(new.of(network))).filter_map(|item| match item {
+            DiffItem::Add(key, _) | DiffItem::Remove(key, _) => Some(&**key),
             DiffItem::Update { .. } => None,
         })
     }
@@ -108,6 +120,27 @@ impl Difference {
     }
 }
 
+impl Baseline {
+    /// The baseline of a state.
+    pub fn of(state: &State) -> Self {
+        let mut state = state.clone();
+        (state.tasks, state.index.by_node) = (Table::default(), Groups::default());
+        (state.index.workload.unallocated, state.index.workload.placed) = (Table::default(), Groups::default());
+        Self(state)
+    }
+
+    /// Frees the tasks of a service. In a difference, all tasks that the service has by then are new, and none is removed.
+    pub fn forget_tasks_of(&mut self, id: &ServiceId) {
+        self.0.index.by_service.forget(id.to_owned());
+        self.0.index.workload.pending.forget(id.to_owned());
+    }
+
+    /// The difference to a later state.
+    pub fn until(self, new: &State) -> Difference {
+        new.since(&self.0)
+    }
+}
+
 impl State {
     /// The difference from an older state.
     pub fn since(&self, old: &Self) -> Difference {
@@ -116,7 +149,6 @@ impl State {
             new: self.clone(),
             nodes: pairs(&old.nodes, &self.nodes),
             services: pairs(&old.services, &self.services),
-            tasks: OnceCell::new(),
             networks: pairs(&old.networks, &self.networks).into_iter().filter(|pair| !is_allocation(pair)).collect(),
             stacks: pairs(&old.records.stacks, &self.records.stacks),
             stack_revisions: pairs(&old.records.stack_revisions, &self.records.stack_revisions),
@@ -132,13 +164,18 @@ impl State {
 }
 
 fn pairs<K: Ord, T: PartialEq>(old: &OrdMap<K, Arc<T>>, new: &OrdMap<K, Arc<T>>) -> Vec<Pair<T>> {
-    old.diff(new)
-        .map(|item| match item {
-            DiffItem::Add(_, new) => (None, Some(Arc::clone(new))),
-            DiffItem::Update { old: (_, old), new: (_, new) } => (Some(Arc::clone(old)), Some(Arc::clone(new))),
-            DiffItem::Remove(_, old) => (Some(Arc::clone(old)), None),
-        })
-        .collect()
+    changed_values(old, new).map(|(old, new)| (old.cloned(), new.cloned())).collect()
+}
+
+fn changed_values<'a, K: Ord, V: PartialEq>(
+    old: &'a OrdMap<K, V>,
+    new: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = (Option<&'a V>, Option<&'a V>)> {
+    old.diff(new).map(|item| match item {
+        DiffItem::Add(_, new) => (None, Some(new)),
+        DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
+        DiffItem::Remove(_, old) => (Some(old), None),
+    })
 }
 
 fn differ<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> bool {
@@ -147,12 +184,6 @@ fn differ<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> bool {
 
 fn is_replaced<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> bool {
     old.diff(new).any(|item| matches!(item, DiffItem::Update { .. }))
-}
-
-fn changed_keys<'a, K: Ord, V: PartialEq>(old: &'a OrdMap<K, V>, new: &'a OrdMap<K, V>) -> impl Iterator<Item = &'a K> {
-    old.diff(new).map(|item| match item {
-        DiffItem::Add(key, _) | DiffItem::Update { new: (key, _), .. } | DiffItem::Remove(key, _) => key,
-    })
 }
 
 /// Whether only the last allocated address of a network has changed.

@@ -13,6 +13,7 @@ use skep_proto::id::{
 use skep_proto::v1::{Cluster, Config, Network, Node, RemovedNode, Secret, Service, Task, TaskSpec};
 
 use crate::answered::Answered;
+use crate::groups::Groups;
 use crate::records::RecordTables;
 use crate::removed::RemovedNodes;
 use crate::workload::{TaskTotals, Usage, Workload};
@@ -28,6 +29,15 @@ pub(crate) type Names<T> = OrdMap<Arc<str>, OwnedId<T>>;
 pub(crate) struct NetworkAddress {
     pub(crate) network: OwnedNetworkId,
     pub(crate) address: u32,
+}
+
+/// A value of a node's description by which the node can be found. Several nodes may have the same one.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum NodeKey {
+    Address(String),
+    /// In lower case.
+    Hostname(String),
+    Tunnel(Vec<u8>),
 }
 
 /// The owner of an address on a network.
@@ -79,9 +89,9 @@ pub struct State {
 /// The indexes. A test compares them with the tables.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Indexes {
-    /// (service, slot, task)
-    pub(crate) by_service: OrdMap<(OwnedServiceId, u64, OwnedTaskId), Arc<Task>>,
-    pub(crate) by_node: OrdMap<(OwnedNodeId, OwnedTaskId), Arc<Task>>,
+    /// The tasks of each service by slot and id.
+    pub(crate) by_service: Groups<OwnedServiceId, (u64, OwnedTaskId), Arc<Task>>,
+    pub(crate) by_node: Groups<OwnedNodeId, OwnedTaskId, Arc<Task>>,
     pub(crate) service_names: Names<Service>,
     pub(crate) network_names: Names<Network>,
     pub(crate) secret_names: Names<Secret>,
@@ -95,8 +105,13 @@ pub(crate) struct Indexes {
     pub(crate) used_addresses: OrdMap<OwnedNetworkId, u32>,
     /// Nodes that are in the managers' group.
     pub(crate) managers: Table<Node>,
-    /// (data path address, node)
-    pub(crate) node_addresses: OrdSet<(String, OwnedNodeId)>,
+    pub(crate) node_keys: OrdSet<(NodeKey, OwnedNodeId)>,
+    /// Services that have settings for routers.
+    pub(crate) routed: Table<Service>,
+    /// Services with a task on each node.
+    pub(crate) global: Table<Service>,
+    /// Services that represent network attachments of a node's containers.
+    pub(crate) attachments: Groups<OwnedNodeId, OwnedServiceId, Arc<Service>>,
     /// Services whose update has chosen nodes for its next tasks.
     pub(crate) preparing: Table<Service>,
     /// What the labels of each service stand for.
@@ -104,8 +119,6 @@ pub(crate) struct Indexes {
     /// The ingress network.
     pub(crate) ingress: Option<OwnedNetworkId>,
     pub(crate) workload: Workload,
-    /// For each service with tasks, a value that is replaced whenever one of them changes.
-    pub(crate) last_changes: OrdMap<OwnedServiceId, ChangeMark>,
     /// Replaced whenever a secret or a config is replaced or removed.
     pub(crate) replaced_files: ChangeMark,
 }
@@ -158,11 +171,12 @@ impl State {
 
     /// The services that have settings for routers, by id.
     pub fn routed_services(&self) -> impl Iterator<Item = &Arc<Service>> {
-        self.index
-            .settings
-            .iter()
-            .filter(|(_, settings)| settings.http.is_some())
-            .filter_map(|(id, _)| self.services.get(id))
+        self.index.routed.values()
+    }
+
+    /// The services and jobs with a task on each node, by id.
+    pub fn global_services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.index.global.values()
     }
 
     /// The nodes that are in the managers' group, by id.
@@ -172,8 +186,28 @@ impl State {
 
     /// The nodes with this data path address, by id.
     pub fn nodes_at(&self, address: &str) -> impl Iterator<Item = &Arc<Node>> {
-        let keys = self.index.node_addresses.range((address.to_owned(), OwnedId::default())..);
-        keys.take_while(move |key| key.0 == address).filter_map(|key| self.nodes.get(&key.1))
+        self.nodes_with(NodeKey::Address(address.to_owned()))
+    }
+
+    /// The nodes with this host name, whatever the case of its ASCII letters, by id.
+    pub fn nodes_named(&self, hostname: &str) -> impl Iterator<Item = &Arc<Node>> {
+        self.nodes_with(NodeKey::Hostname(hostname.to_ascii_lowercase()))
+    }
+
+    /// The nodes with this public key for encrypted networks, by id.
+    pub fn nodes_with_tunnel_key(&self, key: &[u8]) -> impl Iterator<Item = &Arc<Node>> {
+        self.nodes_with(NodeKey::Tunnel(key.to_vec()))
+    }
+
+    fn nodes_with(&self, wanted: NodeKey) -> impl Iterator<Item = &Arc<Node>> {
+        let keys = self.index.node_keys.range((wanted.clone(), OwnedId::default())..);
+        keys.take_while(move |(key, _)| *key == wanted).filter_map(|(_, id)| self.nodes.get(id))
+    }
+
+    /// The nodes whose ids begin with a text, by id.
+    pub fn nodes_with_prefix(&self, prefix: &str) -> impl Iterator<Item = &Arc<Node>> {
+        let nodes = self.nodes.range(OwnedNodeId::from(prefix)..).map(|(_, node)| node);
+        nodes.take_while(move |node| node.id.starts_with(prefix))
     }
 
     /// The number of nodes.
@@ -203,7 +237,7 @@ impl State {
 
     /// The services that represent network attachments of a node's containers.
     pub fn attachments_of_node(&self, node_id: &NodeId) -> impl Iterator<Item = &Arc<Service>> {
-        self.services().filter(move |service| service.attached_node() == Some(node_id))
+        self.index.attachments.of(node_id).values()
     }
 
     /// A task by id.
@@ -228,35 +262,38 @@ impl State {
 
     /// The tasks of a service by slot and id, also if the service was already removed.
     pub fn tasks_of_service(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
-        let from = (service_id.to_owned(), 0, OwnedId::default());
-        self.index.by_service.range(from..).take_while(move |(key, _)| key.0 == service_id).map(|(_, task)| task)
+        self.index.by_service.of(service_id).values()
+    }
+
+    /// The ids of the services that have tasks, including services that were already removed.
+    pub fn services_with_tasks(&self) -> impl Iterator<Item = &ServiceId> {
+        self.index.by_service.iter().map(|(id, _)| &**id)
     }
 
     /// The tasks in a slot of a service by id, including ended ones.
     pub fn tasks_of_slot(&self, service_id: &ServiceId, slot: u64) -> impl Iterator<Item = &Arc<Task>> {
-        let from = (service_id.to_owned(), slot, OwnedId::default());
-        self.index
-            .by_service
-            .range(from..)
-            .take_while(move |(key, _)| key.0 == service_id && key.1 == slot)
-            .map(|(_, task)| task)
+        let tasks = self.index.by_service.of(service_id).range((slot, OwnedId::default())..);
+        tasks.take_while(move |(key, _)| key.0 == slot).map(|(_, task)| task)
     }
 
     /// Whether a service has a task in a slot with a higher number.
     pub fn has_slot_above(&self, service_id: &ServiceId, slot: u64) -> bool {
-        let from = (service_id.to_owned(), slot.saturating_add(1), OwnedId::default());
-        self.index.by_service.range(from..).next().is_some_and(|(key, _)| key.0 == service_id)
+        self.index.by_service.of(service_id).get_max().is_some_and(|((highest, _), _)| *highest > slot)
     }
 
     /// The tasks of a node by id, including ended ones.
     pub fn tasks_of_node(&self, node_id: &NodeId) -> impl Iterator<Item = &Arc<Task>> {
-        let from = (node_id.to_owned(), OwnedId::default());
-        self.index.by_node.range(from..).take_while(move |(key, _)| key.0 == node_id).map(|(_, task)| task)
+        self.index.by_node.of(node_id).values()
     }
 
     /// The specification of tasks by service id and version.
     pub fn task_spec(&self, service_id: &ServiceId, spec_version: u64) -> Option<Arc<TaskSpec>> {
         self.specs.get(&(service_id.to_owned(), spec_version)).map(|shared| Arc::clone(&shared.spec))
+    }
+
+    /// The specifications from which the existing tasks were created, by the id of their service.
+    pub fn specs_of_tasks(&self) -> impl Iterator<Item = (&ServiceId, &TaskSpec)> {
+        self.specs.iter().filter(|(_, shared)| shared.tasks > 0).map(|((id, _), shared)| (&**id, &*shared.spec))
     }
 
     /// The specification from which a task was created.
@@ -343,13 +380,12 @@ impl State {
 
     /// The tasks in service that need a node, by service and id.
     pub fn pending_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
-        self.index.workload.pending.values()
+        self.index.workload.pending.iter().flat_map(|(_, tasks)| tasks.values())
     }
 
     /// The tasks of a service that need a node, by id.
     pub fn pending_tasks_of(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
-        let from = (service_id.to_owned(), OwnedId::default());
-        self.index.workload.pending.range(from..).take_while(move |(key, _)| key.0 == service_id).map(|(_, task)| task)
+        self.index.workload.pending.of(service_id).values()
     }
 
     /// The tasks that have to stop when the balancers have removed them, by id.
@@ -359,13 +395,12 @@ impl State {
 
     /// The nodes that have a task on a network which has not ended, by id.
     pub fn hosts(&self, network_id: &NetworkId) -> impl Iterator<Item = &NodeId> {
-        let from = (network_id.to_owned(), OwnedId::default());
-        self.index.workload.hosts.range(from..).take_while(move |(key, _)| key.0 == network_id).map(|(key, _)| &*key.1)
+        self.index.workload.hosts.of(network_id).keys().map(|id| &**id)
     }
 
     /// Whether a node is one of the [`State::hosts`] of a network.
     pub fn is_host(&self, network_id: &NetworkId, node_id: &NodeId) -> bool {
-        self.index.workload.hosts.contains_key(&(network_id.to_owned(), node_id.to_owned()))
+        self.index.workload.hosts.of(network_id).contains_key(node_id)
     }
 
     /// The numbers of tasks of a service.
@@ -373,10 +408,14 @@ impl State {
         self.index.workload.totals.get(service_id).copied().unwrap_or_default()
     }
 
+    /// The sum of [`TaskTotals::unreported`] of all services.
+    pub fn unreported_tasks(&self) -> u64 {
+        self.index.workload.unreported
+    }
+
     /// The failed tasks of a service by id, without tasks that were told to stop.
     pub fn failed_tasks(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
-        let from = (service_id.to_owned(), OwnedId::default());
-        self.index.workload.failed.range(from..).take_while(move |(key, _)| key.0 == service_id).map(|(_, task)| task)
+        self.index.workload.failed.of(service_id).values()
     }
 
     /// The resources in use on a node. `None`: it has no tasks.
@@ -386,13 +425,7 @@ impl State {
 
     /// The nodes on which a service has tasks, with the number of tasks.
     pub fn placed(&self, service_id: &ServiceId) -> impl Iterator<Item = (&NodeId, u32)> {
-        let from = (service_id.to_owned(), OwnedId::default());
-        self.index
-            .workload
-            .placed
-            .range(from..)
-            .take_while(move |(key, _)| key.0 == service_id)
-            .map(|(key, count)| (&*key.1, *count))
+        self.index.workload.placed.of(service_id).iter().map(|(id, count)| (&**id, *count))
     }
 
     /// The slots of a service with several tasks in service.

@@ -9,6 +9,8 @@ use skep_proto::PublishedPort;
 use skep_proto::id::{NodeId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{PortConfig, Resources, Task, TaskState};
 
+use crate::groups::Groups;
+
 /// The resources that tasks use on a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Usage {
@@ -45,17 +47,19 @@ pub(crate) struct Workload {
     /// Tasks that need addresses.
     pub(crate) unallocated: OrdMap<OwnedTaskId, Arc<Task>>,
     /// Tasks that need a node.
-    pub(crate) pending: OrdMap<(OwnedServiceId, OwnedTaskId), Arc<Task>>,
+    pub(crate) pending: Groups<OwnedServiceId, OwnedTaskId, Arc<Task>>,
     /// Tasks that have to stop when the balancers have removed them.
     pub(crate) draining: OrdMap<OwnedTaskId, Arc<Task>>,
     /// The number of tasks that a node has on a network.
-    pub(crate) hosts: OrdMap<(OwnedNetworkId, OwnedNodeId), u32>,
+    pub(crate) hosts: Groups<OwnedNetworkId, OwnedNodeId, u32>,
     pub(crate) totals: OrdMap<OwnedServiceId, TaskTotals>,
+    /// The sum of [`TaskTotals::unreported`].
+    pub(crate) unreported: u64,
     /// Tasks that failed by themselves.
-    pub(crate) failed: OrdMap<(OwnedServiceId, OwnedTaskId), Arc<Task>>,
+    pub(crate) failed: Groups<OwnedServiceId, OwnedTaskId, Arc<Task>>,
     pub(crate) nodes: OrdMap<OwnedNodeId, Usage>,
     /// The number of tasks in service.
-    pub(crate) placed: OrdMap<(OwnedServiceId, OwnedNodeId), u32>,
+    pub(crate) placed: Groups<OwnedServiceId, OwnedNodeId, u32>,
     /// (service, slot) with several tasks in service: the newest one is about to replace the others.
     pub(crate) crowded: OrdSet<(OwnedServiceId, u64)>,
 }
@@ -114,6 +118,7 @@ impl Workload {
         if old == new {
             return;
         }
+        self.unreported = self.unreported + new.unreported - old.unreported;
         let totals = self.totals.entry(task.service_id().to_owned()).or_default();
         totals.ready = totals.ready + new.ready - old.ready;
         totals.completed = totals.completed + new.completed - old.completed;
@@ -128,38 +133,38 @@ impl Workload {
     }
 
     fn list(&mut self, id: &OwnedTaskId, task: &Arc<Task>) {
-        let key = || (task.service_id().to_owned(), id.clone());
+        let service = || task.service_id().to_owned();
         match need(task) {
-            Some(Need::Addresses) => self.unallocated.insert(id.clone(), Arc::clone(task)),
-            Some(Need::Node) => self.pending.insert(key(), Arc::clone(task)),
-            Some(Need::Balancers) => self.draining.insert(id.clone(), Arc::clone(task)),
-            None => None,
-        };
+            Some(Need::Addresses) => drop(self.unallocated.insert(id.clone(), Arc::clone(task))),
+            Some(Need::Node) => self.pending.insert(service(), id.clone(), Arc::clone(task)),
+            Some(Need::Balancers) => drop(self.draining.insert(id.clone(), Arc::clone(task))),
+            None => {}
+        }
         if task.has_failed() && task.drain_version == 0 {
-            self.failed.insert(key(), Arc::clone(task));
+            self.failed.insert(service(), id.clone(), Arc::clone(task));
         }
     }
 
     fn unlist(&mut self, id: &OwnedTaskId, task: &Task) {
-        let key = || (task.service_id().to_owned(), id.clone());
+        let service = || task.service_id().to_owned();
         match need(task) {
-            Some(Need::Addresses) => self.unallocated.remove(id),
-            Some(Need::Node) => self.pending.remove(&key()),
-            Some(Need::Balancers) => self.draining.remove(id),
-            None => None,
-        };
+            Some(Need::Addresses) => drop(self.unallocated.remove(id)),
+            Some(Need::Node) => self.pending.remove(service(), id),
+            Some(Need::Balancers) => drop(self.draining.remove(id)),
+            None => {}
+        }
         if task.has_failed() && task.drain_version == 0 {
-            self.failed.remove(&key());
+            self.failed.remove(service(), id);
         }
     }
 
     fn occupy(&mut self, task: &Task, reserved: Resources) {
         let node = NodeId::new(&task.node_id).to_owned();
         if task.in_service() {
-            *self.placed.entry((task.service_id().to_owned(), node.clone())).or_default() += 1;
+            self.placed.change(task.service_id().to_owned(), |counts| count_up(counts, &node));
         }
         for network in &task.networks {
-            *self.hosts.entry((network.network_id().to_owned(), node.clone())).or_default() += 1;
+            self.hosts.change(network.network_id().to_owned(), |counts| count_up(counts, &node));
         }
         let usage = self.nodes.entry(node).or_default();
         usage.tasks += 1;
@@ -174,15 +179,22 @@ impl Workload {
     fn vacate(&mut self, task: &Task, reserved: Resources) {
         let node = NodeId::new(&task.node_id).to_owned();
         if task.in_service() {
-            count_down(&mut self.placed, &(task.service_id().to_owned(), node.clone()));
+            self.placed.change(task.service_id().to_owned(), |counts| count_down(counts, &node));
         }
         for network in &task.networks {
-            count_down(&mut self.hosts, &(network.network_id().to_owned(), node.clone()));
+            self.hosts.change(network.network_id().to_owned(), |counts| count_down(counts, &node));
         }
         match self.nodes.get_mut(&node) {
             Some(usage) if usage.tasks > 1 => usage.take_out(task, reserved),
             _ => drop(self.nodes.remove(&node)),
         }
+    }
+}
+
+fn count_up<K: Ord + Clone>(counts: &mut OrdMap<K, u32>, key: &K) {
+    // Most keys are new. `entry` would search three times for them.
+    if let Some(count) = counts.insert(key.clone(), 1) {
+        counts.insert(key.clone(), count + 1);
     }
 }
 

@@ -466,7 +466,7 @@ mod tests {
 
     fn assigned_task(id: &str) -> Assignment {
         let task = v1::Task { id: id.into(), ..v1::Task::default() };
-        put(Kind::Task(TaskAssignment { task: Some(task), ..TaskAssignment::default() }))
+        put(Kind::Task(Box::new(TaskAssignment { task: Some(task), ..TaskAssignment::default() })))
     }
 
     fn builder() -> ConfigBuilder {
@@ -502,7 +502,7 @@ mod tests {
             }));
             let endpoints = [endpoint_of("s", "here", false, "10.0.1.9"), endpoint_of("s", "there", true, "10.0.1.8")];
             let task = v1::Task { id: "here".into(), networks: vec![on("10.0.1.9")], ..v1::Task::default() };
-            let task = put(Kind::Task(TaskAssignment { task: Some(task), ..TaskAssignment::default() }));
+            let task = put(Kind::Task(Box::new(TaskAssignment { task: Some(task), ..TaskAssignment::default() })));
             let network = network("n", "10.0.1.0/24", [vec![service], endpoints.to_vec()].concat());
             let assignments = Assignments::default().take(change(1, vec![task], &[network])).unwrap();
             let names = NameTable::new(&builder().desired(&assignments, &["here".into()]).0);
@@ -537,7 +537,8 @@ mod tests {
         ] {
             let task = v1::Task { id: "t".into(), service_id: "db".into(), ..v1::Task::default() };
             let service_labels = BTreeMap::from([(label.to_owned(), value.to_owned())]);
-            let task = put(Kind::Task(TaskAssignment { task: Some(task), service_labels, ..Default::default() }));
+            let task =
+                put(Kind::Task(Box::new(TaskAssignment { task: Some(task), service_labels, ..Default::default() })));
             let network = network("n", "10.0.1.0/24", on_it.clone());
             let assignments = Assignments::default().take(change(1, vec![task], &[network])).unwrap();
             let (desired, _) = builder().desired(&assignments, &["t".into()]);

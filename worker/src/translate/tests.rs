@@ -26,7 +26,7 @@ fn assigned(id: &str, spec: ContainerSpec) -> Assignment {
     let spec = TaskSpec { container: Some(spec), ..TaskSpec::default() };
     let task =
         TaskAssignment { task: Some(own(id)), spec: Some(spec), service_name: "web".into(), ..Default::default() };
-    put(Kind::Task(task))
+    put(Kind::Task(Box::new(task)))
 }
 
 fn change(generation: u64, put: Vec<Assignment>) -> AssignmentChange {

@@ -19,7 +19,7 @@ use skep_proto::v1::{
 };
 use skep_proto::{HOST_NETWORK, PublishedPort};
 use skep_state::subnet::{format_address, parse_address};
-use skep_state::{Difference, State};
+use skep_state::{Baseline, Difference, State};
 
 use crate::allocate::pools::count;
 use crate::allocate::reserved::Reserved;
@@ -185,7 +185,7 @@ pub(crate) fn first_status(draft: &Draft<'_>, service: &Service) -> TaskStatus {
 #[derive(Debug, Default)]
 pub(crate) struct DirtyTasks {
     /// The state of the last attempt, unless that has decided something.
-    last: Option<State>,
+    pub(crate) last: Option<Baseline>,
 }
 
 /// Like [`tasks`], unless nothing has changed since an attempt without a result.
@@ -195,7 +195,7 @@ pub(crate) fn changed_tasks(draft: &mut Draft<'_>, dirty: &mut DirtyTasks, pools
         return;
     }
     let before = draft.activity();
-    if since(&mut dirty.last, &draft.state).is_none_or(|(_, difference)| difference.affects_placement()) {
+    if since(&mut dirty.last, &draft.state).is_none_or(|difference| difference.affects_placement()) {
         tasks(draft, pools);
     }
     if draft.activity() != before {

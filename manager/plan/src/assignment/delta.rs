@@ -162,8 +162,8 @@ impl Changes<'_> {
     fn collect(&mut self, difference: &Difference) {
         self.nodes = crate::moves::affected_nodes(self.new, difference);
         for (old, new) in difference.tasks() {
-            self.task(old.as_deref(), new.as_deref());
-            self.own_task(old.as_ref(), new.as_ref());
+            self.task(old.map(AsRef::as_ref), new.map(AsRef::as_ref));
+            self.own_task(old, new);
         }
         for (old, new) in &difference.services {
             self.service(old.as_deref(), new.as_deref());

@@ -144,7 +144,7 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
         service_name: service.as_ref().map(|service| service.name().to_owned()).unwrap_or_default(),
         service_labels: service.as_ref().map(|service| labels_for_nodes(service)).unwrap_or_default(),
     };
-    Assignment { kind: Some(Kind::Task(assigned)) }
+    Assignment { kind: Some(Kind::Task(Box::new(assigned))) }
 }
 
 /// The labels of a service without those that have become [`PortConfig::host_ips`]. A node of an older version does not apply the

@@ -13,12 +13,10 @@ use crate::round::draft::Draft;
 /// Raises the cluster's version when all managers know a higher one.
 pub(crate) fn run(draft: &mut Draft<'_>) {
     let Some(cluster) = draft.state.cluster() else { return };
-    // The leader is a manager as well: without this comparison, each round would look at all nodes.
     if cluster.wire_version >= formats::WIRE {
         return;
     }
-    let managers = draft.state.nodes().filter(|node| node.manager.is_some());
-    let versions = managers.map(|node| node.description().wire_version);
+    let versions = draft.state.managers().map(|node| node.description().wire_version);
     if let Some(wire_version) = agreed(cluster.wire_version, versions) {
         debug_assert!(wire_version > cluster.wire_version, "fields that are in use would count as unknown");
         draft.put_cluster(Cluster { wire_version, ..cluster.as_ref().clone() });

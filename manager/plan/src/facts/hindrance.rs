@@ -84,7 +84,8 @@ pub fn hindrance(state: &State, node_id: &NodeId) -> Option<Hindrance> {
     worst(state.node_facts(NodeFactsId::new(node_id.as_str()))?.as_ref())
 }
 
-fn worst(facts: &NodeFacts) -> Option<Hindrance> {
+/// The worst hindrance of a node with these facts.
+pub(crate) fn worst(facts: &NodeFacts) -> Option<Hindrance> {
     facts.faults.iter().filter_map(hindrance_of).max()
 }
 

@@ -144,7 +144,7 @@ mod tests {
                 not_before_ns,
                 meta: Some(Meta { created_ns, updated_ns, ..Meta::default() }),
                 status: Some(TaskStatus { state: state.into(), ..TaskStatus::default() }),
-                history: last.and_then(|last| history(&service, &last, UnixTime::from_ns(created_ns))),
+                history: last.and_then(|last| history(&service, &last, UnixTime::from_ns(created_ns))).map(Box::new),
                 ..Task::default()
             });
         }

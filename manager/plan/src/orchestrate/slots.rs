@@ -204,7 +204,7 @@ pub(crate) fn create_task(
         not_before_ns: not_before.map_or(0, UnixTime::as_ns),
         job: service.is_job(),
         run: service.runs().number,
-        history: slot.newest.and_then(|last| restart::history(service, last, draft.now)),
+        history: slot.newest.and_then(|last| restart::history(service, last, draft.now)).map(Box::new),
         ..Task::default()
     });
     draft.explain(&id, slot.reason_for_task());

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use skep_proto::id::{NodeId, OwnedId, OwnedServiceId, ServiceId};
 use skep_proto::v1::{Node, Task};
-use skep_state::{Difference, State};
+use skep_state::{Baseline, Difference, State};
 
 use crate::facts::prevents_starts;
 use crate::round::slot_key::{OwnedSlotKey, SlotKey};
@@ -17,7 +17,7 @@ use crate::round::slot_key::{OwnedSlotKey, SlotKey};
 /// Tracks objects of one kind.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyObjects<T> {
-    last: Option<State>,
+    pub(crate) last: Option<Baseline>,
     /// Objects to look at again in the next round.
     pending: BTreeSet<OwnedId<T>>,
 }
@@ -32,7 +32,7 @@ impl<T> DirtyObjects<T> {
     ) -> BTreeSet<OwnedId<T>> {
         let mut dirty = std::mem::take(&mut self.pending);
         match since(&mut self.last, view) {
-            Some((_, difference)) => dirty.extend(changed(&difference)),
+            Some(difference) => dirty.extend(changed(&difference)),
             None => dirty = all(),
         }
         dirty
@@ -56,7 +56,7 @@ pub(crate) enum Dirty {
 /// Tracks services with their tasks.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyServices {
-    last: Option<State>,
+    pub(crate) last: Option<Baseline>,
     /// Services to look at again in the next round.
     pending: BTreeMap<OwnedServiceId, Dirty>,
     /// Services in which a change of one slot affects other slots.
@@ -80,29 +80,27 @@ impl DirtyServices {
         wanted: impl Fn(&ServiceId) -> bool,
     ) -> BTreeMap<OwnedServiceId, Dirty> {
         let mut dirty = std::mem::take(&mut self.pending);
-        let Some((last, difference)) = since(&mut self.last, view) else {
+        let Some(difference) = since(&mut self.last, view) else {
             self.coupled.clear();
-            let removed = view.tasks().map(|t| t.service_id()).filter(|id| view.service(id).is_none());
-            let all = view.services().map(|s| s.id()).chain(removed);
+            let all = view.services().map(|s| s.id()).chain(view.services_with_tasks());
             return all.map(|id| (id.to_owned(), Dirty::Service)).collect();
         };
         for (old, new) in &difference.services {
             dirty.extend(old.iter().chain(new).map(|service| (service.id().to_owned(), Dirty::Service)));
         }
-        let tasks = if difference.services_of_tasks().any(wanted) { difference.tasks() } else { &[] };
-        for (old, new) in tasks {
+        for (old, new) in difference.services_of_tasks().filter(|id| wanted(id)).flat_map(|id| difference.tasks_of(id))
+        {
             // A task keeps its slot, but one of a global service may get its node later.
-            let old = old.iter().filter(|old| new.is_none() || old.slot == 0);
+            let old = old.into_iter().filter(|old| new.is_none() || old.slot == 0);
             old.chain(new).for_each(|task| add(&mut dirty, task));
         }
         let mut changed =
             difference.nodes.iter().filter(|(old, new)| affects_tasks(old.as_ref(), new.as_ref())).peekable();
         if changed.peek().is_some() {
-            let global = view.services().filter(|s| s.is_global());
-            dirty.extend(global.map(|service| (service.id().to_owned(), Dirty::Service)));
+            dirty.extend(view.global_services().map(|service| (service.id().to_owned(), Dirty::Service)));
         }
         for id in changed.filter_map(|(old, new)| Some(new.as_ref().or(old.as_ref())?.id())) {
-            last.tasks_of_node(id).chain(view.tasks_of_node(id)).for_each(|task| add(&mut dirty, task));
+            view.tasks_of_node(id).for_each(|task| add(&mut dirty, task));
         }
         for facts in
             difference.node_facts.iter().filter_map(|(_, new)| new.as_deref()).filter(|new| prevents_starts(new))
@@ -126,11 +124,9 @@ impl DirtyServices {
     }
 }
 
-/// Replaces the last state. Returns it with the difference; `None` if all objects may be affected.
-pub(crate) fn since(last: &mut Option<State>, view: &State) -> Option<(State, Difference)> {
-    let last = last.replace(view.clone())?;
-    let difference = view.since(&last);
-    (!difference.cluster).then_some((last, difference))
+/// Replaces the last state, and returns the difference from it. `None`: all objects may be affected.
+pub(crate) fn since(last: &mut Option<Baseline>, view: &State) -> Option<Difference> {
+    Some(last.replace(Baseline::of(view))?.until(view)).filter(|difference| !difference.cluster)
 }
 
 fn add(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, task: &Arc<Task>) {

@@ -3,7 +3,6 @@
 //!
 //! Several decisions on one object become one action. Actions that the state would refuse are left out.
 
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::id::{Id, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, Stored, TaskId};
@@ -49,8 +48,8 @@ pub(crate) struct Draft<'a> {
     pub(crate) inputs: Inputs,
     /// Lent by the planner.
     pub(crate) candidates: Candidates,
-    /// See [`Draft::unreported_tasks`].
-    unreported: OnceCell<u64>,
+    /// The same for the dry runs of updates.
+    pub(crate) dry_run_candidates: Candidates,
     changes_cluster: bool,
     networks: BTreeSet<OwnedNetworkId>,
     services: BTreeSet<OwnedServiceId>,
@@ -60,6 +59,8 @@ pub(crate) struct Draft<'a> {
     /// The last put of each record.
     records: BTreeMap<(ObjectKind, String), Action>,
     created: Vec<OwnedTaskId>,
+    /// The number of created tasks of each service.
+    growth: BTreeMap<OwnedServiceId, u64>,
     tasks: BTreeMap<OwnedTaskId, TaskChange>,
     /// The ids of removed objects.
     removed: BTreeMap<ObjectKind, BTreeSet<String>>,
@@ -94,7 +95,7 @@ impl<'a> Draft<'a> {
             now,
             inputs: Inputs::default(),
             candidates: Candidates::default(),
-            unreported: OnceCell::new(),
+            dry_run_candidates: Candidates::default(),
             changes_cluster: false,
             networks: BTreeSet::new(),
             services: BTreeSet::new(),
@@ -102,6 +103,7 @@ impl<'a> Draft<'a> {
             renamed: Vec::new(),
             records: BTreeMap::new(),
             created: Vec::new(),
+            growth: BTreeMap::new(),
             tasks: BTreeMap::new(),
             removed: BTreeMap::new(),
             reasons: BTreeMap::new(),
@@ -174,9 +176,10 @@ impl<'a> Draft<'a> {
 
     /// Creates a task.
     pub(crate) fn create_task(&mut self, task: Task) {
-        let id = task.id().to_owned();
+        let (id, service_id) = (task.id().to_owned(), task.service_id().to_owned());
         if self.apply(&Action::put(task)) {
             self.created.push(id);
+            *self.growth.entry(service_id).or_default() += 1;
         }
     }
 
@@ -185,10 +188,14 @@ impl<'a> Draft<'a> {
         self.created.len()
     }
 
+    /// The services that have got most of their tasks in this round.
+    pub(crate) fn grown_services(&self) -> impl Iterator<Item = &OwnedServiceId> {
+        self.growth.iter().filter(|(id, created)| **created > self.base.task_totals(id).in_service).map(|(id, _)| id)
+    }
+
     /// The number of tasks that earlier rounds have assigned, and about which their nodes have not reported yet.
     pub(crate) fn unreported_tasks(&self) -> u64 {
-        let base = self.base;
-        *self.unreported.get_or_init(|| base.services().map(|it| base.task_totals(it.id()).unreported).sum())
+        self.base.unreported_tasks()
     }
 
     /// Records why this round creates or stops a task. The first reason counts.

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use skep_proto::id::NodeId;
-use skep_state::State;
+use skep_state::{Baseline, State};
 
 use super::place::ClassHeap;
 use super::table::NodeTable;
@@ -18,7 +18,7 @@ const MAX_CLASSES: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Candidates {
     /// The state that the table shows. `None`: there is no table yet.
-    shown: Option<State>,
+    pub(crate) shown: Option<Baseline>,
     pub(super) table: NodeTable,
     pub(super) classes: BTreeMap<Class, ClassHeap>,
 }
@@ -28,15 +28,15 @@ impl Candidates {
     pub(super) fn load(&mut self, view: &State) {
         self.follow(view);
         if self.shown.is_none() {
-            *self = Self { shown: Some(view.clone()), table: NodeTable::of(view), classes: BTreeMap::new() };
+            *self = Self { shown: Some(Baseline::of(view)), table: NodeTable::of(view), classes: BTreeMap::new() };
         }
         debug_assert!(self.table == NodeTable::of(view), "the table of nodes has missed a change");
     }
 
     /// Updates the table if there is one. Each round has to call this, because an old state keeps its tasks in memory.
-    pub(super) fn follow(&mut self, view: &State) {
-        let Some(shown) = self.shown.as_mut().map(|shown| std::mem::replace(shown, view.clone())) else { return };
-        let difference = view.since(&shown);
+    pub(crate) fn follow(&mut self, view: &State) {
+        let Some(shown) = self.shown.as_mut().map(|shown| std::mem::replace(shown, Baseline::of(view))) else { return };
+        let difference = shown.until(view);
         // The index of a node is its position among all.
         if difference.nodes.iter().any(|(old, new)| old.is_none() || new.is_none()) {
             *self = Self::default();

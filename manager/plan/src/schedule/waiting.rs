@@ -2,24 +2,27 @@
 //!
 //! This only saves time: a scheduler that tries all pending tasks in each round comes to the same result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::id::{OwnedServiceId, ServiceId};
-use skep_proto::v1::Resources;
-use skep_state::State;
+use skep_proto::v1::{Node, Resources};
+use skep_state::{Baseline, Difference, State};
 
 use super::group::Group;
 use crate::defaults::TASKS_PER_NODE;
+use crate::facts::worst;
 use crate::round::dirty::since;
 
 /// The services that have pending tasks.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingServices {
-    last: Option<State>,
+    pub(crate) last: Option<Baseline>,
     services: BTreeMap<OwnedServiceId, Wait>,
+    /// The same services, so that a round reads only those that are due.
+    by_wait: BTreeSet<(Wait, OwnedServiceId)>,
 }
 
-/// What may change the result of the last attempt to place the tasks of a service.
+/// What may change the result of the last attempt to place the tasks of a service. Each variant includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
     /// A node changes. All tasks of the service have the same requirements, and wait for the same reason.
@@ -49,38 +52,40 @@ impl WaitingServices {
         }
         let mut due = BTreeMap::new();
         let mut try_all = |id: &ServiceId| _ = due.insert(id.to_owned(), Attempt::All);
-        let Some((_, difference)) = since(&mut self.last, view) else {
-            self.services.clear();
+        let Some(difference) = since(&mut self.last, view) else {
+            (self.services, self.by_wait) = Default::default();
             view.pending_tasks().for_each(|task| try_all(task.service_id()));
             return due;
         };
         difference.services_of_pending().for_each(&mut try_all);
         difference.services.iter().flat_map(|(old, new)| old.iter().chain(new)).for_each(|it| try_all(it.id()));
-        let of_anything = difference.affects_placement();
-        let of_nodes = !difference.nodes.is_empty()
-            || !difference.node_facts.is_empty()
-            || difference.crosses_load(TASKS_PER_NODE);
-        self.services.retain(|id, wait| {
-            let attempt = match wait {
-                Wait::Nodes => of_nodes.then_some(Attempt::First),
-                Wait::Capacity => of_anything.then_some(Attempt::First),
-                Wait::Anything => of_anything.then_some(Attempt::All),
-                Wait::NextRound => Some(Attempt::All),
-            };
+        let first_due = if changes_nodes(&difference) {
+            Wait::Nodes
+        } else if difference.affects_placement() {
+            Wait::Capacity
+        } else {
+            Wait::NextRound
+        };
+        for (wait, id) in self.by_wait.split_off(&(first_due, OwnedServiceId::default())) {
             // Two tasks in a slot count differently for the limits of a node.
-            let is_crowded = || view.crowded_slots(id).next().is_some();
-            if let Some(attempt) = attempt {
-                due.entry(id.clone()).or_insert_with(|| if is_crowded() { Attempt::All } else { attempt });
-            }
-            !due.contains_key(id)
-        });
+            let are_alike = wait <= Wait::Capacity && view.crowded_slots(&id).next().is_none();
+            due.entry(id).or_insert(if are_alike { Attempt::First } else { Attempt::All });
+        }
+        due.keys().for_each(|id| _ = self.remove(id));
         due
     }
 
     /// Records the result for a group of tasks.
     pub(super) fn set(&mut self, service_id: &ServiceId, wait: Wait) {
-        let several = |earlier: &mut Wait| *earlier = wait.max(*earlier).max(Wait::Anything);
-        self.services.entry(service_id.to_owned()).and_modify(several).or_insert(wait);
+        let wait = self.remove(service_id).map_or(wait, |of_other_group| wait.max(of_other_group).max(Wait::Anything));
+        self.services.insert(service_id.to_owned(), wait);
+        self.by_wait.insert((wait, service_id.to_owned()));
+    }
+
+    fn remove(&mut self, service_id: &ServiceId) -> Option<Wait> {
+        let (id, wait) = self.services.remove_entry(service_id)?;
+        self.by_wait.remove(&(wait, id));
+        Some(wait)
     }
 }
 
@@ -99,4 +104,16 @@ impl Wait {
             true => Self::Nodes,
         }
     }
+}
+
+/// Whether a node may suit other tasks now, apart from its free capacity. Its addresses on networks and most of its facts do not
+/// count: each update changes them.
+fn changes_nodes(difference: &Difference) -> bool {
+    let relevant = |node: &Node| Node { meta: None, attachments: Vec::new(), ..node.clone() };
+    difference.nodes.iter().any(|(old, new)| old.as_deref().map(relevant) != new.as_deref().map(relevant))
+        || difference
+            .node_facts
+            .iter()
+            .any(|(old, new)| old.as_deref().and_then(worst) != new.as_deref().and_then(worst))
+        || difference.crosses_load(TASKS_PER_NODE)
 }

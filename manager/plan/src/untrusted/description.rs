@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use prost::Message;
@@ -91,7 +92,7 @@ impl Untrusted for SessionRequest {
         // Tunnels find a peer by its key, so a copy of the key would take over the traffic of its owner.
         if !tunnel_key.is_empty()
             && tunnel_key != node.description().tunnel_key
-            && let Some(owner) = claimant.rival(|other| other.tunnel_key == tunnel_key)
+            && let Some(owner) = claimant.rival(source.state.nodes_with_tunnel_key(&tunnel_key))
         {
             notes
                 .push(format!("it can't use encrypted networks: its file tunnel.key is a copy from node {}", owner.id));
@@ -143,17 +144,13 @@ impl Claimant<'_> {
         self.node.description().data_path_address.is_empty()
     }
 
-    fn others(&self) -> impl Iterator<Item = &Node> {
-        self.source.state.nodes().map(AsRef::as_ref).filter(|other: &&Node| other.id != self.node.id)
-    }
-
-    /// Another node that has a value. A machine that joins again has the values of its former node, which does not count.
-    fn rival(&self, has_value: impl Fn(&NodeDescription) -> bool) -> Option<&Node> {
+    /// Another node among those that have a value. A machine that joins again has the values of its former node, which does not count.
+    fn rival<'n>(&self, mut holders: impl Iterator<Item = &'n Arc<Node>>) -> Option<&'n Arc<Node>> {
         let is_former = |other: &Node| {
             let is_same_machine = self.source.address.is_some_and(|own| other.status().address.parse() == Ok(own));
             is_same_machine || (self.is_new() && other.status().state() == NodeState::Down)
         };
-        self.others().find(|other| has_value(other.description()) && !is_former(other))
+        holders.find(|other| other.id != self.node.id && !is_former(other))
     }
 
     /// A node can't change its name to one that identifies another node: it would get the tasks and secrets of the constraint
@@ -164,10 +161,12 @@ impl Claimant<'_> {
         if reported.is_empty() || reported == known {
             return known;
         }
-        let is_named = |other: &&Node| {
-            other.description().hostname.eq_ignore_ascii_case(&reported) || other.id.starts_with(&reported)
-        };
-        let Some(owner) = self.others().find(is_named) else { return reported };
+        let state = self.source.state;
+        let owner = state
+            .nodes_named(&reported)
+            .chain(state.nodes_with_prefix(&reported))
+            .find(|other| other.id != self.node.id);
+        let Some(owner) = owner else { return reported };
         notes.push(format!("it keeps its name, because its new host name {reported} identifies node {}", owner.id));
         known
     }
@@ -187,7 +186,7 @@ impl Claimant<'_> {
         if is_proven || self.is_manager() || has_it(self.node.description()) {
             return Ok(address);
         }
-        match self.rival(has_it) {
+        match self.rival(self.source.state.nodes().filter(|other| has_it(other.description()))) {
             Some(owner) => Err(Error::AddressInUse { address, owner: owner.id().to_owned() }),
             None if canonical.is_loopback() => Err(invalid()),
             None => Ok(address),

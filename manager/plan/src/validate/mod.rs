@@ -19,6 +19,7 @@ mod socket;
 mod valid;
 mod warnings;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use skep_proto::id::{Id, NodeId};
 use skep_proto::time::duration;
 use skep_proto::v1::{
     Annotations, Availability, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Refusal,
-    RefusalReason, Role, Secret, SecretSpec, Service, Task, TaskSpec, TaskState,
+    RefusalReason, Role, Secret, SecretSpec, Service, TaskSpec, TaskState,
 };
 use skep_state::State;
 use skep_state::subnet::parse_subnet;
@@ -413,6 +414,8 @@ fn check_unused(users: &[User], name: fn(&User) -> String, text: impl FnOnce(Str
 /// The services whose specification or running tasks use an object. Tasks of a service that is being removed use it until they
 /// reach the state `until`.
 fn users(state: &State, until: TaskState, uses: impl Fn(&TaskSpec) -> bool) -> Vec<User> {
+    // Only the tasks of these services are read.
+    let with_tasks: BTreeSet<_> = state.specs_of_tasks().filter(|(_, spec)| uses(spec)).map(|(id, _)| id).collect();
     let mut users = Vec::new();
     for service in state.services() {
         let current = !service.removing && uses(service.spec().task());
@@ -422,13 +425,13 @@ fn users(state: &State, until: TaskState, uses: impl Fn(&TaskSpec) -> bool) -> V
                 .filter(|t| !t.observed().is_terminal() && (!service.removing || t.observed() < until))
                 .any(|t| state.spec_of(t).is_some_and(|s| uses(&s)))
         };
-        if current || running() {
+        if current || (with_tasks.contains(service.id()) && running()) {
             users.push(User::of(state, service));
         }
     }
     // A service is removed before its tasks on nodes that are down.
-    let left = |task: &&Arc<Task>| state.service(task.service_id()).is_none() && task.observed() < until;
-    for task in state.tasks().filter(left) {
+    let removed = with_tasks.into_iter().filter(|id| state.service(id).is_none());
+    for task in removed.flat_map(|id| state.tasks_of_service(id)).filter(|task| task.observed() < until) {
         if state.spec_of(task).is_some_and(|spec| uses(&spec)) {
             let name = task.name.split('.').next().unwrap_or_default();
             users.push(User {

@@ -94,7 +94,7 @@ fn changed_volumes(view: &State, difference: &Difference) -> BTreeSet<OwnedVolum
     let mut dirty: Vec<&Arc<Volume>> = nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).collect();
 
     if difference.has_tasks() && view.volumes().any(|volume| !volume.has_data) {
-        let tasks = difference.tasks().iter().flat_map(|(old, new)| old.iter().chain(new));
+        let tasks = difference.tasks().flat_map(|(old, new)| old.into_iter().chain(new));
         let nodes: BTreeSet<&NodeId> = tasks.filter_map(|task| task.node_id()).collect();
         dirty.extend(nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).filter(|volume| !volume.has_data));
     }

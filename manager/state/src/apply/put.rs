@@ -158,7 +158,7 @@ impl State {
         let stack = service.spec().annotations().stack();
         let is_rival =
             |other: &&Arc<Service>| !other.removing && (stack.is_none() || other.spec().annotations().stack() != stack);
-        for other in self.services().filter(is_rival) {
+        for other in self.routed_services().filter(is_rival) {
             let settings = self.settings(other);
             if let Some(address) = settings.http.iter().flat_map(|http| http.addresses()).find(|it| wanted.contains(it))
             {

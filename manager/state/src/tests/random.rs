@@ -6,6 +6,8 @@ use proptest::prelude::*;
 use skep_proto::id::SecretId;
 
 use super::*;
+use crate::groups::Groups;
+use crate::index::node_keys;
 use crate::subnet::parse_address;
 use crate::tables::Names;
 
@@ -182,20 +184,16 @@ fn entries<T>(kind: ObjectKind, names: &Names<T>) -> impl Iterator<Item = ((Obje
 
 /// Compares every index with what a full rescan of the tables says.
 fn check_indexes(state: &State) -> Result<(), TestCaseError> {
-    let by_service: BTreeMap<_, _> =
-        state.tasks.values().map(|t| ((t.service_id.clone(), t.slot, t.id.clone()), t.clone())).collect();
-    let held: BTreeMap<_, _> =
-        state.index.by_service.iter().map(|(k, t)| ((k.0.to_string(), k.1, k.2.to_string()), t.clone())).collect();
-    prop_assert_eq!(by_service, held);
-    let by_node: BTreeMap<_, _> = state
-        .tasks
-        .values()
-        .filter(|t| !t.node_id.is_empty())
-        .map(|t| ((t.node_id.clone(), t.id.clone()), t.clone()))
-        .collect();
-    let held: BTreeMap<_, _> =
-        state.index.by_node.iter().map(|(k, t)| ((k.0.to_string(), k.1.to_string()), t.clone())).collect();
-    prop_assert_eq!(by_node, held);
+    let (mut by_service, mut by_node) = (Groups::default(), Groups::default());
+    for (id, task) in &state.tasks {
+        by_service.insert(task.service_id().to_owned(), (task.slot, id.clone()), task.clone());
+        task.node_id().into_iter().for_each(|node| by_node.insert(node.to_owned(), id.clone(), task.clone()));
+    }
+    prop_assert_eq!((&by_service, &by_node), (&state.index.by_service, &state.index.by_node));
+    let keys = state.nodes.iter().flat_map(|(id, node)| node_keys(node).map(|key| (key, id.clone())));
+    prop_assert!(keys.collect::<BTreeSet<_>>().iter().eq(&state.index.node_keys));
+    prop_assert!(state.services().filter(|s| s.is_global()).eq(state.global_services()));
+    prop_assert!(state.services().filter(|s| state.settings(s).http.is_some()).eq(state.routed_services()));
 
     let mut names = BTreeMap::new();
     for s in state.services.values().filter(|s| !s.removing) {

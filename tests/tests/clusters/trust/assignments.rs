@@ -71,7 +71,7 @@ fn without_reports(held: &Assignments) -> Vec<Kind> {
     let kinds = held.kinds().cloned().map(|kind| match kind {
         Kind::Task(assigned) => {
             let task = assigned.task.map(|task| Task { meta: None, status: None, ..task });
-            Kind::Task(TaskAssignment { task, ..assigned })
+            Kind::Task(Box::new(TaskAssignment { task, ..*assigned }))
         }
         other => other,
     });

@@ -94,7 +94,7 @@ pub(super) fn prepare(
     let has_place = |slot: &Slot<'_>| slot.newest.and_then(|task| places.get(task.id())).is_some_and(is_settled);
     let placed: Vec<bool> = at_risk.iter().map(|(slot, _)| has_place(slot)).collect();
     // Slots that have a node take part in the dry run, so that the others do not count on its room.
-    let predicted = if placed.contains(&false) { dry_run(&view, service, &at_risk, draft.now) } else { Vec::new() };
+    let predicted = if placed.contains(&false) { dry_run(draft, service, &at_risk) } else { Vec::new() };
     let mut readiness = NodeImages::new(&view, service);
     let mut is_changed = false;
     for (((slot, order), predicted), _) in at_risk.iter().zip(predicted).zip(placed).filter(|(_, has_place)| !has_place)
@@ -162,16 +162,12 @@ fn own_node(view: &State, slot: &Slot<'_>) -> Option<OwnedNodeId> {
 }
 
 /// The node that the scheduler would choose for the successor in each slot.
-fn dry_run(
-    view: &State,
-    service: &Service,
-    slots: &[(&Slot<'_>, UpdateOrder)],
-    now: UnixTime,
-) -> Vec<Option<OwnedNodeId>> {
+fn dry_run(draft: &mut Draft<'_>, service: &Service, slots: &[(&Slot<'_>, UpdateOrder)]) -> Vec<Option<OwnedNodeId>> {
     if slots.iter().all(|(slot, _)| matches!(slot.key, SlotKey::Node(_))) {
         return vec![None; slots.len()];
     }
-    let mut scratch = Draft::new(view, now);
+    let mut scratch = Draft::new(&draft.state, draft.now);
+    scratch.candidates = std::mem::take(&mut draft.dry_run_candidates);
     let successor = |at: usize| format!("successor{at:010}");
     for (at, (slot, order)) in slots.iter().enumerate() {
         for task in slot.live.iter().chain(&slot.stopping).filter(|_| *order == UpdateOrder::StopFirst) {
@@ -183,6 +179,7 @@ fn dry_run(
     let mut pools = Pools::default();
     allocate::tasks(&mut scratch, &mut pools);
     schedule::run_for_update(&mut scratch, service.id(), &mut pools);
+    draft.dry_run_candidates = std::mem::take(&mut scratch.candidates);
     let node = |at: usize| scratch.state.task(TaskId::new(&successor(at)))?.node_id().map(NodeId::to_owned);
     (0..slots.len()).map(node).collect()
 }
