@@ -423,9 +423,14 @@ impl State {
         self.index.workload.nodes.get(node_id)
     }
 
-    /// The nodes on which a service has tasks, with the number of tasks.
+    /// The nodes on which a service has tasks in service, with the number of tasks.
     pub fn placed(&self, service_id: &ServiceId) -> impl Iterator<Item = (&NodeId, u32)> {
         self.index.workload.placed.of(service_id).iter().map(|(id, count)| (&**id, *count))
+    }
+
+    /// The nodes on which a service has tasks that have left service and not ended yet, with the number of tasks.
+    pub fn stopping(&self, service_id: &ServiceId) -> impl Iterator<Item = (&NodeId, u32)> {
+        self.index.workload.stopping.of(service_id).iter().map(|(id, count)| (&**id, *count))
     }
 
     /// The slots of a service with several tasks in service.

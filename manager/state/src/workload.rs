@@ -60,6 +60,8 @@ pub(crate) struct Workload {
     pub(crate) nodes: OrdMap<OwnedNodeId, Usage>,
     /// The number of tasks in service.
     pub(crate) placed: Groups<OwnedServiceId, OwnedNodeId, u32>,
+    /// The number of tasks that have left service, and have not ended yet.
+    pub(crate) stopping: Groups<OwnedServiceId, OwnedNodeId, u32>,
     /// (service, slot) with several tasks in service: the newest one is about to replace the others.
     pub(crate) crowded: OrdSet<(OwnedServiceId, u64)>,
 }
@@ -158,11 +160,13 @@ impl Workload {
         }
     }
 
+    fn counts_of(&mut self, task: &Task) -> &mut Groups<OwnedServiceId, OwnedNodeId, u32> {
+        if task.in_service() { &mut self.placed } else { &mut self.stopping }
+    }
+
     fn occupy(&mut self, task: &Task, reserved: Resources) {
         let node = NodeId::new(&task.node_id).to_owned();
-        if task.in_service() {
-            self.placed.change(task.service_id().to_owned(), |counts| count_up(counts, &node));
-        }
+        self.counts_of(task).change(task.service_id().to_owned(), |counts| count_up(counts, &node));
         for network in &task.networks {
             self.hosts.change(network.network_id().to_owned(), |counts| count_up(counts, &node));
         }
@@ -178,9 +182,7 @@ impl Workload {
 
     fn vacate(&mut self, task: &Task, reserved: Resources) {
         let node = NodeId::new(&task.node_id).to_owned();
-        if task.in_service() {
-            self.placed.change(task.service_id().to_owned(), |counts| count_down(counts, &node));
-        }
+        self.counts_of(task).change(task.service_id().to_owned(), |counts| count_down(counts, &node));
         for network in &task.networks {
             self.hosts.change(network.network_id().to_owned(), |counts| count_down(counts, &node));
         }

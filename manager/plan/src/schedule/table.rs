@@ -48,7 +48,7 @@ struct Row {
     host_ports: BTreeSet<PublishedPort>,
     /// Number of tasks of the current service, without tasks that are about to be replaced.
     of_service: u32,
-    /// Number of all tasks of the current service.
+    /// Number of all tasks of the current service. Those that stop count too, because they may still write to its volume.
     replicas: u32,
 }
 
@@ -161,6 +161,11 @@ impl NodeTable {
                     self.touched.push(at);
                 }
             }
+            for (node, tasks) in view.stopping(group.service_id) {
+                if let Some(at) = self.index_of(node) {
+                    self.add_replicas(at, tasks);
+                }
+            }
             for task in view.crowded_slots(group.service_id).flat_map(|slot| replaced(view, group.service_id, slot)) {
                 if let Some(at) = self.index_of_task(task) {
                     self.rows[at].of_service -= 1;
@@ -190,11 +195,11 @@ impl NodeTable {
         failures.into_iter().filter(|(_, count)| *count >= FAILURES).map(|(at, _)| at).collect()
     }
 
-    fn touch(&mut self, at: usize) {
+    fn add_replicas(&mut self, at: usize, count: u32) {
         if self.rows[at].replicas == 0 {
             self.touched.push(at);
         }
-        self.rows[at].replicas += 1;
+        self.rows[at].replicas += count;
     }
 
     /// Why the node is not suitable for another task of the group. `full`: networks without a free address.
@@ -258,7 +263,7 @@ impl NodeTable {
         self.rows[at].take(group.reserved, group.host_ports);
         self.tentative.push(at);
         if self.service == group.service_id {
-            self.touch(at);
+            self.add_replicas(at, 1);
             self.rows[at].of_service += 1;
         }
     }

@@ -197,7 +197,8 @@ impl Reference for ConfigReference {
 fn resolve<R: Reference>(state: &State, reference: &mut R, paths: &mut UsedPaths) -> Result<(), Error> {
     let (id, name, file) = reference.parts();
     let wanted = if id.is_empty() { &*name } else { &*id };
-    let missing = || Error::NotFound { field: R::FIELD.into(), what: format!("{} {wanted}", R::KIND.word()) };
+    let shown = if id.is_empty() || name.is_empty() { wanted.clone() } else { format!("{name} ({id})") };
+    let missing = || Error::NotFound { field: R::FIELD.into(), what: format!("{} {shown}", R::KIND.word()) };
     let (found_id, found_name) = R::find(state, wanted).ok_or_else(missing)?;
     let file = file.get_or_insert_default();
     if file.name.is_empty() {

@@ -78,6 +78,31 @@ fn four_replicas_on_three_places_are_updated() {
     }
 }
 
+/// With a volume, a second task on the node would be a second writer.
+#[test]
+fn a_task_that_stops_counts_for_the_limit_of_its_node() {
+    for (nodes, replicas, order, fewest_ready) in
+        [(1, 2, StopFirst, 0), (3, 3, StopFirst, 2), (3, 5, StopFirst, 2), (3, 5, StartFirst, 2), (4, 3, StartFirst, 3)]
+    {
+        let what = format!("{replicas} replicas on {nodes} nodes, {order:?}");
+        let mut w = world(nodes);
+        let mut wanted = with_policy(spec("web", replicas), order, 1);
+        task(&mut wanted).placement = Some(Placement { max_replicas: 1, ..Placement::default() });
+        w.start("web", wanted);
+        w.update("web", new_image);
+        for _ in 0..120 {
+            w.settle();
+            assert!(
+                w.state.nodes().filter_map(|node| w.state.usage(node.id())).all(|usage| usage.tasks == 1),
+                "{what}"
+            );
+            assert!(w.ready("web").len() >= fewest_ready, "{what}");
+            w.turn(250, 1);
+        }
+        assert_eq!((updated(&w), state(&w)), (nodes.min(replicas as usize), Completed), "{what}");
+    }
+}
+
 #[test]
 fn a_specification_without_any_node_stops_no_task() {
     let mistakes: [(&str, Change); 3] = [

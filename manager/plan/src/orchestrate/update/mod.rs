@@ -261,7 +261,8 @@ fn order_for(
     };
     let is_needed = slot.live.iter().any(|task| task.occupies_node() && is_reachable(task));
     if config.order() == UpdateOrder::StartFirst && is_ready(slot) && matches!(key, SlotKey::Number(_)) {
-        let makes_way = |places: &Places<'_>| old.iter().any(|task| places.is_in_the_way(task));
+        let makes_way =
+            |places: &mut Places<'_>| old.iter().any(|task| places.is_in_the_way(task)) && !places.opens_soon(key, &[]);
         if places.reserve(key, &[]).is_some() || (makes_way(places) && places.reserve(key, &old).is_some()) {
             return Some(UpdateOrder::StartFirst);
         }
