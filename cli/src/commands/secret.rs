@@ -124,15 +124,20 @@ async fn revision_of(client: &Client, service: &str) -> Result<u64> {
     Ok(client.services().history(service).await?.first().map_or(0, |newest| newest.revision))
 }
 
-/// Waits until the services run with the new content. The same content changes no service, but an earlier attempt may have failed.
+/// Waits until the services run with the new content. The same content changes no service, but an earlier attempt may have failed, or
+/// may still be in progress.
 async fn wait_for(client: &Client, kind: ObjectKind, users: &[UsingService]) -> Result<()> {
     let (mut changed, mut failed) = (Vec::new(), Vec::new());
     for UsingService { id, name, revision, is_current } in users {
         if revision_of(client, id).await? > *revision {
             changed.push((name.as_str(), Changed { id: id.clone(), revision: Some(revision + 1) }));
         } else if *is_current {
-            let stopped = client.services().progress(id).await?.stopped;
-            failed.extend((!stopped.is_empty()).then(|| (name.as_str(), anyhow!(stopped))));
+            let progress = client.services().progress(id).await?;
+            if !progress.stopped.is_empty() {
+                failed.push((name.as_str(), anyhow!(progress.stopped)));
+            } else if !progress.converged {
+                changed.push((name.as_str(), Changed { id: id.clone(), revision: Some(*revision) }));
+            }
         } else {
             let message = format!("the service was rolled back to an earlier content of the {kind}, and keeps it");
             let hint = format!("\"skep service update --{kind}-rm\" with \"--{kind}-add\" gives it the newest one");

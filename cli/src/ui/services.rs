@@ -64,7 +64,7 @@ fn replicas(service: &Service) -> String {
         Mode::ReplicatedJob { total_completions: total, .. } => {
             format!("{running}/{desired} ({completed}/{total} completed)")
         }
-        Mode::GlobalJob => format!("{running}/{desired} ({completed}/{desired} completed)"),
+        Mode::GlobalJob => format!("{running}/{desired} ({completed}/{} completed)", desired + completed),
     };
     let placement = service.spec.task_template.as_ref().and_then(|task| task.placement.as_ref());
     if let Some(max @ 1..) = placement.and_then(|placement| placement.max_replicas) {

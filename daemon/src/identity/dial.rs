@@ -52,7 +52,7 @@ pub(crate) enum ConnectError {
     /// There is no TCP connection to the address.
     #[error("{}", Hinted::new(
         format!("{address} can't be reached: {source}"),
-        "is a manager listening there, and does a firewall let 2377/tcp pass?",
+        "does its daemon listen there, and does a firewall let this port pass?",
     ))]
     Unreachable { address: String, source: io::Error },
     /// Another kind of server answers at the address.

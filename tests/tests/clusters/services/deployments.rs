@@ -20,6 +20,26 @@ fn run(socket: &Path, args: &[&str]) -> Result<(i32, String)> {
     Ok((status, String::from_utf8_lossy(&output.stderr).into_owned()))
 }
 
+/// A pipeline repeats a command that was interrupted, and then revokes the old password.
+#[test]
+fn a_repeated_change_of_a_secret_waits_for_its_services() -> Result<()> {
+    let cluster = Cluster::up("repeated", 1, 1)?;
+    let file = tempfile::NamedTempFile::new()?;
+    let skep = |line: &str| {
+        let line = line.replace("FILE", &file.path().to_string_lossy());
+        cluster.skep("n1", &line.split(' ').collect::<Vec<_>>())
+    };
+    std::fs::write(&file, "old")?;
+    skep("secret create password FILE")?;
+    skep("service create --name web --secret password --replicas 2 --update-delay 2s --update-monitor 100ms whoami")?;
+    std::fs::write(&file, "new")?;
+    skep("secret update --detach password FILE")?;
+    skep("secret update password FILE")?;
+    let status = &api(&cluster.lab.socket("n1"), "/services/web")?["UpdateStatus"];
+    ensure!(status["State"] == "completed", "{status}");
+    Ok(())
+}
+
 #[test]
 fn each_deployment_under_load_ends_with_its_own_result() -> Result<()> {
     let cluster = Cluster::up("deployments", 2, 1)?;
