@@ -138,7 +138,12 @@ impl Images {
     /// # Errors
     /// An image that is unknown or in use.
     pub async fn remove(&self, name: &str, force: bool) -> Result<Vec<Removed>, ApiError> {
-        let (image, stored, in_use) = (self.inspect(name).await?, self.stored(name).await?, self.in_use().await?);
+        let (wanted, in_use) = (name.to_owned(), self.in_use().await?);
+        if force && self.is_damaged(name).await? {
+            // The swarm keeps its names, because other nodes may have an intact copy.
+            return self.blocking(move |store| store.remove(&wanted, true, &in_use)).await;
+        }
+        let (image, stored) = (self.inspect(name).await?, self.stored(name).await?);
         let described = self.describe(&image.id).await?;
         let removed = self.blocking(move |store| store.remove(&stored, force, &in_use)).await?;
         for removed in &removed {
@@ -154,6 +159,11 @@ impl Images {
         let names: Vec<String> = removed.iter().filter_map(untagged).collect();
         self.withdraw_names(&described, &names).await;
         Ok(removed)
+    }
+
+    async fn is_damaged(&self, name: &str) -> Result<bool, ApiError> {
+        let name = name.to_owned();
+        self.blocking(move |store| Ok(store.is_damaged(&name))).await
     }
 
     /// The images that containers of this node use, including stopped ones: the image's id, and the id of one of its containers.

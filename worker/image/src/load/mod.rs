@@ -325,8 +325,12 @@ impl Installer<'_, '_> {
             if !path.exists() {
                 fs::rename(staged, &path).map_err(io_at("create", &path))?;
             } else if self.store.layer_file(chain_id)?.is_none() {
-                // Its files may be in use: only the damaged record is replaced.
+                // Existing files may be in use, and are not replaced.
+                if !path.join("diff").exists() {
+                    fs::rename(staged.join("diff"), path.join("diff")).map_err(io_at("repair", &path))?;
+                }
                 fs::rename(staged.join(LAYER_FILE), path.join(LAYER_FILE)).map_err(io_at("repair", &path))?;
+                sync_parent(&path.join(LAYER_FILE))?;
             }
         }
         sync_parent(&self.store.layers_dir().join("any"))?;

@@ -195,6 +195,12 @@ impl Store {
         self.image(&self.record(&id)?, &references)
     }
 
+    /// Whether the store has an image whose record, configuration or manifest can't be read.
+    pub fn is_damaged(&self, name_or_id: &str) -> bool {
+        self.references().is_ok_and(|references| self.find(name_or_id, &references).is_ok())
+            && (self.resolve(name_or_id).is_err() || self.descriptor_of(name_or_id).is_err())
+    }
+
     /// Adds a name to the image `source`. If another image has the name, it loses it.
     pub fn tag(&self, source: &str, target: &str) -> Result<()> {
         let target = Reference::parse(target)?;
@@ -330,7 +336,7 @@ impl Store {
         })
     }
 
-    /// The record of an unpacked layer; `None`: the layer is missing, or its record is damaged and the next load
+    /// The record of an unpacked layer; `None`: its files are missing, or its record is damaged and the next load
     /// replaces it.
     pub(crate) fn layer_file(&self, chain_id: &Digest) -> Result<Option<LayerFile>> {
         let path = self.layer_path(chain_id);
@@ -343,7 +349,7 @@ impl Store {
         };
         match &file {
             Some(file) if file.chain_id != *chain_id => Err(damaged(&path, "it belongs to another chain of layers")),
-            _ => Ok(file),
+            _ => Ok(file.filter(|_| path.join("diff").is_dir())),
         }
     }
 

@@ -175,6 +175,22 @@ fn decompression_bombs_exceed_the_limits() {
     assert!(matches!(refused(&place, &docker_save(&pair, &["x"]), &none), Error::Limit(_)));
 }
 
+#[test]
+fn a_load_restores_lost_files_and_an_unreadable_image_can_be_removed() {
+    let (place, archive) = (TestStore::new(), docker_save(&[layer()], &["x:1"]));
+    place.load(&archive).unwrap();
+    std::fs::remove_dir_all(&place.store.layers("x:1").unwrap()[0]).unwrap();
+    place.load(&archive).unwrap();
+    assert_eq!(std::fs::read(place.store.layers("x:1").unwrap()[0].join("d/small")).unwrap(), b"x");
+
+    assert!(!place.store.is_damaged("x:1") && !place.store.is_damaged("unknown"));
+    let id = Digest::parse(&place.store.resolve("x:1").unwrap().id).unwrap();
+    std::fs::write(place.path("store/blobs/sha256").join(id.hex()), "{").unwrap();
+    assert!(place.store.is_damaged("x:1"));
+    place.store.remove("x:1", true, &Default::default()).unwrap();
+    assert_eq!(place.left(), Vec::<String>::new());
+}
+
 /// Loading the image again repairs a layer, whether or not a reader has found the damage.
 #[test]
 fn a_damaged_blob_is_never_sent_and_a_load_repairs_it() {
