@@ -3,7 +3,9 @@
 //! A list of a large cluster takes megabytes until its client has read it. Without a limit, a thousand clients would take the memory
 //! and the processors that Raft needs.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody as _};
@@ -28,11 +30,16 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// Clones share their turns.
 #[derive(Clone, Debug)]
-pub(crate) struct ListTurns(Arc<Semaphore>);
+pub(crate) struct ListTurns {
+    turns: Arc<Semaphore>,
+    /// The threads of the runtime that may compute lists: all but one.
+    threads: Arc<Semaphore>,
+}
 
 impl Default for ListTurns {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(TURNS)))
+        let threads = std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1));
+        Self { turns: Arc::new(Semaphore::new(TURNS)), threads: Arc::new(Semaphore::new(threads)) }
     }
 }
 
@@ -43,10 +50,10 @@ pub(crate) fn is_list(route: &Route) -> bool {
 impl ListTurns {
     /// Waits for a turn before it awaits `list`, and keeps the turn until the client has read the body.
     pub(crate) async fn answer(self, client: ConnectionHandle, list: impl Future<Output = Response>) -> Response {
-        let Ok(Ok(turn)) = timeout(WAIT_TIMEOUT, Arc::clone(&self.0).acquire_owned()).await else {
+        let Ok(Ok(turn)) = timeout(WAIT_TIMEOUT, Arc::clone(&self.turns).acquire_owned()).await else {
             return ApiError::unavailable("too many clients ask this node for lists; try again later").into_response();
         };
-        let response = list.await;
+        let response = self.compute(list).await;
         if response.body().size_hint().upper().is_some_and(|bytes| bytes <= CHUNK_BYTES as u64) {
             return response;
         }
@@ -63,15 +70,31 @@ impl ListTurns {
         })
     }
 
+    /// Awaits `work`, and takes one of the threads for each poll. A poll may convert a thousand objects, and the runtime looks at its
+    /// timers and sockets only after dozens of polls. While `work` waits, for example for the leader, others can use the thread.
+    async fn compute<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            let thread = self.threads.acquire().await;
+            // This returns after the runtime has looked at its timers and sockets.
+            tokio::task::yield_now().await;
+            if let Poll::Ready(result) = futures::poll!(&mut work) {
+                return result;
+            }
+            drop(thread);
+            futures::pending!();
+        }
+    }
+
     /// `None`: the list has failed, or its client has gone or does not read.
     async fn send(&self, body: Body, chunks: &mpsc::Sender<Result<Bytes, axum::Error>>) -> Option<()> {
         let mut pages = body.into_data_stream();
-        while let Some(page) = pages.next().await {
+        while let Some(page) = self.compute(pages.next()).await {
             for chunk in page.ok()?.chunks(CHUNK_BYTES) {
                 let permit = loop {
                     match timeout(STALL_TIMEOUT, chunks.reserve()).await {
                         Ok(permit) => break permit.ok()?,
-                        Err(_) if self.0.available_permits() == 0 => return None,
+                        Err(_) if self.turns.available_permits() == 0 => return None,
                         Err(_) => {}
                     }
                 };
@@ -80,5 +103,20 @@ impl ListTurns {
             }
         }
         Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_list_has_a_thread_while_it_computes_and_none_while_it_waits() {
+        let lists = ListTurns { threads: Arc::new(Semaphore::new(1)), ..ListTurns::default() };
+        let (sender, receiver) = oneshot::channel();
+        let computing = lists.compute(async { sender.send(lists.threads.available_permits()) });
+        assert_eq!(futures::join!(lists.compute(receiver), computing), (Ok(0), Ok(())));
     }
 }
