@@ -132,6 +132,7 @@ pub(super) fn derive(
                 remark(node, observed).filter(|found| !(has_clock_fault && found.kind == ConditionKind::ClockDiffers));
             for found in remark
                 .into_iter()
+                .chain(shared_name(state, stored))
                 .chain(outside_of_ingress(state, stored).filter(|_| *has_ingress_users))
                 .chain(unreachable(node, observed).map(|found| found.caused_by(causes.harm(node.id()))))
             {
@@ -212,6 +213,21 @@ fn outside_of_ingress(state: &State, node: &Node) -> Option<Finding> {
         format!("serves no published port and no host name: network {} has no address for it", ingress.name());
     let hint = "remove tasks with published ports or host names, or other networks if the address pool is full";
     Some(finding(node, ConditionKind::NetworkError, &predicate).critical().hint(hint))
+}
+
+/// A node that has joined with the host name of another one. That of a node which is down may be the same machine.
+fn shared_name(state: &State, node: &Node) -> Option<Finding> {
+    let name = Some(&node.description().hostname).filter(|name| !name.is_empty())?;
+    let is_earlier = |other: &Node| (other.meta().created_ns, &other.id) < (node.meta().created_ns, &node.id);
+    let other =
+        state.nodes_named(name).find(|other| is_earlier(other) && other.status().state() == NodeState::Ready)?;
+    let predicate = format!(
+        "({}) has the host name of node {}: both get the tasks and secrets of the constraint node.hostname=={name}",
+        node.id, other.id
+    );
+    let hint =
+        format!("give its machine another host name and restart its daemon, or run: skep node rm --force {}", node.id);
+    Some(finding(node, ConditionKind::Misconfigured, &predicate).hint(hint))
 }
 
 /// Only the leader knows which managers follow its log.

@@ -115,6 +115,12 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             &["node2 network-error!"],
             "serves no published port and no host name: network ingress has no address for it",
         ),
+        (
+            "two nodes have one host name",
+            |w| change_node(w, "node2", |node| node.description.as_mut().unwrap().hostname = "host-NODE0".into()),
+            &["NODE0 misconfigured"],
+            "has the host name of node node0",
+        ),
         ("a disk is nearly full", |w| report(w, "node1", [disk(DiskState::Low)]), &["node1 disk-low"], "of 21 GB"),
         (
             "a disk hangs",
