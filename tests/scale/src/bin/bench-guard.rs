@@ -26,9 +26,11 @@ const TOLERANCE: f64 = 1.1;
 /// Prepares a piece of work, and returns it.
 type Workload = fn() -> Result<Box<dyn FnOnce()>>;
 
-const WORKLOADS: [(&str, Workload); 6] = [
+const WORKLOADS: [(&str, Workload); 8] = [
     ("planner: 10,000 new tasks on 100 nodes", planner),
     ("planner: 1,000 rounds while 10,000 tasks wait", waiting),
+    ("planner: new facts of 100 nodes while 10,000 tasks wait", facts),
+    ("planner: 100 reports while one of 10,000 tasks has a former secret", former_secret),
     ("state: apply 10,000 new tasks", state),
     ("diff: the assignments for 10,000 new tasks", assignments),
     ("diff: 100 changes of a node's network with 1,000 endpoints", network),
@@ -123,17 +125,62 @@ fn planner() -> Result<Box<dyn FnOnce()>> {
     Ok(Box::new(move || drop(black_box(plan(&mut Planner::default(), &state)))))
 }
 
+/// A planner that has created all tasks, and has nothing left to do.
+fn settled(state: State) -> Result<(State, Planner)> {
+    let mut planner = Planner::default();
+    let state = applied(state.clone(), 3, plan(&mut planner, &state).actions);
+    ensure!(plan(&mut planner, &state).actions.is_empty(), "the planner has not finished");
+    Ok((state, planner))
+}
+
+fn with_waiting_tasks() -> Result<(State, Planner)> {
+    let (state, planner) = settled(cluster(&["node.labels.missing==1"]))?;
+    ensure!(state.pending_tasks().count() == 10_000, "tasks do not wait");
+    Ok((state, planner))
+}
+
+/// Plans a round after each action.
+fn rounds(mut state: State, mut planner: Planner, actions: Vec<Action>) -> Box<dyn FnOnce()> {
+    Box::new(move || {
+        for (index, action) in (4..).zip(actions) {
+            state = applied(state, index, vec![action]);
+            black_box(plan(&mut planner, &state));
+        }
+        std::mem::forget((planner, state));
+    })
+}
+
 fn waiting() -> Result<Box<dyn FnOnce()>> {
-    let (state, mut planner) = (cluster(&["node.labels.missing==1"]), Planner::default());
-    let state = applied(state.clone(), 2, plan(&mut planner, &state).actions);
-    ensure!(
-        plan(&mut planner, &state).actions.is_empty() && state.pending_tasks().count() == 10_000,
-        "tasks do not wait"
-    );
+    let (state, mut planner) = with_waiting_tasks()?;
     Ok(Box::new(move || {
         (0..1000).for_each(|_| drop(black_box(plan(&mut planner, &state))));
         std::mem::forget((planner, state));
     }))
+}
+
+fn facts() -> Result<Box<dyn FnOnce()>> {
+    let (state, planner) = with_waiting_tasks()?;
+    let facts = (0..100).map(|n| Action::put(v1::NodeFacts { id: id(n), ..Default::default() }));
+    Ok(rounds(state, planner, facts.collect()))
+}
+
+fn former_secret() -> Result<Box<dyn FnOnce()>> {
+    let (state, mut annotations) = (cluster(&[]), v1::Annotations::named("password"));
+    annotations.mark_former(&id(0));
+    let spec = Some(v1::SecretSpec { annotations: Some(annotations), ..Default::default() });
+    let secret = v1::Secret { id: id(0), spec, ..Default::default() };
+    let mut spec = state.services().next().context("no service")?.spec().clone();
+    spec.annotations = Some(v1::Annotations::named("user"));
+    spec.mode = Some(v1::service_spec::Mode::Replicated(v1::Replicated { replicas: 1 }));
+    let container = spec.task.get_or_insert_default().container.get_or_insert_default();
+    container.secrets.push(v1::SecretReference { secret_id: id(0), ..Default::default() });
+    let user = v1::Service { id: id(100), spec: Some(spec), ..Default::default() };
+    let (state, planner) = settled(applied(state, 2, vec![Action::put(secret), Action::put(user)]))?;
+    ensure!(state.former_secrets().count() == 1, "the secret is gone");
+    let status = Some(v1::TaskStatus { state: v1::TaskState::Running.into(), ..Default::default() });
+    let reports =
+        (0..100).map(|n| Action::new(v1::TaskChange { id: id(n), status: status.clone(), ..Default::default() }));
+    Ok(rounds(state, planner, reports.collect()))
 }
 
 fn state() -> Result<Box<dyn FnOnce()>> {
