@@ -13,7 +13,7 @@ impl From<Service> for object::Kind {
 impl Eq for Task {}
 impl Eq for crate::v1::Node {}
 impl Eq for crate::v1::NodeFacts {}
-/// Its only fraction, the ratio of failures, is a number in a valid service.
+/// The only floating-point field is `max_failure_ratio`, and validation refuses NaN.
 impl Eq for Service {}
 
 impl Action {
