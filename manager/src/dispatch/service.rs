@@ -99,7 +99,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             owner.close(&node_id, &session);
         };
         this.tasks.spawn(serve.instrument(span));
-        Ok(Response::new(Box::pin(ReceiverStream::new(from_manager))))
+        Ok(Response::new(Box::pin(session::in_pieces(ReceiverStream::new(from_manager)))))
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {

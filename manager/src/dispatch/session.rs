@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{Stream, StreamExt as _, stream};
 use prost::Message;
 use skep_plan::assignment::NodeAssignments;
 use skep_proto::id::{NetworkId, NodeId};
@@ -19,6 +20,8 @@ use super::{Dispatcher, WorkerSession, generation_base};
 const SEND_DEADLINE: Duration = Duration::from_secs(10);
 /// Size limit of one message. An assignment with many secrets and configs may need several messages.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
+/// Less than the initial size of tonic's buffer for a stream.
+const PIECE_BYTES: usize = 7 << 10;
 
 /// Serves a session until the worker closes it, the node opens a new session, or the manager stops.
 pub(super) async fn serve(dispatcher: &Dispatcher, node_id: &NodeId, session: &WorkerSession) {
@@ -139,10 +142,30 @@ fn acknowledge_unchanged(dispatcher: &Dispatcher, node_id: &NodeId, session: &Wo
     }
 }
 
-/// Splits a change into messages of about `max_bytes` encoded bytes. A larger item is sent alone. All messages except the last
-/// have the flag `more`.
+/// Passes the messages of a session's queue to tonic in small pieces. Its buffer grows to the size of all messages that are ready,
+/// and never shrinks: thousands of sessions would each keep the memory of their complete assignment.
+pub(super) fn in_pieces(
+    queue: impl Stream<Item = Result<SessionMessage, Status>>,
+) -> impl Stream<Item = Result<SessionMessage, Status>> {
+    let split = |message| match message {
+        Ok(SessionMessage { kind: Some(Kind::Assignment(change)) }) => {
+            let pieces = split_by_size(change, PIECE_BYTES).into_iter();
+            pieces.map(|piece| Ok(SessionMessage { kind: Some(Kind::Assignment(piece)) })).collect()
+        }
+        other => vec![other],
+    };
+    queue.flat_map(move |message| stream::iter(split(message)).enumerate()).then(|(index, piece)| async move {
+        if index > 0 {
+            tokio::task::yield_now().await;
+        }
+        piece
+    })
+}
+
+/// Splits a change, or a part of one, into messages of about `max_bytes` encoded bytes. A larger item is sent alone. All messages
+/// except the last of the change have the flag `more`.
 fn split_by_size(change: AssignmentChange, max_bytes: usize) -> Vec<AssignmentChange> {
-    let AssignmentChange { generation, complete, put, remove, networks, .. } = change;
+    let AssignmentChange { generation, complete, put, remove, networks, more } = change;
     // Only the first message has the flag `complete` and the removed items.
     let mut messages = vec![AssignmentChange { generation, complete, remove, ..AssignmentChange::default() }];
     let mut size = 0;
@@ -165,6 +188,7 @@ fn split_by_size(change: AssignmentChange, max_bytes: usize) -> Vec<AssignmentCh
     }
     let last = messages.len() - 1;
     messages[..last].iter_mut().for_each(|message| message.more = true);
+    messages[last].more = more;
     messages
 }
 
@@ -182,6 +206,13 @@ mod tests {
     use skep_proto::v1::{Assignment, AssignmentKey, Config, ConfigSpec, assignment};
 
     use super::*;
+
+    #[tokio::test]
+    async fn one_piece_is_ready_at_a_time() {
+        let change = AssignmentChange { networks: vec![vec![0; PIECE_BYTES].into(); 3], ..AssignmentChange::default() };
+        let pieces = in_pieces(stream::iter([Ok(SessionMessage { kind: Some(Kind::Assignment(change)) })]));
+        assert_eq!(pieces.ready_chunks(3).map(|ready| ready.len()).collect::<Vec<_>>().await, [1, 1, 1]);
+    }
 
     #[test]
     fn large_changes_are_split_and_nothing_is_lost() {
@@ -216,6 +247,8 @@ mod tests {
             assert_eq!(messages.iter().flat_map(|message| message.networks.clone()).collect::<Vec<_>>(), networks);
             assert_eq!(messages.into_iter().flat_map(|message| message.put).collect::<Vec<_>>(), put);
         }
+        let part = AssignmentChange { more: true, ..change };
+        assert!(split_by_size(part, 3000).iter().all(|message| message.more));
         let empty = AssignmentChange { generation: 1, complete: true, ..AssignmentChange::default() };
         assert_eq!(split_by_size(empty.clone(), 1), [empty]);
     }

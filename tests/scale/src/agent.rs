@@ -236,12 +236,17 @@ impl Agent {
     }
 
     async fn receive(&self, mut messages: Streaming<SessionMessage>) -> Result<(), Status> {
+        let mut pieces = Vec::new();
         while let Some(message) = messages.message().await? {
             let mut node = self.node.lock();
             node.count(message.encoded_len());
             if let Some(session_message::Kind::Assignment(change)) = message.kind {
-                node.apply(change);
-                self.changed.notify_one();
+                let is_last = !change.more;
+                pieces.push(change);
+                if is_last {
+                    pieces.drain(..).for_each(|piece| node.apply(piece));
+                    self.changed.notify_one();
+                }
             }
         }
         Ok(())
