@@ -68,7 +68,7 @@ impl peers_server::Peers for PeersService {
             return Err(Status::failed_precondition(reason));
         }
         let raft_id = request.raft_id;
-        let other = view.state.nodes().find(|n| n.id != node.id && n.raft_id() == Some(raft_id));
+        let other = view.state.managers().find(|n| n.id != node.id && n.raft_id() == Some(raft_id));
         if let Some(other) = other.filter(|_| raft_id != 0) {
             return Err(Status::already_exists(format!(
                 "node {} has the Raft id {raft_id}; choose another one",
@@ -77,7 +77,7 @@ impl peers_server::Peers for PeersService {
         }
         validate::manager_address(&view.state, &request.address).map_err(invalid)?;
         let has = |n: &Node| n.id != node.id && n.manager.as_ref().is_some_and(|m| m.address == request.address);
-        if let Some(owner) = view.state.nodes().find(|n| has(n)) {
+        if let Some(owner) = view.state.managers().find(|n| has(n)) {
             let name = owner.description().hostname.as_str();
             return Err(Status::already_exists(format!(
                 "address {} belongs to manager {name} (node {}): choose another address with --advertise-addr, \

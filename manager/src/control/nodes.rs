@@ -147,7 +147,7 @@ async fn wait_for_other_voter(control: &Control, node: &Node) -> Result<(), Stat
 /// Refuses a demotion after which the remaining managers would have no quorum. Managers whose demotion has begun do not count.
 async fn check_demotion(control: &Control, state: &State, node: &Node) -> Result<(), Status> {
     let Some(manager) = &node.manager else { return Ok(()) };
-    let others = state.nodes().filter(|other| other.id != node.id);
+    let others = state.managers().filter(|other| other.id != node.id);
     let managers: Vec<(&Arc<Node>, u64)> = others.filter_map(|n| Some((n, n.raft_id()?))).collect();
     let leaving = managers.iter().filter(|(n, _)| role(n) == Role::Worker).map(|(_, id)| *id).collect();
     match control.raft.check_quorum_without(manager.raft_id, &leaving).await {

@@ -45,6 +45,7 @@ struct OpenedLogs {
 /// Decides which logs a client that follows them has to read next. Pure.
 #[derive(Debug, Default)]
 struct FollowedLogs {
+    /// With sorted ids.
     tasks: LogTasks,
     options: LogOptions,
     /// Tasks whose logs are being read.
@@ -56,7 +57,8 @@ struct FollowedLogs {
 }
 
 impl FollowedLogs {
-    fn new(tasks: LogTasks, options: LogOptions) -> Self {
+    fn new(mut tasks: LogTasks, options: LogOptions) -> Self {
+        tasks.task_ids.sort_unstable_by(|a, b| a.as_str().cmp(b.as_str()));
         Self { tasks, options, ..Self::default() }
     }
 
@@ -101,7 +103,9 @@ impl FollowedLogs {
     fn options_of(&self, id: &TaskId) -> LogOptions {
         match self.last_line.get(id) {
             Some(last) => LogOptions { since_ns: last.as_ns() + 1, tail: None, ..self.options },
-            None if self.tasks.task_ids.iter().any(|given| *given == id) => self.options,
+            None if self.tasks.task_ids.binary_search_by(|given| given.as_str().cmp(id.as_str())).is_ok() => {
+                self.options
+            }
             None => LogOptions { tail: None, ..self.options },
         }
     }
@@ -260,7 +264,7 @@ impl Manager {
         };
         let mut missing: BTreeSet<OwnedTaskId> = task_ids.into_iter().collect();
         let mut answered = Vec::new();
-        for node in view.state.nodes() {
+        for node in view.state.managers() {
             let Some(manager) = &node.manager else { continue };
             let stream = if self.node_id == node.id() {
                 self.dispatcher.task_logs(request.clone()).await.map(|lines| Box::pin(lines) as Batches)
