@@ -1,4 +1,4 @@
-//! Measures the cost of a container: `cargo run --profile dist -p skep-runtime --example spawn-cost [rounds]`, as root.
+//! Measures the cost of a container: `cargo run --release -p skep-runtime --example spawn-cost [rounds]`, as root.
 //!
 //! Prints the duration of each step, the processor time of the host (which should be idle otherwise), and the memory of
 //! an idle shim. First build the shim: `cargo build --profile dist -p skep-runtime --bins`.

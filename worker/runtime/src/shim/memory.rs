@@ -11,7 +11,7 @@ const STACK_RESERVE: usize = 4 << 10;
 /// Size of a page, in bytes.
 const PAGE: usize = 4096;
 
-/// Frees the code that created the container, unused heap memory and the unused part of the stack. Errors are ignored.
+/// Frees the code that created and started the container, unused heap memory and the unused part of the stack. Errors are ignored.
 pub(super) fn release_memory() {
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let stack = stack_start(&maps);

@@ -96,7 +96,6 @@ fn run_shim(cgroups: Cgroups) -> Result<(), Error> {
             );
             answer(&ShimResponse::Created);
             redirect(&[1, 2]).map_err(failed("open /dev/null"))?;
-            memory::release_memory();
             shim.run();
             Ok(())
         }

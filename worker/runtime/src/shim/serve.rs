@@ -17,7 +17,7 @@ use super::attached::{Attached, Input};
 use super::create::{CreatedContainer, bind};
 use super::logs::{Lines, LogWriter};
 use super::protocol::{Attach, MAX_LINE, Request, ShimResponse, line};
-use super::{Error, failed, reap, terminal};
+use super::{Error, failed, memory, reap, terminal};
 use crate::cgroup::Cgroups;
 use crate::state::Dirs;
 
@@ -140,9 +140,6 @@ impl Shim {
 
     /// Runs until the container has ended and its exit status is stored.
     pub(super) fn run(mut self) {
-        // Creating the container needed more memory than the loop does.
-        // SAFETY: gives free heap pages back, nothing else.
-        unsafe { libc::malloc_trim(0) };
         loop {
             let ready = self.wait();
             for (event, _) in &ready {
@@ -282,6 +279,8 @@ impl Shim {
         let bytes = line(&answer);
         self.clients
             .retain_mut(|client| !std::mem::take(&mut client.starts) || client.stream.write_all(&bytes).is_ok());
+        // After the answer, so that the start does not wait for it.
+        memory::release_memory();
     }
 
     fn accept(&mut self) {
