@@ -436,7 +436,8 @@ pub(crate) async fn disconnect(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::containers::{ContainerNetwork, ContainerState};
+    use crate::containers::ContainerState;
+    use crate::containers::endpoints::ContainerNetwork;
 
     #[test]
     fn only_running_containers_are_on_a_network() {

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use serde::Serialize;
 use skep_proto::network::shown_with;
 use skep_proto::v1::{Ipv6, LocalAttachment, LocalNetwork};
 
+use super::Container;
 use crate::convert::network::predefined_network_id;
 
 /// A container's endpoint on a network.
@@ -32,6 +34,82 @@ pub(crate) struct ContainerNetwork {
     pub(crate) link_local_addresses: Vec<String>,
     /// The user's options for the network driver.
     pub(crate) driver_options: BTreeMap<String, String>,
+}
+
+/// `EndpointSettings` of the Engine API. Empty lists are `null`, as in Docker.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct EndpointSettings<'a> {
+    #[serde(rename = "IPAMConfig")]
+    ipam_config: Option<WantedAddresses<'a>>,
+    links: Option<&'a [String]>,
+    aliases: Option<&'a [String]>,
+    #[serde(rename = "NetworkID")]
+    network_id: &'a str,
+    #[serde(rename = "EndpointID")]
+    endpoint_id: &'a str,
+    gateway: &'a str,
+    #[serde(rename = "IPAddress")]
+    address: &'a str,
+    #[serde(rename = "IPPrefixLen")]
+    prefix_len: u8,
+    #[serde(rename = "IPv6Gateway")]
+    ipv6_gateway: &'a str,
+    #[serde(rename = "GlobalIPv6Address")]
+    ipv6_address: &'a str,
+    #[serde(rename = "GlobalIPv6PrefixLen")]
+    ipv6_prefix_len: u8,
+    mac_address: &'a str,
+    driver_opts: Option<&'a BTreeMap<String, String>>,
+    #[serde(rename = "DNSNames")]
+    dns_names: Vec<&'a str>,
+}
+
+#[derive(Default, PartialEq, Serialize)]
+struct WantedAddresses<'a> {
+    #[serde(rename = "IPv4Address", skip_serializing_if = "str::is_empty")]
+    ipv4: &'a str,
+    #[serde(rename = "IPv6Address", skip_serializing_if = "str::is_empty")]
+    ipv6: &'a str,
+    #[serde(rename = "LinkLocalIPs", skip_serializing_if = "<[_]>::is_empty")]
+    link_local: &'a [String],
+}
+
+impl<'a> EndpointSettings<'a> {
+    pub(super) fn of(container: &'a Container, network: &'a ContainerNetwork) -> Self {
+        let list = |items: &'a [String]| (!items.is_empty()).then_some(items);
+        let wanted = WantedAddresses {
+            ipv4: &network.wanted_address,
+            ipv6: &network.wanted_ipv6_address,
+            link_local: &network.link_local_addresses,
+        };
+        let id = container.record.id.as_str();
+        let own = [container.record.name.as_str(), id.get(..12).unwrap_or(id), container.hostname.as_str()];
+        let mut dns_names = Vec::new();
+        for name in own.into_iter().chain(network.aliases.iter().map(String::as_str)) {
+            if !name.is_empty() && !dns_names.contains(&name) {
+                dns_names.push(name);
+            }
+        }
+        let (ipv6_address, ipv6_prefix_len) = network.ipv6_address.split_once('/').unwrap_or_default();
+        Self {
+            ipam_config: (wanted != WantedAddresses::default()).then_some(wanted),
+            links: list(&network.links),
+            aliases: list(&network.aliases),
+            network_id: &network.id,
+            // A container has one endpoint on a network, so its own id identifies the endpoint.
+            endpoint_id: if network.address.is_empty() && network.ipv6_address.is_empty() { "" } else { id },
+            gateway: &network.gateway,
+            address: &network.address,
+            prefix_len: network.prefix_len,
+            ipv6_gateway: &network.ipv6_gateway,
+            ipv6_address,
+            ipv6_prefix_len: ipv6_prefix_len.parse().unwrap_or(0),
+            mac_address: &network.mac,
+            driver_opts: (!network.driver_options.is_empty()).then_some(&network.driver_options),
+            dns_names,
+        }
+    }
 }
 
 /// A network that gives no address.

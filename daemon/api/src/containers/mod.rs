@@ -4,7 +4,7 @@ pub(crate) mod archive;
 pub(crate) mod attach;
 mod description;
 pub(crate) mod detach;
-mod endpoints;
+pub(crate) mod endpoints;
 pub(crate) mod exec;
 pub(crate) mod lifecycle;
 pub(crate) mod logs;
@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
+use serde::Serialize;
 use serde_json::{Value, json};
 use skep_engine::{Health, HealthStatus};
 use skep_image::ImageConfig;
@@ -30,7 +32,7 @@ use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use description::MountPoint;
 pub(crate) use description::{Container, ContainerState, Containers};
-pub(crate) use endpoints::ContainerNetwork;
+use endpoints::EndpointSettings;
 
 const FILTERS: [&str; 15] = [
     "ancestor",
@@ -57,7 +59,7 @@ pub(crate) async fn list(
     State(containers): State<Containers>,
     State(images): State<Images>,
     params: Params,
-) -> Result<Json<Vec<Value>>, ApiError> {
+) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("status", &["created", "running", "paused", "restarting", "removing", "exited", "dead"])?;
     if let Some(code) = filters.get("exited").iter().find(|code| code.parse::<i32>().is_err()) {
@@ -95,7 +97,7 @@ pub(crate) async fn list(
         let size = if params.flag("size") { Some(size(&images, container).await?) } else { None };
         found.push(summary(container, size));
     }
-    Ok(Json(found))
+    Ok(Json(found).into_response())
 }
 
 /// Shows the image id instead of the name if the name now refers to another image, as in Docker. Containers of tasks
@@ -203,23 +205,60 @@ fn status_text(container: &Container, now_ns: i64) -> String {
 }
 
 /// A container as in `GET /containers/json`. `size`: bytes that it has written, and the size of its whole file system.
-pub(super) fn summary(container: &Container, size: Option<(u64, u64)>) -> Value {
-    let mut summary = json!({
-        "Id": container.record.id, "Names": [format!("/{}", container.record.name)], "Image": container.image,
-        "ImageID": container.record.image_id, "Command": command_line(&container.command),
-        "Created": UnixTime::from_ns(container.record.created_ns).as_secs(),
-        "Ports": port_list(&container.ports),
-        "Labels": container.labels, "State": state_name(container.status.state),
-        "Status": status_text(container, clock::now_ns()), "HostConfig": inspect::ListedHostConfig::of(&container.record),
-        "NetworkSettings": { "Networks": networks(container) }, "Mounts": mounts(container),
-    });
-    if let Some(health) = &container.status.health {
-        summary["Health"] = json!({ "Status": health.status.word(), "FailingStreak": health.failing_streak });
+pub(super) fn summary(container: &Container, size: Option<(u64, u64)>) -> Summary<'_> {
+    let Container { record, status, .. } = container;
+    let health = |health: &Health| json!({ "Status": health.status.word(), "FailingStreak": health.failing_streak });
+    let (size_rw, size_root_fs) = size.unzip();
+    Summary {
+        id: &record.id,
+        names: [format!("/{}", record.name)],
+        image: &container.image,
+        image_id: &record.image_id,
+        command: command_line(&container.command),
+        created: UnixTime::from_ns(record.created_ns).as_secs(),
+        ports: port_list(&container.ports),
+        labels: &container.labels,
+        state: state_name(status.state),
+        status: status_text(container, clock::now_ns()),
+        host_config: inspect::ListedHostConfig::of(record),
+        network_settings: ListedNetworks { networks: networks(container) },
+        mounts: mounts(container),
+        health: status.health.as_ref().map(health),
+        size_rw,
+        size_root_fs,
     }
-    if let Some((written, all)) = size {
-        (summary["SizeRw"], summary["SizeRootFs"]) = (written.into(), all.into());
-    }
-    summary
+}
+
+/// `ContainerSummary` of the Engine API. It borrows its texts, because a list has hundreds.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Summary<'a> {
+    id: &'a str,
+    names: [String; 1],
+    image: &'a str,
+    #[serde(rename = "ImageID")]
+    image_id: &'a str,
+    command: String,
+    created: i64,
+    ports: Vec<Value>,
+    labels: &'a BTreeMap<String, String>,
+    state: &'static str,
+    status: String,
+    host_config: inspect::ListedHostConfig,
+    network_settings: ListedNetworks<'a>,
+    mounts: Vec<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    health: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    size_rw: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    size_root_fs: Option<u64>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedNetworks<'a> {
+    networks: BTreeMap<&'a str, EndpointSettings<'a>>,
 }
 
 /// Formats a command line; arguments with spaces are quoted.
@@ -246,41 +285,8 @@ fn port_list(ports: &[v1::PortConfig]) -> Vec<Value> {
         .collect()
 }
 
-fn networks(container: &Container) -> Value {
-    let entry = |network: &ContainerNetwork| {
-        // Stays `null` without a member.
-        let mut wanted = Value::Null;
-        for (name, address) in [("IPv4Address", &network.wanted_address), ("IPv6Address", &network.wanted_ipv6_address)]
-        {
-            if !address.is_empty() {
-                wanted[name] = json!(address);
-            }
-        }
-        if !network.link_local_addresses.is_empty() {
-            wanted["LinkLocalIPs"] = json!(network.link_local_addresses);
-        }
-        let options = if network.driver_options.is_empty() { Value::Null } else { json!(network.driver_options) };
-        // A container has one endpoint on a network, so its own id identifies the endpoint.
-        let endpoint =
-            if network.address.is_empty() && network.ipv6_address.is_empty() { "" } else { &container.record.id };
-        let short = container.record.id.chars().take(12).collect();
-        let own = [&container.record.name, &short, &container.hostname];
-        let mut names: Vec<&String> = Vec::new();
-        for name in own.into_iter().chain(&network.aliases).filter(|name| !name.is_empty()) {
-            if !names.contains(&name) {
-                names.push(name);
-            }
-        }
-        let (ipv6, ipv6_length) = network.ipv6_address.split_once('/').unwrap_or_default();
-        json!({
-            "IPAMConfig": wanted, "Links": inspect::list(&network.links), "Aliases": inspect::list(&network.aliases),
-            "NetworkID": network.id, "EndpointID": endpoint, "Gateway": network.gateway, "IPAddress": network.address,
-            "IPPrefixLen": network.prefix_len, "IPv6Gateway": network.ipv6_gateway, "GlobalIPv6Address": ipv6,
-            "GlobalIPv6PrefixLen": ipv6_length.parse::<u8>().unwrap_or(0),
-            "MacAddress": network.mac, "DriverOpts": options, "DNSNames": names,
-        })
-    };
-    Value::Object(container.networks.iter().map(|network| (network.name.clone(), entry(network))).collect())
+fn networks(container: &Container) -> BTreeMap<&str, EndpointSettings<'_>> {
+    container.networks.iter().map(|network| (network.name.as_str(), EndpointSettings::of(container, network))).collect()
 }
 
 fn mounts(container: &Container) -> Vec<Value> {
