@@ -56,6 +56,14 @@ pub(crate) struct CreatedConfig {
     pub(crate) acknowledged: Duration,
 }
 
+/// The time in which a fault may have taken a node out of the managers' group. Only managers have the swarm's events.
+#[derive(Debug)]
+pub(crate) struct Absence {
+    pub(crate) node: String,
+    pub(crate) from: Duration,
+    pub(crate) to: Duration,
+}
+
 /// Follows a manager until `stop` is set. Connects again after its daemon has ended.
 pub(crate) fn follow(manager: &str, socket: &Path, begun: Instant, stop: &AtomicBool) -> Result<EventResults> {
     let mut followed = EventResults::default();
@@ -170,15 +178,20 @@ fn read_available(
     }
 }
 
-/// Config creations for which an open connection didn't receive exactly one event.
-pub(crate) fn missing(streams: &[Stream], created: &[CreatedConfig]) -> Vec<String> {
+/// Config creations for which an open connection didn't receive exactly one event. An absent manager may have none.
+pub(crate) fn missing(streams: &[Stream], created: &[CreatedConfig], absences: &[Absence]) -> Vec<String> {
     let mut wrong = Vec::new();
     for stream in streams {
         let lasted =
             |config: &&CreatedConfig| config.asked > stream.from && config.acknowledged + MAX_EVENT_DELAY < stream.to;
         for config in created.iter().filter(lasted) {
             let times = stream.created.get(&config.name).copied().unwrap_or(0);
-            if times != 1 {
+            let explains = |absence: &Absence| {
+                absence.node == stream.manager
+                    && config.asked < absence.to
+                    && absence.from < config.acknowledged + MAX_EVENT_DELAY
+            };
+            if times > 1 || (times == 0 && !absences.iter().any(explains)) {
                 wrong.push(format!(
                     "{} told {times} times that config {} was created at {:.1} s, on a connection that was open all the time",
                     stream.manager,
@@ -207,7 +220,18 @@ mod tests {
             created: BTreeMap::from([("c20".to_owned(), 1), ("c21".to_owned(), 2)]),
         };
         for (at, right) in [(5, true), (20, true), (21, false), (22, false), (90, true)] {
-            assert_eq!(missing(std::slice::from_ref(&stream), &[created(at)]).is_empty(), right, "{at}");
+            assert_eq!(missing(std::slice::from_ref(&stream), &[created(at)], &[]).is_empty(), right, "{at}");
+        }
+        for (at, node, from, right) in [
+            (22, "n1", 20, true),
+            (21, "n1", 20, false),
+            (22, "n2", 20, false),
+            (22, "n1", 15, false),
+            (22, "n1", 70, false),
+        ] {
+            let absence = Absence { node: node.into(), from: seconds(from), to: seconds(from + 5) };
+            let wrong = missing(std::slice::from_ref(&stream), &[created(at)], &[absence]);
+            assert_eq!(wrong.is_empty(), right, "{at}, and {node} is absent from {from}");
         }
     }
 }

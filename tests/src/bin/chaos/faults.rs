@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use skep_lab::Lab;
 use skep_lab::layout::OUTSIDE;
 use skep_tests::request;
 
+use crate::events::Absence;
 use crate::outage::InjectedFault;
 use crate::schedule::{Fault, ScheduledFault, Target};
 
@@ -32,6 +34,7 @@ pub(crate) struct Injector<'a> {
     /// No fault starts later than this.
     pub(crate) length: Duration,
     pub(crate) stop: &'a AtomicBool,
+    pub(crate) absences: &'a Mutex<Vec<Absence>>,
 }
 
 impl Injector<'_> {
@@ -42,7 +45,12 @@ impl Injector<'_> {
             if !self.wait(planned.at.saturating_sub(self.begun.elapsed())) || self.begun.elapsed() > self.length {
                 break;
             }
+            let from = self.begun.elapsed();
             injected.extend(self.inject(planned).with_context(|| format!("{:?} could not be undone", planned.fault))?);
+            // Also if the fault has failed: the node may have left before that.
+            if let Fault::Demote(number) | Fault::Remove(number) = planned.fault {
+                self.absences.lock().push(Absence { node: format!("n{number}"), from, to: self.begun.elapsed() });
+            }
         }
         Ok(injected)
     }

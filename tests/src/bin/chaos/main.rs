@@ -31,12 +31,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Parser;
+use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use skep_lab::Lab;
 use skep_tests::Cluster;
 
-use events::EventResults;
+use events::{Absence, EventResults};
 use faults::Injector;
 use observer::ObserverResults;
 use outage::{InjectedFault, Request, SLOW_RECOVERY_TIME};
@@ -109,6 +110,7 @@ struct Run<'a> {
     seed: u64,
     begun: Instant,
     removals: Removals,
+    absences: Mutex<Vec<Absence>>,
     /// Stops the threads that change the cluster.
     stop_writers: AtomicBool,
     /// Stops the threads that observe the cluster.
@@ -153,7 +155,17 @@ impl<'a> Run<'a> {
     fn new(lab: &'a Lab, managers: Vec<String>, seed: u64) -> Self {
         let sockets = managers.iter().map(|node| (node.clone(), lab.socket(node))).collect();
         let (stop_writers, end) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { lab, managers, sockets, seed, begun: Instant::now(), removals: Removals::default(), stop_writers, end }
+        Self {
+            lab,
+            managers,
+            sockets,
+            seed,
+            begun: Instant::now(),
+            removals: Removals::default(),
+            absences: Mutex::default(),
+            stop_writers,
+            end,
+        }
     }
 
     fn random(&self, stream: u64) -> StdRng {
@@ -198,7 +210,8 @@ impl<'a> Run<'a> {
     /// Injects each kind of fault alone.
     fn check_status(&self, args: &Args, interrupted: &AtomicBool) -> Result<()> {
         let (lab, managers, begun) = (self.lab, &self.managers, self.begun);
-        let injector = Injector { lab, managers, begun, length: Duration::MAX, stop: interrupted };
+        let injector =
+            Injector { lab, managers, begun, length: Duration::MAX, stop: interrupted, absences: &self.absences };
         if args.only.is_some() { Ok(()) } else { trials::run(&injector) }
     }
 
@@ -207,8 +220,14 @@ impl<'a> Run<'a> {
         let length = Duration::from_secs_f64(args.minutes * 60.0);
         let mut lanes = schedule::schedule(self.seed, length, args.nodes, args.managers);
         lanes.retain(|(lane, _)| args.only.is_none_or(|only| only == *lane));
-        let injector =
-            Injector { lab: self.lab, managers: &self.managers, begun: self.begun, length, stop: interrupted };
+        let injector = Injector {
+            lab: self.lab,
+            managers: &self.managers,
+            begun: self.begun,
+            length,
+            stop: interrupted,
+            absences: &self.absences,
+        };
         std::thread::scope(|scope| {
             let (changes, observers) = (self.change(scope), self.look(scope));
             let inject = |(_, lane)| {

@@ -7,7 +7,7 @@ use skep_tests::eventually;
 
 use crate::{Results, Run, events, history, outage, races, removed, writer};
 
-/// The most violations that are printed.
+/// The most reasons of unknown outcomes that are printed.
 const MAX_SHOWN: usize = 40;
 
 /// Prints the report. Returns an error if there is a violation.
@@ -19,7 +19,7 @@ pub(crate) fn judge(run: &Run<'_>, results: Results) -> Result<()> {
     let streams: Vec<_> = results.followed.iter().flat_map(|followed| followed.streams.clone()).collect();
     let events: usize = results.followed.iter().map(|followed| followed.events).sum();
     println!("{events} events on {} connections", streams.len());
-    wrong.extend(events::missing(&streams, &created));
+    wrong.extend(events::missing(&streams, &created, &run.absences.lock()));
     wrong.extend(results.followed.into_iter().flat_map(|followed| followed.violations));
     let observed = results.observed;
     println!(
@@ -36,7 +36,7 @@ pub(crate) fn judge(run: &Run<'_>, results: Results) -> Result<()> {
     println!("{failed} of {} requests failed, in {} periods:", results.requests.len(), outages.len());
     outages.iter().for_each(|outage| println!("  {outage}"));
     let unexplained = outages.iter().filter(|outage| outage.causes.is_empty()).count();
-    wrong.iter().take(MAX_SHOWN).for_each(|wrong| println!("WRONG: {wrong}"));
+    wrong.iter().for_each(|wrong| println!("WRONG: {wrong}"));
     if wrong.is_empty() && unexplained == 0 {
         println!("passed: all that was acknowledged is on every manager, and a fault explains every failed request");
         return Ok(());
