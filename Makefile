@@ -138,9 +138,10 @@ bench-guard: setup-build ## fail if planner, state, diff or DNS need 10 % more i
 	@$(SETUP) packages valgrind
 	"$(CARGO)" run --locked --release -p skep-scale --bin bench-guard $(if $(ACCEPT),accept)
 
+# The results change the checkout. With its new description, the program would be built again.
 bench-scale: ## all runs of sim-scale that docs/benchmarks.md shows (root)
-	for nodes in 100 1000 10000; do $(MAKE) sim-scale NODES=$$nodes TASKS=$${nodes}00 WAITING=0 || exit; done
-	$(MAKE) sim-scale NODES=100 TASKS=10000 WAITING=300000
+	for nodes in 100 1000 10000; do $(MAKE) sim-scale COMMIT=$(COMMIT) NODES=$$nodes TASKS=$${nodes}00 WAITING=0 || exit; done
+	$(MAKE) sim-scale COMMIT=$(COMMIT) NODES=100 TASKS=10000 WAITING=300000
 	SKEP_TESTED=target "$(TESTED)/../release/sim-scale" compare --output docs/benchmarks/agents.json
 
 install: ## install the built program with unit, settings and manuals: PREFIX, DESTDIR

@@ -23,7 +23,7 @@ const MANY: usize = 300;
 const PARALLEL_REQUESTS: usize = 4;
 
 /// The measured values, in this order.
-const ROWS: [&str; 11] = [
+const ROWS: [&str; 12] = [
     "`docker run --rm` of a program that ends at once (s)",
     "- with `--network none` (s)",
     "- the client alone, with `docker version` (s)",
@@ -35,6 +35,7 @@ const ROWS: [&str; 11] = [
     "node killed, until its tasks run elsewhere (s)",
     "memory of the daemon(s) of one node, proportional (MB)",
     "memory of one container's supervisor, proportional (MB)",
+    "- of that, what no other process shares (MB)",
 ];
 
 /// The measured values with many containers, in this order.
@@ -104,7 +105,7 @@ impl Contestant {
             self.download("n1", "/containers/json").map(|_| begun.elapsed().as_secs_f64() * 1e3)
         };
         let list = Summary::of(&(0..11).map(list).collect::<Result<Vec<_>>>()?).median;
-        let (daemons, supervisor) = self.memory("n1")?;
+        let (daemons, supervisor) = self.memory("n1", "Pss:")?;
         let stopped = all(&|index| {
             post("POST", &format!("/containers/c{index}/stop"), None)?;
             post("DELETE", &format!("/containers/c{index}"), None).map(drop)
@@ -142,14 +143,15 @@ impl Contestant {
         })?;
         rows.extend([cost.elapsed, cost.cpu, cost.kernel]);
         eprintln!("{}: a container in {:.3} s, 30 tasks in {:.2} s", self.engine, rows[0], cost.elapsed);
-        let (daemons, supervisor) = self.memory("n2")?;
+        let (daemons, supervisor) = self.memory("n2", "Pss:")?;
+        let (_, private) = self.memory("n2", "Private_Dirty:")?;
         let begun = Instant::now();
         self.ok("n1", &["service", "scale", "--detach", "web=60"])?;
         self.wait("n1", 60, false)?;
         rows.push(begun.elapsed().as_secs_f64());
         eprintln!("{}: 60 tasks in {:.2?}", self.engine, begun.elapsed());
         rows.extend(self.losses()?);
-        rows.extend([daemons, supervisor]);
+        rows.extend([daemons, supervisor, private]);
         Ok(rows)
     }
 
@@ -219,8 +221,8 @@ impl Contestant {
         })
     }
 
-    /// The proportional memory of a node's daemons, and of one shim.
-    fn memory(&self, node: &str) -> Result<(f64, f64)> {
+    /// The memory of a node's daemons, and of one shim, in MB. `field` is a line of `smaps_rollup`.
+    fn memory(&self, node: &str, field: &str) -> Result<(f64, f64)> {
         let space = fs::read_link(format!("/proc/{}/ns/pid", self.lab.init(node)?.pid))?;
         let (mut daemons, mut supervisors) = (0.0, Vec::new());
         for entry in fs::read_dir("/proc")?.flatten() {
@@ -229,7 +231,7 @@ impl Contestant {
                 continue;
             }
             let command = fs::read_to_string(path.join("cmdline")).unwrap_or_default().replace('\0', " ");
-            let Some(bytes) = pss(&path) else { continue };
+            let Some(bytes) = memory_of(&path, field) else { continue };
             // The zygote exists once per node, so it counts as part of the daemon.
             if command.contains("shim") && !command.contains("zygote") {
                 supervisors.push(bytes);
@@ -242,9 +244,9 @@ impl Contestant {
     }
 }
 
-/// The proportional set size of a process in bytes.
-fn pss(process: &std::path::Path) -> Option<f64> {
+/// The memory of a process in bytes.
+fn memory_of(process: &std::path::Path, field: &str) -> Option<f64> {
     let rollup = fs::read_to_string(process.join("smaps_rollup")).ok()?;
-    let line = rollup.lines().find_map(|l| l.strip_prefix("Pss:"))?;
+    let line = rollup.lines().find_map(|l| l.strip_prefix(field))?;
     Some(line.split_whitespace().next()?.parse::<f64>().ok()? * 1024.0)
 }
