@@ -343,7 +343,7 @@ impl Inner {
         let reason = if had_shim {
             "its shim process was killed, or the host was restarted; the container was killed as well"
         } else {
-            "the daemon stopped while the container was being created, or the host was restarted"
+            "the host was restarted, or the daemon stopped while the container was being created"
         };
         let exit = Exit { oom_killed, ..Exit::unknown(reason) };
         write_atomic(&dirs.exit(), &exit).map_err(io_error("write", &dirs.exit()))?;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use procfs::FromRead as _;
 use procfs::process::Stat;
 
-/// Stack space below the current frame that the call of `madvise` may need, in bytes.
+/// Stack space that the frame of [`release_stack`] and its call of `madvise` may need, in bytes.
 const STACK_RESERVE: usize = 4 << 10;
 /// Size of a page, in bytes.
 const PAGE: usize = 4096;
@@ -22,12 +22,21 @@ pub(super) fn release_memory() {
     drop(maps);
     // SAFETY: no argument is a pointer, and there is no other thread.
     unsafe { libc::malloc_trim(0) };
+    if let Some(start) = stack {
+        release_stack(start);
+    }
+}
+
+/// Frees the stack from its lowest address to the current frame.
+///
+/// It needs a small frame of its own. In that of a caller, `here` may be above a buffer that is larger than the reserve.
+#[inline(never)]
+fn release_stack(start: usize) {
     let here = 0u8;
     let end = ((&raw const here as usize) & !(PAGE - 1)).saturating_sub(STACK_RESERVE);
-    let Some(start) = stack.filter(|start| *start < end) else { return };
     // SAFETY: the range goes from the lowest address of this thread's stack to well below the current frame. It
     // contains no live data, and reads as zeros when it is used again.
-    unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_DONTNEED) };
+    unsafe { libc::madvise(start as *mut libc::c_void, end.saturating_sub(start), libc::MADV_DONTNEED) };
 }
 
 /// Lowest address of the main thread's stack. `procfs` would allocate for each mapping, in the heap that was just trimmed.
