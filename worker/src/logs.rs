@@ -10,7 +10,7 @@ use skep_proto::id::TaskId;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{LogBatch, LogFailure, LogLine, LogOptions, LogSubscription, PublishLogsRequest};
 use skep_runtime::Runtime;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -35,8 +35,11 @@ fn lines(
 }
 
 /// Sends the logs of all tasks in the subscription. If a log can't be read, a failure is sent instead.
+///
+/// The streams of a session share `turn`. Otherwise, each step of the daemon would wait for a batch of each stream.
 pub(crate) async fn publish(
     runtime: Arc<Runtime>,
+    turn: Arc<Semaphore>,
     mut client: DispatcherClient<Channel>,
     subscription: LogSubscription,
 ) {
@@ -47,7 +50,7 @@ pub(crate) async fn publish(
     let feed = async {
         let gone = out.clone();
         // Without new log lines, `feed` would not notice that the manager has closed the stream.
-        tokio::select! { () = feed(runtime, subscription, out) => {}, () = gone.closed() => {} }
+        tokio::select! { () = feed(runtime, &turn, subscription, out) => {}, () = gone.closed() => {} }
     };
     let (answer, ()) = tokio::join!(call, feed);
     if let Err(status) = answer {
@@ -55,7 +58,12 @@ pub(crate) async fn publish(
     }
 }
 
-async fn feed(runtime: Arc<Runtime>, subscription: LogSubscription, out: mpsc::Sender<PublishLogsRequest>) {
+async fn feed(
+    runtime: Arc<Runtime>,
+    turn: &Semaphore,
+    subscription: LogSubscription,
+    out: mpsc::Sender<PublishLogsRequest>,
+) {
     let options = subscription.options.unwrap_or_default();
     let wrap = |batch| PublishLogsRequest { subscription_id: subscription.id.clone(), batch: Some(batch) };
     // The first batch is empty: it tells the manager that this node answers.
@@ -65,6 +73,8 @@ async fn feed(runtime: Arc<Runtime>, subscription: LogSubscription, out: mpsc::S
     let streams = subscription.task_ids.into_iter().map(|task_id| lines(&runtime, task_id, &options));
     let mut merged = futures::stream::select_all(streams);
     while let Some(first) = merged.next().await {
+        let permit = turn.acquire().await;
+        tokio::task::yield_now().await;
         let (mut batch, mut bytes, mut next) = (LogBatch::default(), 0, Some(first));
         while let Some((task_id, line)) = next {
             match line {
@@ -80,6 +90,7 @@ async fn feed(runtime: Arc<Runtime>, subscription: LogSubscription, out: mpsc::S
             let has_room = batch.lines.len() < BATCH_LINES && bytes < BATCH_BYTES;
             next = if has_room { merged.next().now_or_never().flatten() } else { None };
         }
+        drop(permit);
         if out.send(wrap(batch)).await.is_err() {
             return;
         }

@@ -227,6 +227,7 @@ async fn receive_messages(
 ) -> Status {
     // The log streams of this session. They end with it.
     let mut streams: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
+    let log_turn = Arc::new(tokio::sync::Semaphore::new(1));
     let mut pieces = PartialChange::default();
     loop {
         let message = match messages.message().await {
@@ -253,6 +254,7 @@ async fn receive_messages(
                 let id = subscription.id.clone();
                 let task = worker.runtime.spawn(logs::publish(
                     Arc::clone(worker.engine.runtime()),
+                    Arc::clone(&log_turn),
                     client.clone(),
                     subscription,
                 ));
