@@ -137,15 +137,18 @@ impl Baseline {
 
     /// The difference to a later state.
     pub fn until(self, new: &State) -> Difference {
-        new.since(&self.0)
+        new.since_owned(self.0)
     }
 }
 
 impl State {
     /// The difference from an older state.
     pub fn since(&self, old: &Self) -> Difference {
+        self.since_owned(old.clone())
+    }
+
+    fn since_owned(&self, old: Self) -> Difference {
         Difference {
-            old: old.clone(),
             new: self.clone(),
             nodes: pairs(&old.nodes, &self.nodes),
             services: pairs(&old.services, &self.services),
@@ -159,6 +162,7 @@ impl State {
             cluster: old.cluster != self.cluster || old.index.ingress != self.index.ingress,
             routing: differ(&old.records.all_routing, &self.records.all_routing)
                 || differ(&old.records.host_certificates, &self.records.host_certificates),
+            old,
         }
     }
 }
