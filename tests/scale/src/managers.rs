@@ -67,6 +67,17 @@ impl Managers<'_> {
         self.0.nodes().iter().map(|node| self.log_lines(node, "leadership begins").len()).sum()
     }
 
+    /// What the managers have logged about consensus and their own delays, by time.
+    pub(crate) fn election_log(self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for node in self.0.nodes() {
+            let own = ["raft::", "was suspended"].into_iter().flat_map(|text| self.log_lines(&node, text));
+            lines.extend(own.map(|line| format!("{line} ({node})")));
+        }
+        lines.sort();
+        lines
+    }
+
     /// How often a leader has declared a node down.
     pub(crate) fn nodes_down(self) -> usize {
         self.0.nodes().iter().map(|node| self.log_lines(node, "NODE_STATE_DOWN").len()).sum()

@@ -153,6 +153,10 @@ impl Simulation<'_> {
             it.nodes_declared_down
         );
         self.print(&row);
+        if it.elections > 0 {
+            // The logs end with the lab, and another run may not repeat the election.
+            println!("{}", managers.election_log().join("\n"));
+        }
         self.figures.push(it);
         Ok(())
     }
