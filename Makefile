@@ -138,7 +138,7 @@ bench-guard: setup-build ## fail if planner, state, diff or DNS need 10 % more i
 	@$(SETUP) packages valgrind
 	"$(CARGO)" run --locked --release -p skep-scale --bin bench-guard $(if $(ACCEPT),accept)
 
-# The results change the checkout. With its new description, the program would be built again.
+# The first result makes the checkout dirty. COMMIT is passed on, because a new value would rebuild the program.
 bench-scale: ## all runs of sim-scale that docs/benchmarks.md shows (root)
 	for nodes in 100 1000 10000; do $(MAKE) sim-scale COMMIT=$(COMMIT) NODES=$$nodes TASKS=$${nodes}00 WAITING=0 || exit; done
 	$(MAKE) sim-scale COMMIT=$(COMMIT) NODES=100 TASKS=10000 WAITING=300000
