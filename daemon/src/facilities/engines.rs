@@ -51,7 +51,7 @@ pub(crate) fn named_node(node: &Node, name: &str) -> Result<EngineNode, ApiError
     let is_named = |node: &v1::Node| node.id == name || node.description().hostname == name;
     match state.find_node(name) {
         Ok(found) if is_named(&found) => Ok(engine_node(&found, &member.node_id())),
-        Err(error @ FindError::Ambiguous { .. }) if state.nodes().any(|node| is_named(node)) => {
+        Err(error @ FindError::Ambiguous { .. }) if state.nodes_named(name).any(|node| is_named(node)) => {
             let hint = "use the node's id; `skep node rm ID` removes a node that is gone";
             Err(ApiError::bad_request(Hinted::new(format!("node {name} is {error}"), hint)))
         }
@@ -63,12 +63,10 @@ pub(crate) fn named_node(node: &Node, name: &str) -> Result<EngineNode, ApiError
 pub(crate) fn task_containers(node: &Node, prefix: &str) -> Vec<TaskContainer> {
     let Some(manager) = node.manager() else { return Vec::new() };
     let state = manager.store().view().state;
-    let containers = state.tasks().filter_map(|task| {
-        let id = &task.status().container.as_ref()?.container_id;
-        id.starts_with(prefix)
-            .then(|| TaskContainer { node_id: task.node_id.as_str().into(), container_id: id.clone() })
-    });
-    containers.collect()
+    let containers = state.tasks_with_container(prefix);
+    containers
+        .map(|(task, id)| TaskContainer { node_id: task.node_id.as_str().into(), container_id: id.into() })
+        .collect()
 }
 
 /// The container of the task with this name or id.
@@ -77,7 +75,7 @@ pub(crate) fn task_container(node: &Node, reference: &str) -> Option<TaskContain
     find(candidates(&state, reference).into_iter().map(AsRef::as_ref), reference)
 }
 
-/// The tasks that a name or an id may mean. Only the id of a container needs a search of all tasks.
+/// The tasks that a name or an id may mean.
 fn candidates<'a>(state: &'a State, reference: &'a str) -> Vec<&'a Arc<Task>> {
     let with_prefix = |id: &'a str| state.tasks_from(TaskId::new(id)).take_while(move |task| task.id.starts_with(id));
     match reference.rsplit_once('.') {
@@ -87,8 +85,7 @@ fn candidates<'a>(state: &'a State, reference: &'a str) -> Vec<&'a Arc<Task>> {
             services.flat_map(|service| state.tasks_of_service(service.id())).chain(with_prefix(last).take(1)).collect()
         }
         None if reference.len() < SHORT_ID => Vec::new(),
-        None if reference.bytes().all(|byte| byte.is_ascii_hexdigit()) => state.tasks().collect(),
-        None => with_prefix(reference).collect(),
+        None => with_prefix(reference).chain(state.tasks_with_container(reference).map(|(task, _)| task)).collect(),
     }
 }
 

@@ -110,6 +110,7 @@ impl State {
         let spec = || self.specs.get(&(task.service_id().to_owned(), task.spec_version));
         let reserved = || spec().and_then(|shared| shared.spec.resources.as_ref()?.reservations).unwrap_or_default();
         self.index.workload.replace(id, old, new, reserved);
+        self.index.containers.replace(old, new.map(AsRef::as_ref));
         let is_node_up =
             LazyCell::new(|| task.node_id().is_none_or(|id| self.nodes.get(id).is_some_and(|node| is_up(node))));
         let share = |task: Option<&Task>| task.map(|task| TaskTotals::of(task, || *is_node_up)).unwrap_or_default();
@@ -257,7 +258,7 @@ impl State {
 pub(crate) fn node_keys(node: &Node) -> [NodeKey; 3] {
     let description = node.description();
     [
-        NodeKey::Address(description.data_path_address.clone()),
+        NodeKey::address(&description.data_path_address),
         NodeKey::Hostname(description.hostname.to_ascii_lowercase()),
         NodeKey::Tunnel(description.tunnel_key.to_vec()),
     ]

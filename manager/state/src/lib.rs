@@ -24,6 +24,7 @@
 mod answered;
 mod apply;
 mod change;
+mod containers;
 mod find;
 mod groups;
 mod index;

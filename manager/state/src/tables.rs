@@ -1,5 +1,6 @@
 //! The tables and their queries. A clone of [`State`] is a snapshot: it shares memory with the original and does not change.
 
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use skep_proto::id::{
 use skep_proto::v1::{Cluster, Config, Network, Node, RemovedNode, Secret, Service, Task, TaskSpec};
 
 use crate::answered::Answered;
+use crate::containers::ContainerIndex;
 use crate::groups::Groups;
 use crate::records::RecordTables;
 use crate::removed::RemovedNodes;
@@ -34,10 +36,19 @@ pub(crate) struct NetworkAddress {
 /// A value of a node's description by which the node can be found. Several nodes may have the same one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeKey {
+    /// In canonical form.
     Address(String),
     /// In lower case.
     Hostname(String),
     Tunnel(Vec<u8>),
+}
+
+impl NodeKey {
+    pub(crate) fn address(text: &str) -> Self {
+        Self::Address(
+            text.parse().map_or_else(|_| text.to_owned(), |address: IpAddr| address.to_canonical().to_string()),
+        )
+    }
 }
 
 /// The owner of an address on a network.
@@ -92,6 +103,7 @@ pub(crate) struct Indexes {
     /// The tasks of each service by slot and id.
     pub(crate) by_service: Groups<OwnedServiceId, (u64, OwnedTaskId), Arc<Task>>,
     pub(crate) by_node: Groups<OwnedNodeId, OwnedTaskId, Arc<Task>>,
+    pub(crate) containers: ContainerIndex,
     pub(crate) service_names: Names<Service>,
     pub(crate) network_names: Names<Network>,
     pub(crate) secret_names: Names<Secret>,
@@ -184,9 +196,9 @@ impl State {
         self.index.managers.values()
     }
 
-    /// The nodes with this data path address, by id.
+    /// The nodes with this data path address in any notation, by id.
     pub fn nodes_at(&self, address: &str) -> impl Iterator<Item = &Arc<Node>> {
-        self.nodes_with(NodeKey::Address(address.to_owned()))
+        self.nodes_with(NodeKey::address(address))
     }
 
     /// The nodes with this host name, whatever the case of its ASCII letters, by id.

@@ -204,7 +204,7 @@ async fn about(forwarder: &Forwarder, node: &EngineNode, subject: &Subject, docu
         Subject::Volume(name) => id == *name,
         Subject::Container(reference) => {
             let is_asked = !is_id(reference) || id.starts_with(reference.as_str()) || is_named(&members, reference);
-            is_asked && Owners::of(forwarder, &id).allows(node, &id)
+            is_asked && Owners::of(forwarder).allows(node, &id)
         }
         Subject::NewExec => {
             let is_new = is_container_id(&id) && forwarder.engine.containers().inspect_exec(&id).await.is_err();

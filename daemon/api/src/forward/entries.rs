@@ -3,14 +3,14 @@
 //! Each element passes through a type, so that one node can't make the merged list unreadable for a client. Scripts pass the ids
 //! and names in lists to further commands, so these must not identify an object of another node.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashSet};
 
 use bollard_stubs::models::ContainerSummary;
 use serde::Deserialize;
 use serde_json::Value;
 use skep_model::usage::ContainerUsage;
 use skep_model::volume::Volume;
-use skep_proto::id::{OwnedNodeId, is_container_id};
+use skep_proto::id::is_container_id;
 
 use super::forwarder::Forwarder;
 use crate::facilities::EngineNode;
@@ -28,27 +28,24 @@ pub(super) const MAX_AMOUNT: u64 = 1 << 48;
 /// Label of a task's container: the id of its node.
 const NODE_ID_LABEL: &str = "com.docker.swarm.node.id";
 
-/// The nodes of the containers that this manager knows without asking, by the short ids of the containers. `None`: this node.
-pub(super) struct Owners(HashMap<String, Option<OwnedNodeId>>);
+/// Checks the ids that other nodes claim against the containers that this manager knows without asking.
+pub(super) struct Owners<'a> {
+    forwarder: &'a Forwarder,
+    /// The short ids of this node's containers.
+    own: HashSet<String>,
+}
 
-impl Owners {
-    /// The owners of the containers with the same short id as `id`; of all containers if it is empty.
-    pub(super) fn of(forwarder: &Forwarder, id: &str) -> Self {
-        let prefix = short(id);
-        let tasks = forwarder.others.task_containers(prefix).into_iter();
-        let tasks = tasks.map(|task| (short(&task.container_id).to_owned(), Some(task.node_id)));
-        let own = forwarder
-            .engine
-            .containers()
-            .list()
-            .into_iter()
-            .filter(|container| container.record.id.starts_with(prefix));
-        Self(tasks.chain(own.map(|container| (short(&container.record.id).to_owned(), None))).collect())
+impl<'a> Owners<'a> {
+    pub(super) fn of(forwarder: &'a Forwarder) -> Self {
+        let own = forwarder.engine.containers().list().into_iter();
+        Self { forwarder, own: own.map(|container| short(&container.record.id).to_owned()).collect() }
     }
 
     /// Whether another node can have a container with this id.
     pub(super) fn allows(&self, node: &EngineNode, id: &str) -> bool {
-        is_container_id(id) && self.0.get(short(id)).is_none_or(|owner| owner.as_ref() == Some(&node.id))
+        is_container_id(id)
+            && !self.own.contains(short(id))
+            && self.forwarder.others.task_containers(short(id)).iter().all(|task| task.node_id == node.id)
     }
 }
 
@@ -66,7 +63,7 @@ pub(super) fn is_name(name: &str) -> bool {
 }
 
 /// An element of `GET /containers/json`.
-pub(super) fn container(owners: &Owners, node: &EngineNode, entry: Value) -> Option<Value> {
+pub(super) fn container(owners: &Owners<'_>, node: &EngineNode, entry: Value) -> Option<Value> {
     let mut container: ContainerSummary = serde_json::from_value(entry).ok()?;
     let [name] = container.names.as_deref()? else { return None };
     if !is_name(name.strip_prefix('/')?) || !owners.allows(node, container.id.as_ref()?) {
@@ -85,7 +82,7 @@ pub(super) fn volume(entry: Value) -> Option<Volume> {
 }
 
 /// An element of `GET /usage`.
-pub(super) fn usage(owners: &Owners, node: &EngineNode, entry: Value) -> Option<ContainerUsage> {
+pub(super) fn usage(owners: &Owners<'_>, node: &EngineNode, entry: Value) -> Option<ContainerUsage> {
     let mut usage: ContainerUsage = serde_json::from_value(entry).ok()?;
     for amount in [&mut usage.memory, &mut usage.memory_limit, &mut usage.pids, &mut usage.received, &mut usage.sent] {
         *amount = MAX_AMOUNT.min(*amount);
@@ -116,8 +113,7 @@ pub(super) fn event(forwarder: &Forwarder, node: &EngineNode, line: &str) -> Opt
     let SentEvent { r#type: kind, action, actor: Actor { id, mut attributes }, at_ns } =
         serde_json::from_str(line).ok()?;
     // The event `prune` has no id.
-    if kind != EventKind::Container || !(node.is_self || id.is_empty() || Owners::of(forwarder, &id).allows(node, &id))
-    {
+    if kind != EventKind::Container || !(node.is_self || id.is_empty() || Owners::of(forwarder).allows(node, &id)) {
         return None;
     }
     if let Some(node_id) = attributes.get_mut(NODE_ID_LABEL) {

@@ -43,7 +43,7 @@ pub(super) async fn containers(
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
     let limit = Params::from_request_parts(&mut parts, &()).await?.text("limit").parse();
-    let owners = Owners::of(forwarder, "");
+    let owners = Owners::of(forwarder);
     let check = |node: &EngineNode, entry| entries::container(&owners, node, entry);
     let gathered = gather(forwarder, version, nodes, Request::from_parts(parts, body), "", &check);
     let (mut all, missing) = gathered.await?;
@@ -87,7 +87,7 @@ pub(super) async fn usage(
     nodes: Vec<EngineNode>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let owners = Owners::of(forwarder, "");
+    let owners = Owners::of(forwarder);
     let check = |node: &EngineNode, entry| entries::usage(&owners, node, entry);
     let (all, missing) = gather(forwarder, version, nodes, request, "", &check).await?;
     let with_node =

@@ -116,27 +116,27 @@ async fn merge(
     merged: Merged,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let (nodes, uri) = (forwarder.others.nodes(), request.uri().clone());
+    let (is_manager, uri) = (forwarder.others.are_known(), request.uri().clone());
     let is_list = matches!(merged, Merged::Containers | Merged::Volumes);
     let all_nodes = match (merged, take_filter(&uri, "scope")) {
-        (Merged::Usage | Merged::History, _) => !nodes.is_empty(),
+        (Merged::Usage | Merged::History, _) => is_manager,
         (_, Some((scopes, without_scope))) => {
             if is_list {
                 *request.uri_mut() = without_scope;
             }
             scopes.iter().any(|scope| scope == CLUSTER_SCOPE || is_list && scope == "swarm")
         }
-        (_, None) => merged == Merged::Containers && !nodes.is_empty() && forwarder.list_all_containers,
+        (_, None) => merged == Merged::Containers && is_manager && forwarder.list_all_containers,
     };
-    if all_nodes && nodes.is_empty() {
+    if all_nodes && !is_manager {
         return Err(ApiError::only_managers_forward());
     }
-    let selected = match take_filter(request.uri(), "node").filter(|_| is_list && !nodes.is_empty()) {
+    let selected = match take_filter(request.uri(), "node").filter(|_| is_list && is_manager) {
         Some((names, uri)) => {
             *request.uri_mut() = uri;
             names.iter().map(|name| forwarder.others.node(name)).collect::<Result<_, _>>()?
         }
-        None if all_nodes => nodes,
+        None if all_nodes => forwarder.others.nodes(),
         None => Vec::new(),
     };
     match merged {

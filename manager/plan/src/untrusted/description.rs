@@ -186,7 +186,7 @@ impl Claimant<'_> {
         if is_proven || self.is_manager() || has_it(self.node.description()) {
             return Ok(address);
         }
-        match self.rival(self.source.state.nodes().filter(|other| has_it(other.description()))) {
+        match self.rival(self.source.state.nodes_at(reported)) {
             Some(owner) => Err(Error::AddressInUse { address, owner: owner.id().to_owned() }),
             None if canonical.is_loopback() => Err(invalid()),
             None => Ok(address),
