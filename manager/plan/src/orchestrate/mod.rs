@@ -40,7 +40,7 @@ pub use update::{is_held_back, tasks_to_replace};
 const NEW_TASKS_PER_ROUND: u64 = 5_000;
 /// A round that has created this many tasks for each node, and the minimum in all, leaves further large services to the next one.
 /// That limits its time and memory. The more tasks a node gets at once, the fewer messages they cost.
-const ROUND_TASKS_PER_NODE: usize = 10;
+const ROUND_TASKS_PER_NODE: usize = 6;
 const MIN_ROUND_TASKS: usize = 20_000;
 /// A service that lacks no more tasks than this never waits for large ones.
 const FEW_TASKS: u64 = 20;
@@ -92,6 +92,12 @@ fn reconcile_slots(
     for slot in slots.values_mut() {
         leave_unsuitable_nodes(draft, view, service, &class, slot);
         update_state(draft, view, service, slot);
+    }
+    for key in dirty.iter().filter(|_| global) {
+        // A node that has joined or changed may lack its task.
+        if let OwnedSlotKey::Node(node) = key {
+            slots.entry(SlotKey::Node(node)).or_insert_with(|| Slot::empty(SlotKey::Node(node)));
+        }
     }
     // A new task takes the lowest free number. That is the one of a lost task, unless the numbers have gaps.
     let empty = slots.values().filter(|slot| slot.state == SlotState::Empty).count() as u64;

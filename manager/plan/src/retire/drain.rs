@@ -39,17 +39,16 @@ pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
 /// Tells draining tasks to stop once no balancer sends them new connections.
 pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
     let view = draft.state.clone();
-    let mut acknowledged: BTreeMap<&NetworkId, u64> = BTreeMap::new();
+    let mut acknowledged: BTreeMap<(&NetworkId, u64), bool> = BTreeMap::new();
     let busy = OnceCell::new();
     for task in view.draining_tasks() {
         let deadline = task.drained_at() + ACKNOWLEDGE_TIMEOUT;
         let idle = task.observed() != TaskState::Running || is_lost(&view, task);
         let drained = idle || draft.now >= deadline || {
-            let generations = task.networks.iter().map(|network| {
-                let id = network.network_id();
-                *acknowledged.entry(id).or_insert_with(|| acknowledged_by_all(&view, id, inputs))
-            });
-            generations.min().unwrap_or(u64::MAX) >= task.drain_version
+            task.networks.iter().all(|network| {
+                let (id, generation) = (network.network_id(), task.drain_version);
+                *acknowledged.entry((id, generation)).or_insert_with(|| is_acknowledged(&view, id, generation, inputs))
+            })
         };
         let busy_until = || {
             let busy = busy.get_or_init(|| busy_tasks(&view));
@@ -72,18 +71,18 @@ pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
     }
 }
 
-/// The generation that the balancers of all ready nodes on a network have acknowledged.
-fn acknowledged_by_all(state: &State, network_id: &NetworkId, inputs: &Inputs) -> u64 {
-    let acknowledged = |node: &Node| {
-        let is_attached = node.attachments.iter().any(|a| a.network_id() == network_id);
-        (is_attached && node_state(node) == NodeState::Ready)
-            .then(|| inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged))
+/// Whether the balancers of all ready nodes on a network have acknowledged a generation. Each acknowledgement starts a round, so the
+/// search ends at the first node that is behind.
+fn is_acknowledged(state: &State, network_id: &NetworkId, generation: u64, inputs: &Inputs) -> bool {
+    let is_behind = |node: &Node| {
+        node.attachments.iter().any(|a| a.network_id() == network_id)
+            && node_state(node) == NodeState::Ready
+            && inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged) < generation
     };
-    let oldest = match state.ingress().is_some_and(|ingress| ingress.id() == network_id) {
-        true => state.nodes().filter_map(|node| acknowledged(node)).min(),
-        false => state.hosts(network_id).filter_map(|id| acknowledged(state.node(id)?.as_ref())).min(),
-    };
-    oldest.unwrap_or(u64::MAX)
+    match state.ingress().is_some_and(|ingress| ingress.id() == network_id) {
+        true => !state.nodes().any(|node| is_behind(node)),
+        false => !state.hosts(network_id).filter_map(|id| state.node(id)).any(|node| is_behind(&node)),
+    }
 }
 
 /// How long the open requests of routers may delay the stop of a service's task.

@@ -94,13 +94,10 @@ impl DirtyServices {
             let old = old.into_iter().filter(|old| new.is_none() || old.slot == 0);
             old.chain(new).for_each(|task| add(&mut dirty, task));
         }
-        let mut changed =
-            difference.nodes.iter().filter(|(old, new)| affects_tasks(old.as_ref(), new.as_ref())).peekable();
-        if changed.peek().is_some() {
-            dirty.extend(view.global_services().map(|service| (service.id().to_owned(), Dirty::Service)));
-        }
+        let changed = difference.nodes.iter().filter(|(old, new)| affects_tasks(old.as_ref(), new.as_ref()));
         for id in changed.filter_map(|(old, new)| Some(new.as_ref().or(old.as_ref())?.id())) {
             view.tasks_of_node(id).for_each(|task| add(&mut dirty, task));
+            view.global_services().for_each(|service| add_slot(&mut dirty, service.id(), SlotKey::Node(id)));
         }
         for facts in
             difference.node_facts.iter().filter_map(|(_, new)| new.as_deref()).filter(|new| prevents_starts(new))
@@ -130,9 +127,13 @@ pub(crate) fn since(last: &mut Option<Baseline>, view: &State) -> Option<Differe
 }
 
 fn add(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, task: &Arc<Task>) {
-    let part = dirty.entry(task.service_id().to_owned()).or_insert_with(|| Dirty::Slots(BTreeSet::new()));
+    add_slot(dirty, task.service_id(), SlotKey::of(task));
+}
+
+fn add_slot(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, service_id: &ServiceId, slot: SlotKey<'_>) {
+    let part = dirty.entry(service_id.to_owned()).or_insert_with(|| Dirty::Slots(BTreeSet::new()));
     if let Dirty::Slots(slots) = part {
-        slots.insert(SlotKey::of(task).into());
+        slots.insert(slot.into());
     }
 }
 

@@ -37,15 +37,15 @@ impl Candidates {
     pub(crate) fn follow(&mut self, view: &State) {
         let Some(shown) = self.shown.as_mut().map(|shown| std::mem::replace(shown, Baseline::of(view))) else { return };
         let difference = shown.until(view);
-        // The index of a node is its position among all.
-        if difference.nodes.iter().any(|(old, new)| old.is_none() || new.is_none()) {
-            *self = Self::default();
-            return;
-        }
         let nodes = difference.nodes.iter().flat_map(|(_, new)| new).map(|node| node.id());
         let facts = difference.node_facts.iter().flat_map(|(old, new)| old.iter().chain(new));
         let changed = nodes.chain(facts.map(|facts| NodeId::new(&facts.id))).chain(difference.nodes_of_usage());
         let rows = self.table.refresh(view, changed);
+        for node in difference.nodes.iter().filter_map(|(old, new)| old.as_ref().xor(new.as_ref())) {
+            self.table.add_or_remove(view, node.id());
+            // The index of a node is its position among all.
+            self.classes.clear();
+        }
         if self.classes.len() > MAX_CLASSES {
             self.classes.clear();
         }

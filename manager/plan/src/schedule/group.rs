@@ -35,6 +35,30 @@ pub(super) struct Group<'a> {
     pub(super) ties: BTreeMap<u64, String>,
 }
 
+/// Groups with equal needs suit the same nodes, whatever their services are.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Needs {
+    class: Class,
+    nano_cpus: i64,
+    memory_bytes: i64,
+    generic: bool,
+    missing_plugin: bool,
+}
+
+impl Group<'_> {
+    /// `None`: the group has further needs. `full`: its networks without a free address.
+    pub(super) fn needs(&self, full: &[&NetworkId]) -> Option<Needs> {
+        let Self { reserved: Resources { nano_cpus, memory_bytes }, generic, missing_plugin, .. } = *self;
+        (self.host_ports.is_empty() && self.max_replicas == 0 && full.is_empty()).then(|| Needs {
+            class: self.class.clone(),
+            nano_cpus,
+            memory_bytes,
+            generic,
+            missing_plugin,
+        })
+    }
+}
+
 /// The group for a task. `None`: the state has no specification for it, which does not happen.
 pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
     let spec = view.spec_of(task)?;

@@ -31,7 +31,7 @@ use crate::retire::drain::stop;
 use crate::round::draft::Draft;
 use crate::volumes::Mounters;
 pub(crate) use candidates::Candidates;
-use group::{Group, group_of};
+use group::{Group, Needs, group_of};
 pub(crate) use places::Places;
 pub(crate) use rebalance::{moves, moves_of_all};
 pub(crate) use vacancies::{NoVacancy, Vacancies};
@@ -68,18 +68,20 @@ fn place_services(
     let mut groups: Vec<Group<'_>> = groups.into_values().collect();
     groups.sort_by_cached_key(|group| !has_successors(&view, group));
     let mounters = Mounters::new(&view);
+    let mut refusals = Refusals::new();
     for mut group in groups {
         // On a network without a free address, only nodes that already have an address are suitable.
         let full: Vec<&NetworkId> = group.networks.iter().copied().filter(|n| !pools.has_free(&view, n)).collect();
         let (service_id, wait, before) =
             (group.service_id, Wait::of(&view, &group, !full.is_empty()), draft.activity());
         if due.get(service_id) == Some(&Attempt::First) {
-            if nodes.refuses_as_before(&view, &group, &full) {
+            if nodes.refuses_as_before(&view, &group, &full, &mut refusals) {
                 waiting.set(service_id, wait);
                 continue;
             }
             group.unbound = view.pending_tasks_of(service_id).collect();
         }
+        refusals.clear();
         match group.has_data {
             true => nodes.place_with_data(draft, &view, &mounters, group, &full),
             false => {
@@ -145,16 +147,32 @@ fn pending<'a>(
     groups
 }
 
+/// The messages of the groups that were tried since the last placement, by their needs and whether the message counts nodes.
+/// `None`: a node is suitable. Each attempt reads all nodes, and many services often wait for the same reason.
+type Refusals = BTreeMap<(Needs, bool), Option<String>>;
+
 impl Candidates {
     /// Whether no node is suitable for the unbound tasks of a group, for the reason that they show already.
-    fn refuses_as_before(&mut self, view: &State, group: &Group<'_>, full: &[&NetworkId]) -> bool {
-        self.table.count_service(view, group);
-        let fits = |at| self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok();
-        !(0..self.table.len()).any(fits) && {
-            let tasks = view.pending_tasks_of(group.service_id).take(explain::MAX_TASKS_WITH_COUNTS + 1).count();
-            let message = explain::no_suitable_node(&explain::stored(&self.table, group, full, tasks));
-            group.unbound.iter().all(|task| task.status().message == message)
-        }
+    fn refuses_as_before(
+        &mut self,
+        view: &State,
+        group: &Group<'_>,
+        full: &[&NetworkId],
+        known: &mut Refusals,
+    ) -> bool {
+        let tasks = view.pending_tasks_of(group.service_id).take(explain::MAX_TASKS_WITH_COUNTS + 1).count();
+        let table = &mut self.table;
+        let mut attempt = || {
+            table.count_service(view, group);
+            let fits = |at| table.refusal(at, group, full).is_none() && group.class.check(table.node(at)).is_ok();
+            (!(0..table.len()).any(fits))
+                .then(|| explain::no_suitable_node(&explain::stored(table, group, full, tasks)))
+        };
+        let message = match group.needs(full) {
+            Some(needs) => &*known.entry((needs, tasks <= explain::MAX_TASKS_WITH_COUNTS)).or_insert_with(attempt),
+            None => &attempt(),
+        };
+        message.as_ref().is_some_and(|message| group.unbound.iter().all(|task| task.status().message == *message))
     }
 
     /// Binds the next tasks of an update to the nodes that have got their images for them, if these still have room.

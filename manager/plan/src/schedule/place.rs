@@ -114,9 +114,8 @@ impl ClassHeap {
     }
 }
 
-/// The best node that already has tasks of the service. Entries of this heap are never outdated, because only this group uses
-/// it.
-fn next_ranked(
+/// Takes the best suitable node from a heap. Its entries are never outdated, because only this group uses it.
+pub(super) fn next_ranked(
     heap: &mut BinaryHeap<Reverse<Rank>>,
     table: &NodeTable,
     group: &Group<'_>,

@@ -86,7 +86,7 @@ impl NodeTable {
         Self { rows, prefixes, impaired, ..Self::default() }
     }
 
-    /// Brings the table to a later state with the same nodes, in which those in `changed` differ. Returns the rows that were read again.
+    /// Brings the rows to a later state, in which the nodes in `changed` differ. Returns the rows that were read again.
     pub(super) fn refresh<'a>(&mut self, view: &State, changed: impl Iterator<Item = &'a NodeId>) -> Vec<usize> {
         self.forget_service();
         let mut stale = std::mem::take(&mut self.tentative);
@@ -103,6 +103,26 @@ impl NodeTable {
             };
         }
         stale
+    }
+
+    /// Adds or removes the row of a node, as the state requires. That changes the indexes, so call it right after [`Self::refresh`].
+    pub(super) fn add_or_remove(&mut self, view: &State, node_id: &NodeId) {
+        debug_assert!(self.tentative.is_empty() && self.touched.is_empty(), "indexes would refer to other nodes");
+        match (self.rows.binary_search_by(|row| (*row.id).cmp(node_id)), view.node(node_id)) {
+            (Err(at), Some(node)) => {
+                self.rows.insert(at, Row::of(view, &node));
+                self.prefixes.insert(at, prefix(node_id));
+                let later = self.impaired.split_off(&at).into_iter().map(|other| other + 1);
+                self.impaired.extend(later.chain(self.rows[at].is_impaired().then_some(at)));
+            }
+            (Ok(at), None) => {
+                self.rows.remove(at);
+                self.prefixes.remove(at);
+                let later = self.impaired.split_off(&at).into_iter().filter(|other| *other != at);
+                self.impaired.extend(later.map(|other| other - 1));
+            }
+            (Ok(_), Some(_)) | (Err(_), None) => {}
+        }
     }
 
     fn forget_service(&mut self) {
