@@ -22,6 +22,7 @@ pub mod peer;
 pub mod peers;
 pub mod raft;
 mod raft_auth;
+pub mod side_runtime;
 pub mod store;
 pub mod successor;
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use prost::Message;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, Command, CommandReply, ObjectKind, Refusal, RefusalReason};
+use skep_proto::v1::{Action, Command, CommandReply, ObjectKind, Refusal, RefusalReason, action};
 use skep_state::{Change, State};
 use tokio::sync::{broadcast, watch};
 
@@ -20,6 +20,9 @@ const EVENT_BACKLOG: usize = 4096;
 
 /// Size limit in bytes for the commands of a plan. Raft refuses much larger ones.
 const MAX_COMMAND_BYTES: usize = 1024 * 1024;
+/// The least that the change of a node counts for this limit. It is short, and yet copies and indexes the whole node. Raft's messages
+/// may wait while a command is applied, and all nodes can become slow at once.
+const NODE_CHANGE_BYTES: usize = 2048;
 
 /// An applied command.
 #[derive(Debug, Clone)]
@@ -210,7 +213,12 @@ fn split_by_size(actions: Vec<Action>, max_bytes: usize) -> impl Iterator<Item =
         let (mut part, mut size) = (Vec::new(), 0);
         while let Some(action) = actions.peek() {
             // The tag and the length prefix of a repeated field.
-            size += action.encoded_len() + 6;
+            let encoded = action.encoded_len() + 6;
+            size += if matches!(action.kind, Some(action::Kind::Node(_))) {
+                encoded.max(NODE_CHANGE_BYTES)
+            } else {
+                encoded
+            };
             if size > max_bytes && !part.is_empty() {
                 break;
             }

@@ -41,8 +41,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// So many unfinished handshakes run on the daemon's own runtime. [`second_runtime`] gets the others, except those of managers.
 const HANDSHAKES_ON_MAIN_RUNTIME: usize = 32;
-/// So many connections are accepted before other tasks can run. Tokio's own limit of 128 lets the kernel's queue overflow.
-const ACCEPT_BATCH: u32 = 2048;
+/// So many connections are accepted before other tasks can run. Tokio's own limit of 128 lets the kernel's queue overflow, and
+/// thousands delay Raft's messages.
+const ACCEPT_BATCH: u32 = 512;
 /// The most addresses in [`ManagerAddresses`].
 const MAX_MANAGERS: usize = 16;
 

@@ -184,7 +184,7 @@ async fn plan_loop(control: &Control) {
         if started.duration_since(last_resync) > RESYNC_INTERVAL.max(RESYNC_INTERVAL_PER_TASK * tasks) {
             (planner, last_resync) = (Box::default(), started);
         }
-        silent_nodes.update(control);
+        silent_nodes.update(control).await;
         let mut reasons = BTreeMap::new();
         let round = async {
             let next_plan = plan_once(control, &mut planner, &mut reasons).await?;
@@ -243,10 +243,11 @@ async fn plan_once(
     control.liveness.retain(state.node_count(), |id| state.node(id).is_some());
     let (began, is_small) = (Instant::now(), assignment::is_small(state));
     let plan = {
-        let mut planner = std::mem::take(planner);
+        let (mut planner, span) = (std::mem::take(planner), tracing::Span::current());
         // The first plan of a big cluster takes long, and would block the other tasks of this thread.
         tokio::task::spawn_blocking(move || {
             let plan = planner.plan(&view.state, now, &inputs, &mut skep_proto::id::batch(view.state.task_count()));
+            span.in_scope(|| silent_nodes::log_state_changes(&plan.actions));
             (plan, planner)
         })
         .await
@@ -276,7 +277,6 @@ async fn plan_once(
         }
     }
     if !plan.actions.is_empty() {
-        silent_nodes::log_state_changes(&plan.actions);
         for refusal in store::propose_plan(&control.raft, now, plan.actions, PROPOSE_DEADLINE).await? {
             tracing::debug!(
                 object.kind = refusal.kind().word(),

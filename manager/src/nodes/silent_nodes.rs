@@ -29,6 +29,7 @@ use crate::clocks::{self, NodeClock};
 use crate::control::Control;
 use crate::nodes::NODE_PORT;
 use crate::nodes::announcement::announce_leader;
+use crate::side_runtime::SideRuntime;
 
 /// Long enough for the kernel to repeat a lost SYN packet once, after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1200);
@@ -58,6 +59,11 @@ const MAX_EXAMINED: usize = 32;
 const OVERLOAD_NODES: usize = 100;
 const OVERLOAD_TIME: Duration = Duration::from_secs(20);
 const OVERLOAD_FACTOR: u32 = 4;
+
+/// A cluster with more nodes probes them on [`PROBE_RUNTIME`]. When all nodes reconnect, all become silent within a few seconds.
+const NODES_ON_MAIN_RUNTIME: usize = 200;
+/// Not the runtime of the nodes' connections: a probe that waits among those may come too late to keep its node from being down.
+static PROBE_RUNTIME: SideRuntime = SideRuntime::new("probes");
 
 /// The silent nodes, each with a task that probes it.
 #[derive(Debug)]
@@ -105,11 +111,28 @@ impl Default for SilentNodes {
 impl SilentNodes {
     /// Starts to probe nodes that have become silent, and stops for those that send heartbeats again. Cheap enough to be
     /// called before every plan.
-    pub(crate) fn update(&mut self, control: &Control) {
-        let now = Instant::now();
-        if self.next_search.is_some_and(|at| now < at) {
+    pub(crate) async fn update(&mut self, control: &Control) {
+        if self.next_search.is_some_and(|at| Instant::now() < at) {
             return;
         }
+        let is_large = control.store.view().state.node_count() > NODES_ON_MAIN_RUNTIME;
+        let Some(runtime) = is_large.then(|| PROBE_RUNTIME.handle()).flatten() else { return self.search(control) };
+        let (mut this, control) = (std::mem::take(self), control.clone());
+        let search = runtime.spawn_blocking(move || {
+            this.search(&control);
+            this
+        });
+        match search.await {
+            Ok(this) => *self = this,
+            Err(panic) => {
+                tracing::error!(error = %panic, "the search for silent nodes panicked; this is a bug, please report it")
+            }
+        }
+    }
+
+    /// New probes run on the caller's runtime.
+    fn search(&mut self, control: &Control) {
+        let now = Instant::now();
         let (view, inputs) = (control.store.view(), control.liveness.inputs(now));
         // An idle leader plans once a second, and has to search each time.
         let slowdown = defaults::slowdown(&view.state).min(MAX_SEARCH_SLOWDOWN);
@@ -174,7 +197,8 @@ async fn probe_repeatedly(control: Control, id: OwnedNodeId, turns: Arc<Turns>) 
             (PortAnswer::None, None)
         } else {
             let _turn = turns.probes.acquire().await;
-            probe_from_managers(&control, &node, &turns).await
+            // On the heap, like the examination, so that the thousands of tasks that wait are small.
+            Box::pin(probe_from_managers(&control, &node, &turns)).await
         };
         if last.replace(answer) != Some(answer) {
             intervals = PROBE_BACKOFF.build();
@@ -187,8 +211,8 @@ async fn probe_repeatedly(control: Control, id: OwnedNodeId, turns: Arc<Turns>) 
         if answer == PortAnswer::Accepted
             && let Ok(turn) = Arc::clone(&turns.examinations).try_acquire_owned()
         {
-            let announced = announce_leader(&control, &node);
-            let (is_in_other_swarm, ()) = tokio::join!(announced, check_certificate(&control, &node));
+            let announced = Box::pin(announce_leader(&control, &node));
+            let (is_in_other_swarm, ()) = tokio::join!(announced, Box::pin(check_certificate(&control, &node)));
             if is_in_other_swarm {
                 control.liveness.set_answer(&id, Some(PortAnswer::OtherSwarm));
             }
@@ -273,6 +297,7 @@ async fn probe_from_managers(control: &Control, node: &Node, turns: &Turns) -> (
         });
         let mut answers: FuturesUnordered<_> =
             others.take(OTHERS_ASKED).map(|channel| probe_from(channel, node.id())).collect();
+        drop(view);
         while let Some(answer) = answers.next().await {
             if !matches!(answer, PortAnswer::None | PortAnswer::Unknown) {
                 return answer;
@@ -349,6 +374,23 @@ mod tests {
             let found: Vec<&str> = silent(&state, &inputs, factor).map(|node| node.id.as_str()).collect();
             assert_eq!(found.join(" "), expected, "after {heartbeats} heartbeats, with the factor {factor}");
         }
+    }
+
+    /// The test never yields while it waits, so its own runtime runs no task.
+    #[tokio::test]
+    async fn the_probes_of_a_large_cluster_do_not_need_the_runtime_of_raft() {
+        let status = Some(NodeStatus { state: NodeState::Ready.into(), ..NodeStatus::default() });
+        let node = |n: usize| Action::put(Node { id: format!("n{n}"), status: status.clone(), ..Node::default() });
+        let (_dir, manager) =
+            crate::testing::start_single_manager((0..=NODES_ON_MAIN_RUNTIME).map(node).collect()).await;
+        let answers = || manager.control.liveness.inputs(Instant::now()).answers.len();
+        let (mut silent_nodes, deadline) = (SilentNodes::default(), Instant::now() + Duration::from_secs(60));
+        while answers() <= NODES_ON_MAIN_RUNTIME {
+            assert!(Instant::now() < deadline, "only {} nodes were probed", answers());
+            futures::executor::block_on(tokio::task::coop::unconstrained(silent_nodes.update(&manager.control)));
+            std::thread::yield_now();
+        }
+        manager.shutdown().await;
     }
 
     #[test]
