@@ -17,6 +17,7 @@ use skep_net_plan as net;
 use skep_plan::assignment::Delta;
 use skep_plan::{Inputs, Plan, Planner};
 use skep_proto::time::UnixTime;
+use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action};
 use skep_state::State;
 
@@ -26,11 +27,14 @@ const TOLERANCE: f64 = 1.1;
 /// Prepares a piece of work, and returns it.
 type Workload = fn() -> Result<Box<dyn FnOnce()>>;
 
-const WORKLOADS: [(&str, Workload); 8] = [
+const WORKLOADS: [(&str, Workload); 11] = [
     ("planner: 10,000 new tasks on 100 nodes", planner),
     ("planner: 1,000 rounds while 10,000 tasks wait", waiting),
     ("planner: new facts of 100 nodes while 10,000 tasks wait", facts),
     ("planner: 100 reports while one of 10,000 tasks has a former secret", former_secret),
+    ("planner: new labels of 100 nodes while 10,000 tasks wait", labels),
+    ("planner: 5,000 new tasks, spread over a label of 5,000 nodes", spread),
+    ("planner: 100 nodes join 5,000 with a global service", joins),
     ("state: apply 10,000 new tasks", state),
     ("diff: the assignments for 10,000 new tasks", assignments),
     ("diff: 100 changes of a node's network with 1,000 endpoints", network),
@@ -85,24 +89,32 @@ fn count(stage: &str, name: &str) -> Result<u64> {
     Ok(figure.with_context(|| format!("{name}: {text}"))?.1.trim().replace(',', "").parse()?)
 }
 
-/// 100 nodes, and 100 services of 100 tasks that do not exist yet.
-fn cluster(constraints: &[&str]) -> State {
+fn node(number: u64) -> v1::Node {
     let status = Some(v1::NodeStatus { state: v1::NodeState::Ready.into(), ..Default::default() });
-    let node = |n| Action::put(v1::Node { id: id(n), status: status.clone(), ..Default::default() });
+    v1::Node { id: id(number), status, ..Default::default() }
+}
+
+/// The tasks of the services do not exist yet.
+fn cluster_of(nodes: u64, services: u64, mode: Mode, placement: v1::Placement) -> State {
     let container = Some(v1::ContainerSpec { image: "application".into(), ..Default::default() });
-    let placement = Some(v1::Placement {
-        constraints: constraints.iter().map(ToString::to_string).collect(),
-        ..Default::default()
-    });
-    let task = Some(v1::TaskSpec { container, placement, ..Default::default() });
+    let task = Some(v1::TaskSpec { container, placement: Some(placement), ..Default::default() });
     let service = |n| {
-        let (annotations, mode) = (v1::Annotations::named(id(n)), v1::Replicated { replicas: 100 });
-        let mode = Some(v1::service_spec::Mode::Replicated(mode));
-        let spec =
-            Some(v1::ServiceSpec { annotations: Some(annotations), task: task.clone(), mode, ..Default::default() });
+        let annotations = Some(v1::Annotations::named(id(n)));
+        let spec = Some(v1::ServiceSpec { annotations, task: task.clone(), mode: Some(mode), ..Default::default() });
         Action::put(v1::Service { id: id(n), spec, ..Default::default() })
     };
-    applied(State::default(), 1, (0..100).map(node).chain((0..100).map(service)).collect())
+    applied(State::default(), 1, (0..nodes).map(node).map(Action::put).chain((0..services).map(service)).collect())
+}
+
+/// 100 nodes, and 100 services of 100 tasks.
+fn cluster(constraints: &[&str]) -> State {
+    let constraints = constraints.iter().map(ToString::to_string).collect();
+    cluster_of(
+        100,
+        100,
+        Mode::Replicated(v1::Replicated { replicas: 100 }),
+        v1::Placement { constraints, ..Default::default() },
+    )
 }
 
 /// Spread like random ids, and the same in each run.
@@ -116,7 +128,7 @@ fn applied(mut state: State, index: u64, actions: Vec<Action>) -> State {
 }
 
 fn plan(planner: &mut Planner, state: &State) -> Plan {
-    let mut numbers = 0..;
+    let mut numbers = state.task_count() as u64..;
     planner.plan(state, UnixTime::EPOCH, &Inputs::default(), &mut || id(numbers.next().unwrap_or_default()).into())
 }
 
@@ -139,12 +151,15 @@ fn with_waiting_tasks() -> Result<(State, Planner)> {
     Ok((state, planner))
 }
 
-/// Plans a round after each action.
+/// Plans and applies a round after each action.
 fn rounds(mut state: State, mut planner: Planner, actions: Vec<Action>) -> Box<dyn FnOnce()> {
     Box::new(move || {
-        for (index, action) in (4..).zip(actions) {
+        for (index, action) in (4..).step_by(2).zip(actions) {
             state = applied(state, index, vec![action]);
-            black_box(plan(&mut planner, &state));
+            let planned = plan(&mut planner, &state).actions;
+            if !planned.is_empty() {
+                state = applied(state, index + 1, planned);
+            }
         }
         std::mem::forget((planner, state));
     })
@@ -164,6 +179,26 @@ fn facts() -> Result<Box<dyn FnOnce()>> {
     Ok(rounds(state, planner, facts.collect()))
 }
 
+fn labels() -> Result<Box<dyn FnOnce()>> {
+    let (state, planner) = with_waiting_tasks()?;
+    let annotations = Some(v1::Annotations { labels: [("zone".into(), "a".into())].into(), ..Default::default() });
+    let spec = Some(v1::NodeSpec { annotations, ..Default::default() });
+    let labelled =
+        state.nodes().map(|node| Action::put(v1::Node { spec: spec.clone(), ..node.as_ref().clone() })).collect();
+    Ok(rounds(state, planner, labelled))
+}
+
+fn spread() -> Result<Box<dyn FnOnce()>> {
+    let placement = v1::Placement { spread: vec!["node.labels.zone".into()], ..Default::default() };
+    let state = cluster_of(5000, 1, Mode::Replicated(v1::Replicated { replicas: 5000 }), placement);
+    Ok(Box::new(move || drop(black_box(plan(&mut Planner::default(), &state)))))
+}
+
+fn joins() -> Result<Box<dyn FnOnce()>> {
+    let (state, planner) = settled(cluster_of(5000, 1, Mode::Global(v1::Global {}), v1::Placement::default()))?;
+    Ok(rounds(state, planner, (5000..5100).map(node).map(Action::put).collect()))
+}
+
 fn former_secret() -> Result<Box<dyn FnOnce()>> {
     let (state, mut annotations) = (cluster(&[]), v1::Annotations::named("password"));
     annotations.mark_former(&id(0));
@@ -171,7 +206,7 @@ fn former_secret() -> Result<Box<dyn FnOnce()>> {
     let secret = v1::Secret { id: id(0), spec, ..Default::default() };
     let mut spec = state.services().next().context("no service")?.spec().clone();
     spec.annotations = Some(v1::Annotations::named("user"));
-    spec.mode = Some(v1::service_spec::Mode::Replicated(v1::Replicated { replicas: 1 }));
+    spec.mode = Some(Mode::Replicated(v1::Replicated { replicas: 1 }));
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();
     container.secrets.push(v1::SecretReference { secret_id: id(0), ..Default::default() });
     let user = v1::Service { id: id(100), spec: Some(spec), ..Default::default() };
