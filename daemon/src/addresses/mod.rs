@@ -100,7 +100,8 @@ pub(crate) fn choose(
     }
     let data_path =
         if data_path.is_empty() { advertise.ip() } else { resolve("--data-path-addr", data_path, 0, interfaces)?.ip() };
-    if data_path.is_unspecified() {
+    let data_path = data_path.to_canonical();
+    if data_path.is_unspecified() || data_path.is_multicast() {
         return Err(Error::Unreachable { flag: "--data-path-addr", text: data_path.to_string() });
     }
     // Clients send 0.0.0.0 as the default. It does not include IPv6, so it becomes [::] if the advertised address is IPv6.
@@ -295,6 +296,7 @@ mod tests {
         let own = interfaces(&[("lo", "127.0.0.1"), ("eth0", "10.1.1.1")]);
         for (advertise, data_path, expected) in [
             ("10.1.1.1", "", None),
+            ("10.1.1.1", "::ffff:10.1.1.1", None),
             ("203.0.113.5", "", Some(("203.0.113.5", "TCP ports 2377 and 7946 and the UDP port"))),
             ("203.0.113.5:99", "eth0", Some(("203.0.113.5", "TCP port 99 of"))),
             ("eth0", "203.0.113.6", Some(("203.0.113.6", "TCP port 7946 and the UDP port"))),

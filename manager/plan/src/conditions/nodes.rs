@@ -2,6 +2,7 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,6 +134,7 @@ pub(super) fn derive(
             for found in remark
                 .into_iter()
                 .chain(shared_name(state, stored))
+                .chain(unusable_address(state, stored))
                 .chain(outside_of_ingress(state, stored).filter(|_| *has_ingress_users))
                 .chain(unreachable(node, observed).map(|found| found.caused_by(causes.harm(node.id()))))
             {
@@ -228,6 +230,26 @@ fn shared_name(state: &State, node: &Node) -> Option<Finding> {
     let hint =
         format!("give its machine another host name and restart its daemon, or run: skep node rm --force {}", node.id);
     Some(finding(node, ConditionKind::Misconfigured, &predicate).hint(hint))
+}
+
+/// Finds that other nodes can't send overlay traffic to the data path address of a node.
+fn unusable_address(state: &State, node: &Node) -> Option<Finding> {
+    let address_of = |node: &Node| node.description().data_path_address.parse::<IpAddr>().ok();
+    let (address, text) = (address_of(node)?, &node.description().data_path_address);
+    // A node that connects from its address owns it.
+    let is_rival =
+        |other: &&Arc<Node>| other.id != node.id && absence(other).is_none() && node.status().address != *text;
+    let problem = match state.nodes_at(text).find(is_rival) {
+        Some(other) => format!("node {} has it too", other.name()),
+        None => {
+            let oldest = state.managers().min_by_key(|manager| manager.meta().created_ns)?;
+            let other = address_of(oldest).filter(|other| other.is_ipv4() != address.is_ipv4())?;
+            format!("node {} has {other}, and overlay networks can't mix IPv4 and IPv6", oldest.name())
+        }
+    };
+    let predicate = format!("can't be reached at its data path address {address}: {problem}");
+    let hint = on(node, "set data-path-addr in its settings, and restart its daemon");
+    Some(finding(node, ConditionKind::Misconfigured, &predicate).critical().hint(hint))
 }
 
 /// Only the leader knows which managers follow its log.

@@ -121,6 +121,26 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             &["NODE0 misconfigured"],
             "has the host name of node node0",
         ),
+        (
+            "two nodes have one address",
+            |w| {
+                change_node(w, "node0", |node| node.status.as_mut().unwrap().address = "192.0.2.1".into());
+                change_node(w, "node2", |node| {
+                    node.description.as_mut().unwrap().data_path_address = "::ffff:192.0.2.1".into()
+                });
+            },
+            &["node2 misconfigured!"],
+            "node host-node0 has it too",
+        ),
+        (
+            "one node has an IPv6 address",
+            |w| {
+                change_node(w, "node0", |node| node.manager = Some(ManagerInfo::default()));
+                change_node(w, "node2", |node| node.description.as_mut().unwrap().data_path_address = "fd00::2".into());
+            },
+            &["node2 misconfigured!"],
+            "can't mix IPv4 and IPv6",
+        ),
         ("a disk is nearly full", |w| report(w, "node1", [disk(DiskState::Low)]), &["node1 disk-low"], "of 21 GB"),
         (
             "a disk hangs",
