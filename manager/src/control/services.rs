@@ -82,7 +82,9 @@ fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
     let waits = found.refusals.into_iter().map(|refusal| format!("the tasks wait: {}", refusal.text));
     let of_data = waits.chain(found.warnings.into_iter().map(|warning| warning.text));
     let of_data = of_data.map(|text| format!("TaskTemplate.ContainerSpec.Mounts: {text}"));
-    validate::warnings(spec).into_iter().chain(validate::route_warnings(state, spec)).chain(of_data).collect()
+    let of_state =
+        validate::route_warnings(state, spec).into_iter().chain(validate::replica_limit_warning(state, spec));
+    validate::warnings(spec).into_iter().chain(of_state).chain(of_data).collect()
 }
 
 /// Lets an earlier specification use the current version of secrets and configs whose former version was removed. Returns a warning for

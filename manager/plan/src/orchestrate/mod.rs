@@ -196,7 +196,7 @@ fn has_room_for_many(draft: &Draft<'_>) -> bool {
 fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Slots<'_>, ids: &mut Ids<'_>) {
     let filled = |slots: &Slots<'_>| slots.values().filter(|s| s.is_filled()).count() as u64;
     let surplus = filled(slots).saturating_sub(replicas);
-    for key in slots::to_remove(slots, surplus) {
+    for key in slots::to_remove(&draft.state, service, slots, surplus) {
         if let Some(slot) = slots.get_mut(&key) {
             for task in slot.live.drain(..).chain(slot.newest.filter(|n| n.observed().is_terminal())) {
                 stop(draft, task, "its service was scaled down");

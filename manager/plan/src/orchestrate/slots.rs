@@ -1,15 +1,17 @@
 //! The slots of a service. A slot has one task at a time: a replicated service has numbered slots, a global service one for
 //! each node.
 
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_proto::id::{NodeId, OwnedTaskId};
+use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, Task, TaskState};
+use skep_proto::v1::{Node, Service, Task, TaskState};
+use skep_state::State;
 
 use crate::allocate::{self, host_ports};
+use crate::constraint::spread_value;
 use crate::orchestrate::restart;
 use crate::round::draft::{Draft, PROVISIONAL, Reason};
 use crate::round::slot_key::SlotKey;
@@ -132,35 +134,43 @@ pub(crate) fn group<'a>(tasks: &[&'a Arc<Task>]) -> Slots<'a> {
     slots
 }
 
-/// Chooses `surplus` slots to remove: first slots without a running task, then slots on the nodes with the most tasks of the
-/// service. Higher slot numbers go first.
-pub(crate) fn to_remove<'a>(slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>> {
+/// Chooses `surplus` slots to remove: first slots without a running task, then slots where the service has the most tasks, by its
+/// placement preferences and then by node. Higher slot numbers go first.
+pub(crate) fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>> {
     if surplus == 0 {
         return Vec::new();
     }
-    let mut removed: Vec<SlotKey<'a>> = Vec::new();
-    let mut on_node: BTreeMap<Option<&NodeId>, Vec<SlotKey<'a>>> = BTreeMap::new();
-    for (key, slot) in slots.iter().filter(|(_, s)| s.is_filled()) {
+    let (mut removed, mut running) = (Vec::new(), Vec::new());
+    for (key, slot) in slots.iter().rev().filter(|(_, s)| s.is_filled()) {
         match slot.live.last().filter(|_| slot.live.iter().any(|t| t.counts_as_running())) {
-            // The keys of each node are in ascending order, as in the map.
-            Some(task) => on_node.entry(task.node_id()).or_default().push(*key),
+            Some(task) => running.push((*key, state.node_of(task))),
             None => removed.push(*key),
         }
     }
-    let surplus = usize::try_from(surplus).unwrap_or(usize::MAX);
-    removed.reverse();
-    removed.truncate(surplus);
-    let mut fullest: BinaryHeap<_> =
-        on_node.into_values().filter_map(|keys| Some((keys.len(), *keys.last()?, keys))).collect();
-    while removed.len() < surplus {
-        let Some((count, key, mut keys)) = fullest.pop() else { break };
-        removed.push(key);
-        keys.pop();
-        if let Some(next) = keys.last().copied() {
-            fullest.push((count - 1, next, keys));
-        }
-    }
+    let running: Vec<_> = running.iter().map(|(key, node)| (*key, node.as_deref())).collect();
+    removed.extend(fullest_first(&running, &service.spec().task().placement().spread));
+    removed.truncate(usize::try_from(surplus).unwrap_or(usize::MAX));
     removed
+}
+
+/// Sorts slots so that the rest stays spread after each removal. `slots`: in descending order, each with its node.
+fn fullest_first<'a>(slots: &[(SlotKey<'a>, Option<&Node>)], spread: &[String]) -> Vec<SlotKey<'a>> {
+    let mut branches: BTreeMap<Option<&str>, Vec<_>> = BTreeMap::new();
+    for &(key, node) in slots {
+        let value = node.map(|node| spread.first().map_or(node.id.as_str(), |label| spread_value(node, label)));
+        branches.entry(value).or_default().push((key, node));
+    }
+    let mut ranked = Vec::new();
+    for branch in branches.into_values() {
+        let keys = match spread {
+            [] => branch.into_iter().map(|(key, _)| key).collect(),
+            [_, rest @ ..] => fullest_first(&branch, rest),
+        };
+        // The rank of a slot is the number of those that its branch has left afterwards.
+        ranked.extend(keys.into_iter().rev().enumerate());
+    }
+    ranked.sort_unstable();
+    ranked.into_iter().rev().map(|(_, key)| key).collect()
 }
 
 /// When the successor of a task that is still in service may start: later if the last attempt failed.

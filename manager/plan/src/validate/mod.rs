@@ -45,7 +45,7 @@ pub use scaling::warning as scaling_warning;
 pub use service::service;
 pub use valid::Valid;
 pub(crate) use valid::history;
-pub use warnings::{network_warnings, warnings};
+pub use warnings::{network_warnings, replica_limit_warning, warnings};
 
 /// Maximum size of a secret in bytes.
 const SECRET_BYTES: usize = 500 * 1024;

@@ -7,9 +7,11 @@ use skep_common::labels::VOLUME_SHARED;
 use skep_common::log_driver;
 use skep_proto::network::{ENCRYPTED, MTU};
 use skep_proto::v1::{MountType, NetworkSpec, ServiceSpec, UpdateOrder};
+use skep_state::State;
 
 use super::Valid;
 use crate::constraint::{Constraint, is_spread};
+use crate::orchestrate::replaces_tasks;
 
 /// Options of all log drivers. The last three show in `service logs --details`, or are sent with each line.
 const LOG_OPTIONS: [&str; 5] = ["max-size", "max-file", "tag", "labels", "env"];
@@ -68,6 +70,19 @@ pub fn warnings(spec: &Valid<ServiceSpec>) -> Vec<String> {
         lines.push(format!("TaskTemplate.Networks.DriverOpts: {ignored} without effect on network {}", network.target));
     }
     lines
+}
+
+/// Warns if a node has more tasks of a service than its new specification allows, and the change does not replace them.
+pub fn replica_limit_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
+    let (name, limit) = (&spec.annotations().name, spec.task().placement().max_replicas);
+    let service = state.find_service(name).ok().filter(|service| limit > 0 && service.name() == name)?;
+    let (node, tasks) = state.placed(service.id()).find(|(_, tasks)| u64::from(*tasks) > limit)?;
+    let node = state.node(node).filter(|_| !replaces_tasks(service.spec(), spec))?;
+    Some(format!(
+        "TaskTemplate.Placement.MaxReplicas: node {} has {tasks} tasks, and the limit applies only to new ones; to replace them, \
+         run: skep service update --force {name}",
+        node.name()
+    ))
 }
 
 /// A warning about the options of a new network that have no effect. Empty if there are none.

@@ -143,6 +143,16 @@ fn spread_preferences_come_before_load() {
     w.rest(2);
     let on = |node: &str| w.ready("web").iter().filter(|t| t.node_id == node).count();
     assert_eq!((on("node0"), on("node1"), on("node4")), (4, 1, 1));
+    for (limit, is_exceeded) in [(0, false), (3, true), (4, false)] {
+        let mut limited = w.service("web").spec().clone();
+        task(&mut limited).placement.as_mut().unwrap().max_replicas = limit;
+        assert_eq!(skep_plan::validate::replica_limit_warning(&w.state, &limited).is_some(), is_exceeded, "{limit}");
+    }
+    for replicas in [6, 2] {
+        w.update("web", |spec| scale(spec, replicas));
+        w.rest(3);
+        assert_eq!(w.ready("web").iter().filter(|t| t.node_id == "node0").count() as u64, replicas / 2);
+    }
 }
 
 #[test]
