@@ -1,14 +1,14 @@
 //! Uses several cores for the compression and the digest of one layer. Each takes about as long as writing its files.
 
 use std::collections::VecDeque;
-use std::io::{self, Cursor, Read, Write};
+use std::io::{self, Cursor, Read};
 use std::num::NonZero;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{self, Builder, JoinHandle, ScopedJoinHandle};
 
-use flate2::{Compression as Level, GzBuilder};
+use libdeflater::{CompressionLvl, Compressor};
 
 use crate::codec::decompress;
 use crate::digest::{Digest, Digester};
@@ -18,6 +18,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 const QUEUED_CHUNKS: usize = 16;
 /// The input of one member of a gzip stream. A member starts without a dictionary, which costs 0.3 % at this size.
 const MEMBER_BYTES: usize = 4 << 20;
+/// The fastest level that compresses. The default level takes three times as long, and saves less than a tenth.
+const GZIP_LEVEL: i32 = 1;
 /// Limits the memory for members.
 const MAX_THREADS: usize = 8;
 
@@ -123,34 +125,37 @@ impl Read for ChunkReader {
 /// so the same content always has the same digest.
 pub(crate) struct ParallelGzip<R> {
     plain: R,
-    level: Level,
     /// The next members, two for each core: their times differ, and the reader needs time as well.
     members: VecDeque<JoinHandle<io::Result<Vec<u8>>>>,
     output: Cursor<Vec<u8>>,
 }
 
 impl<R: Read> ParallelGzip<R> {
-    pub(crate) fn new(plain: R, level: Level) -> Self {
-        Self { plain, level, members: VecDeque::new(), output: Cursor::default() }
+    pub(crate) fn new(plain: R) -> Self {
+        Self { plain, members: VecDeque::new(), output: Cursor::default() }
     }
 
     /// The next member; empty at the end.
     fn compress(&mut self) -> io::Result<Vec<u8>> {
         let threads = MAX_THREADS.min(2 * thread::available_parallelism().map_or(1, NonZero::get));
         while self.members.len() < threads {
-            let (mut input, level) = (Vec::with_capacity(MEMBER_BYTES), self.level);
+            let mut input = Vec::with_capacity(MEMBER_BYTES);
             if self.plain.by_ref().take(MEMBER_BYTES as u64).read_to_end(&mut input)? == 0 {
                 break;
             }
-            self.members.push_back(Builder::new().spawn(move || {
-                let mut encoder = GzBuilder::new().mtime(0).write(Vec::new(), level);
-                encoder.write_all(&input)?;
-                encoder.finish()
-            })?);
+            self.members.push_back(Builder::new().spawn(move || gzip_member(&input))?);
         }
         let next = self.members.pop_front();
         next.map_or(Ok(Vec::new()), |thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     }
+}
+
+fn gzip_member(input: &[u8]) -> io::Result<Vec<u8>> {
+    let mut compressor = Compressor::new(CompressionLvl::new(GZIP_LEVEL).unwrap_or_default());
+    let mut member = vec![0; compressor.gzip_compress_bound(input.len())];
+    let length = compressor.gzip_compress(input, &mut member).map_err(io::Error::other)?;
+    member.truncate(length);
+    Ok(member)
 }
 
 impl<R: Read> Read for ParallelGzip<R> {
@@ -170,7 +175,7 @@ mod tests {
     fn content_of_several_members_returns_with_its_digest_and_a_cut_stream_fails() -> io::Result<()> {
         let plain: Vec<u8> = (0..=250).cycle().take(2 * MEMBER_BYTES + 7).collect();
         let mut packed = Vec::new();
-        ParallelGzip::new(plain.as_slice(), Level::fast()).read_to_end(&mut packed)?;
+        ParallelGzip::new(plain.as_slice()).read_to_end(&mut packed)?;
         let mut unpacked = Vec::new();
         let (read, digest) = decompressed(packed.as_slice(), true, |content| content.read_to_end(&mut unpacked))?;
         assert!(read.is_ok() && unpacked == plain && digest == Some(Digest::of(&plain)));

@@ -5,8 +5,6 @@
 
 use std::io::Read;
 
-use flate2::Compression as Level;
-
 use crate::codec::{Compression, sniff};
 use crate::digest::Digest;
 use crate::error::{Error, Result, io_at};
@@ -18,9 +16,6 @@ use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
 use crate::store::{Compressed, Image, Record, Store, write_json};
 use crate::transfer::fetched::Fetched;
-
-/// Compression level: faster than the default, with a few percent more bytes.
-const LEVEL: u32 = 2;
 
 /// The manifest and the blobs to send.
 #[derive(Clone, Debug)]
@@ -158,7 +153,7 @@ impl Store {
 
     fn gzip(&self, digest: &Digest, staging: &mut Staging) -> Result<Staged> {
         let path = staging.fresh();
-        let packed = ParallelGzip::new(self.blobs.open(digest)?, Level::new(LEVEL));
+        let packed = ParallelGzip::new(self.blobs.open(digest)?);
         blob::stage(packed, path.clone()).map_err(|error| match error {
             Error::Archive { source: Some(source), .. } => io_at("compress", &path)(source),
             other => other,
