@@ -237,18 +237,22 @@ pub fn new() -> String {
 /// Generates the ids of the objects that one step adds to a table with `existing` objects.
 ///
 /// In a large table they begin with the same two characters, and so are neighbours. Otherwise each would be in another leaf of each
-/// index, and the next state would share almost no memory with the one before.
-pub fn batch<T>(mut existing: usize) -> impl FnMut() -> OwnedId<T> {
+/// index, and the next state would share almost no memory with the one before. Each 64 in a row share two more characters, because
+/// later steps mostly handle them together.
+pub fn batch<T>(existing: usize) -> impl FnMut() -> OwnedId<T> {
     const LARGE_TABLE: usize = 10_000;
-    const SHARED: usize = 2;
-    let first = new();
+    const SHARED_BY_ALL: usize = 2;
+    const SHARED_BY_RUN: usize = 4;
+    const RUN: usize = 64;
+    let (mut last, mut count) = (new(), 0);
     move || {
         let mut id = new();
-        existing += 1;
-        if existing > LARGE_TABLE {
-            id.replace_range(..SHARED, &first[..SHARED]);
+        if existing + count >= LARGE_TABLE {
+            let shared = if count % RUN == 0 { SHARED_BY_ALL } else { SHARED_BY_RUN };
+            id.replace_range(..shared, &last[..shared]);
         }
-        id.into()
+        (last, count) = (id, count + 1);
+        last.as_str().into()
     }
 }
 
@@ -303,7 +307,8 @@ mod tests {
         for (existing, are_neighbours) in [(0, false), (10_000, true)] {
             let ids: Vec<OwnedTaskId> = std::iter::repeat_with(batch(existing)).take(100).collect();
             let distinct = |length| ids.iter().map(|id| &id.as_str()[..length]).collect::<HashSet<_>>().len();
-            assert_eq!((distinct(2) == 1, distinct(12)), (are_neighbours, ids.len()), "{existing}");
+            assert_eq!((distinct(2) == 1, distinct(4) <= 2), (are_neighbours, are_neighbours), "{existing}");
+            assert_eq!(distinct(12), ids.len());
             assert!(ids.iter().all(|id| is_id(id.as_str())));
         }
     }

@@ -35,6 +35,7 @@ enum Step {
 /// Logs the changes of tasks in the commands that were applied since the last call. `reasons`: those of the plan among them.
 pub(super) fn write(events: &mut Receiver<Applied>, reasons: &BTreeMap<OwnedTaskId, Reason>, task_count: usize) {
     let is_large = task_count > MAX_TASKS_AT_INFO;
+    let is_enabled = |task: &Task| !is_large || task.has_failed() || tracing::enabled!(tracing::Level::DEBUG);
     // Commands that are applied in the meantime must not delay the next plan.
     for _ in 0..events.len() {
         let applied = match events.try_recv() {
@@ -47,6 +48,7 @@ pub(super) fn write(events: &mut Receiver<Applied>, reasons: &BTreeMap<OwnedTask
         };
         for change in applied.changes.iter() {
             match (task_in(change.old.as_ref()), task_in(change.new.as_ref())) {
+                (_, Some(new)) if !is_enabled(new) => {}
                 (old, Some(new)) => {
                     let is_decision = old.is_none_or(|old| old.drain_version != new.drain_version);
                     let mut reason = reasons.get(new.id()).filter(|_| is_decision);

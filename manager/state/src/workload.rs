@@ -121,7 +121,10 @@ impl Workload {
             return;
         }
         self.unreported = self.unreported + new.unreported - old.unreported;
-        let totals = self.totals.entry(task.service_id().to_owned()).or_default();
+        let totals = match self.totals.get_mut(task.service_id()) {
+            Some(totals) => totals,
+            None => self.totals.entry(task.service_id().to_owned()).or_default(),
+        };
         totals.ready = totals.ready + new.ready - old.ready;
         totals.completed = totals.completed + new.completed - old.completed;
         totals.ended = totals.ended + new.ended - old.ended;
@@ -170,7 +173,10 @@ impl Workload {
         for network in &task.networks {
             self.hosts.change(network.network_id().to_owned(), |counts| count_up(counts, &node));
         }
-        let usage = self.nodes.entry(node).or_default();
+        let usage = match self.nodes.get_mut(&node) {
+            Some(usage) => usage,
+            None => self.nodes.entry(node).or_default(),
+        };
         usage.tasks += 1;
         // Wrapping addition, so that a removal restores the exact value.
         usage.reserved.nano_cpus = usage.reserved.nano_cpus.wrapping_add(reserved.nano_cpus.max(0));

@@ -40,7 +40,8 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
         };
         let leaves = moves || node.as_ref().is_some_and(|n| is_unsuitable(n, class) && !is_for_update(n));
         let waits = || node.is_some() && !leaves && !service.is_job() && is_tied(view, task);
-        if is_lost(view, task) && !waits() {
+        let is_node_up = node.as_ref().is_some_and(|node| node_state(node) != NodeState::Down);
+        if task.node_id().is_some() && !is_node_up && !waits() {
             stop(draft, task, "its node is down");
             slot.lost = true;
         } else if is_stuck(view, service, task) {
