@@ -181,6 +181,11 @@ impl State {
         self.nodes.values()
     }
 
+    /// The ids of all nodes in ascending order. Much cheaper than [`State::nodes`], because it does not read the nodes.
+    pub fn node_ids(&self) -> impl Iterator<Item = &NodeId> {
+        self.nodes.keys().map(|id| &**id)
+    }
+
     /// The services that have settings for routers, by id.
     pub fn routed_services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.index.routed.values()
@@ -230,6 +235,11 @@ impl State {
     /// A service by id.
     pub fn service(&self, id: &ServiceId) -> Option<Arc<Service>> {
         self.services.get(id).cloned()
+    }
+
+    /// The service with this name. One that is being removed has no name.
+    pub fn service_named(&self, name: &str) -> Option<&Arc<Service>> {
+        self.services.get(self.index.service_names.get(name)?)
     }
 
     /// The settings of a service that are stored as labels. A service that is not in this state has the defaults.
@@ -438,6 +448,11 @@ impl State {
     /// The nodes on which a service has tasks in service, with the number of tasks.
     pub fn placed(&self, service_id: &ServiceId) -> impl Iterator<Item = (&NodeId, u32)> {
         self.index.workload.placed.of(service_id).iter().map(|(id, count)| (&**id, *count))
+    }
+
+    /// Whether a node is among those of [`State::placed`].
+    pub fn is_placed(&self, service_id: &ServiceId, node_id: &NodeId) -> bool {
+        self.index.workload.placed.of(service_id).contains_key(node_id)
     }
 
     /// The nodes on which a service has tasks that have left service and not ended yet, with the number of tasks.

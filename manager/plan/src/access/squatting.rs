@@ -140,8 +140,10 @@ pub(crate) fn check_hosts(state: &State, spec: &ServiceSpec, old: Option<&Servic
         spec.http().iter().flat_map(|http| http.addresses()).map(|address| address.host).collect()
     };
     let added = &hosts(spec) - &old.map(|old| hosts(old.spec())).unwrap_or_default();
-    let others = state.services().filter(|it| !added.is_empty() && !it.removing).flat_map(|it| possible_specs(it));
-    for other in others {
+    if added.is_empty() {
+        return Ok(());
+    }
+    for other in state.services().filter(|it| !it.removing).flat_map(|it| possible_specs(it)) {
         let stack = other.annotations().stack().filter(|stack| spec.annotations().stack() != Some(stack));
         let Some(stack) = stack.filter(|stack| has_deploy_tokens(state, stack)) else { continue };
         let is_granted = |host: &HostName| {

@@ -61,18 +61,19 @@ impl ClassHeap {
         full: &[&NetworkId],
         now: UnixTime,
     ) -> Vec<usize> {
-        table.count_service(view, group);
+        table.select_service(view, group);
         let failing = table.failing(view, group.service_id, now);
         let mut popped = Vec::new();
         let mut chosen = Vec::with_capacity(group.unbound.len());
         while chosen.len() < group.unbound.len()
-            && let Some(at) = self.next_without_tasks(table, group, full, &failing, &mut popped)
+            && let Some(at) = self.next_without_tasks(table, view, group, full, &failing, &mut popped)
         {
             table.occupy(at, group);
             chosen.push(at);
         }
         // A large cluster has nodes without a task of the service, and seldom needs the ranks of the others.
         if chosen.len() < group.unbound.len() {
+            table.count_service(view, group);
             let members = table.ranked(&failing).into_iter().filter(|(at, _)| self.members.binary_search(at).is_ok());
             let mut heap: BinaryHeap<_> = members.map(|(at, fails)| Reverse(table.rank(at, fails))).collect();
             while chosen.len() < group.unbound.len()
@@ -91,6 +92,7 @@ impl ClassHeap {
     fn next_without_tasks(
         &mut self,
         table: &NodeTable,
+        view: &State,
         group: &Group<'_>,
         full: &[&NetworkId],
         failing: &[usize],
@@ -105,7 +107,7 @@ impl ClassHeap {
                 continue;
             }
             popped.push(at);
-            let is_ranked = table.of_service(at) > 0 || failing.binary_search(&at).is_ok();
+            let is_ranked = table.has_service(view, at) || failing.binary_search(&at).is_ok();
             if !is_ranked && table.refusal(at, group, full).is_none() {
                 return Some(at);
             }

@@ -76,6 +76,8 @@ pub(super) struct NodeTable {
     touched: Vec<usize>,
     /// Id of the current service: the one whose tasks are placed.
     service: OwnedServiceId,
+    /// The rows count the tasks that the current service has in the state, and not only those that were added to the table.
+    is_counted: bool,
 }
 
 impl NodeTable {
@@ -129,7 +131,7 @@ impl NodeTable {
         for at in std::mem::take(&mut self.touched) {
             (self.rows[at].of_service, self.rows[at].replicas) = (0, 0);
         }
-        self.service = OwnedServiceId::default();
+        (self.service, self.is_counted) = (OwnedServiceId::default(), false);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -167,30 +169,52 @@ impl NodeTable {
 
     /// The number of tasks on the node that belong to the service of the last [`NodeTable::count_service`].
     pub(super) fn of_service(&self, at: usize) -> u32 {
+        debug_assert!(self.is_counted, "the tasks of service {} were not counted", self.service);
         self.rows[at].of_service
     }
 
-    /// Counts the tasks of the group's service on each node.
+    /// Whether the node has a task of the current service.
+    pub(super) fn has_service(&self, view: &State, at: usize) -> bool {
+        self.rows[at].of_service > 0 || !self.is_counted && view.is_placed(&self.service, &self.rows[at].id)
+    }
+
+    /// Makes the group's service the current one. Reads its tasks only if [`NodeTable::has_service`] or a refusal depends on their number:
+    /// a lost node has a task of many services, and each of these may have thousands.
+    pub(super) fn select_service(&mut self, view: &State, group: &Group<'_>) {
+        self.switch_to(group.service_id);
+        if group.max_replicas != 0 || view.crowded_slots(group.service_id).next().is_some() {
+            self.count_service(view, group);
+        }
+    }
+
+    /// Makes the group's service the current one, and counts its tasks on each node.
     pub(super) fn count_service(&mut self, view: &State, group: &Group<'_>) {
-        if self.service != group.service_id {
+        self.switch_to(group.service_id);
+        if std::mem::replace(&mut self.is_counted, true) {
+            return;
+        }
+        for (node, tasks) in view.placed(group.service_id) {
+            if let Some(at) = self.index_of(node) {
+                self.add_replicas(at, tasks);
+                self.rows[at].of_service += tasks;
+            }
+        }
+        for (node, tasks) in view.stopping(group.service_id) {
+            if let Some(at) = self.index_of(node) {
+                self.add_replicas(at, tasks);
+            }
+        }
+        for task in view.crowded_slots(group.service_id).flat_map(|slot| replaced(view, group.service_id, slot)) {
+            if let Some(at) = self.index_of_task(task) {
+                self.rows[at].of_service -= 1;
+            }
+        }
+    }
+
+    fn switch_to(&mut self, service_id: &ServiceId) {
+        if self.service != service_id {
             self.forget_service();
-            group.service_id.clone_into(&mut self.service);
-            for (node, tasks) in view.placed(group.service_id) {
-                if let Some(at) = self.index_of(node) {
-                    (self.rows[at].of_service, self.rows[at].replicas) = (tasks, tasks);
-                    self.touched.push(at);
-                }
-            }
-            for (node, tasks) in view.stopping(group.service_id) {
-                if let Some(at) = self.index_of(node) {
-                    self.add_replicas(at, tasks);
-                }
-            }
-            for task in view.crowded_slots(group.service_id).flat_map(|slot| replaced(view, group.service_id, slot)) {
-                if let Some(at) = self.index_of_task(task) {
-                    self.rows[at].of_service -= 1;
-                }
-            }
+            service_id.clone_into(&mut self.service);
         }
     }
 

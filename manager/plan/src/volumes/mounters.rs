@@ -116,8 +116,7 @@ impl<'a> Mounters<'a> {
 
     /// A planned specification, with the id of the service that it updates.
     pub(super) fn consumer(&self, spec: &'a ServiceSpec) -> Consumer<'a> {
-        let existing =
-            self.state.services().find(|service| !service.removing && service.name() == spec.annotations().name);
+        let existing = self.state.service_named(&spec.annotations().name);
         Consumer { id: existing.map_or("", |service| service.id.as_str()), spec }
     }
 
