@@ -23,7 +23,7 @@ use skep_proto::v1::{Node, Role};
 use tokio_util::sync::CancellationToken;
 
 use crate::control::{Control, now};
-use crate::nodes::silent_nodes::{self, SilentNodes};
+use crate::nodes::silent_nodes;
 use crate::peers::remove_member;
 use crate::{certificates, notifications, store};
 
@@ -93,7 +93,13 @@ async fn lead(control: &Control) {
         tokio::time::sleep(CONFIRM_RETRY_DELAY).await;
     }
     control.liveness.reset(Instant::now());
-    tokio::join!(plan_loop(control), demotion_loop(control), certificates::run(control), notifications::run(control));
+    tokio::join!(
+        plan_loop(control),
+        silent_nodes::run(control),
+        demotion_loop(control),
+        certificates::run(control),
+        notifications::run(control)
+    );
 }
 
 /// Removes managers from the Raft group that were demoted or whose join has failed. Not part of the plan loop, because a removal
@@ -173,7 +179,6 @@ async fn plan_loop(control: &Control) {
     let mut liveness = control.liveness.changed();
     let mut debounce = Debounce::default();
     let (mut planner, mut last_resync) = (Box::<Planner>::default(), Instant::now());
-    let mut silent_nodes = SilentNodes::default();
     let mut events = control.store.events();
     let mut stacks = stacks::StackRounds::new();
     loop {
@@ -184,7 +189,6 @@ async fn plan_loop(control: &Control) {
         if started.duration_since(last_resync) > RESYNC_INTERVAL.max(RESYNC_INTERVAL_PER_TASK * tasks) {
             (planner, last_resync) = (Box::default(), started);
         }
-        silent_nodes.update(control).await;
         let mut reasons = BTreeMap::new();
         let round = async {
             let next_plan = plan_once(control, &mut planner, &mut reasons).await?;

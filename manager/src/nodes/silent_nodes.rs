@@ -12,8 +12,10 @@ use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt};
+use itertools::Itertools as _;
 use parking_lot::Mutex;
 use skep_common::phrases::NodeProblem;
+use skep_common::timer;
 use skep_plan::cluster::clocks::Verdict;
 use skep_plan::{Inputs, defaults};
 use skep_proto::id::{NodeId, OwnedNodeId};
@@ -45,9 +47,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const PROBE_BACKOFF: ExponentialBuilder =
     ExponentialBuilder::new().with_min_delay(PROBE_INTERVAL).with_max_delay(PROBE_INTERVAL_MAX).without_max_times();
-/// Shortest time between two searches for silent nodes. It grows with the period of heartbeats, because a search reads all nodes.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
-const MAX_SEARCH_SLOWDOWN: u32 = 4;
+/// The time between two searches for silent nodes. The leader wakes at these moments anyway, for Raft's heartbeats.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of nodes that are probed at a time. The others wait for their turn.
 const MAX_PROBED: usize = 1000;
 /// The number of slow nodes with which the leader talks in a period of heartbeats. Each costs two TLS handshakes, and many are slow
@@ -67,9 +68,8 @@ static PROBE_RUNTIME: SideRuntime = SideRuntime::new("probes");
 
 /// The silent nodes, each with a task that probes it.
 #[derive(Debug)]
-pub(crate) struct SilentNodes {
+struct SilentNodes {
     probes: BTreeMap<OwnedNodeId, AbortOnDropHandle<()>>,
-    next_search: Option<Instant>,
     last_overload: Option<Instant>,
     turns: Arc<Turns>,
 }
@@ -104,17 +104,22 @@ impl Default for SilentNodes {
             examinations: Arc::new(Semaphore::new(MAX_EXAMINED)),
             channels: Mutex::default(),
         };
-        Self { probes: BTreeMap::new(), next_search: None, last_overload: None, turns: Arc::new(turns) }
+        Self { probes: BTreeMap::new(), last_overload: None, turns: Arc::new(turns) }
+    }
+}
+
+/// Probes silent nodes until it is dropped. Not part of the plan loop, because the plan for one lost node would delay the probes of the next.
+pub(crate) async fn run(control: &Control) {
+    let mut silent_nodes = SilentNodes::default();
+    loop {
+        silent_nodes.update(control).await;
+        tokio::time::sleep_until(timer::aligned(timer::epoch(), Instant::now(), SEARCH_INTERVAL).into()).await;
     }
 }
 
 impl SilentNodes {
-    /// Starts to probe nodes that have become silent, and stops for those that send heartbeats again. Cheap enough to be
-    /// called before every plan.
-    pub(crate) async fn update(&mut self, control: &Control) {
-        if self.next_search.is_some_and(|at| Instant::now() < at) {
-            return;
-        }
+    /// Starts to probe nodes that have become silent, and stops for those that send heartbeats again.
+    async fn update(&mut self, control: &Control) {
         let is_large = control.store.view().state.node_count() > NODES_ON_MAIN_RUNTIME;
         let Some(runtime) = is_large.then(|| PROBE_RUNTIME.handle()).flatten() else { return self.search(control) };
         let (mut this, control) = (std::mem::take(self), control.clone());
@@ -134,14 +139,11 @@ impl SilentNodes {
     fn search(&mut self, control: &Control) {
         let now = Instant::now();
         let (view, inputs) = (control.store.view(), control.liveness.inputs(now));
-        // An idle leader plans once a second, and has to search each time.
-        let slowdown = defaults::slowdown(&view.state).min(MAX_SEARCH_SLOWDOWN);
-        self.next_search = Some(now + SEARCH_INTERVAL * slowdown);
         if inputs.answers.values().filter(|answer| **answer == PortAnswer::Accepted).count() > OVERLOAD_NODES {
             self.last_overload = Some(now);
         }
         let factor = if self.last_overload.is_some_and(|at| now - at < OVERLOAD_TIME) { OVERLOAD_FACTOR } else { 1 };
-        let silent: Vec<&Arc<Node>> = silent(&view.state, &inputs, factor).collect();
+        let silent: Vec<Arc<Node>> = silent(&view.state, &inputs, factor).collect();
         self.probes.retain(|id, _| {
             let is_silent = silent.binary_search_by(|node| node.id().cmp(id)).is_ok();
             if !is_silent {
@@ -163,18 +165,20 @@ impl SilentNodes {
 }
 
 /// Nodes that have had a session and have missed a heartbeat. A node that was not probed yet may be late by `factor`.
-fn silent<'a>(state: &'a State, inputs: &'a Inputs, factor: u32) -> impl Iterator<Item = &'a Arc<Node>> {
+fn silent(state: &State, inputs: &Inputs, factor: u32) -> impl Iterator<Item = Arc<Node>> {
     let [period, configured] = [defaults::heartbeat(state), defaults::configured_heartbeat(state)];
     let timeout = period.max(defaults::HEARTBEAT) + configured.max(defaults::HEARTBEAT) / 2;
-    state.nodes().filter(move |node| {
-        let heartbeat = inputs.heartbeats.get(node.id());
+    // Both are sorted by id. A lookup for each node would take thirty times as long.
+    let pairs = state.node_ids().merge_join_by(&inputs.heartbeats, |id, (other, _)| id.cmp(&&***other));
+    let late = pairs.filter_map(move |pair| {
+        let (id, heartbeat) = pair.left_and_right();
+        let (id, heartbeat) = (id?, heartbeat.map(|(_, heartbeat)| heartbeat));
         let silence = inputs.now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
-        let state = node.status.as_ref().map(|status| status.state());
-        let left = heartbeat.is_some_and(|heartbeat| heartbeat.left);
         let is_late =
-            silence > timeout && (silence > timeout.saturating_mul(factor) || inputs.answers.contains_key(node.id()));
-        is_late && !left && state.is_some_and(|state| state != NodeState::Unknown)
-    })
+            silence > timeout && (silence > timeout.saturating_mul(factor) || inputs.answers.contains_key(id));
+        (is_late && !heartbeat.is_some_and(|heartbeat| heartbeat.left)).then_some(id)
+    });
+    late.filter_map(|id| state.node(id)).filter(|node| node.status().state() != NodeState::Unknown)
 }
 
 /// Whether the machine of `node` has joined the swarm again as another node, or another node has got its address. Then the other
@@ -371,7 +375,7 @@ mod tests {
         {
             let mut inputs = Inputs { now: LeaderTime(defaults::HEARTBEAT * heartbeats), ..Inputs::default() };
             inputs.answers.insert("probed".into(), PortAnswer::Accepted);
-            let found: Vec<&str> = silent(&state, &inputs, factor).map(|node| node.id.as_str()).collect();
+            let found: Vec<String> = silent(&state, &inputs, factor).map(|node| node.id.clone()).collect();
             assert_eq!(found.join(" "), expected, "after {heartbeats} heartbeats, with the factor {factor}");
         }
     }
