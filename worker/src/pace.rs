@@ -1,7 +1,10 @@
 //! How often a node tries to reach a manager. In a large cluster, the managers tell it to pause between its attempts:
 //! if 10,000 nodes each tried once a second, the managers would do nothing but accept connections that have been given up.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use skep_common::timer;
+use skep_proto::v1::ReportResponse;
 
 /// The default period of heartbeats.
 const USUAL_HEARTBEAT: Duration = Duration::from_secs(1);
@@ -39,6 +42,14 @@ impl Pace {
         self.heartbeat
     }
 
+    /// When the next heartbeat is due after an answer that has arrived at `now`: when the manager asks for it, and within the period.
+    pub fn next_heartbeat(&self, answer: &ReportResponse, now: Instant) -> Instant {
+        match skep_proto::time::duration(answer.next_heartbeat_ns) {
+            Duration::ZERO => timer::aligned(timer::epoch(), now, self.heartbeat),
+            wait => now + wait.min(self.heartbeat),
+        }
+    }
+
     /// While a manager does not answer, the node checks at this interval whether its host is reachable.
     pub fn probe_interval(&self) -> Duration {
         (USUAL_HEARTBEAT + self.spread).mul_f32(0.9)
@@ -54,6 +65,16 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_manager_chooses_the_next_heartbeat_within_the_period() {
+        let ms = Duration::from_millis;
+        for (asked, expected) in [(0, 2000), (-5, 2000), (700, 1803), (60_000, 2103)] {
+            let answer = ReportResponse { next_heartbeat_ns: asked * 1_000_000, ..ReportResponse::default() };
+            let next = Pace::default().next_heartbeat(&answer, timer::epoch() + ms(1103));
+            assert_eq!(next - timer::epoch(), ms(expected), "{asked} ms");
+        }
+    }
 
     #[test]
     fn only_the_nodes_of_a_large_cluster_spread_their_attempts() {

@@ -310,7 +310,7 @@ async fn send_reports(
         pace.answered(answer.heartbeat_ns, answer.spread_ns);
         let heartbeat = pace.heartbeat();
         worker.facts.compare_clock(sent, UnixTime::from_ns(answer.now_ns));
-        let pause = unsent_facts.answered(answer.facts_pending).map_or(heartbeat, |soon| soon.min(heartbeat));
+        let facts_pause = unsent_facts.answered(answer.facts_pending);
         if leaving {
             worker.link.leave_acknowledged.cancel();
             return Status::ok("this node leaves the swarm");
@@ -318,8 +318,10 @@ async fn send_reports(
         if more {
             continue;
         }
-        debounce.finished(begun, Instant::now());
-        let next_heartbeat = timer::aligned(timer::epoch(), Instant::now(), pause);
+        let now = Instant::now();
+        debounce.finished(begun, now);
+        let for_facts = facts_pause.map(|pause| timer::aligned(timer::epoch(), now, pause.min(heartbeat)));
+        let next_heartbeat = for_facts.into_iter().fold(pace.next_heartbeat(&answer, now), Instant::min);
         tokio::select! {
             _ = changes.changed() => {}
             _ = applied.changed() => {}

@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use skep_common::debounce::Debounce;
+use skep_common::timer;
 use skep_plan::{assignment, defaults};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{NodeBeat, RelayRequest};
+use skep_state::State;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
@@ -31,6 +33,11 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// the half period after which the leader probes a silent node.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
+
+/// In a large cluster, the first heartbeat waits this long for those that were asked to arrive with it.
+const GATHER_TIME: Duration = Duration::from_millis(10);
+/// The heartbeats that arrive together are spread over this time for each node of the cluster, so that they overflow no queue of a switch.
+const SPREAD_PER_NODE: Duration = Duration::from_micros(20);
 
 /// The heartbeats that were not sent to the leader yet. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -128,18 +135,19 @@ pub(crate) async fn run(
     reports: Arc<ReportHandler>,
     stop: CancellationToken,
 ) {
-    let mut debounce = Debounce::default();
+    let (mut debounce, mut pause_end) = (Debounce::default(), None::<Instant>);
     loop {
         tokio::select! {
             () = heartbeats.0.has_pending.notified() => {}
             () = stop.cancelled() => return,
         }
-        tokio::time::sleep_until(debounce.next_run(Instant::now()).into()).await;
-        let started = Instant::now();
-        let beats = heartbeats.take();
-        if beats.is_empty() {
+        if heartbeats.0.pending.lock().is_empty() {
             continue;
         }
+        let now = Instant::now();
+        let due = pause_end.map_or(debounce.next_run(now), |end| end.max(now + GATHER_TIME));
+        tokio::time::sleep_until(due.into()).await;
+        let (started, beats) = (Instant::now(), heartbeats.take());
         let result = tokio::select! {
             sent = tokio::time::timeout(DEADLINE, send(beats, &raft, &leader, &reports)) => {
                 sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("the leader did not answer")))
@@ -152,10 +160,18 @@ pub(crate) async fn run(
         heartbeats.record_attempt(started, &result);
         heartbeats.0.slowdown.store(defaults::slowdown(&reports.store.view().state), Ordering::Relaxed);
         debounce.finished(started, Instant::now());
-        if let Some(pause) = pause(&reports) {
-            stop.run_until_cancelled(tokio::time::sleep_until((started + pause).into())).await;
-        }
+        pause_end = pause(&reports).map(|pause| started + pause);
     }
+}
+
+/// The time until a node has to send its next heartbeat; zero in a small cluster, where the node chooses it. Most of the cost of an idle
+/// manager is that of waking up, so all its nodes are asked for the same moments. `phase`: the node's place among them, from 0 to 1.
+pub(super) fn time_until_next(state: &State, phase: f32, now: Instant) -> Duration {
+    if assignment::is_small(state) {
+        return Duration::ZERO;
+    }
+    let spread = SPREAD_PER_NODE * u32::try_from(state.node_count()).unwrap_or(u32::MAX);
+    timer::aligned(timer::epoch() + spread.mul_f32(phase), now, defaults::heartbeat(state)) - now
 }
 
 /// `None`: the cluster is small.
@@ -193,7 +209,29 @@ async fn send(
 
 #[cfg(test)]
 mod tests {
+    use skep_proto::v1::{Action, Command, Node};
+
     use super::*;
+
+    #[test]
+    fn the_nodes_of_a_large_cluster_are_asked_for_the_same_moments_within_their_period() {
+        let ms = Duration::from_millis;
+        for (nodes, phase, answered_at, expected) in [
+            (32, 0.0, 1003, 1003),
+            (100, 0.0, 1003, 2000),
+            (100, 0.0, 1499, 2000),
+            (100, 0.0, 1500, 2500),
+            (100, 0.5, 1003, 2001),
+            (10_000, 0.5, 1103, 6100),
+            (10_000, 0.5, 1099, 5600),
+        ] {
+            let mut state = State::default();
+            let actions = (0..nodes).map(|n| Action::put(Node { id: format!("n{n}"), ..Node::default() })).collect();
+            state.apply(1, &Command { actions, best_effort: true, ..Command::default() });
+            let next = ms(answered_at) + time_until_next(&state, phase, timer::epoch() + ms(answered_at));
+            assert!(next.abs_diff(ms(expected)) < Duration::from_micros(1), "{nodes} {phase} {answered_at}: {next:?}");
+        }
+    }
 
     #[test]
     fn nodes_are_reported_once_and_the_first_success_ends_an_outage() {

@@ -51,6 +51,8 @@ pub use service::DispatcherService;
 struct WorkerSession {
     id: String,
     cancel: CancellationToken,
+    /// See [`heartbeat::time_until_next`].
+    phase: f32,
     generations: Arc<Mutex<GenerationTracker>>,
     to_worker: mpsc::Sender<Result<SessionMessage, Status>>,
 }
@@ -144,6 +146,7 @@ impl Dispatcher {
         let session = Arc::new(WorkerSession {
             id: skep_proto::id::new(),
             cancel: self.stop.child_token(),
+            phase: rand::random(),
             generations: Arc::default(),
             to_worker,
         });

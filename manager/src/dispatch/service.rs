@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use skep_plan::untrusted::{self, Checked, Registration};
 use skep_proto::id::{NodeId, ServiceId};
+use skep_proto::time::duration_ns;
 use skep_proto::v1::{
     AttachContainerRequest, AttachContainerResponse, AuthorizeImageRequest, AuthorizeImageResponse,
     DetachContainerRequest, DetachContainerResponse, ImageReferences, LocateImageRequest, LocateImageResponse, Node,
@@ -20,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
 use super::relay::Item;
-use super::{Dispatcher, attachments, clones, generation_base, quota, refused, session, source_address};
+use super::{Dispatcher, attachments, clones, generation_base, heartbeat, quota, refused, session, source_address};
 use crate::control::Control;
 use crate::images::Images;
 use crate::peer::{removed, require_node};
@@ -245,6 +246,7 @@ impl DispatcherService {
             facts_pending: this.facts.is_pending(node_id, &state),
             heartbeat_ns: session::heartbeat_ns(&state),
             spread_ns: session::spread_ns(&state),
+            next_heartbeat_ns: duration_ns(heartbeat::time_until_next(&state, session.phase, Instant::now())),
         })
     }
 }

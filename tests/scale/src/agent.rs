@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Result;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -26,7 +26,7 @@ use skep_worker::pace::Pace;
 use skep_worker::reports::ReportSender;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
@@ -265,9 +265,8 @@ impl Agent {
             let answer = self.answer_of(manager, pace, sender.send(report)).await?;
             pace.answered(answer.heartbeat_ns, answer.spread_ns);
             self.node.lock().count(answer.encoded_len());
-            // Real nodes do not share a clock, so their heartbeats do not arrive together.
-            let period = pace.heartbeat().mul_f64(rand::random_range(0.9..1.0));
-            if !is_full && timeout(period, self.changed.notified()).await.is_ok() {
+            let next_heartbeat = pace.next_heartbeat(&answer, Instant::now());
+            if !is_full && timeout_at(next_heartbeat.into(), self.changed.notified()).await.is_ok() {
                 sleep(REPORT_DELAY).await;
             }
         }
