@@ -24,6 +24,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".skep.v1.Task.history")
         .enum_attribute(".skep.v1.Object.kind", "#[derive(derive_more::From)]")
         .enum_attribute(".skep.v1.Action.kind", "#[derive(derive_more::From)]")
+        .codec_path("crate::codec::Codec")
         .build_transport(true)
         .compile_fds(descriptors)?;
     Ok(())

@@ -4,6 +4,7 @@
 mod action;
 mod attachment;
 mod certificate;
+mod codec;
 pub mod formats;
 mod getters;
 pub mod id;

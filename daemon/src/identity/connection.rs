@@ -5,7 +5,9 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use skep_manager::ca::certificate::Certificate;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -43,19 +45,19 @@ pub(super) struct Revocable<P> {
     stream: TlsStream<TcpStream>,
     /// What is known about the other end.
     pub(super) peer: P,
-    /// Returns the reason.
-    revoked: BoxFuture<'static, &'static str>,
+    /// One future, which returns the reason. The set polls it only after a wake-up, and not for each read and write.
+    revoked: FuturesUnordered<BoxFuture<'static, &'static str>>,
 }
 
 impl<P> Revocable<P> {
     pub(super) fn new(stream: TlsStream<TcpStream>, peer: P, revoked: BoxFuture<'static, &'static str>) -> Self {
-        Self { stream, peer, revoked }
+        Self { stream, peer, revoked: [revoked].into_iter().collect() }
     }
 
     fn unless_revoked(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
-        if let Poll::Ready(reason) = self.revoked.as_mut().poll(context) {
-            // A completed future must not be polled again. The new one makes all later calls fail too.
-            self.revoked = Box::pin(std::future::ready(reason));
+        if let Poll::Ready(Some(reason)) = self.revoked.poll_next_unpin(context) {
+            // All later calls fail too.
+            self.revoked.push(Box::pin(std::future::ready(reason)));
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
         }
         Ok(Pin::new(&mut self.stream))

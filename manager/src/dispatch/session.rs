@@ -20,7 +20,7 @@ use super::{Dispatcher, WorkerSession, generation_base};
 const SEND_DEADLINE: Duration = Duration::from_secs(10);
 /// Size limit of one message. An assignment with many secrets and configs may need several messages.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
-/// Less than the initial size of tonic's buffer for a stream.
+/// Limits the size of tonic's buffer for a session.
 const PIECE_BYTES: usize = 7 << 10;
 
 /// Serves a session until the worker closes it, the node opens a new session, or the manager stops.
