@@ -5,9 +5,9 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 
-use libmimalloc_sys::{mi_any_heap_contains, mi_free, mi_malloc_aligned};
+use libmimalloc_sys::{mi_any_heap_contains, mi_free, mi_malloc_aligned, mi_zalloc_aligned};
 use rustix::fs::{Mode, OFlags};
 
 /// The initial limit of the C library in bytes. Larger blocks are mappings of their own.
@@ -16,11 +16,19 @@ const MAPPING_THRESHOLD: libc::c_int = 128 << 10;
 const GROWN_BYTES: usize = 128 << 20;
 /// The largest block from mimalloc, in bytes.
 const SMALL_BLOCK: usize = 32 << 10;
+/// In a grown process, each heap of the C library keeps this many free bytes at its end, and larger blocks are mappings of their own.
+/// By default, each of its many heaps keeps up to 64 MiB after a large plan.
+const GROWN_THRESHOLD: libc::c_int = 4 << 20;
+/// A grown process returns the C library's free pages whenever this many bytes of its earlier small blocks were freed. Nothing else would
+/// use them again.
+const TRIM_BYTES: usize = 4 << 20;
 
 /// The stage of this process only rises. A thread that has a block of mimalloc therefore sees [`GROWN`].
 static STAGE: AtomicU8 = AtomicU8::new(0);
 const MAY_GROW: u8 = 1;
 const GROWN: u8 = 2;
+/// The bytes of the C library's small blocks that were freed since the process has grown.
+static FREED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     /// A thread looks at the size of the process when this overflows.
@@ -41,6 +49,10 @@ impl Allocator {
         let stage = STAGE.load(Ordering::Relaxed);
         if stage == MAY_GROW && ALLOCATIONS.replace(ALLOCATIONS.get().wrapping_add(1)) == u16::MAX && has_grown() {
             STAGE.store(GROWN, Ordering::Relaxed);
+            for setting in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+                // SAFETY: the call takes two integers, and changes a setting under the allocator's lock.
+                unsafe { libc::mallopt(setting, GROWN_THRESHOLD) };
+            }
         }
         stage == GROWN && size <= SMALL_BLOCK
     }
@@ -48,6 +60,17 @@ impl Allocator {
     fn is_of_mimalloc(block: *mut u8, size: usize) -> bool {
         // SAFETY: the call looks the address up in a table, and accepts any address.
         size <= SMALL_BLOCK && STAGE.load(Ordering::Relaxed) == GROWN && unsafe { mi_any_heap_contains(block.cast()) }
+    }
+
+    /// Call after the C library has freed a block.
+    fn count_freed(size: usize) {
+        if size <= SMALL_BLOCK
+            && STAGE.load(Ordering::Relaxed) == GROWN
+            && FREED_BYTES.fetch_add(size, Ordering::Relaxed) % TRIM_BYTES + size >= TRIM_BYTES
+        {
+            // SAFETY: the call takes an integer, and locks each heap while it releases pages without blocks.
+            unsafe { libc::malloc_trim(0) };
+        }
     }
 }
 
@@ -76,7 +99,12 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller passes a valid layout. The C library does not touch new mappings, which are zero already.
-        unsafe { System.alloc_zeroed(layout) }
+        unsafe {
+            match Self::is_for_mimalloc(layout.size()) {
+                true => mi_zalloc_aligned(layout.size(), layout.align()).cast(),
+                false => System.alloc_zeroed(layout),
+            }
+        }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
@@ -84,7 +112,10 @@ unsafe impl GlobalAlloc for Allocator {
         unsafe {
             match Self::is_of_mimalloc(block, layout.size()) {
                 true => mi_free(block.cast()),
-                false => System.dealloc(block, layout),
+                false => {
+                    System.dealloc(block, layout);
+                    Self::count_freed(layout.size());
+                }
             }
         }
     }
