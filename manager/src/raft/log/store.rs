@@ -188,8 +188,11 @@ impl Closer {
     /// Blocks until the writes are complete, and then for up to five seconds until all reads are complete.
     pub(crate) fn close(self) -> io::Result<()> {
         self.store.stop_waiting_for_space();
-        // Fails if the thread has stopped already.
-        self.store.jobs.blocking_send(Job::Close).ok();
+        let committed = self.store.shared.state().committed.map(|committed| Job::Committed { committed });
+        for job in committed.into_iter().chain([Job::Close]) {
+            // Fails if the thread has stopped already.
+            self.store.jobs.blocking_send(job).ok();
+        }
         self.thread.join().map_err(|_| io::Error::other("the raft log's writer panicked"))?;
         let storage = self.store.shared.state().storage.take();
         if let Some(storage) = storage {
@@ -305,9 +308,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        let Some(committed) = committed else { return Ok(()) };
-        self.shared.state().committed = Some(committed);
-        self.send(Job::Committed { committed }).await
+        // It is written with the next entries. A write of its own would wake the writer for each commit, and not be synced either.
+        let mut state = self.shared.state();
+        state.committed = committed.or(state.committed);
+        Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -326,7 +330,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let permit = Arc::clone(&self.unsynced).acquire_many_owned(permits).await;
         let permit = Some(permit.map_err(io::Error::other)?);
         self.shared.check_healthy()?;
-        {
+        let committed = {
             let mut state = self.shared.state();
             if state.last.is_none()
                 && let Some(entry) = entries.first()
@@ -339,9 +343,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             state.last = entries.last().map(|entry| entry.log_id).or(state.last);
             state.debug_check();
-        }
+            state.committed
+        };
         self.shared.appended.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.send(Job::Append { entries, bytes, done: callback, permit }).await
+        self.send(Job::Append { entries, committed, bytes, done: callback, permit }).await
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {

@@ -25,9 +25,10 @@ pub(crate) type Done = oneshot::Sender<io::Result<()>>;
 
 /// A change of the log.
 pub(crate) enum Job {
-    /// New entries. `permit` is dropped when they are durable.
+    /// New entries. `permit` is dropped when they are durable. `committed`: the last committed entry before them.
     Append {
         entries: Vec<Entry>,
+        committed: Option<LogId>,
         bytes: usize,
         done: IOFlushed<TypeConfig>,
         permit: Option<OwnedSemaphorePermit>,
@@ -36,7 +37,7 @@ pub(crate) enum Job {
         vote: Vote,
         done: Done,
     },
-    /// Not synced, because it only speeds up a restart.
+    /// Sent when the log is closed. Not synced, because it only speeds up a restart.
     Committed {
         committed: LogId,
     },
@@ -98,10 +99,10 @@ impl BatchWriter {
         let mut next = Some(first);
         while let Some(job) = next {
             match batch.add(job, &mut bytes) {
-                Ok(()) => count += 1,
-                Err(Job::Close) if count == 0 => return None,
-                Err(single) if count == 0 => return Some(Work::Single(single)),
-                Err(single) => {
+                None => count += 1,
+                Some(Job::Close) if count == 0 => return None,
+                Some(single) if count == 0 => return Some(Work::Single(single)),
+                Some(single) => {
                     self.deferred = Some(single);
                     break;
                 }
@@ -164,9 +165,10 @@ impl BatchWriter {
 
 impl Batch {
     /// Adds a job to the batch. Returns jobs that can't be part of a batch.
-    fn add(&mut self, job: Job, bytes: &mut usize) -> Result<(), Job> {
+    fn add(&mut self, job: Job, bytes: &mut usize) -> Option<Job> {
         match job {
-            Job::Append { entries, bytes: size, done, permit } => {
+            Job::Append { entries, committed, bytes: size, done, permit } => {
+                self.changes.committed = committed.or(self.changes.committed);
                 *bytes += size;
                 self.changes.entries.push(entries);
                 self.appends.push((done, permit));
@@ -176,8 +178,8 @@ impl Batch {
                 self.votes.push(done);
             }
             Job::Committed { committed } => self.changes.committed = Some(committed),
-            single => return Err(single),
+            single => return Some(single),
         }
-        Ok(())
+        None
     }
 }
