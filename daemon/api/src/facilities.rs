@@ -221,7 +221,7 @@ pub trait Authority: Send + Sync + 'static {
     /// Whether this node is a manager of a swarm that has an audit log.
     fn has_audit_log(&self) -> bool;
 
-    /// Whether that log has the entry with this id, and is within its limit. Then an append would change nothing.
+    /// Whether that log has the entry with this id.
     fn is_audited(&self, id: &AuditEntryId) -> bool;
 
     /// A random token for this swarm.

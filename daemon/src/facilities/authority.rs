@@ -6,8 +6,8 @@ use skep_api::ApiError;
 use skep_api::facilities::Authority;
 use skep_common::Hinted;
 use skep_common::token::TokenText;
+use skep_plan::access::Permit;
 use skep_plan::access::tokens::{Credential, Principal, authenticate};
-use skep_plan::access::{Permit, audit};
 use skep_plan::cluster::wire_version::has_routes_and_tokens;
 use skep_proto::id::AuditEntryId;
 use skep_proto::v1::Rights;
@@ -42,7 +42,7 @@ impl Authority for ClusterFacility {
     }
 
     fn is_audited(&self, id: &AuditEntryId) -> bool {
-        self.0.manager().is_some_and(|manager| audit::is_stored(&manager.store().view().state, id))
+        self.0.manager().is_some_and(|manager| manager.store().view().state.audit_entry(id).is_some())
     }
 
     fn new_token(&self) -> Result<TokenText, ApiError> {

@@ -111,7 +111,9 @@ impl Planner {
         self.candidates = std::mem::take(&mut draft.candidates);
         self.dry_run_candidates = std::mem::take(&mut draft.dry_run_candidates);
         self.forget_new_tasks(&draft);
-        draft.finish()
+        let mut plan = draft.finish();
+        plan.actions.extend(access::audit::trim(state));
+        plan
     }
 
     /// The steps after the orchestrator have seen up to three versions of each new task. None of these is in the next state, so

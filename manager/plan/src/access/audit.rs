@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use skep_proto::id::AuditEntryId;
 use skep_proto::v1::{Action, AuditEntry};
 use skep_state::State;
 
@@ -36,12 +35,12 @@ pub fn append(state: &State, entries: Vec<AuditEntry>) -> Vec<Action> {
     actions
 }
 
-/// Whether an [`append`] of the entry with this id would have no action.
-pub fn is_stored(state: &State, id: &AuditEntryId) -> bool {
-    state.audit_entry_count() <= MAX_ENTRIES && state.audit_entry(id).is_some()
+/// The actions that restore the limit after entries were added with [`put`]. They are part of each plan, so no client waits for them.
+pub(crate) fn trim(state: &State) -> Vec<Action> {
+    append(state, Vec::new())
 }
 
-/// The action that adds an entry, unless the log has it. The next [`append`] restores the limit.
+/// The action that adds an entry, unless the log has it. The next plan restores the limit.
 pub fn put(state: &State, entry: AuditEntry) -> Option<Action> {
     (has_routes_and_tokens(state) && state.audit_entry(entry.id()).is_none()).then(|| Action::put(entry))
 }
