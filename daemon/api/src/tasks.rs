@@ -121,9 +121,14 @@ struct TaskList {
 impl TaskList {
     fn text(&mut self, start: &[u8], page: &v1::ListTasksResponse) -> Result<Vec<u8>, ApiError> {
         let mut text = start.to_vec();
-        for view in page.tasks.iter().filter(|view| self.selection.includes(view)) {
-            text.extend((!std::mem::take(&mut self.is_empty)).then_some(b','));
-            self.writer.write(view, &mut text).map_err(ApiError::internal)?;
+        let mut specs = BTreeMap::new();
+        for (task, view) in page.tasks.iter().filter_map(|view| Some((view.task.as_ref()?, view))) {
+            // Only the first task with a specification carries it, and the client may not want that task.
+            let spec = *specs.entry((task.service_id(), task.spec_version)).or_insert(view.spec.as_ref());
+            if self.selection.includes(view) {
+                text.extend((!std::mem::take(&mut self.is_empty)).then_some(b','));
+                self.writer.write(task, spec, &mut text).map_err(ApiError::internal)?;
+            }
         }
         text.extend(page.next_id.is_empty().then_some(b']'));
         Ok(text)

@@ -1,5 +1,6 @@
 //! Calls for tasks. Clients can only read tasks; the leader's plans create and change them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::id::{NodeId, ServiceId, TaskId};
@@ -14,7 +15,7 @@ pub(super) async fn get(control: &Control, request: GetRequest) -> Result<TaskVi
     let view = control.current().await?;
     let task =
         view.state.find_task(&request.reference).map_err(|e| errors::find(ObjectKind::Task, &request.reference, &e))?;
-    Ok(show(&view.state, &task))
+    Ok(show(&view.state, &task, true))
 }
 
 /// A page of all tasks, or those of one service or node.
@@ -26,24 +27,31 @@ pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result
         |task: &Task| state.service(task.service_id()).is_some_and(|service| service.attached_container().is_some());
     let is_listed = |task: &&Arc<Task>| is_attachment(task) == request.attachments;
     let is_on_node = |task: &&Arc<Task>| request.node_id.is_empty() || task.node_id == request.node_id;
-    let show = |task: &Arc<Task>| show(state, task);
+    let show_whole = |task: &Arc<Task>| show(state, task, true);
     let mut next_id = String::new();
     let tasks = match (request.service_id.as_str(), request.node_id.as_str()) {
         ("", "") => {
             let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
             let mut rest = state.tasks_from(TaskId::new(&request.from_id));
-            let page = rest.by_ref().take(limit).filter(is_listed).map(show).collect();
+            let (mut page, mut specs) = (Vec::with_capacity(limit.min(state.task_count())), BTreeSet::new());
+            for task in rest.by_ref().take(limit).filter(is_listed) {
+                page.push(show(
+                    state,
+                    task,
+                    request.limit == 0 || specs.insert((task.service_id(), task.spec_version)),
+                ));
+            }
             next_id = rest.next().map(|task| task.id.clone()).unwrap_or_default();
             page
         }
-        ("", node) => state.tasks_of_node(NodeId::new(node)).filter(is_listed).map(show).collect(),
-        (service, _) => state.tasks_of_service(ServiceId::new(service)).filter(is_on_node).map(show).collect(),
+        ("", node) => state.tasks_of_node(NodeId::new(node)).filter(is_listed).map(show_whole).collect(),
+        (service, _) => state.tasks_of_service(ServiceId::new(service)).filter(is_on_node).map(show_whole).collect(),
     };
     Ok(ListTasksResponse { tasks, next_id })
 }
 
-/// The task with its specification and service name. If its node is down or disconnected, the task's error explains that.
-fn show(state: &State, task: &Task) -> TaskView {
+/// The task with its service name. If its node is down or disconnected, the task's error explains that.
+fn show(state: &State, task: &Task, with_spec: bool) -> TaskView {
     let mut shown = task.clone();
     if let (Some(problem), Some(status)) = (skep_plan::nodes::node_problem(state, task), &mut shown.status)
         && status.error.is_empty()
@@ -54,7 +62,7 @@ fn show(state: &State, task: &Task) -> TaskView {
     let annotations = service.as_ref().map(|service| service.spec().annotations());
     TaskView {
         task: Some(shown),
-        spec: state.spec_of(task).map(|spec| spec.as_ref().clone()),
+        spec: with_spec.then(|| state.spec_of(task)).flatten().map(Arc::unwrap_or_clone),
         service_name: annotations.map(|a| a.name.clone()).unwrap_or_default(),
         service_labels: annotations.map(|a| a.labels.clone()).unwrap_or_default(),
     }

@@ -57,11 +57,16 @@ impl TaskWriter {
     }
 
     /// Appends the JSON of [`task_out`].
-    pub(crate) fn write(&mut self, view: &v1::TaskView, out: &mut Vec<u8>) -> serde_json::Result<()> {
-        let Some(task) = &view.task else { return serde_json::to_writer(out, &task_out(view, &self.networks)) };
+    pub(crate) fn write(
+        &mut self,
+        task: &v1::Task,
+        spec: Option<&v1::TaskSpec>,
+        out: &mut Vec<u8>,
+    ) -> serde_json::Result<()> {
         let key = (task.service_id().to_owned(), task.spec_version);
-        if view.spec.is_some() && !self.specs.contains_key(&key) {
-            let whole = serde_json::to_value(task_out(view, &self.networks))?;
+        if spec.is_some() && !self.specs.contains_key(&key) {
+            let whole =
+                serde_json::to_value(Task { spec: spec.map(task_spec::to_model), ..without_shared_parts(task) })?;
             self.specs.insert(key.clone(), to_raw_value(&whole["Spec"])?);
         }
         for attachment in &task.networks {

@@ -6,6 +6,7 @@ pub(crate) mod deployments;
 pub(crate) mod health;
 pub(crate) mod images;
 mod logs_and_events;
+mod long_lists;
 pub(crate) mod other_nodes;
 pub(crate) mod revisions;
 mod stacks;
