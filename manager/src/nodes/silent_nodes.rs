@@ -168,7 +168,7 @@ impl SilentNodes {
 fn silent(state: &State, inputs: &Inputs, factor: u32) -> impl Iterator<Item = Arc<Node>> {
     let [period, configured] = [defaults::heartbeat(state), defaults::configured_heartbeat(state)];
     let timeout = period.max(defaults::HEARTBEAT) + configured.max(defaults::HEARTBEAT) / 2;
-    // Both are sorted by id. A lookup for each node would take thirty times as long.
+    // Both are sorted by id, so the search needs no lookup for each node.
     let pairs = state.node_ids().merge_join_by(&inputs.heartbeats, |id, (other, _)| id.cmp(&&***other));
     let late = pairs.filter_map(move |pair| {
         let (id, heartbeat) = pair.left_and_right();

@@ -18,7 +18,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 const QUEUED_CHUNKS: usize = 16;
 /// The input of one member of a gzip stream. A member starts without a dictionary, which costs 0.3 % at this size.
 const MEMBER_BYTES: usize = 4 << 20;
-/// The fastest level that compresses. The default level takes three times as long, and saves less than a tenth.
+/// The fastest level that compresses, because a push waits for the compression.
 const GZIP_LEVEL: i32 = 1;
 /// Limits the memory for members.
 const MAX_THREADS: usize = 8;

@@ -16,7 +16,7 @@ const MAPPING_THRESHOLD: libc::c_int = 128 << 10;
 const GROWN_BYTES: usize = 128 << 20;
 /// The largest block from mimalloc, in bytes.
 const SMALL_BLOCK: usize = 32 << 10;
-/// In a grown process, each heap of the C library keeps this many free bytes at its end, and larger blocks are mappings of their own.
+/// In a grown process, each heap of the C library keeps at most this many free bytes at its end, and larger blocks are mappings of their own.
 /// By default, each of its many heaps keeps up to 64 MiB after a large plan.
 const GROWN_THRESHOLD: libc::c_int = 4 << 20;
 /// A grown process returns the C library's free pages whenever this many bytes of its earlier small blocks were freed. Nothing else would
