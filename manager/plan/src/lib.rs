@@ -62,15 +62,17 @@ use round::{dirty, draft};
 pub struct Planner {
     nodes: nodes::DirtyNodes,
     service_endpoints: dirty::DirtyObjects<Service>,
-    services: dirty::DirtyServices,
+    services: orchestrate::DirtySlots,
     new_tasks: allocate::DirtyTasks,
     pending_tasks: schedule::WaitingServices,
     candidates: schedule::Candidates,
     dry_run_candidates: schedule::Candidates,
     node_attachments: dirty::DirtyObjects<Node>,
-    task_history: dirty::DirtyServices,
+    task_history: reap::DirtyHistory,
+    balancers: drain::Balancers,
+    outdated_certificate: dirty::Straggler,
     volumes: volumes::DirtyVolumes,
-    spread: dirty::DirtyObjects<Service>,
+    spread: rebalance::DirtySpread,
     versions: versions::DirtyVersions,
 }
 
@@ -88,10 +90,7 @@ impl Planner {
         let mut draft = draft::Draft::new(state, now);
         draft.inputs = inputs.clone();
         draft.candidates = std::mem::take(&mut self.candidates);
-        if state.preparing_services().next().is_some() {
-            self.dry_run_candidates.follow(state);
-            draft.dry_run_candidates = std::mem::take(&mut self.dry_run_candidates);
-        }
+        draft.dry_run_candidates = std::mem::take(&mut self.dry_run_candidates);
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
         allocate::services(&mut draft, &mut self.service_endpoints, &mut pools);
@@ -99,14 +98,14 @@ impl Planner {
         volumes::run(&mut draft, &mut self.volumes);
         rebalance::run(&mut draft, &mut self.spread);
         orchestrate::run(&mut draft, &mut self.services, ids);
-        drain::advance(&mut draft, inputs);
+        drain::advance(&mut draft, &mut self.balancers, inputs);
         allocate::changed_tasks(&mut draft, &mut self.new_tasks, &mut pools);
         schedule::run(&mut draft, &mut self.pending_tasks, &mut pools);
         allocate::nodes(&mut draft, &mut self.node_attachments, &mut pools);
         pools.save(&mut draft);
         reap::run(&mut draft, &mut self.task_history);
         versions::reap(&mut draft, &mut self.versions);
-        cluster::rotation::run(&mut draft);
+        cluster::rotation::run(&mut draft, &mut self.outdated_certificate);
         cluster::wire_version::run(&mut draft);
         self.candidates = std::mem::take(&mut draft.candidates);
         self.dry_run_candidates = std::mem::take(&mut draft.dry_run_candidates);
@@ -122,9 +121,8 @@ impl Planner {
         let baselines = [
             &mut self.new_tasks.last,
             &mut self.pending_tasks.last,
-            &mut self.candidates.shown,
             &mut self.node_attachments.last,
-            &mut self.task_history.last,
+            &mut self.task_history.services.last,
             &mut self.versions.last,
         ];
         for baseline in baselines.into_iter().flatten() {

@@ -5,22 +5,19 @@
 //!
 //! Some tasks at a time get a successor on another node, and end when it runs. The next ones follow when all have moved.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use skep_common::labels::Rebalance;
-use skep_proto::id::TaskId;
+use skep_proto::id::{OwnedServiceId, TaskId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{
-    Action, NodeState, Service, ServiceMoves, Task, TaskMove, TaskState, UpdateState, service_spec::Mode,
-};
+use skep_proto::v1::{Action, Node, Service, ServiceMoves, Task, TaskMove, TaskState, UpdateState, service_spec::Mode};
 use skep_state::State;
 
 use crate::defaults;
-use crate::nodes::node_state;
 use crate::orchestrate::update;
-use crate::round::dirty::DirtyObjects;
+use crate::round::dirty::{DirtyObjects, affects_tasks};
 use crate::round::draft::{Draft, PROVISIONAL};
 use crate::schedule;
 
@@ -139,53 +136,65 @@ fn movable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a Arc<
     Ok(tasks)
 }
 
+/// What this step keeps from round to round.
+#[derive(Debug, Default)]
+pub(crate) struct DirtySpread {
+    services: DirtyObjects<Service>,
+    /// When the tasks of a service may move without a request, unless something changes before.
+    waits: BTreeMap<OwnedServiceId, UnixTime>,
+}
+
 /// Continues the moves of all services that may need some.
-pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyObjects<Service>) {
+pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySpread) {
     let view = draft.state.clone();
-    let is_automatic = |service: &Service| view.settings(service).rebalance == Rebalance::Auto;
-    let concerned = |service: &Service| {
-        !service.removing && (service.rebalancing || !service.moving.is_empty() || is_automatic(service))
-    };
-    let all = || view.services().filter(|service| concerned(service)).map(|service| service.id().to_owned()).collect();
+    let all = || view.spreading_services().map(|service| service.id().to_owned()).collect();
     let changed = |difference: &skep_state::Difference| {
-        if !difference.nodes.is_empty() {
+        let status = |node: &Option<Arc<Node>>| node.as_ref().map(|node| node.status.clone());
+        if difference
+            .nodes
+            .iter()
+            .any(|(old, new)| status(old) != status(new) || affects_tasks(old.as_ref(), new.as_ref()))
+        {
             return all();
         }
         let services = difference.services.iter().filter_map(|(_, new)| Some(new.as_ref()?.id().to_owned()));
         services.chain(difference.services_of_tasks().map(ToOwned::to_owned)).collect()
     };
-    for id in dirty.take(&view, changed, all) {
-        let Some(service) = view.service(&id).filter(|service| concerned(service)) else { continue };
-        let before = draft.activity();
-        advance(draft, &view, &service);
+    let mut due = dirty.services.take(&view, changed, all);
+    due.extend(dirty.waits.extract_if(.., |id, until| *until <= draft.now || !view.is_spreading(id)).map(|(id, _)| id));
+    for id in due.into_iter().filter(|id| view.is_spreading(id)) {
+        let (service, before) = (view.service(&id), draft.activity());
+        dirty.waits.remove(&id);
+        dirty.waits.extend(service.and_then(|it| advance(draft, &view, &it)).map(|until| (id.clone(), until)));
         if draft.activity() != before {
-            dirty.keep(id);
+            dirty.services.keep(id);
         }
     }
+    dirty.waits.values().for_each(|until| draft.wake_at(*until));
 }
 
-fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) {
+/// Returns when tasks may move, if they have to wait. Choosing them reads all nodes, so that waits, too.
+fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<UnixTime> {
     if service.spec_version == PROVISIONAL {
-        return;
+        return None;
     }
     let remains = |id: &String| {
         view.task(TaskId::new(id)).is_some_and(|task| task.in_service() && !task.observed().is_terminal())
     };
     let mut next = service.clone();
     next.moving.retain(remains);
-    if next.moving.is_empty() {
+    let is_next_step = next.moving.is_empty() && is_complete(view, service);
+    let until = (is_next_step && !service.rebalancing).then(|| wait_until(view, service, draft.now)).flatten();
+    if is_next_step && until.is_none() {
         match moves(view, service, draft.now) {
             Ok(moves) if moves.is_empty() => next.rebalancing = false,
-            Ok(moves) => match wait_until(view, service).filter(|until| *until > draft.now) {
-                Some(until) if !service.rebalancing => draft.wake_at(until),
-                _ => {
-                    let parallelism = match defaults::update(service.spec().update.as_ref()).parallelism {
-                        0 => usize::MAX,
-                        limit => usize::try_from(limit).unwrap_or(usize::MAX),
-                    };
-                    next.moving = moves.into_iter().take(parallelism).map(|task| task.task_id).collect();
-                }
-            },
+            Ok(moves) => {
+                let parallelism = match defaults::update(service.spec().update.as_ref()).parallelism {
+                    0 => usize::MAX,
+                    limit => usize::try_from(limit).unwrap_or(usize::MAX),
+                };
+                next.moving = moves.into_iter().take(parallelism).map(|task| task.task_id).collect();
+            }
             // A change of the service or its tasks triggers another check.
             Err(_) => {}
         }
@@ -193,13 +202,18 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) {
     if next != *service {
         draft.put_service(next);
     }
+    until
 }
 
-/// When tasks may move without a request.
-fn wait_until(view: &State, service: &Service) -> Option<UnixTime> {
+/// Whether a service has as many ready tasks as replicas, and no update.
+fn is_complete(view: &State, service: &Service) -> bool {
+    matches!(service.spec().mode, Some(Mode::Replicated(it)) if it.replicas == view.task_totals(service.id()).ready)
+        && !update::is_updating(service)
+}
+
+/// A later time before which tasks may not move without a request.
+fn wait_until(view: &State, service: &Service, now: UnixTime) -> Option<UnixTime> {
+    let after = |change: Option<UnixTime>| Some(change? + NODE_STABLE_TIME).filter(|until| *until > now);
     let tasks = view.tasks_of_service(service.id()).filter(|task| task.observed() >= TaskState::Assigned);
-    let tasks = tasks.map(|task| task.meta().created_at());
-    let nodes = view.nodes().filter(|node| node_state(node) != NodeState::Unknown);
-    let nodes = nodes.map(|node| node.status().since().max(node.meta().created_at()));
-    Some(tasks.chain(nodes).max()? + NODE_STABLE_TIME)
+    after(view.last_node_change()).or_else(|| after(tasks.map(|task| task.meta().created_at()).max()))
 }

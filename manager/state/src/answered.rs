@@ -12,7 +12,7 @@ use skep_proto::v1::{AnsweredCall, ApiCall};
 
 /// How long a response is kept. Managers repeat a call for 30 s at most.
 const RESPONSE_TTL: Duration = Duration::from_secs(120);
-/// Maximum number of responses. Clients repeat a call for 10 s, and a cluster applies less than 1,000 changes per second.
+/// Maximum number of responses. A call that is repeated after so many others counts as a new one.
 const MAX_CALLS: usize = 10_000;
 /// Maximum size of all responses in bytes. Most responses have 30 bytes. All of them have to fit into one record of a snapshot.
 const MAX_BYTES: usize = 4 << 20;

@@ -4,10 +4,13 @@
 use std::cell::LazyCell;
 use std::sync::Arc;
 
-use skep_common::labels::ServiceSettings;
+use skep_common::labels::{Rebalance, ServiceSettings};
 use skep_proto::PublishedPort;
 use skep_proto::id::{Id, NetworkId, NodeId, OwnedId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId, TaskId};
-use skep_proto::v1::{Config, Network, Node, NodeState, PortConfig, PublishMode, Secret, Service, Task, TaskSpec};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{
+    Config, Network, Node, NodeState, PortConfig, PublishMode, Secret, Service, Task, TaskSpec, UpdateState,
+};
 
 use crate::subnet::parse_address;
 use crate::tables::{ChangeMark, Names, NetworkAddress, NodeKey, Owner, SharedSpec, State};
@@ -23,6 +26,7 @@ impl State {
         }
         self.recount_tasks_of(&id, old.is_some_and(|old| is_up(&old)), is_up(&node));
         self.index.node_keys.extend(node_keys(&node).map(|key| (key, id.clone())));
+        self.index.node_states.extend(state_since(&node).map(|since| (since, id.clone())));
         for key in node_addresses(&node) {
             self.set_owner(key, Owner::Node(id.clone()));
         }
@@ -52,6 +56,9 @@ impl State {
     }
 
     fn release_node(&mut self, id: &OwnedNodeId, old: &Node) {
+        if let Some(since) = state_since(old) {
+            self.index.node_states.remove(&(since, id.clone()));
+        }
         for key in node_keys(old) {
             self.index.node_keys.remove(&(key, id.clone()));
         }
@@ -203,6 +210,13 @@ impl State {
         if self.settings(&service).http.is_some() {
             self.index.routed.insert(id.clone(), Arc::clone(&service));
         }
+        if matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted) {
+            self.index.updating.insert(id.clone(), Arc::clone(&service));
+        }
+        let is_automatic = self.settings(&service).rebalance == Rebalance::Auto;
+        if !service.removing && (service.rebalancing || !service.moving.is_empty() || is_automatic) {
+            self.index.spreading.insert(id.clone(), Arc::clone(&service));
+        }
         if service.is_global() {
             self.index.global.insert(id.clone(), Arc::clone(&service));
         }
@@ -234,6 +248,8 @@ impl State {
         release_name(&mut self.index.service_names, old.name(), id);
         self.index.preparing.remove(id);
         self.index.routed.remove(id);
+        self.index.updating.remove(id);
+        self.index.spreading.remove(id);
         self.index.global.remove(id);
         if let Some(node_id) = old.attached_node() {
             self.index.attachments.remove(node_id.to_owned(), id);
@@ -262,6 +278,10 @@ pub(crate) fn node_keys(node: &Node) -> [NodeKey; 3] {
         NodeKey::Hostname(description.hostname.to_ascii_lowercase()),
         NodeKey::Tunnel(description.tunnel_key.to_vec()),
     ]
+}
+
+fn state_since(node: &Node) -> Option<UnixTime> {
+    (node.status().state() != NodeState::Unknown).then(|| node.status().since().max(node.meta().created_at()))
 }
 
 fn is_up(node: &Node) -> bool {

@@ -39,10 +39,10 @@ mod workload;
 pub use change::{Change, Value};
 pub use find::FindError;
 pub use records::PlainRecord;
-pub use since::{Baseline, Difference, Pair};
+pub use since::{Baseline, Difference, NodeBaseline, Pair};
 pub use snapshot::SnapshotError;
 pub use tables::{Owner, State};
-pub use workload::{TaskTotals, Usage};
+pub use workload::{NodeCounts, TaskTotals, Usage};
 
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use skep_proto::id::{NodeId, ServiceId};
+use skep_proto::id::{NodeId, OwnedNodeId, ServiceId};
 use skep_proto::v1::{
     ImageName, Network, Node, NodeFacts, Service, ServiceFailures, Stack, StackRevision, Task, Volume,
 };
@@ -14,6 +14,7 @@ use skep_proto::v1::{
 use crate::change::without_allocation;
 use crate::groups::{Groups, changed_keys};
 use crate::tables::{State, Table};
+use crate::workload::Usage;
 
 /// An object in the old and in the new state.
 pub type Pair<T> = (Option<Arc<T>>, Option<Arc<T>>);
@@ -54,6 +55,14 @@ pub struct Difference {
 /// A state that is kept only to be compared with a later one, and therefore needs fewer of its tasks.
 #[derive(Debug)]
 pub struct Baseline(State);
+
+/// The nodes of a state. Unlike a [`Baseline`], it keeps no task in memory, and may therefore become old. The default has no nodes.
+#[derive(Debug, Default)]
+pub struct NodeBaseline {
+    nodes: Table<Node>,
+    facts: Table<NodeFacts>,
+    usage: OrdMap<OwnedNodeId, Usage>,
+}
 
 impl Difference {
     /// Tasks by service and slot.
@@ -107,16 +116,19 @@ impl Difference {
             DiffItem::Update { .. } => None,
         })
     }
+}
 
-    /// Whether a node has reached this number of tasks, or has fallen below it.
-    pub fn crosses_load(&self, tasks: u32) -> bool {
-        let has_reached = |state: &State, id| state.usage(id).is_some_and(|usage| usage.tasks >= tasks);
-        self.nodes_of_usage().any(|id| has_reached(&self.old, id) != has_reached(&self.new, id))
-    }
-
-    /// The nodes whose [`State::usage`] differs.
-    pub fn nodes_of_usage(&self) -> impl Iterator<Item = &NodeId> {
-        changed_keys(&self.old.index.workload.nodes, &self.new.index.workload.nodes).map(|id| &**id)
+impl NodeBaseline {
+    /// Becomes the baseline of another state. Returns the nodes whose object, facts or [`State::usage`] differ there; may repeat a node.
+    pub fn advance(&mut self, state: &State) -> Vec<OwnedNodeId> {
+        let (facts, usage) = (state.records.all_node_facts.clone(), state.index.workload.nodes.clone());
+        let old = std::mem::replace(self, Self { nodes: state.nodes.clone(), facts, usage });
+        let of_facts = changed_keys(&old.facts, &self.facts).map(|id| id.as_str().into());
+        changed_keys(&old.nodes, &self.nodes)
+            .chain(changed_keys(&old.usage, &self.usage))
+            .cloned()
+            .chain(of_facts)
+            .collect()
     }
 }
 

@@ -11,6 +11,7 @@ use skep_proto::id::{
     ConfigId, NetworkId, NodeId, OwnedId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, SecretId,
     ServiceId, TaskId,
 };
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Cluster, Config, Network, Node, RemovedNode, Secret, Service, Task, TaskSpec};
 
 use crate::answered::Answered;
@@ -18,7 +19,7 @@ use crate::containers::ContainerIndex;
 use crate::groups::Groups;
 use crate::records::RecordTables;
 use crate::removed::RemovedNodes;
-use crate::workload::{TaskTotals, Usage, Workload};
+use crate::workload::{NodeCounts, TaskTotals, Usage, Workload};
 
 /// The objects of one kind by id.
 pub(crate) type Table<T> = OrdMap<OwnedId<T>, Arc<T>>;
@@ -118,6 +119,12 @@ pub(crate) struct Indexes {
     /// Nodes that are in the managers' group.
     pub(crate) managers: Table<Node>,
     pub(crate) node_keys: OrdSet<(NodeKey, OwnedNodeId)>,
+    /// Since when each node that has had a session is in its state.
+    pub(crate) node_states: OrdSet<(UnixTime, OwnedNodeId)>,
+    /// Services whose update or rollback is replacing tasks.
+    pub(crate) updating: Table<Service>,
+    /// Services whose tasks may move to spread them again.
+    pub(crate) spreading: Table<Service>,
     /// Services that have settings for routers.
     pub(crate) routed: Table<Service>,
     /// Services with a task on each node.
@@ -184,6 +191,26 @@ impl State {
     /// The ids of all nodes in ascending order. Much cheaper than [`State::nodes`], because it does not read the nodes.
     pub fn node_ids(&self) -> impl Iterator<Item = &NodeId> {
         self.nodes.keys().map(|id| &**id)
+    }
+
+    /// When a node has last joined or changed its state.
+    pub fn last_node_change(&self) -> Option<UnixTime> {
+        self.index.node_states.get_max().map(|(since, _)| *since)
+    }
+
+    /// The services whose update or rollback is replacing tasks, by id.
+    pub fn updating_services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.index.updating.values()
+    }
+
+    /// The services that are being spread again, or do that automatically, by id.
+    pub fn spreading_services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.index.spreading.values()
+    }
+
+    /// Whether a service is one of the [`State::spreading_services`].
+    pub fn is_spreading(&self, id: &ServiceId) -> bool {
+        self.index.spreading.contains_key(id)
     }
 
     /// The services that have settings for routers, by id.
@@ -285,6 +312,11 @@ impl State {
     /// The tasks of a service by slot and id, also if the service was already removed.
     pub fn tasks_of_service(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
         self.index.by_service.of(service_id).values()
+    }
+
+    /// The number of a service's tasks, including ended ones.
+    pub fn task_count_of(&self, service_id: &ServiceId) -> u64 {
+        self.index.by_service.of(service_id).len() as u64
     }
 
     /// The ids of the services that have tasks, including services that were already removed.
@@ -450,14 +482,10 @@ impl State {
         self.index.workload.placed.of(service_id).iter().map(|(id, count)| (&**id, *count))
     }
 
-    /// Whether a node is among those of [`State::placed`].
-    pub fn is_placed(&self, service_id: &ServiceId, node_id: &NodeId) -> bool {
-        self.index.workload.placed.of(service_id).contains_key(node_id)
-    }
-
-    /// The nodes on which a service has tasks that have left service and not ended yet, with the number of tasks.
-    pub fn stopping(&self, service_id: &ServiceId) -> impl Iterator<Item = (&NodeId, u32)> {
-        self.index.workload.stopping.of(service_id).iter().map(|(id, count)| (&**id, *count))
+    /// The numbers of a service's tasks on its nodes.
+    pub fn node_counts(&self, service_id: &ServiceId) -> NodeCounts {
+        let Workload { placed, stopping, .. } = &self.index.workload;
+        NodeCounts { placed: placed.of(service_id).clone(), stopping: stopping.of(service_id).clone() }
     }
 
     /// The slots of a service with several tasks in service.

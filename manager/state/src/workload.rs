@@ -9,7 +9,7 @@ use skep_proto::PublishedPort;
 use skep_proto::id::{NodeId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{PortConfig, Resources, Task, TaskState};
 
-use crate::groups::Groups;
+use crate::groups::{Groups, changed_keys};
 
 /// The resources that tasks use on a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -39,6 +39,35 @@ pub struct TaskTotals {
     pub flawless: u64,
     /// Tasks that are assigned to a node which is not down, and has not reported about them yet.
     pub unreported: u64,
+}
+
+/// The numbers of a service's tasks on its nodes. It shares its memory with the state.
+#[derive(Debug, Clone, Default)]
+pub struct NodeCounts {
+    pub(crate) placed: OrdMap<OwnedNodeId, u32>,
+    pub(crate) stopping: OrdMap<OwnedNodeId, u32>,
+}
+
+impl NodeCounts {
+    /// The number of nodes with a task in service.
+    pub fn nodes(&self) -> usize {
+        self.placed.len()
+    }
+
+    /// The number of tasks in service on a node.
+    pub fn in_service(&self, node_id: &NodeId) -> u32 {
+        self.placed.get(node_id).copied().unwrap_or_default()
+    }
+
+    /// The number of tasks on a node that have not ended.
+    pub fn present(&self, node_id: &NodeId) -> u32 {
+        self.in_service(node_id) + self.stopping.get(node_id).copied().unwrap_or_default()
+    }
+
+    /// The nodes whose numbers differ. May repeat a node.
+    pub fn differences<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a NodeId> {
+        changed_keys(&other.placed, &self.placed).chain(changed_keys(&other.stopping, &self.stopping)).map(|id| &**id)
+    }
 }
 
 /// The indexes of this module.

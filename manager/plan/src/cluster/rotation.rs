@@ -6,6 +6,7 @@
 
 use skep_proto::v1::{Cluster, Node};
 
+use crate::round::dirty::Straggler;
 use crate::round::draft::Draft;
 
 /// Whether a node needs another certificate, because another CA signs certificates now, or nodes trust another root.
@@ -17,9 +18,9 @@ pub fn is_outdated(cluster: &Cluster, node: &Node) -> bool {
 }
 
 /// Makes the new CA the only one if no node needs the old one. The join tokens change with it.
-pub(crate) fn run(draft: &mut Draft<'_>) {
+pub(crate) fn run(draft: &mut Draft<'_>, straggler: &mut Straggler) {
     let Some(cluster) = draft.state.cluster().filter(|cluster| cluster.root_rotation.is_some()) else { return };
-    if draft.state.nodes().any(|node| is_outdated(&cluster, node)) {
+    if straggler.exists(&draft.state, draft.state.node_ids(), |node| is_outdated(&cluster, node)) {
         return;
     }
     let mut next = cluster.as_ref().clone();
@@ -86,7 +87,7 @@ mod tests {
             let mut state = State::default();
             let _ = state.apply(1, &Command { actions, ..Command::default() });
             let mut draft = Draft::new(&state, UnixTime::EPOCH);
-            run(&mut draft);
+            run(&mut draft, &mut Straggler::default());
             let plan = draft.finish();
             let _ = state.apply(2, &Command { actions: plan.actions.clone(), ..Command::default() });
             let after = state.cluster().unwrap();

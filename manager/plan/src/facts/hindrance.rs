@@ -85,7 +85,7 @@ pub fn hindrance(state: &State, node_id: &NodeId) -> Option<Hindrance> {
 }
 
 /// The worst hindrance of a node with these facts.
-pub(crate) fn worst(facts: &NodeFacts) -> Option<Hindrance> {
+fn worst(facts: &NodeFacts) -> Option<Hindrance> {
     facts.faults.iter().filter_map(hindrance_of).max()
 }
 

@@ -14,7 +14,7 @@ use skep_proto::v1::{Action, Node, NodeChange, NodeFacts, NodeFault};
 use skep_state::State;
 
 pub use hindrance::{Hindrance, hindrance, hindrance_of};
-pub(crate) use hindrance::{is_stuck, prevents_starts, worst};
+pub(crate) use hindrance::{is_stuck, prevents_starts};
 
 use crate::cluster::wire_version::{APPLICATIONS, has_applications};
 

@@ -13,15 +13,34 @@ use crate::nodes::{is_lost, is_tied, node_state};
 use crate::orchestrate::slots::{self, Ids, Slot, SlotState, Slots, create_task};
 use crate::orchestrate::{restart, update, update_config};
 use crate::retire::drain::{self, stop};
+use crate::round::dirty::Dirty;
 use crate::round::draft::Draft;
-use crate::round::slot_key::SlotKey;
+use crate::round::slot_key::{OwnedSlotKey, SlotKey};
+
+/// Groups tasks by slot, stops those that have to, and determines the state of each slot.
+pub(crate) fn read_slots<'a>(
+    draft: &mut Draft<'_>,
+    view: &State,
+    service: &Service,
+    class: &Class,
+    tasks: &[&'a Arc<Task>],
+) -> Slots<'a> {
+    let mut slots = slots::group(tasks);
+    for slot in slots.values_mut() {
+        let (before, live) = (draft.activity(), slot.live.len());
+        leave_unsuitable_nodes(draft, view, service, class, slot);
+        update_state(draft, view, service, slot);
+        slot.was_idle = draft.activity() == before && live <= 1 && live == slot.live.len();
+    }
+    slots
+}
 
 /// Stops tasks whose node is lost, can't start them, is drained or no longer matches the constraints, and those that move to spread the service again.
 ///
 /// If its node is lost, a task that can only run on that node is kept, because its container may still run. With the update
 /// order start-first, a task on a reachable node is stopped only when its successor runs. With stop-first, it is stopped when its
 /// successor is prepared on another node, which has the image then.
-pub(crate) fn leave_unsuitable_nodes<'a>(
+fn leave_unsuitable_nodes<'a>(
     draft: &mut Draft<'_>,
     view: &State,
     service: &Service,
@@ -92,7 +111,7 @@ fn is_unsuitable(node: &Node, class: &Class) -> bool {
 }
 
 /// Stops surplus tasks of a slot and determines its state.
-pub(crate) fn update_state(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &mut Slot<'_>) {
+fn update_state(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &mut Slot<'_>) {
     for task in slot.ended.iter().filter(|t| t.desired_state() <= TaskState::Running) {
         let shutdown = TaskState::Shutdown.into();
         draft.change_task(TaskChange { id: task.id.clone(), desired_state: Some(shutdown), ..TaskChange::default() });
@@ -155,19 +174,30 @@ fn state_of(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &Slot<
     }
 }
 
-/// Brings a global service to one task on each suitable node.
+/// Brings a global service to one task on each suitable node in `part`.
 pub(crate) fn reconcile_nodes<'a>(
     draft: &mut Draft<'_>,
     view: &'a State,
     service: &Service,
     class: &Class,
+    part: &'a Dirty,
     slots: &mut Slots<'a>,
     ids: &mut Ids<'_>,
 ) {
-    for node in view.nodes().filter(|node| is_suitable(node, class)) {
-        let key = SlotKey::Node(node.id());
-        let slot = slots.entry(key).or_insert_with(|| Slot::empty(key));
-        reconcile_node(draft, service, class, node, slot, ids);
+    let mut reconcile = |key, node: &Node| {
+        if is_suitable(node, class) {
+            reconcile_node(draft, service, node, slots.entry(key).or_insert_with(|| Slot::empty(key)), ids);
+        }
+    };
+    let Dirty::Slots(keys) = part else {
+        return view.nodes().for_each(|node| reconcile(SlotKey::Node(node.id()), node));
+    };
+    for key in keys {
+        if let OwnedSlotKey::Node(id) = key
+            && let Some(node) = view.node(id)
+        {
+            reconcile(SlotKey::Node(id), &node);
+        }
     }
 }
 
@@ -177,17 +207,9 @@ pub(crate) fn is_suitable(node: &Node, class: &Class) -> bool {
 }
 
 /// Creates the task of a global service on one node if it is missing.
-pub(crate) fn reconcile_node(
-    draft: &mut Draft<'_>,
-    service: &Service,
-    class: &Class,
-    node: &Node,
-    slot: &mut Slot<'_>,
-    ids: &mut Ids<'_>,
-) {
+fn reconcile_node(draft: &mut Draft<'_>, service: &Service, node: &Node, slot: &mut Slot<'_>, ids: &mut Ids<'_>) {
     let active = node.spec().availability() == Availability::Active;
     match slot.state {
-        _ if !is_suitable(node, class) => {}
         SlotState::Empty if active => create_task(draft, service, slot, None, ids),
         SlotState::Restart { not_before } if active => create_task(draft, service, slot, Some(not_before), ids),
         SlotState::Stopping => slot.refill = true,

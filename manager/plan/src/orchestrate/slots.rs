@@ -61,6 +61,8 @@ pub(crate) struct Slot<'a> {
     pub(crate) refill: bool,
     /// This round created a task in the slot.
     pub(crate) created: bool,
+    /// The slot had at most one task in service, and no task needed a decision or a timer when it was read.
+    pub(crate) was_idle: bool,
 }
 
 /// All slots of a service.
@@ -80,6 +82,7 @@ impl<'a> Slot<'a> {
             stops_first: false,
             refill: false,
             created: false,
+            was_idle: false,
         }
     }
 

@@ -5,17 +5,28 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::id::{NetworkId, NodeFactsId};
+use skep_proto::id::{NetworkId, NodeFactsId, OwnedNetworkId, OwnedNodeId};
 use skep_proto::v1::{Node, NodeState, Service, Task, TaskChange, TaskState};
-use skep_state::State;
+use skep_state::{NodeBaseline, State};
 
 use crate::nodes::{is_lost, node_state};
+use crate::round::dirty::Straggler;
 use crate::round::draft::{Draft, Reason};
 use crate::round::inputs::Inputs;
-use crate::routing::routers;
+use crate::routing::runs_router;
 
 /// How long to wait for acknowledgements of the balancers.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What draining tasks have waited for in the last round, so that an acknowledgement does not make the next one read all nodes.
+#[derive(Debug, Default)]
+pub(crate) struct Balancers {
+    /// By network and generation.
+    stragglers: BTreeMap<(OwnedNetworkId, u64), Straggler>,
+    /// The nodes of `known` whose routers report open requests to draining tasks.
+    busy_routers: BTreeSet<OwnedNodeId>,
+    known: NodeBaseline,
+}
 
 /// Takes a task out of service. A task that may receive requests is told to stop later, by [`advance`]; any other one now.
 pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
@@ -37,21 +48,25 @@ pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
 }
 
 /// Tells draining tasks to stop once no balancer sends them new connections.
-pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
+pub(crate) fn advance(draft: &mut Draft<'_>, balancers: &mut Balancers, inputs: &Inputs) {
     let view = draft.state.clone();
     let mut acknowledged: BTreeMap<(&NetworkId, u64), bool> = BTreeMap::new();
-    let busy = OnceCell::new();
+    let (busy, mut earlier) = (OnceCell::new(), std::mem::take(&mut balancers.stragglers));
     for task in view.draining_tasks() {
         let deadline = task.drained_at() + ACKNOWLEDGE_TIMEOUT;
         let idle = task.observed() != TaskState::Running || is_lost(&view, task);
         let drained = idle || draft.now >= deadline || {
             task.networks.iter().all(|network| {
                 let (id, generation) = (network.network_id(), task.drain_version);
-                *acknowledged.entry((id, generation)).or_insert_with(|| is_acknowledged(&view, id, generation, inputs))
+                *acknowledged.entry((id, generation)).or_insert_with(|| {
+                    let key = (id.to_owned(), generation);
+                    let last = earlier.remove(&key).unwrap_or_default();
+                    is_acknowledged(&view, id, generation, inputs, balancers.stragglers.entry(key).or_insert(last))
+                })
             })
         };
         let busy_until = || {
-            let busy = busy.get_or_init(|| busy_tasks(&view));
+            let busy = busy.get_or_init(|| busy_tasks(&view, balancers));
             let service = view.service(task.service_id()).filter(|_| busy.contains(&task.id))?;
             Some(task.drained_at() + requests_timeout(&view, &service))
         };
@@ -71,17 +86,24 @@ pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
     }
 }
 
-/// Whether the balancers of all ready nodes on a network have acknowledged a generation. Each acknowledgement starts a round, so the
-/// search ends at the first node that is behind.
-fn is_acknowledged(state: &State, network_id: &NetworkId, generation: u64, inputs: &Inputs) -> bool {
+/// Whether the balancers of all ready nodes on a network have acknowledged a generation.
+fn is_acknowledged(
+    state: &State,
+    network_id: &NetworkId,
+    generation: u64,
+    inputs: &Inputs,
+    straggler: &mut Straggler,
+) -> bool {
+    let is_ingress = state.ingress().is_some_and(|ingress| ingress.id() == network_id);
     let is_behind = |node: &Node| {
-        node.attachments.iter().any(|a| a.network_id() == network_id)
+        inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged) < generation
             && node_state(node) == NodeState::Ready
-            && inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged) < generation
+            && node.attachments.iter().any(|a| a.network_id() == network_id)
+            && (is_ingress || state.is_host(network_id, node.id()))
     };
-    match state.ingress().is_some_and(|ingress| ingress.id() == network_id) {
-        true => !state.nodes().any(|node| is_behind(node)),
-        false => !state.hosts(network_id).filter_map(|id| state.node(id)).any(|node| is_behind(&node)),
+    match is_ingress {
+        true => !straggler.exists(state, state.node_ids(), is_behind),
+        false => !straggler.exists(state, state.hosts(network_id), is_behind),
     }
 }
 
@@ -91,7 +113,12 @@ pub(crate) fn requests_timeout(state: &State, service: &Service) -> Duration {
 }
 
 /// The ids of the draining tasks that still answer a request. A node has these stored before it acknowledges the drain.
-fn busy_tasks(state: &State) -> BTreeSet<String> {
-    let facts = routers(state).filter_map(|node| state.node_facts(NodeFactsId::new(&node.id)));
-    facts.flat_map(|facts| facts.busy_task_ids.clone()).collect()
+fn busy_tasks(state: &State, balancers: &mut Balancers) -> BTreeSet<String> {
+    let facts = |id: &OwnedNodeId| state.node_facts(NodeFactsId::new(id.as_str()));
+    balancers.busy_routers.extend(balancers.known.advance(state));
+    balancers.busy_routers.retain(|id| facts(id).is_some_and(|facts| !facts.busy_task_ids.is_empty()));
+    let is_router = |id: &&OwnedNodeId| {
+        state.node(id).is_some_and(|it| node_state(&it) == NodeState::Ready && runs_router(state, &it))
+    };
+    balancers.busy_routers.iter().filter(is_router).filter_map(facts).flat_map(|it| it.busy_task_ids.clone()).collect()
 }

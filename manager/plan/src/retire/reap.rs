@@ -4,40 +4,56 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::id::ServiceId;
+use skep_proto::id::{OwnedServiceId, ServiceId};
 use skep_proto::v1::{Service, Task, TaskState, service_spec};
 use skep_state::State;
 
 use crate::defaults;
 use crate::nodes::is_lost;
-use crate::round::dirty::{Dirty, DirtyServices, Outcome};
+use crate::round::dirty::{Dirty, DirtyServices};
 use crate::round::draft::Draft;
-use crate::round::slot_key::{OwnedSlotKey, SlotKey, tasks_in};
+use crate::round::slot_key::{OwnedSlotKey, SlotKey, SlotSet};
+
+/// What this step keeps from round to round.
+#[derive(Debug, Default)]
+pub(crate) struct DirtyHistory {
+    pub(crate) services: DirtyServices,
+    /// For services with a slot whose number exceeds their replicas. Only these can have too many slots.
+    occupancy: BTreeMap<OwnedServiceId, Occupancy>,
+}
+
+/// The slots of a service. The vacant ones are removed when enough are filled.
+#[derive(Debug, Default)]
+struct Occupancy {
+    filled: SlotSet,
+    vacant: BTreeSet<OwnedSlotKey>,
+}
 
 /// Removes ended tasks of all dirty services, and completes removals.
-pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
+pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyHistory) {
     let view = draft.state.clone();
     let history = defaults::task_history(&view);
     let has_ended_tasks = |id: &ServiceId| view.task_totals(id).ended > 0;
-    let has_work = |id: &ServiceId| has_ended_tasks(id) || view.service(id).is_some_and(|service| service.removing);
-    for (id, mut part) in services.take(&view, has_work) {
-        let before = draft.activity();
-        let mut coupled = false;
+    let has_work = |id: &ServiceId| {
+        has_ended_tasks(id) || dirty.occupancy.contains_key(id) || view.service(id).is_some_and(|it| it.removing)
+    };
+    for (id, part) in dirty.services.take(&view, has_work) {
+        let (last, before) = (dirty.occupancy.remove(&id), draft.activity());
         match view.service(&id) {
             None => {
                 let ended = view.tasks_of_service(&id).filter(|t| t.observed().is_terminal());
                 ended.for_each(|task| draft.remove(task.id()));
             }
-            Some(service) if service.removing => complete_removal(draft, &view, &service),
-            Some(_) if !has_ended_tasks(&id) => {}
-            Some(service) => {
-                if !matches!(&part, Dirty::Slots(slots) if reap_slots(draft, &view, &service, slots, history)) {
-                    part = Dirty::Service;
-                    coupled = !reap_service(draft, &view, &service, history);
-                }
+            Some(service) if service.removing => complete_removal(draft, &view, &service, &part),
+            Some(_) if last.is_none() && !has_ended_tasks(&id) => {}
+            Some(service) if replicas(&service).is_some_and(|replicas| view.has_slot_above(&id, replicas)) => {
+                dirty.occupancy.insert(id.clone(), reap_with_surplus(draft, &view, &service, last, part.clone()));
             }
+            Some(service) => reap_slots(draft, &view, &service, &part, history),
         }
-        services.mark_clean(id, part, Outcome { pending: draft.activity() != before, coupled });
+        if draft.activity() != before {
+            dirty.services.keep(id, part);
+        }
     }
     // The state refuses to remove a network on which a task or a service has an address.
     for network in view.networks().filter(|n| n.removing) {
@@ -47,16 +63,10 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
 
 /// Removes a service when none of its tasks can run any more. A task on a node that is down remains with its addresses until
 /// the node reports its end or is removed.
-fn complete_removal(draft: &mut Draft<'_>, view: &State, service: &Service) {
-    let mut stopped = true;
-    for task in view.tasks_of_service(service.id()) {
-        if task.observed().is_terminal() {
-            draft.remove(task.id());
-        } else {
-            stopped &= task.desired_state() > TaskState::Running && is_lost(view, task);
-        }
-    }
-    if stopped {
+fn complete_removal(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Dirty) {
+    part.tasks(view, service).iter().filter(|it| it.observed().is_terminal()).for_each(|task| draft.remove(task.id()));
+    let is_given_up = |task: &Task| task.desired_state() > TaskState::Running && is_lost(view, task);
+    if view.tasks_of_service(service.id()).all(|task| task.observed().is_terminal() || is_given_up(task)) {
         draft.remove(service.id());
     }
 }
@@ -73,34 +83,40 @@ fn by_slot<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>) -> BTreeMap<SlotKey<'
     slots
 }
 
-/// Removes ended tasks of a service. Returns whether its slots are independent. They are not if a slot is empty, because it
-/// may have to be removed when another one is filled.
-fn reap_service(draft: &mut Draft<'_>, view: &State, service: &Service, history: usize) -> bool {
-    if service.runs.is_some() {
-        reap_runs(draft, view, service, history);
-        return false;
-    }
-    let slots = by_slot(view.tasks_of_service(service.id()));
-    let filled = slots.values().filter(|tasks| is_filled(tasks)).count();
-    let replicas = replicas(service);
-    let complete = replicas.is_some_and(|replicas| filled as u64 >= replicas);
-    for (slot, tasks) in &slots {
-        let removed = (complete && !is_filled(tasks)) || is_removed(view, *slot);
-        reap(draft, tasks, history, removed);
-    }
-    replicas.is_none() || filled == slots.len()
+/// Removes ended tasks of a replicated service that may have too many slots.
+fn reap_with_surplus(
+    draft: &mut Draft<'_>,
+    view: &State,
+    service: &Service,
+    last: Option<Occupancy>,
+    part: Dirty,
+) -> Occupancy {
+    let (mut filled, part) = match (last, part) {
+        (Some(Occupancy { mut filled, vacant }), Dirty::Slots(keys)) => {
+            keys.iter().for_each(|key| _ = filled.remove(key));
+            (filled, Dirty::Slots(&keys | &vacant))
+        }
+        _ => (SlotSet::default(), Dirty::Service),
+    };
+    let slots = by_slot(part.tasks(view, service).into_iter());
+    let keys = |are_filled| slots.iter().filter(move |(_, tasks)| is_filled(tasks) == are_filled).map(|(key, _)| *key);
+    filled.add(keys(true));
+    let (is_complete, history) = (Some(filled.len()) >= replicas(service), defaults::task_history(view));
+    slots.values().for_each(|tasks| reap(draft, tasks, history, is_complete && !is_filled(tasks)));
+    Occupancy { filled, vacant: keys(false).map(Into::into).collect() }
 }
 
-/// Removes ended tasks of a job with a schedule. A run that has not ended keeps the newest task of each slot, because it would do its
-/// work again otherwise.
-fn reap_runs(draft: &mut Draft<'_>, view: &State, service: &Service, history: usize) {
+/// Removes ended tasks in a part of any other service. In a job with a schedule, a run that has not ended keeps the newest task of each
+/// slot, because it would do its work again otherwise.
+fn reap_slots(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Dirty, history: usize) {
+    let tasks = part.tasks(view, service);
     let running: BTreeSet<u64> = service.runs().running().map(|run| run.number).collect();
     for number in &running {
-        let slots = by_slot(view.tasks_of_service(service.id()).filter(|task| task.run == *number));
+        let slots = by_slot(tasks.iter().copied().filter(|task| task.run == *number));
         slots.values().for_each(|tasks| reap(draft, tasks, history, false));
     }
-    let ended = by_slot(view.tasks_of_service(service.id()).filter(|task| !running.contains(&task.run)));
-    ended.iter().for_each(|(slot, tasks)| reap(draft, tasks, history, is_removed(view, *slot)));
+    let others = by_slot(tasks.into_iter().filter(|task| !running.contains(&task.run)));
+    others.iter().for_each(|(slot, tasks)| reap(draft, tasks, history, is_removed(view, *slot)));
 }
 
 /// The number of slots of a replicated service.
@@ -109,24 +125,6 @@ fn replicas(service: &Service) -> Option<u64> {
         Some(service_spec::Mode::Replicated(replicated)) => Some(replicated.replicas),
         _ => None,
     }
-}
-
-/// Removes ended tasks in some slots of a service whose slots are independent. Returns false if they no longer are.
-fn reap_slots(
-    draft: &mut Draft<'_>,
-    view: &State,
-    service: &Service,
-    dirty: &BTreeSet<OwnedSlotKey>,
-    history: usize,
-) -> bool {
-    let slots = by_slot(dirty.iter().flat_map(|slot| tasks_in(view, service, slot)));
-    if replicas(service).is_some() && !slots.values().all(|tasks| is_filled(tasks)) {
-        return false;
-    }
-    for (slot, tasks) in &slots {
-        reap(draft, tasks, history, is_removed(view, *slot));
-    }
-    true
 }
 
 fn is_removed(view: &State, slot: SlotKey<'_>) -> bool {

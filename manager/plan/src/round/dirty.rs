@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::id::{NodeId, OwnedId, OwnedServiceId, ServiceId};
-use skep_proto::v1::{Node, Task};
+use skep_proto::id::{NodeId, OwnedId, OwnedNodeId, OwnedServiceId, ServiceId};
+use skep_proto::v1::{Node, Service, Task};
 use skep_state::{Baseline, Difference, State};
 
 use crate::facts::prevents_starts;
-use crate::round::slot_key::{OwnedSlotKey, SlotKey};
+use crate::round::slot_key::{OwnedSlotKey, SlotKey, tasks_in};
 
 /// Tracks objects of one kind.
 #[derive(Debug, Default)]
@@ -44,6 +44,25 @@ impl<T> DirtyObjects<T> {
     }
 }
 
+/// The node for which a step has last waited, when it waits for many. While that node is behind, the others need not be read.
+#[derive(Debug, Default)]
+pub(crate) struct Straggler(Option<OwnedNodeId>);
+
+impl Straggler {
+    /// Whether any of `nodes` is behind. `is_behind` has to be false for all other nodes.
+    pub(crate) fn exists<'a>(
+        &mut self,
+        view: &State,
+        mut nodes: impl Iterator<Item = &'a NodeId>,
+        is_behind: impl Fn(&Node) -> bool,
+    ) -> bool {
+        let is_behind = |id: &NodeId| view.node(id).is_some_and(|node| is_behind(&node));
+        self.0 =
+            self.0.take().filter(|id| is_behind(id)).or_else(|| nodes.find(|id| is_behind(id)).map(NodeId::to_owned));
+        self.0.is_some()
+    }
+}
+
 /// The part of a service that a step has to look at.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Dirty {
@@ -53,23 +72,27 @@ pub(crate) enum Dirty {
     Slots(BTreeSet<OwnedSlotKey>),
 }
 
+impl Dirty {
+    /// No slot has changed.
+    pub(crate) const NOTHING: Self = Self::Slots(BTreeSet::new());
+
+    /// The tasks in this part of a service.
+    pub(crate) fn tasks<'a>(&self, view: &'a State, service: &Service) -> Vec<&'a Arc<Task>> {
+        match self {
+            Self::Service => view.tasks_of_service(service.id()).collect(),
+            Self::Slots(slots) => slots.iter().flat_map(|slot| tasks_in(view, service, slot)).collect(),
+        }
+    }
+}
+
 /// Tracks services with their tasks.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyServices {
     pub(crate) last: Option<Baseline>,
     /// Services to look at again in the next round.
     pending: BTreeMap<OwnedServiceId, Dirty>,
-    /// Services in which a change of one slot affects other slots.
-    coupled: BTreeSet<OwnedServiceId>,
-}
-
-/// The result of a step for one service.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Outcome {
-    /// The step decided something or waits for a point in time, so it has to look again.
-    pub(crate) pending: bool,
-    /// A change of one slot affects other slots.
-    pub(crate) coupled: bool,
+    /// Services to look at again when a node may have room.
+    without_room: BTreeSet<OwnedServiceId>,
 }
 
 impl DirtyServices {
@@ -81,18 +104,29 @@ impl DirtyServices {
     ) -> BTreeMap<OwnedServiceId, Dirty> {
         let mut dirty = std::mem::take(&mut self.pending);
         let Some(difference) = since(&mut self.last, view) else {
-            self.coupled.clear();
             let all = view.services().map(|s| s.id()).chain(view.services_with_tasks());
             return all.map(|id| (id.to_owned(), Dirty::Service)).collect();
         };
-        for (old, new) in &difference.services {
-            dirty.extend(old.iter().chain(new).map(|service| (service.id().to_owned(), Dirty::Service)));
+        if !self.without_room.is_empty() && difference.affects_placement() {
+            std::mem::take(&mut self.without_room)
+                .into_iter()
+                .for_each(|id| _ = dirty.entry(id).or_insert(Dirty::NOTHING));
         }
-        for (old, new) in difference.services_of_tasks().filter(|id| wanted(id)).flat_map(|id| difference.tasks_of(id))
-        {
-            // A task keeps its slot, but one of a global service may get its node later.
-            let old = old.into_iter().filter(|old| new.is_none() || old.slot == 0);
-            old.chain(new).for_each(|task| add(&mut dirty, task));
+        for pair in &difference.services {
+            match pair {
+                (Some(old), Some(new)) if is_step_of_update(old, new) => {
+                    dirty.entry(new.id().to_owned()).or_insert(Dirty::NOTHING);
+                }
+                (old, new) => dirty.extend(old.iter().chain(new).map(|it| (it.id().to_owned(), Dirty::Service))),
+            }
+        }
+        for id in difference.services_of_tasks().filter(|id| wanted(id)) {
+            let Dirty::Slots(slots) = dirty.entry(id.to_owned()).or_insert(Dirty::NOTHING) else { continue };
+            for (old, new) in difference.tasks_of(id) {
+                // A task keeps its slot, but one of a global service may get its node later.
+                let old = old.into_iter().filter(|old| new.is_none() || old.slot == 0);
+                slots.extend(old.chain(new).map(|task| SlotKey::of(task).into()));
+            }
         }
         let changed = difference.nodes.iter().filter(|(old, new)| affects_tasks(old.as_ref(), new.as_ref()));
         for id in changed.filter_map(|(old, new)| Some(new.as_ref().or(old.as_ref())?.id())) {
@@ -104,21 +138,24 @@ impl DirtyServices {
         {
             view.tasks_of_node(NodeId::new(&facts.id)).for_each(|task| add(&mut dirty, task));
         }
-        dirty.iter_mut().filter(|(id, _)| self.coupled.contains(*id)).for_each(|(_, part)| *part = Dirty::Service);
         dirty
     }
 
-    /// Marks the part of a service that a step has looked at as clean, unless the step has to look again.
-    pub(crate) fn mark_clean(&mut self, id: OwnedServiceId, part: Dirty, outcome: Outcome) {
-        if outcome.coupled {
-            self.coupled.insert(id.clone());
-        } else {
-            self.coupled.remove(&id);
-        }
-        if outcome.pending {
-            self.pending.insert(id, part);
-        }
+    /// Keeps a part of a service dirty for the next round: the step has decided something, or waits for a point in time.
+    pub(crate) fn keep(&mut self, id: OwnedServiceId, part: Dirty) {
+        self.pending.insert(id, part);
     }
+
+    /// Makes a service dirty when a node or another service changes.
+    pub(crate) fn await_room(&mut self, id: OwnedServiceId) {
+        self.without_room.insert(id);
+    }
+}
+
+/// Whether an update has only chosen nodes for its next tasks.
+fn is_step_of_update(old: &Service, new: &Service) -> bool {
+    let rest = |service: &Service| Service { meta: None, preparation: None, ..service.clone() };
+    old.preparation != new.preparation && rest(old) == rest(new)
 }
 
 /// Replaces the last state, and returns the difference from it. `None`: all objects may be affected.
@@ -131,14 +168,14 @@ fn add(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, task: &Arc<Task>) {
 }
 
 fn add_slot(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, service_id: &ServiceId, slot: SlotKey<'_>) {
-    let part = dirty.entry(service_id.to_owned()).or_insert_with(|| Dirty::Slots(BTreeSet::new()));
+    let part = dirty.entry(service_id.to_owned()).or_insert(Dirty::NOTHING);
     if let Dirty::Slots(slots) = part {
         slots.insert(slot.into());
     }
 }
 
 /// Whether tasks may have to move because of a node's change. A change of its addresses on networks does not affect them.
-fn affects_tasks(old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) -> bool {
+pub(crate) fn affects_tasks(old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) -> bool {
     let relevant = |node: &Arc<Node>| (node.spec.clone(), node.description.clone(), crate::nodes::node_state(node));
     old.map(relevant) != new.map(relevant)
 }

@@ -1,7 +1,9 @@
 //! Identifies a slot within its service: by its number, or by its node in a global service.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use rangemap::RangeSet;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Service, Task};
 use skep_state::State;
@@ -22,6 +24,14 @@ pub(crate) enum OwnedSlotKey {
     Node(OwnedNodeId),
 }
 
+/// Slots of one service. Consecutive numbers need the memory of one.
+#[derive(Debug, Default)]
+pub(crate) struct SlotSet {
+    numbers: RangeSet<u64>,
+    nodes: BTreeSet<OwnedNodeId>,
+    len: u64,
+}
+
 impl<'a> SlotKey<'a> {
     /// The slot of a task.
     pub(crate) fn of(task: &'a Task) -> Self {
@@ -38,6 +48,56 @@ impl From<SlotKey<'_>> for OwnedSlotKey {
             SlotKey::Number(number) => Self::Number(number),
             SlotKey::Node(node) => Self::Node(node.to_owned()),
         }
+    }
+}
+
+impl SlotSet {
+    pub(crate) fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Adds slots that are not in the set. Quickest in ascending order.
+    pub(crate) fn add<'a>(&mut self, keys: impl IntoIterator<Item = SlotKey<'a>>) {
+        let mut keys = keys.into_iter().peekable();
+        while let Some(key) = keys.next() {
+            match key {
+                SlotKey::Node(node) => self.len += u64::from(self.nodes.insert(node.to_owned())),
+                SlotKey::Number(first) => {
+                    let mut range = first..first + 1;
+                    while keys.next_if_eq(&SlotKey::Number(range.end)).is_some() {
+                        range.end += 1;
+                    }
+                    debug_assert!(!self.numbers.overlaps(&range), "a slot in {range:?} would count twice");
+                    self.len += range.end - first;
+                    self.numbers.insert(range);
+                }
+            }
+        }
+    }
+
+    /// Returns whether the slot was in the set.
+    pub(crate) fn remove(&mut self, key: &OwnedSlotKey) -> bool {
+        let was_there = match key {
+            OwnedSlotKey::Node(node) => self.nodes.remove(node),
+            OwnedSlotKey::Number(number) if self.numbers.contains(number) => {
+                self.numbers.remove(*number..number + 1);
+                true
+            }
+            OwnedSlotKey::Number(_) => false,
+        };
+        self.len -= u64::from(was_there);
+        was_there
+    }
+
+    /// The slots in ascending order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = OwnedSlotKey> {
+        let numbers = self.numbers.iter().flat_map(Clone::clone).map(OwnedSlotKey::Number);
+        numbers.chain(self.nodes.iter().cloned().map(OwnedSlotKey::Node))
+    }
+
+    /// The numbers from 1 on that are not in the set.
+    pub(crate) fn other_numbers(&self) -> impl Iterator<Item = u64> {
+        self.numbers.gaps(&(1..u64::MAX)).flatten()
     }
 }
 

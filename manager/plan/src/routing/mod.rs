@@ -12,4 +12,4 @@ pub mod settings;
 mod table;
 
 pub use table::{AppliedRoutes, acknowledgements};
-pub(crate) use table::{RouteTable, routers, runs_router, unattended_routers};
+pub(crate) use table::{RouteTable, runs_router, unattended_routers};

@@ -1,54 +1,81 @@
-//! Keeps the table of nodes from round to round, so that placing a task reads only the nodes that have changed.
+//! Keeps the table of nodes and its indexes from round to round, so that placing a task reads only the nodes that have changed.
 //!
-//! This only saves time: a table that is computed from the state is equal.
+//! This only saves time: indexes that are computed from the state lead to the same choice.
 
 use std::collections::BTreeMap;
 
-use skep_proto::id::NodeId;
-use skep_state::{Baseline, State};
+use skep_proto::id::{NetworkId, OwnedServiceId};
 
-use super::place::ClassHeap;
+use super::explain::Refusals;
+use super::group::{Group, Needs};
+use super::place::ClassNodes;
+use super::spread::Ranking;
 use super::table::NodeTable;
 use crate::constraint::Class;
 
-/// The number of classes that are kept. Each change of a node is compared with each of them.
-const MAX_CLASSES: usize = 16;
+/// The number of indexes of each kind that are kept. Each needs up to 200 bytes for a node.
+pub(super) const MAX_INDEXES: usize = 32;
+/// A service on more nodes, and on a quarter of all, has a ranking of its own: a change to another service would read them all.
+const MAX_NODES_OF_SHARED_RANKING: usize = 256;
 
 /// The nodes and their load.
 #[derive(Debug, Default)]
 pub(crate) struct Candidates {
-    /// The state that the table shows. `None`: there is no table yet.
-    pub(crate) shown: Option<Baseline>,
     pub(super) table: NodeTable,
-    pub(super) classes: BTreeMap<Class, ClassHeap>,
+    pub(super) classes: Recent<Class, ClassNodes>,
+    /// By class, preferences, and the service if it does not share the ranking.
+    rankings: Recent<(Class, Vec<String>, Option<OwnedServiceId>), Ranking>,
+    /// For the needs that no node has met.
+    pub(super) refusals: BTreeMap<Needs, Refusals>,
 }
 
+/// The indexes that were used last, the latest first.
+#[derive(Debug)]
+pub(super) struct Recent<K, V>(Vec<(K, V)>);
+
 impl Candidates {
-    /// Makes the table show this state.
-    pub(super) fn load(&mut self, view: &State) {
-        self.follow(view);
-        if self.shown.is_none() {
-            *self = Self { shown: Some(Baseline::of(view)), table: NodeTable::of(view), classes: BTreeMap::new() };
+    /// Chooses a node for each unbound task of the table's current service, as long as suitable nodes are left, and updates their load.
+    pub(super) fn choose_nodes(&mut self, group: &Group<'_>, full: &[&NetworkId], failing: &[usize]) -> Vec<usize> {
+        let (table, mut chosen) = (&mut self.table, Vec::new());
+        let used_nodes = table.counts().nodes();
+        // A ranking is quicker if most nodes have a task of the service or no room, because it remembers these.
+        if group.spread.is_empty() && !self.refusals.contains_key(&group.needs(full)) {
+            let nodes = self.classes.get(group.class.clone()).refresh(table, &group.class);
+            if used_nodes <= nodes.len() / 2 {
+                let unused =
+                    nodes.by_load().filter(|at| table.of_service(*at) == 0 && failing.binary_search(at).is_err());
+                chosen.extend(unused.filter(|at| table.refusal(*at, group, full).is_none()).take(group.unbound.len()));
+                chosen.iter().for_each(|at| table.occupy(*at, group));
+            }
         }
-        debug_assert!(self.table == NodeTable::of(view), "the table of nodes has missed a change");
+        let left = group.unbound.len() - chosen.len();
+        if left > 0 {
+            let is_large = used_nodes + left > MAX_NODES_OF_SHARED_RANKING.max(table.len() / 4);
+            let owner = (is_large && table.len() > MAX_NODES_OF_SHARED_RANKING).then(|| group.service_id.to_owned());
+            let ranking = self.rankings.get((group.class.clone(), group.spread.clone(), owner));
+            chosen.extend(ranking.place(table, group, full, failing, left));
+        }
+        chosen
     }
 
-    /// Updates the table if there is one. Each round has to call this, because an old state keeps its tasks in memory.
-    pub(crate) fn follow(&mut self, view: &State) {
-        let Some(shown) = self.shown.as_mut().map(|shown| std::mem::replace(shown, Baseline::of(view))) else { return };
-        let difference = shown.until(view);
-        let nodes = difference.nodes.iter().flat_map(|(_, new)| new).map(|node| node.id());
-        let facts = difference.node_facts.iter().flat_map(|(old, new)| old.iter().chain(new));
-        let changed = nodes.chain(facts.map(|facts| NodeId::new(&facts.id))).chain(difference.nodes_of_usage());
-        let rows = self.table.refresh(view, changed);
-        for node in difference.nodes.iter().filter_map(|(old, new)| old.as_ref().xor(new.as_ref())) {
-            self.table.add_or_remove(view, node.id());
-            // The index of a node is its position among all.
-            self.classes.clear();
-        }
-        if self.classes.len() > MAX_CLASSES {
-            self.classes.clear();
-        }
-        self.classes.retain(|class, heap| heap.refresh(&self.table, class, &rows));
+    /// Why each node does not suit a group of the table's current service.
+    pub(super) fn refusals(&mut self, group: &Group<'_>, full: &[&NetworkId]) -> &Refusals {
+        self.refusals.entry(group.needs(full)).or_default().refresh(&self.table, group, full)
+    }
+}
+
+impl<K, V> Default for Recent<K, V> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<K: PartialEq, V: Default> Recent<K, V> {
+    /// The index with this key, or an empty one.
+    pub(super) fn get(&mut self, key: K) -> &mut V {
+        let known = self.0.iter().position(|(other, _)| *other == key).map(|at| self.0.remove(at).1);
+        self.0.insert(0, (key, known.unwrap_or_default()));
+        self.0.truncate(MAX_INDEXES);
+        &mut self.0[0].1
     }
 }

@@ -62,7 +62,6 @@ impl Candidates {
         let global = std::mem::take(&mut group.bound).into_iter().map(|(task, _)| task);
         let tasks: Vec<&'v Arc<Task>> = global.chain(std::mem::take(&mut group.unbound)).collect();
         let (mut bound, mut unbound, mut ties) = (Vec::new(), Vec::new(), BTreeMap::new());
-        self.table.count_service(view, &group);
         let service = view.service(group.service_id);
         let prepared = service.as_ref().map(|service| requests::chosen_nodes(view, service)).unwrap_or_default();
         for &task in &tasks {

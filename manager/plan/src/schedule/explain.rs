@@ -7,6 +7,7 @@ use std::sync::Arc;
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::{Availability, NodeState, Task};
 
+use super::column::Column;
 use super::group::Group;
 use super::table::{FAILURE_WINDOW, FAILURES, NodeTable, Refusal};
 use crate::constraint::Mismatch;
@@ -35,7 +36,7 @@ pub(super) fn bound(
 ) -> String {
     let Some(at) = node else { return "its node is not part of the cluster any more".to_owned() };
     let name = table.node(at).name();
-    let reason = reason(table, at, group, full);
+    let reason = Obstacles::of(table, at, group, full).first();
     let why = match (before, reason) {
         (Some(before), reason) if reason != Refusal::NotReady => {
             // The reason why the container does not stop, if its node has reported one.
@@ -80,31 +81,85 @@ pub(super) fn on_nodes(
 ) -> String {
     let mut counts: BTreeMap<Refusal, usize> = BTreeMap::new();
     for at in nodes {
-        *counts.entry(reason(table, at, group, full)).or_default() += 1;
+        *counts.entry(Obstacles::of(table, at, group, full).first()).or_default() += 1;
     }
     text(&counts)
 }
 
 /// Why no node is suitable for the tasks of a group.
 pub(super) fn unbound(table: &NodeTable, group: &Group<'_>, full: &[&NetworkId]) -> String {
-    if table.len() == 0 { "the cluster has no node".to_owned() } else { on_nodes(table, 0..table.len(), group, full) }
+    Refusals::default().refresh(table, group, full).message(1)
 }
 
-/// The message that each of `tasks` waiting tasks of a group stores. Above [`MAX_TASKS_WITH_COUNTS`], it has no numbers, and names only the
-/// first kind of reason that occurs: capacity, availability, placement. That rarely changes, so a lost node does not rewrite each task.
-pub(super) fn stored(table: &NodeTable, group: &Group<'_>, full: &[&NetworkId], tasks: usize) -> String {
-    if tasks <= MAX_TASKS_WITH_COUNTS || table.len() == 0 {
-        return unbound(table, group, full);
+/// Counts the nodes by why they do not suit groups with certain needs.
+#[derive(Debug, Default)]
+pub(super) struct Refusals {
+    nodes: Column<Obstacles>,
+    counts: BTreeMap<Obstacles, usize>,
+}
+
+/// A node with neither is suitable.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Obstacles {
+    of_class: Option<Refusal>,
+    of_table: Option<Refusal>,
+}
+
+impl Refusals {
+    /// Call before each use.
+    pub(super) fn refresh(&mut self, table: &NodeTable, group: &Group<'_>, full: &[&NetworkId]) -> &Self {
+        for at in self.nodes.take_outdated(table, group.max_replicas != 0) {
+            let new = (at < table.len()).then(|| Obstacles::of(table, at, group, full));
+            new.into_iter().for_each(|new| *self.counts.entry(new).or_default() += 1);
+            self.nodes.replace(at, new).into_iter().for_each(|old| *self.counts.entry(old).or_default() -= 1);
+        }
+        self.counts.retain(|_, count| *count > 0);
+        self
     }
-    let with_distance = |at| match (mismatch(table, at, group), reason(table, at, group, full)) {
-        (Some(mismatch), _) => (2, mismatch),
-        (None, reason @ (Refusal::NotReady | Refusal::Hindered(_))) => (1, reason),
-        (None, reason) => (0, reason),
-    };
-    let reasons: BTreeSet<(u8, Refusal)> = (0..table.len()).map(with_distance).collect();
-    let closest = reasons.first().map(|(distance, _)| *distance);
-    let reasons = reasons.into_iter().take_while(|(distance, _)| Some(*distance) == closest);
-    reasons.map(|(_, reason)| cause(reason)).collect::<Vec<_>>().join("; ")
+
+    pub(super) fn has_suitable_node(&self) -> bool {
+        self.counts.contains_key(&Obstacles::default())
+    }
+
+    /// The message that each of `tasks` waiting tasks of a group stores. Above [`MAX_TASKS_WITH_COUNTS`], it has no numbers, and names only
+    /// the first kind of reason that occurs: capacity, availability, placement. That rarely changes, so a lost node does not rewrite each task.
+    pub(super) fn message(&self, tasks: usize) -> String {
+        if self.counts.is_empty() {
+            return "the cluster has no node".to_owned();
+        }
+        if tasks <= MAX_TASKS_WITH_COUNTS {
+            let mut counts = BTreeMap::new();
+            self.counts.iter().for_each(|(obstacles, nodes)| *counts.entry(obstacles.first()).or_default() += nodes);
+            return text(&counts);
+        }
+        let with_distance = |obstacles: &Obstacles| match (obstacles.of_class, obstacles.first()) {
+            (Some(mismatch), _) => (2, mismatch),
+            (None, reason @ (Refusal::NotReady | Refusal::Hindered(_))) => (1, reason),
+            (None, reason) => (0, reason),
+        };
+        let reasons: BTreeSet<(u8, Refusal)> = self.counts.keys().map(with_distance).collect();
+        let closest = reasons.first().map(|(distance, _)| *distance);
+        let reasons = reasons.into_iter().take_while(|(distance, _)| Some(*distance) == closest);
+        reasons.map(|(_, reason)| cause(reason)).collect::<Vec<_>>().join("; ")
+    }
+}
+
+impl Obstacles {
+    fn of(table: &NodeTable, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Self {
+        let of_class = group.class.check(table.node(at)).err().map(|mismatch| match mismatch {
+            Mismatch::Constraint => Refusal::Constraint,
+            Mismatch::Platform => Refusal::Platform,
+        });
+        Self { of_class, of_table: table.refusal(at, group, full) }
+    }
+
+    /// The first reason why the node is not suitable. A node without one was filled by this group.
+    fn first(self) -> Refusal {
+        match self.of_table {
+            Some(Refusal::NotReady) => Refusal::NotReady,
+            refusal => self.of_class.or(refusal).unwrap_or(Refusal::Resources),
+        }
+    }
 }
 
 /// Names the nodes that were avoided because of their faults, or because the service fails there repeatedly.
@@ -124,21 +179,6 @@ pub(super) fn avoided(table: &NodeTable, failing: &[usize]) -> Option<String> {
         }
     };
     (!failing.is_empty()).then(|| by_cause.into_iter().map(clause).collect::<Vec<_>>().join("; "))
-}
-
-/// The first reason why the node is not suitable. A node without one was filled by this group.
-fn reason(table: &NodeTable, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Refusal {
-    match table.refusal(at, group, full) {
-        Some(Refusal::NotReady) => Refusal::NotReady,
-        refusal => mismatch(table, at, group).or(refusal).unwrap_or(Refusal::Resources),
-    }
-}
-
-fn mismatch(table: &NodeTable, at: usize, group: &Group<'_>) -> Option<Refusal> {
-    group.class.check(table.node(at)).err().map(|mismatch| match mismatch {
-        Mismatch::Constraint => Refusal::Constraint,
-        Mismatch::Platform => Refusal::Platform,
-    })
 }
 
 fn text(counts: &BTreeMap<Refusal, usize>) -> String {

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId};
+use skep_proto::PublishedPort;
+use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, ServiceId};
 use skep_proto::v1::{PortConfig, Resources, Task, TaskSpec};
 use skep_state::State;
 
+use crate::allocate::Pools;
 use crate::constraint::Class;
 
 /// Pending tasks with the same requirements.
@@ -36,26 +38,38 @@ pub(super) struct Group<'a> {
 }
 
 /// Groups with equal needs suit the same nodes, whatever their services are.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Needs {
     class: Class,
     nano_cpus: i64,
     memory_bytes: i64,
     generic: bool,
     missing_plugin: bool,
+    host_ports: Vec<PublishedPort>,
+    /// The limit of replicas for each node, with its service.
+    max_replicas: Option<(u64, OwnedServiceId)>,
+    full_networks: Vec<OwnedNetworkId>,
 }
 
-impl Group<'_> {
-    /// `None`: the group has further needs. `full`: its networks without a free address.
-    pub(super) fn needs(&self, full: &[&NetworkId]) -> Option<Needs> {
+impl<'a> Group<'a> {
+    /// The networks without a free address. Only nodes that already have an address there are suitable.
+    pub(super) fn full_networks(&self, view: &State, pools: &mut Pools) -> Vec<&'a NetworkId> {
+        self.networks.iter().copied().filter(|network| !pools.has_free(view, network)).collect()
+    }
+
+    /// `full`: see [`Group::full_networks`].
+    pub(super) fn needs(&self, full: &[&NetworkId]) -> Needs {
         let Self { reserved: Resources { nano_cpus, memory_bytes }, generic, missing_plugin, .. } = *self;
-        (self.host_ports.is_empty() && self.max_replicas == 0 && full.is_empty()).then(|| Needs {
+        Needs {
             class: self.class.clone(),
             nano_cpus,
             memory_bytes,
             generic,
             missing_plugin,
-        })
+            host_ports: self.host_ports.iter().filter_map(PortConfig::published).collect(),
+            max_replicas: (self.max_replicas != 0).then(|| (self.max_replicas, self.service_id.to_owned())),
+            full_networks: full.iter().copied().map(NetworkId::to_owned).collect(),
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 //! then those with the fewest tasks of the service, then those with the fewest tasks, then the smallest id.
 
 mod candidates;
+mod column;
 mod data;
 mod explain;
 mod group;
@@ -31,7 +32,7 @@ use crate::retire::drain::stop;
 use crate::round::draft::Draft;
 use crate::volumes::Mounters;
 pub(crate) use candidates::Candidates;
-use group::{Group, Needs, group_of};
+use group::{Group, group_of};
 pub(crate) use places::Places;
 pub(crate) use rebalance::{moves, moves_of_all};
 pub(crate) use vacancies::{NoVacancy, Vacancies};
@@ -40,15 +41,23 @@ use waiting::{Attempt, Wait};
 
 /// Assigns all pending tasks for which a node is available.
 pub(crate) fn run(draft: &mut Draft<'_>, waiting: &mut WaitingServices, pools: &mut Pools) {
-    let due = waiting.take(&draft.state);
+    let (view, nodes) = (&draft.state, &mut draft.candidates);
+    let due = waiting.take(view, |service_id| {
+        let first = view.pending_tasks_of(service_id).next()?;
+        let group = Group { unbound: vec![first], ..group_of(view, first)? };
+        let full = group.full_networks(view, pools);
+        nodes.table.refresh(view);
+        nodes.table.select_service(view, service_id);
+        nodes.refuses_as_before(view, &group, &full).then(|| Wait::of(view, &group, &full))
+    });
     place_services(draft, &due, waiting, pools);
 }
 
 /// Assigns the pending tasks of a service and those of all updates, which get their nodes first. The other tasks that wait do not
 /// change the result, and may be very many.
 pub(crate) fn run_for_update(draft: &mut Draft<'_>, service_id: &ServiceId, pools: &mut Pools) {
-    let services = draft.state.services().filter(|service| service.id() == service_id || is_updating(service));
-    let due = services.map(|service| (service.id().to_owned(), Attempt::All)).collect();
+    let services = draft.state.updating_services().map(|service| service.id()).chain([service_id]);
+    let due = services.map(|id| (id.to_owned(), Attempt::All)).collect();
     place_services(draft, &due, &mut WaitingServices::default(), pools);
 }
 
@@ -61,27 +70,24 @@ fn place_services(
     let view = draft.state.clone();
     let groups = pending(draft, &view, due, waiting);
     if groups.is_empty() {
-        return draft.candidates.follow(&view);
+        return;
     }
     let mut nodes = std::mem::take(&mut draft.candidates);
-    nodes.load(&view);
+    nodes.table.refresh(&view);
     let mut groups: Vec<Group<'_>> = groups.into_values().collect();
     groups.sort_by_cached_key(|group| !has_successors(&view, group));
     let mounters = Mounters::new(&view);
-    let mut refusals = Refusals::new();
     for mut group in groups {
-        // On a network without a free address, only nodes that already have an address are suitable.
-        let full: Vec<&NetworkId> = group.networks.iter().copied().filter(|n| !pools.has_free(&view, n)).collect();
-        let (service_id, wait, before) =
-            (group.service_id, Wait::of(&view, &group, !full.is_empty()), draft.activity());
+        let full = group.full_networks(&view, pools);
+        let (service_id, wait, before) = (group.service_id, Wait::of(&view, &group, &full), draft.activity());
+        nodes.table.select_service(&view, service_id);
         if due.get(service_id) == Some(&Attempt::First) {
-            if nodes.refuses_as_before(&view, &group, &full, &mut refusals) {
+            if nodes.refuses_as_before(&view, &group, &full) {
                 waiting.set(service_id, wait);
                 continue;
             }
             group.unbound = view.pending_tasks_of(service_id).collect();
         }
-        refusals.clear();
         match group.has_data {
             true => nodes.place_with_data(draft, &view, &mounters, group, &full),
             false => {
@@ -90,6 +96,10 @@ fn place_services(
             }
         }
         waiting.set(service_id, if draft.activity() == before { wait } else { Wait::NextRound });
+    }
+    let awaited = waiting.needs();
+    if nodes.refusals.len() > awaited.len() + candidates::MAX_INDEXES {
+        nodes.refusals.retain(|needs, _| awaited.contains(needs));
     }
     draft.candidates = nodes;
 }
@@ -147,32 +157,13 @@ fn pending<'a>(
     groups
 }
 
-/// The messages of the groups that were tried since the last placement, by their needs and whether the message counts nodes.
-/// `None`: a node is suitable. Each attempt reads all nodes, and many services often wait for the same reason.
-type Refusals = BTreeMap<(Needs, bool), Option<String>>;
-
 impl Candidates {
     /// Whether no node is suitable for the unbound tasks of a group, for the reason that they show already.
-    fn refuses_as_before(
-        &mut self,
-        view: &State,
-        group: &Group<'_>,
-        full: &[&NetworkId],
-        known: &mut Refusals,
-    ) -> bool {
+    fn refuses_as_before(&mut self, view: &State, group: &Group<'_>, full: &[&NetworkId]) -> bool {
         let tasks = view.pending_tasks_of(group.service_id).take(explain::MAX_TASKS_WITH_COUNTS + 1).count();
-        let table = &mut self.table;
-        let mut attempt = || {
-            table.count_service(view, group);
-            let fits = |at| table.refusal(at, group, full).is_none() && group.class.check(table.node(at)).is_ok();
-            (!(0..table.len()).any(fits))
-                .then(|| explain::no_suitable_node(&explain::stored(table, group, full, tasks)))
-        };
-        let message = match group.needs(full) {
-            Some(needs) => &*known.entry((needs, tasks <= explain::MAX_TASKS_WITH_COUNTS)).or_insert_with(attempt),
-            None => &attempt(),
-        };
-        message.as_ref().is_some_and(|message| group.unbound.iter().all(|task| task.status().message == *message))
+        let refusals = self.refusals(group, full);
+        let message = explain::no_suitable_node(&refusals.message(tasks));
+        !refusals.has_suitable_node() && group.unbound.iter().all(|task| task.status().message == message)
     }
 
     /// Binds the next tasks of an update to the nodes that have got their images for them, if these still have room.
@@ -181,7 +172,6 @@ impl Candidates {
             return;
         };
         let chosen = requests::chosen_nodes(view, &service);
-        self.table.count_service(view, group);
         for task in std::mem::take(&mut group.unbound) {
             let is_suitable = |id: &&NodeId| {
                 let fits = |at: usize| {
@@ -217,15 +207,10 @@ impl Candidates {
         if group.unbound.is_empty() {
             return;
         }
-        let heap =
-            self.classes.entry(group.class.clone()).or_insert_with(|| place::ClassHeap::of(&self.table, &group.class));
-        let chosen = if group.spread.is_empty() {
-            heap.place(&mut self.table, view, group, full, draft.now)
-        } else {
-            spread::place(&mut self.table, heap.members(), view, group, full, draft.now)
-        };
         let mut failing = self.table.failing(view, group.service_id, draft.now);
+        let chosen = self.choose_nodes(group, full, &failing);
         failing.retain(|at| !chosen.contains(at) && self.table.refusal(*at, group, full).is_none());
+        failing.sort_by_key(|at| self.table.position(*at));
         let message = match explain::avoided(&self.table, &failing) {
             Some(avoided) => format!("{ASSIGNED}; {avoided}"),
             None => ASSIGNED.to_owned(),
@@ -235,7 +220,7 @@ impl Candidates {
             assign(draft, task, node, &message);
         }
         if chosen.len() < group.unbound.len() {
-            let why = explain::stored(&self.table, group, full, group.unbound.len() - chosen.len());
+            let why = self.refusals(group, full).message(group.unbound.len() - chosen.len());
             let has_older_tasks = view.crowded_slots(group.service_id).next().is_some();
             for task in &group.unbound[chosen.len()..] {
                 set_reason(draft, task, &why);
@@ -266,7 +251,12 @@ fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a
     let in_same_slot = |other: &&Arc<Task>| {
         other.id != task.id && other.slot == task.slot && other.service_id == task.service_id && other.occupies_node()
     };
-    view.tasks_of_node(node_id).find(in_same_slot)
+    match task.slot {
+        0 => view.tasks_of_node(node_id).find(in_same_slot),
+        slot => {
+            view.tasks_of_slot(task.service_id(), slot).filter(|it| it.node_id() == Some(node_id)).find(in_same_slot)
+        }
+    }
 }
 
 /// Message in the status of an assigned task.

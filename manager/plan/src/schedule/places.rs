@@ -8,9 +8,11 @@ use skep_state::State;
 
 use super::Candidates;
 use super::group::{Group, group_of};
-use super::table::NodeTable;
+use super::place::ClassNodes;
+use super::table::{NodeTable, Position};
 use super::{data, explain};
 use crate::allocate::host_ports;
+use crate::constraint::Class;
 use crate::round::slot_key::SlotKey;
 use crate::volumes::{Mounters, Site};
 
@@ -22,21 +24,21 @@ pub(crate) struct Places<'v> {
     service: &'v Service,
     table: &'v mut NodeTable,
     mounters: Mounters<'v>,
-    /// No node before this index has room for another task.
-    first_free: usize,
+    class_nodes: &'v mut ClassNodes,
+    /// No node before this one has room for another task. `None`: no node has.
+    first_free: Option<Position>,
     /// Whether some node is about to have room. Computed once, because that looks at all tasks.
     opens_somewhere: Option<bool>,
 }
 
 impl<'v> Places<'v> {
     pub(crate) fn of(view: &'v State, service: &'v Service, candidates: &'v mut Candidates) -> Self {
-        candidates.load(view);
         let table = &mut candidates.table;
-        if let Some(group) = group_of(view, &successor(service, SlotKey::Number(1))) {
-            // Recent failures only change the ranks of nodes, so the time does not matter.
-            table.count_service(view, &group);
-        }
-        Self { view, service, table, mounters: Mounters::new(view), first_free: 0, opens_somewhere: None }
+        table.refresh(view);
+        table.select_service(view, service.id());
+        let class_nodes = candidates.classes.get(Class::of(service.spec().task().placement()));
+        let first_free = Some(Position::default());
+        Self { view, service, table, mounters: Mounters::new(view), class_nodes, first_free, opens_somewhere: None }
     }
 
     /// Whether a node has room for the next task of a slot.
@@ -118,9 +120,9 @@ impl<'v> Places<'v> {
         if let Some(own) = leaving.iter().filter_map(|old| table.index_of_task(old)).find(fits) {
             return Some(own);
         }
-        let found = (self.first_free..table.len()).find(fits);
-        self.first_free = found.unwrap_or(table.len());
-        found
+        let mut nodes = self.class_nodes.refresh(table, &group.class).by_id(self.first_free?);
+        self.first_free = nodes.find(|position| fits(&position.at));
+        self.first_free.map(|position| position.at)
     }
 }
 

@@ -88,8 +88,7 @@ impl<'v> NodeLoads<'v> {
     /// Spreads the tasks of one service. `None`: it has no task.
     fn spread(&mut self, tasks: &[&'v Arc<Task>], now: UnixTime) -> Option<ServiceSpread<'v>> {
         let group = group_of(self.view, tasks.first()?)?;
-        self.table.count_service(self.view, &group);
-        let ranked = self.table.ranked(&self.table.failing(self.view, group.service_id, now));
+        self.table.select_service(self.view, group.service_id);
         let mut staying: BTreeMap<usize, Vec<&'v Arc<Task>>> = BTreeMap::new();
         for task in tasks {
             if let Some(at) = self.table.index_of_task(task) {
@@ -99,7 +98,7 @@ impl<'v> NodeLoads<'v> {
         staying.values_mut().for_each(|tasks| tasks.sort_by_key(|task| task.slot));
         let mut service = ServiceSpread {
             nodes: (0..self.table.len()).filter(|at| group.class.check(self.table.node(*at)).is_ok()).collect(),
-            failing: ranked.into_iter().filter_map(|(at, fails)| fails.then_some(at)).collect(),
+            failing: self.table.failing(self.view, group.service_id, now).into_iter().collect(),
             counts: staying.iter().map(|(at, tasks)| (*at, tasks.len())).collect(),
             staying,
             moves: Vec::new(),
@@ -136,7 +135,7 @@ impl<'v> NodeLoads<'v> {
     /// less. The service stays spread, because that is the scheduler's first criterion.
     fn relieve(&mut self, service: &mut ServiceSpread<'v>, from: usize) -> bool {
         let count = service.count(from);
-        self.table.count_service(self.view, &service.group);
+        self.table.select_service(self.view, service.group.service_id);
         service.counts.insert(from, count.saturating_sub(1));
         let to = self.destination(service, &service.nodes, &service.group.spread);
         service.counts.insert(from, count);

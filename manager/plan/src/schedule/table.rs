@@ -1,6 +1,6 @@
 //! The free resources and the tasks of each node, updated while tasks are placed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use skep_proto::PublishedPort;
 use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, OwnedServiceId, ServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, Node, NodeState, PortConfig, Resources, Task};
-use skep_state::State;
+use skep_state::{NodeBaseline, NodeCounts, State};
 
 use super::group::{Group, reservation};
 use crate::defaults::TASKS_PER_NODE;
@@ -46,92 +46,136 @@ struct Row {
     free: Resources,
     tasks: u32,
     host_ports: BTreeSet<PublishedPort>,
-    /// Number of tasks of the current service, without tasks that are about to be replaced.
-    of_service: u32,
-    /// Number of all tasks of the current service. Those that stop count too, because they may still write to its volume.
-    replicas: u32,
+    /// Corrects the state's number of the current service's tasks in service. Tasks that are about to be replaced do not count.
+    more_in_service: i32,
+    /// Corrects the number of all its tasks. Those that stop count too, because they may still write to its volume.
+    more_replicas: i32,
+}
+
+/// The index of a node. Positions are ordered by the first bytes of the ids, so that a choice does not depend on the order of joins.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    prefix: u64,
+    pub(super) at: usize,
 }
 
 /// How well a node suits another task of a service. The lowest rank is the best; the fields are in the order of their weight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     fails_repeatedly: bool,
-    tasks_of_service: u32,
+    pub(super) tasks_of_service: u32,
     load: u32,
-    /// The index of the node.
-    pub(super) at: usize,
+    pub(super) position: Position,
 }
 
-/// All nodes by index, in the order of their ids.
-#[derive(Debug, Default, PartialEq)]
+/// All nodes by index. In a new table, that is the order of their ids.
+#[derive(Debug, Default)]
 pub(super) struct NodeTable {
+    /// The nodes that the rows were read from.
+    shown: NodeBaseline,
     rows: Vec<Row>,
-    /// The [`prefix`] of each row. A placement looks up each node of its service, and these fit into the processor's cache.
-    prefixes: Vec<u64>,
-    /// Rows of nodes that can start tasks, and have a hindrance.
-    impaired: BTreeSet<usize>,
+    indexes: BTreeMap<OwnedNodeId, usize>,
+    /// Nodes that can start tasks, and have a hindrance.
+    impaired: BTreeSet<OwnedNodeId>,
     /// Rows with tasks that were added or taken away, which the state may never get.
     tentative: Vec<usize>,
-    /// Rows in which `replicas` is not zero.
+    /// Rows that correct the numbers of the current service.
     touched: Vec<usize>,
     /// Id of the current service: the one whose tasks are placed.
     service: OwnedServiceId,
-    /// The rows count the tasks that the current service has in the state, and not only those that were added to the table.
-    is_counted: bool,
+    /// The tasks that the current service has in the state.
+    counts: NodeCounts,
+    /// The indexes of the latest changes, the last one at the end. There are no more than rows, because all rows can be read instead.
+    changes: VecDeque<usize>,
+    /// The number of all changes.
+    version: usize,
 }
 
 impl NodeTable {
     pub(super) fn of(view: &State) -> Self {
-        let rows: Vec<Row> = view.nodes().map(|node| Row::of(view, node)).collect();
-        let impaired = (0..rows.len()).filter(|at| rows[*at].is_impaired()).collect();
-        let prefixes = rows.iter().map(|row| prefix(&row.id)).collect();
-        Self { rows, prefixes, impaired, ..Self::default() }
+        let mut table = Self::default();
+        table.refresh(view);
+        table
     }
 
-    /// Brings the rows to a later state, in which the nodes in `changed` differ. Returns the rows that were read again.
-    pub(super) fn refresh<'a>(&mut self, view: &State, changed: impl Iterator<Item = &'a NodeId>) -> Vec<usize> {
+    /// Makes the table show this state, and reads only the nodes that differ. The removal of a node changes another one's index.
+    pub(super) fn refresh(&mut self, view: &State) {
         self.forget_service();
-        let mut stale = std::mem::take(&mut self.tentative);
-        stale.extend(changed.filter_map(|id| self.index_of(id)));
-        stale.sort_unstable();
+        self.tentative.sort_unstable();
+        self.tentative.dedup();
+        let mut stale = self.shown.advance(view);
+        stale.extend(self.tentative.drain(..).map(|at| self.rows[at].id.clone()));
+        stale.sort();
         stale.dedup();
-        for &at in &stale {
-            if let Some(node) = view.node(&self.rows[at].id) {
-                self.rows[at] = Row::of(view, &node);
-            }
-            match self.rows[at].is_impaired() {
-                true => self.impaired.insert(at),
-                false => self.impaired.remove(&at),
+        for id in stale {
+            let row = view.node(&id).map(|node| Row::of(view, &node));
+            match row.as_ref().is_some_and(Row::is_impaired) {
+                true => self.impaired.insert(id.clone()),
+                false => self.impaired.remove(&id),
             };
+            self.set_row(id, row);
         }
-        stale
+        debug_assert!(
+            self.indexes.values().map(|at| self.rows[*at].clone()).eq(view.nodes().map(|node| Row::of(view, node))),
+            "the table of nodes has missed a change"
+        );
     }
 
-    /// Adds or removes the row of a node, as the state requires. That changes the indexes, so call it right after [`Self::refresh`].
-    pub(super) fn add_or_remove(&mut self, view: &State, node_id: &NodeId) {
-        debug_assert!(self.tentative.is_empty() && self.touched.is_empty(), "indexes would refer to other nodes");
-        match (self.rows.binary_search_by(|row| (*row.id).cmp(node_id)), view.node(node_id)) {
-            (Err(at), Some(node)) => {
-                self.rows.insert(at, Row::of(view, &node));
-                self.prefixes.insert(at, prefix(node_id));
-                let later = self.impaired.split_off(&at).into_iter().map(|other| other + 1);
-                self.impaired.extend(later.chain(self.rows[at].is_impaired().then_some(at)));
+    fn set_row(&mut self, id: OwnedNodeId, row: Option<Row>) {
+        match (self.index_of(&id), row) {
+            (Some(at), Some(row)) if self.rows[at] != row => {
+                self.rows[at] = row;
+                self.record_change(at);
             }
-            (Ok(at), None) => {
-                self.rows.remove(at);
-                self.prefixes.remove(at);
-                let later = self.impaired.split_off(&at).into_iter().filter(|other| *other != at);
-                self.impaired.extend(later.map(|other| other - 1));
+            (None, Some(row)) => {
+                self.indexes.insert(id, self.rows.len());
+                self.rows.push(row);
+                self.record_change(self.rows.len() - 1);
             }
-            (Ok(_), Some(_)) | (Err(_), None) => {}
+            (Some(at), None) => {
+                self.indexes.remove(&id);
+                self.rows.swap_remove(at);
+                self.indexes.extend(self.rows.get(at).map(|moved| (moved.id.clone(), at)));
+                self.record_change(at);
+                self.record_change(self.rows.len());
+            }
+            (Some(_), Some(_)) | (None, None) => {}
         }
+    }
+
+    fn record_change(&mut self, at: usize) {
+        self.changes.push_back(at);
+        self.version += 1;
+        if self.changes.len() > self.rows.len() {
+            self.changes.pop_front();
+        }
+    }
+
+    /// The number of changes so far.
+    pub(super) fn version(&self) -> usize {
+        self.version
+    }
+
+    /// The indexes that have changed since a version; some may have no row now. `None`: there are too many.
+    pub(super) fn changed_since(&self, version: usize) -> Option<Vec<usize>> {
+        let first = self.changes.len().checked_sub(self.version - version)?;
+        Some(self.changes.range(first..).copied().collect())
     }
 
     fn forget_service(&mut self) {
         for at in std::mem::take(&mut self.touched) {
-            (self.rows[at].of_service, self.rows[at].replicas) = (0, 0);
+            (self.rows[at].more_in_service, self.rows[at].more_replicas) = (0, 0);
+            self.record_change(at);
         }
-        (self.service, self.is_counted) = (OwnedServiceId::default(), false);
+        (self.service, self.counts) = Default::default();
+    }
+
+    /// The row for a change that the state does not have.
+    fn touch(&mut self, at: usize) -> &mut Row {
+        self.touched.push(at);
+        self.tentative.push(at);
+        self.record_change(at);
+        &mut self.rows[at]
     }
 
     pub(super) fn len(&self) -> usize {
@@ -139,10 +183,16 @@ impl NodeTable {
     }
 
     pub(super) fn index_of(&self, node_id: &NodeId) -> Option<usize> {
-        let wanted = prefix(node_id);
-        let first = self.prefixes.partition_point(|other| *other < wanted);
-        let count = self.prefixes[first..].iter().take_while(|other| **other == wanted).count();
-        Some(first + self.rows[first..first + count].binary_search_by(|row| (*row.id).cmp(node_id)).ok()?)
+        self.indexes.get(node_id).copied()
+    }
+
+    pub(super) fn position(&self, at: usize) -> Position {
+        Position { prefix: prefix(&self.rows[at].id), at }
+    }
+
+    /// Whether the node accepts new tasks.
+    pub(super) fn is_available(&self, at: usize) -> bool {
+        self.rows[at].available
     }
 
     /// The index of the node of a task.
@@ -151,7 +201,12 @@ impl NodeTable {
     }
 
     pub(super) fn rank(&self, at: usize, fails_repeatedly: bool) -> Rank {
-        Rank { fails_repeatedly, tasks_of_service: self.of_service(at), load: self.load(at), at }
+        Rank {
+            fails_repeatedly,
+            tasks_of_service: self.of_service(at),
+            load: self.load(at),
+            position: self.position(at),
+        }
     }
 
     pub(super) fn node(&self, at: usize) -> &Arc<Node> {
@@ -167,63 +222,28 @@ impl NodeTable {
         self.rows[at].tasks
     }
 
-    /// The number of tasks on the node that belong to the service of the last [`NodeTable::count_service`].
+    /// The number of the current service's tasks on the node, without those that are about to be replaced.
     pub(super) fn of_service(&self, at: usize) -> u32 {
-        debug_assert!(self.is_counted, "the tasks of service {} were not counted", self.service);
-        self.rows[at].of_service
+        self.counts.in_service(&self.rows[at].id).saturating_add_signed(self.rows[at].more_in_service)
     }
 
-    /// Whether the node has a task of the current service.
-    pub(super) fn has_service(&self, view: &State, at: usize) -> bool {
-        self.rows[at].of_service > 0 || !self.is_counted && view.is_placed(&self.service, &self.rows[at].id)
+    /// The tasks that the current service has in the state.
+    pub(super) fn counts(&self) -> &NodeCounts {
+        &self.counts
     }
 
-    /// Makes the group's service the current one. Reads its tasks only if [`NodeTable::has_service`] or a refusal depends on their number:
-    /// a lost node has a task of many services, and each of these may have thousands.
-    pub(super) fn select_service(&mut self, view: &State, group: &Group<'_>) {
-        self.switch_to(group.service_id);
-        if group.max_replicas != 0 || view.crowded_slots(group.service_id).next().is_some() {
-            self.count_service(view, group);
-        }
-    }
-
-    /// Makes the group's service the current one, and counts its tasks on each node.
-    pub(super) fn count_service(&mut self, view: &State, group: &Group<'_>) {
-        self.switch_to(group.service_id);
-        if std::mem::replace(&mut self.is_counted, true) {
+    /// Makes a service the current one.
+    pub(super) fn select_service(&mut self, view: &State, id: &ServiceId) {
+        if self.service == id {
             return;
         }
-        for (node, tasks) in view.placed(group.service_id) {
-            if let Some(at) = self.index_of(node) {
-                self.add_replicas(at, tasks);
-                self.rows[at].of_service += tasks;
-            }
-        }
-        for (node, tasks) in view.stopping(group.service_id) {
-            if let Some(at) = self.index_of(node) {
-                self.add_replicas(at, tasks);
-            }
-        }
-        for task in view.crowded_slots(group.service_id).flat_map(|slot| replaced(view, group.service_id, slot)) {
+        self.forget_service();
+        (self.service, self.counts) = (id.to_owned(), view.node_counts(id));
+        for task in view.crowded_slots(id).flat_map(|slot| replaced(view, id, slot)) {
             if let Some(at) = self.index_of_task(task) {
-                self.rows[at].of_service -= 1;
+                self.touch(at).more_in_service -= 1;
             }
         }
-    }
-
-    fn switch_to(&mut self, service_id: &ServiceId) {
-        if self.service != service_id {
-            self.forget_service();
-            service_id.clone_into(&mut self.service);
-        }
-    }
-
-    /// The nodes with tasks of the counted service, and those in `failing`, which are marked with `true`.
-    pub(super) fn ranked(&self, failing: &[usize]) -> BTreeMap<usize, bool> {
-        let with_tasks = self.touched.iter().filter(|at| self.rows[**at].of_service > 0);
-        let mut ranked: BTreeMap<usize, bool> = with_tasks.map(|at| (*at, false)).collect();
-        ranked.extend(failing.iter().map(|at| (*at, true)));
-        ranked
     }
 
     /// The nodes that are chosen last, in ascending order: the service fails there repeatedly, or they report a fault that may make it fail.
@@ -235,20 +255,13 @@ impl NodeTable {
                 *failures.entry(at).or_default() += 1;
             }
         }
-        failures.extend(self.impaired.iter().map(|at| (*at, FAILURES)));
+        failures.extend(self.impaired.iter().filter_map(|id| Some((self.index_of(id)?, FAILURES))));
         failures.into_iter().filter(|(_, count)| *count >= FAILURES).map(|(at, _)| at).collect()
-    }
-
-    fn add_replicas(&mut self, at: usize, count: u32) {
-        if self.rows[at].replicas == 0 {
-            self.touched.push(at);
-        }
-        self.rows[at].replicas += count;
     }
 
     /// Why the node is not suitable for another task of the group. `full`: networks without a free address.
     pub(super) fn refusal(&self, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Option<Refusal> {
-        self.rows[at].refusal(group, full)
+        self.rows[at].refusal(&self.counts, group, full)
     }
 
     /// Whether this task of the group's service is the only reason why another one can't run on its node: both publish the same
@@ -256,23 +269,23 @@ impl NodeTable {
     pub(super) fn is_in_the_way(&self, view: &State, task: &Task, group: &Group<'_>, full: &[&NetworkId]) -> bool {
         let Some(at) = self.index_of_task(task) else { return false };
         let mut row = self.rows[at].clone();
-        if !matches!(row.refusal(group, full), Some(Refusal::HostPort | Refusal::MaxReplicas)) {
+        if !matches!(row.refusal(&self.counts, group, full), Some(Refusal::HostPort | Refusal::MaxReplicas)) {
             return false;
         }
         row.release(view, task, group.service_id);
-        row.refusal(group, full).is_none() && group.class.check(&row.node).is_ok()
+        row.refusal(&self.counts, group, full).is_none() && group.class.check(&row.node).is_ok()
     }
 
     /// Whether a task of the group fits on the node when these tasks have ended.
     pub(super) fn fits_after(&self, at: usize, view: &State, leaving: &[&Arc<Task>], group: &Group<'_>) -> bool {
-        self.row_without(at, view, leaving).refusal(group, &[]).is_none()
+        self.row_without(at, view, leaving).refusal(&self.counts, group, &[]).is_none()
     }
 
     /// Whether a task of the group does not fit on the node after the end of `leaving`, but will when all tasks that are stopping
     /// there have ended, and the node answers again.
     pub(super) fn opens_soon(&self, at: usize, view: &State, leaving: &[&Arc<Task>], group: &Group<'_>) -> bool {
         let mut row = self.row_without(at, view, leaving);
-        if row.refusal(group, &[]).is_none() {
+        if row.refusal(&self.counts, group, &[]).is_none() {
             return false;
         }
         // A node that does not answer within its timeout is down.
@@ -284,7 +297,7 @@ impl NodeTable {
         view.tasks_of_node(&self.rows[at].id)
             .filter(is_stopping)
             .for_each(|task| row.release(view, task, &self.service));
-        row.refusal(group, &[]).is_none()
+        row.refusal(&self.counts, group, &[]).is_none()
     }
 
     fn row_without(&self, at: usize, view: &State, leaving: &[&Arc<Task>]) -> Row {
@@ -297,19 +310,18 @@ impl NodeTable {
     /// Frees what a task uses on its node.
     pub(super) fn vacate(&mut self, view: &State, task: &Task) {
         if let Some(at) = self.index_of_task(task).filter(|_| task.occupies_node()) {
-            self.rows[at].release(view, task, &self.service);
-            self.tentative.push(at);
+            let counted = self.service.clone();
+            self.touch(at).release(view, task, &counted);
         }
     }
 
     /// Adds a task of the group to the node.
     pub(super) fn occupy(&mut self, at: usize, group: &Group<'_>) {
-        self.rows[at].take(group.reserved, group.host_ports);
-        self.tentative.push(at);
-        if self.service == group.service_id {
-            self.add_replicas(at, 1);
-            self.rows[at].of_service += 1;
-        }
+        let more = i32::from(self.service == group.service_id);
+        let row = self.touch(at);
+        row.take(group.reserved, group.host_ports);
+        row.more_in_service += more;
+        row.more_replicas += more;
     }
 }
 
@@ -332,8 +344,8 @@ impl Row {
             free: *node.description().resources(),
             tasks: 0,
             host_ports: BTreeSet::new(),
-            of_service: 0,
-            replicas: 0,
+            more_in_service: 0,
+            more_replicas: 0,
         };
         if let Some(usage) = view.usage(node.id()) {
             row.reserve(usage.reserved);
@@ -347,7 +359,8 @@ impl Row {
         self.hindrance.is_some_and(|found| !found.prevents_starts())
     }
 
-    fn refusal(&self, group: &Group<'_>, full: &[&NetworkId]) -> Option<Refusal> {
+    fn refusal(&self, counts: &NodeCounts, group: &Group<'_>, full: &[&NetworkId]) -> Option<Refusal> {
+        let replicas = || counts.present(&self.id).saturating_add_signed(self.more_replicas);
         let attached = |network: &&NetworkId| self.node.attachments.iter().any(|a| a.network_id() == *network);
         if !self.available {
             Some(Refusal::NotReady)
@@ -361,7 +374,7 @@ impl Row {
             Some(Refusal::Plugin)
         } else if ports(group.host_ports).any(|p| self.host_ports.contains(&p)) {
             Some(Refusal::HostPort)
-        } else if group.max_replicas != 0 && u64::from(self.replicas) >= group.max_replicas {
+        } else if group.max_replicas != 0 && u64::from(replicas()) >= group.max_replicas {
             Some(Refusal::MaxReplicas)
         } else if !full.iter().all(attached) {
             Some(Refusal::Network)
@@ -392,7 +405,7 @@ impl Row {
         self.free.nano_cpus = self.free.nano_cpus.saturating_add(reserved.nano_cpus.max(0));
         self.free.memory_bytes = self.free.memory_bytes.saturating_add(reserved.memory_bytes.max(0));
         self.tasks = self.tasks.saturating_sub(1);
-        self.replicas = self.replicas.saturating_sub(u32::from(task.service_id() == counted));
+        self.more_replicas -= i32::from(task.service_id() == counted);
         for port in ports(&task.host_ports) {
             self.host_ports.remove(&port);
         }

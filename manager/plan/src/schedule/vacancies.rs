@@ -47,8 +47,7 @@ impl<'v> Vacancies<'v> {
         }
         let mut nodes: Vec<usize> = (0..self.table.len()).filter(|at| is_allowed(self.table.node(*at))).collect();
         for group in &mut groups {
-            // Recent failures only change the ranks of nodes, so the time does not matter.
-            self.table.count_service(view, group);
+            self.table.select_service(view, group.service_id);
             let (table, own) = (&self.table, std::mem::replace(&mut group.reserved, total));
             let fits =
                 |at: &usize| group.class.check(table.node(*at)).is_ok() && table.refusal(*at, group, &[]).is_none();

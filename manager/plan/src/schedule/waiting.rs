@@ -4,13 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::id::{OwnedServiceId, ServiceId};
-use skep_proto::v1::{Node, Resources};
-use skep_state::{Baseline, Difference, State};
+use skep_proto::id::{NetworkId, OwnedServiceId, ServiceId};
+use skep_state::{Baseline, State};
 
-use super::group::Group;
-use crate::defaults::TASKS_PER_NODE;
-use crate::facts::worst;
+use super::explain::MAX_TASKS_WITH_COUNTS;
+use super::group::{Group, Needs};
 use crate::round::dirty::since;
 
 /// The services that have pending tasks.
@@ -19,16 +17,14 @@ pub(crate) struct WaitingServices {
     pub(crate) last: Option<Baseline>,
     services: BTreeMap<OwnedServiceId, Wait>,
     /// The same services, so that a round reads only those that are due.
-    by_wait: BTreeSet<(Wait, OwnedServiceId)>,
+    by_wait: BTreeMap<Wait, BTreeSet<OwnedServiceId>>,
 }
 
 /// What may change the result of the last attempt to place the tasks of a service. Each variant includes those before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
-    /// A node changes. All tasks of the service have the same requirements, and wait for the same reason.
-    Nodes,
-    /// A node changes, or resources, ports or addresses become free.
-    Capacity,
+    /// A node meets the needs that all tasks of the service have, or their message changes. One service stands for all that wait so.
+    Node { needs: Box<Needs>, message: String, counts_nodes: bool },
     /// Any object changes. The tasks may wait for different reasons.
     Anything,
     /// Nothing has to change: the attempt has decided something, or waits for a point in time.
@@ -45,7 +41,12 @@ pub(super) enum Attempt {
 
 impl WaitingServices {
     /// The services to try in this round. The caller has to call [`WaitingServices::set`] for each that has pending tasks.
-    pub(super) fn take(&mut self, view: &State) -> BTreeMap<OwnedServiceId, Attempt> {
+    /// `retry` returns what a service still waits for, if its last result holds.
+    pub(super) fn take(
+        &mut self,
+        view: &State,
+        mut retry: impl FnMut(&ServiceId) -> Option<Wait>,
+    ) -> BTreeMap<OwnedServiceId, Attempt> {
         if view.pending_tasks().next().is_none() {
             *self = Self::default();
             return BTreeMap::new();
@@ -59,61 +60,61 @@ impl WaitingServices {
         };
         difference.services_of_pending().for_each(&mut try_all);
         difference.services.iter().flat_map(|(old, new)| old.iter().chain(new)).for_each(|it| try_all(it.id()));
-        let first_due = if changes_nodes(&difference) {
-            Wait::Nodes
-        } else if difference.affects_placement() {
-            Wait::Capacity
-        } else {
-            Wait::NextRound
-        };
-        for (wait, id) in self.by_wait.split_off(&(first_due, OwnedServiceId::default())) {
-            // Two tasks in a slot count differently for the limits of a node.
-            let are_alike = wait <= Wait::Capacity && view.crowded_slots(&id).next().is_none();
-            due.entry(id).or_insert(if are_alike { Attempt::First } else { Attempt::All });
-        }
         due.keys().for_each(|id| _ = self.remove(id));
+        let has_changes = difference.affects_placement();
+        let is_due = |wait: &Wait, ids: &mut BTreeSet<OwnedServiceId>| match wait {
+            Wait::Node { .. } => has_changes && ids.first().and_then(|id| retry(id)).as_ref() != Some(wait),
+            Wait::Anything => has_changes,
+            Wait::NextRound => true,
+        };
+        for (wait, ids) in self.by_wait.extract_if(.., is_due) {
+            for id in ids {
+                self.services.remove(&id);
+                // Two tasks in a slot count differently for the limits of a node.
+                let are_alike = wait < Wait::Anything && view.crowded_slots(&id).next().is_none();
+                due.insert(id, if are_alike { Attempt::First } else { Attempt::All });
+            }
+        }
         due
     }
 
     /// Records the result for a group of tasks.
-    pub(super) fn set(&mut self, service_id: &ServiceId, wait: Wait) {
-        let wait = self.remove(service_id).map_or(wait, |of_other_group| wait.max(of_other_group).max(Wait::Anything));
-        self.services.insert(service_id.to_owned(), wait);
-        self.by_wait.insert((wait, service_id.to_owned()));
+    pub(super) fn set(&mut self, service_id: &ServiceId, mut wait: Wait) {
+        if let Some(of_other_group) = self.remove(service_id) {
+            wait = wait.max(of_other_group).max(Wait::Anything);
+        }
+        self.services.insert(service_id.to_owned(), wait.clone());
+        self.by_wait.entry(wait).or_default().insert(service_id.to_owned());
+    }
+
+    /// The needs for which services wait.
+    pub(super) fn needs(&self) -> BTreeSet<&Needs> {
+        self.by_wait
+            .keys()
+            .filter_map(|wait| if let Wait::Node { needs, .. } = wait { Some(&**needs) } else { None })
+            .collect()
     }
 
     fn remove(&mut self, service_id: &ServiceId) -> Option<Wait> {
-        let (id, wait) = self.services.remove_entry(service_id)?;
-        self.by_wait.remove(&(wait, id));
+        let wait = self.services.remove(service_id)?;
+        if self.by_wait.get_mut(&wait).is_some_and(|ids| ids.remove(service_id) && ids.is_empty()) {
+            self.by_wait.remove(&wait);
+        }
         Some(wait)
     }
 }
 
 impl Wait {
-    /// What a group waits for if an attempt decides nothing. `has_full_network`: one of its networks has no free address.
-    pub(super) fn of(view: &State, group: &Group<'_>, has_full_network: bool) -> Self {
+    /// What a group waits for if an attempt decides nothing.
+    pub(super) fn of(view: &State, group: &Group<'_>, full: &[&NetworkId]) -> Self {
         let is_plain = view.service(group.service_id).is_some_and(|service| service.preparation.is_none())
             && view.crowded_slots(group.service_id).next().is_none()
             && group.bound.is_empty()
             && !group.has_data;
-        let needs_capacity =
-            group.reserved != Resources::default() || !group.host_ports.is_empty() || group.max_replicas != 0;
-        match is_plain {
-            false => Self::Anything,
-            true if needs_capacity || has_full_network => Self::Capacity,
-            true => Self::Nodes,
-        }
+        group.unbound.first().filter(|_| is_plain).map_or(Self::Anything, |task| Self::Node {
+            needs: Box::new(group.needs(full)),
+            message: task.status().message.clone(),
+            counts_nodes: view.pending_tasks_of(group.service_id).nth(MAX_TASKS_WITH_COUNTS).is_none(),
+        })
     }
-}
-
-/// Whether a node may suit other tasks now, apart from its free capacity. Its addresses on networks and most of its facts do not
-/// count: each update changes them.
-fn changes_nodes(difference: &Difference) -> bool {
-    let relevant = |node: &Node| Node { meta: None, attachments: Vec::new(), ..node.clone() };
-    difference.nodes.iter().any(|(old, new)| old.as_deref().map(relevant) != new.as_deref().map(relevant))
-        || difference
-            .node_facts
-            .iter()
-            .any(|(old, new)| old.as_deref().and_then(worst) != new.as_deref().and_then(worst))
-        || difference.crosses_load(TASKS_PER_NODE)
 }

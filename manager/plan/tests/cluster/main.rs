@@ -6,6 +6,7 @@ mod canonical;
 mod conditions;
 mod facts;
 mod images;
+mod memory;
 mod moves;
 mod nodes;
 mod notifications;

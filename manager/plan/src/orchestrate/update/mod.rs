@@ -20,11 +20,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::phrases::DUE_TO_FAILED_TASK;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, Task, TaskState, TaskStatus, UpdateConfig, UpdateOrder, UpdateState};
 use skep_state::State;
 
+use crate::images::requests;
 use crate::nodes::{is_lost, is_unreachable};
 use crate::orchestrate::restart;
+use crate::orchestrate::resting::{Rest, Resting};
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
 use crate::orchestrate::update_config::config_of;
 use crate::progress::serves_with_error;
@@ -55,64 +58,110 @@ struct UpdateStep {
     unplaced: Vec<usize>,
 }
 
-/// Continues the update of a service, or starts one if tasks are outdated.
-pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slots<'_>, ids: &mut Ids<'_>) {
+/// The next step depends on resting slots. Nothing was decided that can't be decided twice.
+struct NeedsAllSlots;
+
+/// Continues the update of a service, or starts one if tasks are outdated. Then lets the slots rest that the next step does not depend on.
+pub(super) fn run<'a>(
+    draft: &mut Draft<'_>,
+    view: &'a State,
+    service: &Arc<Service>,
+    resting: &mut Resting,
+    slots: &mut Slots<'a>,
+    ids: &mut Ids<'_>,
+) {
+    let config = config_of(service, is_rollback(service));
+    let has_begun = is_updating(service) || waits_for_nodes(service.update_status());
+    if has_begun {
+        let places = requests::preparation(service).into_iter().flat_map(|preparation| &preparation.places);
+        let prepared = places.filter_map(|place| view.task(place.task_id())).map(|task| SlotKey::of(&task).into());
+        resting.read(view, service, prepared.collect(), slots);
+        let next = resting.unfinished.iter().take(usize::try_from(parallelism(&config)).unwrap_or(usize::MAX));
+        let next = next.collect();
+        resting.read(view, service, next, slots);
+    } else if is_due(view, service, slots) {
+        resting.read_all(view, service, slots);
+    } else {
+        return resting.store(slots, |_| Some(Rest::Finished));
+    }
     let mut candidates = std::mem::take(&mut draft.candidates);
-    advance(draft, service, slots, ids, &mut candidates);
+    while service.spec_version != PROVISIONAL && advance(draft, service, resting, slots, ids, &mut candidates).is_some()
+    {
+        resting.read_all(view, service, slots);
+    }
     draft.candidates = candidates;
+    match has_begun {
+        true => store(resting, slots, Target::new(view, service), draft.now - config.delay()),
+        false => resting.store(slots, |_| None),
+    }
+}
+
+/// Lets the slots rest whose task works, and either waits for its turn or was ready at `settled_at`. The latest new task stays active,
+/// because the monitoring period begins with it.
+fn store(resting: &mut Resting, slots: &Slots<'_>, mut target: Target<'_>, settled_at: UnixTime) {
+    let mut latest = None;
+    resting.store(slots, |slot| {
+        let task = slot.live.first().filter(|task| works(task) && task.status().error.is_empty())?;
+        let ready_at = task.meta().updated_at();
+        match target.is_outdated(task) {
+            _ if restart::failed_at(target.service, slot.newest?).is_some() => None,
+            true => Some(Rest::Unfinished),
+            false if ready_at > settled_at => None,
+            false => {
+                latest = latest.max(Some((ready_at, slot.key)));
+                Some(Rest::Finished)
+            }
+        }
+    });
+    if let Some((ready_at, key)) = latest {
+        resting.last_ready = resting.last_ready.max(ready_at);
+        resting.keep_active(key);
+    }
 }
 
 fn advance(
     draft: &mut Draft<'_>,
     service: &Arc<Service>,
+    resting: &Resting,
     slots: &mut Slots<'_>,
     ids: &mut Ids<'_>,
     candidates: &mut Candidates,
-) {
-    let state = service.update_status().state();
-    let rollback = matches!(state, UpdateState::RollbackStarted | UpdateState::RollbackPaused);
-    let active = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
+) -> Option<NeedsAllSlots> {
+    let (rollback, active) = (is_rollback(service), is_updating(service));
     let waits = waits_for_nodes(service.update_status());
-    if service.spec_version == PROVISIONAL || (is_paused(service) && !waits) {
-        return;
-    }
     let (config, view) = (config_of(service, rollback), draft.state.clone());
     let mut target = Target::new(&view, service);
     let mut list: Vec<&mut Slot<'_>> = slots.values_mut().filter(|s| s.is_replica()).collect();
     list.iter_mut().for_each(|slot| keep_predecessor(draft, &mut target, slot));
-    let mut survey = Survey::of(&mut target, &config, &list, draft.now);
+    let mut survey = Survey::of(&mut target, &config, &list, resting.all.len(), draft.now);
+    if survey.last_ready < resting.last_ready {
+        return Some(NeedsAllSlots);
+    }
     let is_needed = active || waits || survey.has_outdated();
     if let Some(settled) = survey.next_settled.filter(|_| is_needed) {
         draft.wake_at(settled);
     }
-    if active && survey.has_failed(&config) && config.failure_action() != FailureAction::Continue {
-        let cause = format!("{DUE_TO_FAILED_TASK} {}", survey.failed_task);
-        return status::fail(draft, service, &config, rollback, &cause);
-    }
     if active
         && config.failure_action() != FailureAction::Continue
-        && let Some(task) = faulty_successor(&mut target, &survey, &list)
+        && halts(draft, service, &config, &mut target, &survey, &list)
     {
-        let until = task.meta().updated_at() + FAULT_TIMEOUT;
-        if until > draft.now {
-            return draft.wake_at(until);
-        }
-        let cause = format!("{DUE_TO_FAILED_TASK} {}: {}", task.id, task.status().error.trim_start_matches("task: "));
-        return status::fail(draft, service, &config, rollback, &cause);
+        return None;
     }
     let missing_images = preparation::take_failures(&view, service, &list, &mut survey.outdated, draft.now);
     if let Some(cause) = &missing_images.of_image {
-        return status::fail(draft, service, &config, rollback, cause);
+        status::fail(draft, service, &config, rollback, cause);
+        return None;
+    }
+    // Most rounds of an update only wait for a task, and need no table of nodes.
+    let mut places = LazyCell::new(|| Places::of(&view, service, candidates));
+    let step = is_needed.then(|| next_step(&view, &config, &survey, &list, &mut places));
+    if step.as_ref().is_some_and(|step| !step.kept.is_empty()) && resting.unfinished.len() > 0 {
+        return Some(NeedsAllSlots);
     }
     for at in &survey.to_restart {
         restart_beside(draft, service, list[*at], ids);
     }
-    if !is_needed {
-        return;
-    }
-    // Most rounds of an update only wait for a task, and need no table of nodes.
-    let mut places = LazyCell::new(|| Places::of(&view, service, candidates));
-    let step = next_step(&view, &config, &survey, &list, &mut places);
+    let step = step?;
     // These serve nothing, so the parallelism does not limit them.
     for at in &survey.refused {
         list[*at].live.pop().into_iter().for_each(|task| stop(draft, task, OUTDATED));
@@ -122,29 +171,55 @@ fn advance(
         replace(draft, service, order, list[at], ids);
     }
     let blocked: Vec<&Slot<'_>> = step.kept.iter().chain(&step.unplaced).map(|at| &*list[*at]).collect();
-    if waits || !blocked.is_empty() {
-        // Any change of a node or of another service may make room.
+    if !waits && !blocked.is_empty() {
+        // Any change of a node or of another service may make room. The orchestrator watches for these once the update has paused.
         draft.look_again();
     }
     let has_old_tasks = blocked.iter().any(|slot| slot.live.iter().any(|task| target.is_outdated(task)));
     // If no new task has a node, nothing has shown that the specification works.
-    let is_unfinished = has_old_tasks || (!blocked.is_empty() && blocked.len() == list.len());
+    let is_unfinished = has_old_tasks || (!blocked.is_empty() && blocked.len() as u64 == survey.total);
     let replaces = !step.chosen.is_empty() || !survey.refused.is_empty();
     let has_turns_left = step.kept.len() < survey.outdated.len();
     if !active {
         if !waits || replaces || !(is_unfinished || has_turns_left) {
             status::start(draft, service, rollback);
         }
-        return;
+        return None;
     }
     let is_busy = replaces || has_turns_left || survey.starting > step.unplaced.len() as u64;
     if !is_busy && !blocked.iter().any(|slot| places.opens_soon(slot.key, &on_nodes(slot))) {
-        if let Some(cause) = &missing_images.of_node {
-            return status::fail(draft, service, &config, rollback, cause);
-        }
         let end = status::End { rollback, without_node: blocked.len(), is_unfinished };
-        status::end(draft, service, &survey, &config, end);
+        match &missing_images.of_node {
+            Some(cause) => status::fail(draft, service, &config, rollback, cause),
+            None => status::end(draft, service, &survey, &config, end),
+        }
     }
+    None
+}
+
+/// Fails an update whose new tasks do not work, or gives them more time. Returns whether it did either.
+fn halts(
+    draft: &mut Draft<'_>,
+    service: &Arc<Service>,
+    config: &UpdateConfig,
+    target: &mut Target<'_>,
+    survey: &Survey,
+    list: &[&mut Slot<'_>],
+) -> bool {
+    let cause = if survey.has_failed(config) {
+        format!("{DUE_TO_FAILED_TASK} {}", survey.failed_task)
+    } else if let Some(task) = faulty_successor(target, survey, list) {
+        let until = task.meta().updated_at() + FAULT_TIMEOUT;
+        if until > draft.now {
+            draft.wake_at(until);
+            return true;
+        }
+        format!("{DUE_TO_FAILED_TASK} {}: {}", task.id, task.status().error.trim_start_matches("task: "))
+    } else {
+        return false;
+    };
+    status::fail(draft, service, config, is_rollback(service), &cause);
+    true
 }
 
 /// Stops the outdated successor of a ready task that has the present specification: a rollback has overtaken a start-first update.
@@ -192,7 +267,7 @@ fn works(task: &Task) -> bool {
 }
 
 /// Whether an update has to start because of outdated tasks in these slots.
-pub(crate) fn is_due(state: &State, service: &Service, slots: &Slots<'_>) -> bool {
+fn is_due(state: &State, service: &Service, slots: &Slots<'_>) -> bool {
     let mut target = Target::new(state, service);
     !is_paused(service) && slots.values().filter_map(current_task).any(|task| target.is_outdated(task))
 }
@@ -200,6 +275,15 @@ pub(crate) fn is_due(state: &State, service: &Service, slots: &Slots<'_>) -> boo
 /// Whether an update or a rollback is replacing tasks.
 pub(crate) fn is_updating(service: &Service) -> bool {
     matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted)
+}
+
+fn is_rollback(service: &Service) -> bool {
+    matches!(service.update_status().state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
+}
+
+/// The number of slots that are updated at a time.
+fn parallelism(config: &UpdateConfig) -> u64 {
+    if config.parallelism == 0 { u64::MAX } else { config.parallelism }
 }
 
 fn is_paused(service: &Service) -> bool {
@@ -214,7 +298,7 @@ fn next_step<'v>(
     list: &[&mut Slot<'_>],
     places: &mut LazyCell<Places<'v>, impl FnOnce() -> Places<'v>>,
 ) -> UpdateStep {
-    let limit = if config.parallelism == 0 { u64::MAX } else { config.parallelism };
+    let limit = parallelism(config);
     let mut step = UpdateStep { unplaced: survey.lost.clone(), ..UpdateStep::default() };
     let was_refused = |slot: &Slot<'_>| current_task(slot).is_some_and(|task| is_refused(task));
     let in_flight = |step: &UpdateStep| {
@@ -230,7 +314,7 @@ fn next_step<'v>(
             }
         }
     }
-    let has_spare_replica = list.iter().filter(|slot| is_ready(slot)).count() > 1;
+    let has_spare_replica = survey.total - list.iter().filter(|slot| !is_ready(slot)).count() as u64 > 1;
     for at in &survey.outdated {
         if in_flight(&step) >= limit {
             break;

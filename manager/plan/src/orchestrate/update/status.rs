@@ -78,15 +78,18 @@ pub(super) fn fail(draft: &mut Draft<'_>, service: &Arc<Service>, config: &Updat
 /// Ends the update when the last new task has run for the monitoring period.
 pub(super) fn end(draft: &mut Draft<'_>, service: &Service, survey: &Survey, config: &UpdateConfig, end: End) {
     let period = if config.failure_action() == FailureAction::Continue { Duration::ZERO } else { config.monitor() };
-    let until = (survey.last_ready + period).max(reported_at(draft, service, period).unwrap_or_default());
-    if until > draft.now {
-        return draft.wake_at(until);
+    if survey.last_ready + period > draft.now {
+        return draft.wake_at(survey.last_ready + period);
     }
     // A node that has just been lost still counts as ready.
-    let ready = draft.state.tasks_of_service(service.id()).filter(|task| task.is_ready());
-    let nodes: Vec<_> = ready.filter_map(|task| draft.state.node_of(task)).collect();
-    if !period.is_zero() && reported_until(nodes.iter(), &draft.inputs, draft.now) < survey.last_ready + period {
+    let ready = || draft.state.tasks_of_service(service.id()).filter(|task| task.is_ready());
+    let is_behind = |node| reported_until([&node].into_iter(), &draft.inputs, draft.now) < survey.last_ready + period;
+    if !period.is_zero() && ready().filter_map(|task| draft.state.node_of(task)).any(is_behind) {
         return draft.wake_at(draft.now + HEARTBEAT_POLL_INTERVAL);
+    }
+    // Last, because it reads all tasks of the service.
+    if let Some(until) = reported_at(draft, service, period).filter(|until| *until > draft.now) {
+        return draft.wake_at(until);
     }
     let (what, count) = (word(end.rollback), end.without_node);
     let lack = format!("no node is suitable for {count} new {}", if count == 1 { "task" } else { "tasks" });

@@ -17,7 +17,7 @@ use crate::schedule::is_refused;
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     /// Number of slots that the service should have.
-    total: u64,
+    pub(super) total: u64,
     /// Outdated slots, except those in `refused`. Slots without a ready task come first.
     pub(super) outdated: Vec<usize>,
     /// Outdated slots for whose newest task the scheduler has found no node.
@@ -42,9 +42,16 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub(super) fn of(target: &mut Target<'_>, config: &UpdateConfig, list: &[&mut Slot<'_>], now: UnixTime) -> Self {
+    /// `resting`: the number of further slots. Each has a task that works, and is settled or comes after the outdated ones in `list`.
+    pub(super) fn of(
+        target: &mut Target<'_>,
+        config: &UpdateConfig,
+        list: &[&mut Slot<'_>],
+        resting: u64,
+        now: UnixTime,
+    ) -> Self {
         let (view, service) = (target.state, target.service);
-        let mut survey = Self { total: list.len() as u64, ..Self::default() };
+        let mut survey = Self { total: list.len() as u64 + resting, ..Self::default() };
         let mut serving = Vec::new();
         for (at, slot) in list.iter().enumerate() {
             let failed_at = slot.newest.and_then(|newest| restart::failed_at(service, newest));
