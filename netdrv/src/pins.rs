@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::future::join_all;
 use parking_lot::Mutex;
-use skep_net_kernel::link::{Handle, absent_is_fine};
+use skep_net_kernel::link::Handle;
 use skep_net_kernel::ns::{self, Namespace};
 use tokio::task::spawn_blocking;
 
@@ -141,21 +141,35 @@ pub(crate) async fn remove(path: PathBuf, netns: Option<OpenNamespace>) -> Resul
     let runtime = tokio::runtime::Handle::current();
     let remove = move || {
         if let Some(netns) = netns {
-            // For every link, the kernel waits some ten milliseconds for an RCU grace period.
-            runtime.block_on(remove_links(&netns.link))?;
+            runtime.block_on(remove_links(&netns))?;
         }
         Ok(ns::delete(&path)?)
     };
     spawn_blocking(remove).await?
 }
 
-async fn remove_links(handle: &Handle) -> Result<()> {
-    let links = handle.links().await?;
-    let own = links.iter().filter(|l| l.name != "lo").map(|link| handle.delete_link(link.index));
-    for removed in join_all(own).await {
-        absent_is_fine(removed)?;
+/// Returns when the links and their peers are gone. The kernel answers the request some ten milliseconds later, when it has freed their
+/// memory. Another thread waits for that, because each stop of a container on this node would wait in turn.
+async fn remove_links(netns: &OpenNamespace) -> Result<()> {
+    const POLL_INTERVAL: Duration = Duration::from_millis(1);
+    let present = async || -> Result<Vec<u32>> {
+        Ok(netns.link.links().await?.iter().filter(|link| link.name != "lo").map(|link| link.index).collect())
+    };
+    let indexes = present().await?;
+    if indexes.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    let (socket, runtime) = (netns.namespace.run(Handle::here)??, tokio::runtime::Handle::current());
+    let removal = spawn_blocking(move || runtime.block_on(socket.delete_links(&indexes)));
+    while !removal.is_finished() {
+        // This thread may block, and the runtime's timers may have stopped already.
+        std::thread::sleep(POLL_INTERVAL);
+        if present().await.is_ok_and(|left| left.is_empty()) {
+            // Any change waits for the lock that the kernel holds until it has removed the peers, and has sent its notifications.
+            return netns.loopback_up().await;
+        }
+    }
+    Ok(removal.await??)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use netlink_packet_route::link::{
     InfoVlan, InfoVxlan, IpVlanMode, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, MacVlanMode, VxlanDf,
 };
 
-use super::{Error, Handle, Mac, Result};
+use super::{Error, Handle, Mac, Result, absent_is_fine};
 use crate::ns::Namespace;
 
 /// Maximum length of a link's name: the kernel's `IFNAMSIZ` without the final NUL.
@@ -322,6 +322,29 @@ impl Handle {
         let mut message = LinkMessage::default();
         message.header.index = index;
         self.act(RouteNetlinkMessage::DelLink(message), 0, || format!("delete link {index}")).await
+    }
+
+    /// Deletes links in one step, so that the kernel waits for one RCU grace period only. It ignores those that do not exist.
+    pub async fn delete_links(&self, indexes: &[u32]) -> Result<()> {
+        /// The kernel deletes several links only as a group. Any unused number will do.
+        const GROUP: u32 = 0x736b_6570;
+        let in_group = |index| {
+            let mut message = LinkMessage::default();
+            message.header.index = index;
+            message.attributes.push(LinkAttribute::Group(GROUP));
+            message
+        };
+        for &index in indexes {
+            let message = RouteNetlinkMessage::SetLink(in_group(index));
+            absent_is_fine(self.act(message, 0, || format!("set the group of link {index}")).await)?;
+        }
+        if self.act(RouteNetlinkMessage::DelLink(in_group(0)), 0, || "delete a group of links".into()).await.is_err() {
+            // The kernel refuses the whole group because of one link, and a container may have added its loopback interface.
+            for &index in indexes {
+                absent_is_fine(self.delete_link(index).await)?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the link of that name.

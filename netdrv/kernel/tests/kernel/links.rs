@@ -52,6 +52,18 @@ async fn a_created_bridge_is_read_back() -> Result<()> {
 }
 
 #[tokio::test]
+async fn links_are_deleted_together_also_beside_one_that_has_to_stay() -> Result<()> {
+    let handle = Handle::open(&Namespace::create_unnamed()?)?;
+    let (loopback, absent) = (handle.index("lo").await?, 999);
+    handle.delete_links(&[bridge(&handle).await?, absent]).await?;
+    // This leaves it in the group.
+    assert!(handle.delete_links(&[loopback]).await.is_err());
+    handle.delete_links(&[bridge(&handle).await?]).await?;
+    assert!(matches!(handle.link("br0").await, Err(Error::NotFound(_))));
+    Ok(())
+}
+
+#[tokio::test]
 async fn invalid_link_names_are_refused() -> Result<()> {
     let handle = Handle::open(&Namespace::create_unnamed()?)?;
     for name in ["", "0123456789abcdef", "a/b", "a b", "..", "a%d"] {
