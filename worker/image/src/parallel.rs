@@ -1,6 +1,7 @@
 //! Uses several cores for the compression and the digest of one layer. Each takes about as long as writing its files.
 
 use std::collections::VecDeque;
+use std::fs::File;
 use std::io::{self, Cursor, Read};
 use std::num::NonZero;
 use std::panic::resume_unwind;
@@ -76,6 +77,12 @@ pub(crate) fn teed<A, B: Send>(
         let result = first(&mut Tee { stream, copies });
         Ok((result, join(thread)))
     })
+}
+
+/// Lets the disk write what a file has got so far, while the processors continue. Otherwise the final sync would have all of that work.
+pub(crate) fn start_writeback(file: &File) {
+    // The kernel starts to write the dirty pages, and drops only the others. An error shows in the final sync.
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
 }
 
 struct Tee<R> {

@@ -35,6 +35,8 @@ const HARMLESS_DEVICES: [(u32, u32); 8] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9
 
 /// Maximum total length in bytes of the directory paths that are kept until their times can be set.
 const DIRECTORY_BYTES: usize = 64 << 20;
+/// Smaller files are written by the final sync, which merges their requests to the disk.
+const WRITEBACK_BYTES: u64 = 128 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -358,6 +360,9 @@ impl<'a> Unpacker<'a> {
             self.budgets.bytes.spend(read as u64)?;
             file.write_all(&self.buffer[..read]).map_err(io_error("write", whole))?;
             left = left.saturating_sub(read as u64);
+        }
+        if !self.plain && entry.size >= WRITEBACK_BYTES {
+            crate::parallel::start_writeback(&file);
         }
         attributes(file.as_fd(), entry)?;
         set_times(file.as_fd(), entry.mtime, whole)
