@@ -47,7 +47,7 @@ impl ContainerLog {
                 Err(error) if lines.is_empty() => return Some(Err(error)),
                 Err(error) => self.error = Some(error),
             }
-            next = (bytes < max_bytes && self.error.is_none()).then(|| self.next().now_or_never()?).flatten();
+            next = (bytes < max_bytes && self.error.is_none()).then(|| self.next_ready()).flatten();
         }
         (!lines.is_empty()).then_some(Ok(lines))
     }
@@ -55,20 +55,27 @@ impl ContainerLog {
     /// The next line, without a task and node; `None` at the end.
     pub async fn next(&mut self) -> Option<std::io::Result<LogLine>> {
         loop {
-            let read = match self.reader.next().await? {
-                Ok(read) => read,
-                Err(error) => return Some(Err(error)),
-            };
-            let stderr = read.stream == Stream::Stderr;
-            if !(if stderr { self.stderr } else { self.stdout }) {
-                continue;
+            if let Some(line) = self.reader.next().await?.map(|read| self.wanted(read)).transpose() {
+                return Some(line);
             }
-            let mut data = read.bytes;
-            if !read.partial {
-                data.push(b'\n');
-            }
-            let at_ns = i64::try_from(read.time.as_nanosecond()).unwrap_or(0);
-            return Some(Ok(LogLine { at_ns, stderr, data: data.into(), ..LogLine::default() }));
         }
+    }
+
+    fn next_ready(&mut self) -> Option<std::io::Result<LogLine>> {
+        match self.reader.next_buffered().and_then(|read| self.wanted(read)) {
+            Some(line) => Some(Ok(line)),
+            None => self.next().now_or_never()?,
+        }
+    }
+
+    /// `None`: the line is of a stream that the client does not want.
+    fn wanted(&self, read: skep_runtime::LogLine) -> Option<LogLine> {
+        let (stderr, mut data) = (read.stream == Stream::Stderr, read.bytes);
+        if !read.partial {
+            data.push(b'\n');
+        }
+        let at_ns = i64::try_from(read.time.as_nanosecond()).unwrap_or(0);
+        let is_wanted = if stderr { self.stderr } else { self.stdout };
+        is_wanted.then(|| LogLine { at_ns, stderr, data: data.into(), ..LogLine::default() })
     }
 }

@@ -136,6 +136,11 @@ impl LogReader {
         }
     }
 
+    /// The next line if it was read already. Cheaper than [`LogReader::next`].
+    pub fn next_buffered(&mut self) -> Option<LogLine> {
+        self.queue.pop_front()
+    }
+
     /// Whether the container has ended, or was removed.
     fn ended(&self) -> bool {
         self.dirs.exit().exists() || self.dirs.run.join(EXIT).exists() || !self.dirs.state.exists()
@@ -311,6 +316,13 @@ fn skip_lines(file: &mut File, lines: usize) -> io::Result<u64> {
     file.seek(SeekFrom::Start(at))
 }
 
+/// The text of a JSON string whose only escape is the newline at its end. The parser would copy it twice.
+fn plain_line(json: &[u8]) -> Option<String> {
+    let text = json.strip_prefix(b"\"")?.strip_suffix(br#"\n""#)?;
+    let is_plain = text.iter().all(|byte| !matches!(byte, ..b' ' | b'"' | b'\\'));
+    Some([str::from_utf8(text).ok().filter(|_| is_plain)?, "\n"].concat())
+}
+
 /// Parses whole records. Skips those that are damaged, for example after a crash.
 fn parse(records: &[u8], out: &mut Vec<LogLine>) {
     // The lines of one write of the container differ only in their text. The rest of a record takes most of the time.
@@ -319,7 +331,7 @@ fn parse(records: &[u8], out: &mut Vec<LogLine>) {
         let line = &records[std::mem::replace(&mut start, end + 1)..end];
         let similar = last.and_then(|(rest, stream, time)| {
             let text = line.strip_prefix(br#"{"log":"#)?.strip_suffix(rest)?;
-            Some(LogRecord { log: serde_json::from_slice(text).ok()?, stream, time })
+            Some(LogRecord { log: plain_line(text).or_else(|| serde_json::from_slice(text).ok())?, stream, time })
         });
         let Some(LogRecord { log, stream, time }) = similar.or_else(|| {
             let record: LogRecord = serde_json::from_slice(line).ok()?;

@@ -155,10 +155,11 @@ async fn a_slow_reader_continues_with_the_oldest_line() {
 fn a_record_like_the_one_before_is_parsed_like_any_other() {
     let rest = r#","stream":"stdout","time":"2026-01-02T03:04:05Z"}"#;
     let texts = [r#""a\n""#, r#""b,\"stream\":\"stderr\"""#, r#""torn"#, r#""c","stream":"stderr""#, r#""\u00e9\n""#];
-    let mut records = texts.map(|text| format!("{{\"log\":{text}{rest}\n")).to_vec();
+    let lines = [r#""plain é\n""#, r#""backslash\\n""#, r#""torn"quote\n""#];
+    let mut records: Vec<_> = texts.iter().chain(&lines).map(|text| format!("{{\"log\":{text}{rest}\n")).collect();
     records.push(records[0].replace("stdout", "stderr").replace("05Z", "06Z"));
     let (mut together, mut alone) = (Vec::new(), Vec::new());
     parse(records.concat().as_bytes(), &mut together);
     records.iter().for_each(|record| parse(record.as_bytes(), &mut alone));
-    assert_eq!((together.len(), &together), (4, &alone));
+    assert_eq!((together.len(), &together), (6, &alone));
 }
