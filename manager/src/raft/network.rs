@@ -12,6 +12,7 @@ mod connections;
 mod heartbeats;
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -48,6 +49,8 @@ const STREAM_OPEN_DEADLINE: Duration = Duration::from_secs(10);
 /// The pause after a stream could not be opened. The library pauses only inside the stream of requests, which nothing reads then. So
 /// the leader would connect to a dead manager in a loop, with most of a core.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
+/// How long the news of a commit waits for further entries. Followers apply the last entry this much later.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// Deadline for sending a snapshot, plus [`SNAPSHOT_DEADLINE_PER_MIB`] for each MiB.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
 const SNAPSHOT_DEADLINE_PER_MIB: Duration = Duration::from_secs(1);
@@ -248,7 +251,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let term = Arc::new(AtomicU64::new(0));
             let sent_term = Arc::clone(&term);
             let input = input.inspect(move |request| sent_term.store(request.vote.leader_id.term, Ordering::Relaxed));
-            let requests = requests(target, input, &sent, &stream_error);
+            let requests = requests(target, merge_commits(input), &sent, &stream_error);
             let opened = tokio::time::timeout(STREAM_OPEN_DEADLINE, client.append_stream(requests)).await;
             let responses = match opened {
                 Ok(Ok(response)) => response.into_inner(),
@@ -331,6 +334,25 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let response = self.call(Purpose::Control, RPCTypes::TransferLeader, &option, call).await?;
         Ok(codec::transfer_response_of(&req, response))
     }
+}
+
+/// Leaves out a request without entries if the next one follows soon. That one says the same and more, and its answer acknowledges both.
+/// Otherwise, each write of a client that waits for its answers would cost two requests to each follower.
+fn merge_commits(
+    input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
+    futures::stream::unfold(input.peekable(), |mut input| async move {
+        let request = input.next().await?;
+        if !request.entries.is_empty() {
+            return Some((request, input));
+        }
+        let next = Pin::new(&mut input).next_if(|next| {
+            (next.vote, next.prev_log_id) == (request.vote, request.prev_log_id)
+                && next.leader_commit >= request.leader_commit
+        });
+        let next = tokio::time::timeout(COMMIT_DELAY, next).await.ok().flatten();
+        Some((next.unwrap_or(request), input))
+    })
 }
 
 /// The error that ended the requests of an append stream.
