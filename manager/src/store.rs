@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use prost::Message;
+use skep_plan::access::audit;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Command, CommandReply, ObjectKind, Refusal, RefusalReason, action};
 use skep_state::{Change, State};
@@ -50,6 +51,7 @@ pub struct Store {
     current: RwLock<View>,
     applied: watch::Sender<u64>,
     changed: watch::Sender<()>,
+    needs_plan: watch::Sender<()>,
     events: RwLock<broadcast::Sender<Applied>>,
 }
 
@@ -59,6 +61,7 @@ impl Default for Store {
             current: RwLock::new(View { index: 0, state: Arc::default() }),
             applied: watch::Sender::new(0),
             changed: watch::Sender::new(()),
+            needs_plan: watch::Sender::new(()),
             events: RwLock::new(broadcast::Sender::new(EVENT_BACKLOG)),
         }
     }
@@ -78,6 +81,11 @@ impl Store {
     /// Wakes after a change of an object. Entries of the audit log don't count, because a client that only reads can cause them.
     pub fn changed(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
+    }
+
+    /// Wakes after each applied command, unless it has only added objects that nothing can use yet.
+    pub(crate) fn needs_plan(&self) -> watch::Receiver<()> {
+        self.needs_plan.subscribe()
     }
 
     /// The changes from now on, in order. A reader that is too slow gets `Lagged`. The stream ends when this manager
@@ -116,6 +124,13 @@ impl raft::StateMachine for Store {
         if changes.iter().any(|change| change.kind != ObjectKind::AuditEntry) {
             self.changed.send_replace(());
         }
+        // Without a change, the actions of a plan may have been refused.
+        if changes.is_empty()
+            || !changes.iter().all(is_unused)
+            || self.view().state.audit_entry_count() > audit::MAX_ENTRIES
+        {
+            self.needs_plan.send_replace(());
+        }
         if !changes.is_empty() {
             let applied = Applied { index, at_ns: command.at_ns, changes: Arc::new(changes) };
             // Fails if there is no reader.
@@ -136,8 +151,14 @@ impl raft::StateMachine for Store {
         *self.events.write() = broadcast::Sender::new(EVENT_BACKLOG);
         self.applied.send_replace(index);
         self.changed.send_replace(());
+        self.needs_plan.send_replace(());
         Ok(())
     }
+}
+
+/// Whether a change adds an object that no task depends on.
+fn is_unused(change: &Change) -> bool {
+    change.old.is_none() && matches!(change.kind, ObjectKind::AuditEntry | ObjectKind::Config | ObjectKind::Secret)
 }
 
 /// Why a proposal failed.

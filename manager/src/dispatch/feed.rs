@@ -139,9 +139,9 @@ impl Feed {
         }
         published.delta.networks().for_each(|key| drop(newest.networks.remove(key)));
         newest.networks.retain(|(id, _), _| state.network(id).is_some());
-        // In a large cluster, the other sessions acknowledge the state with their next heartbeats.
-        let is_for_all =
-            assignment::is_small(state) || published.managers != last.managers || !published.removed.is_empty();
+        // The other sessions acknowledge the state with their next heartbeats.
+        let is_urgent = assignment::is_small(state) && published.delta.is_awaited();
+        let is_for_all = is_urgent || published.managers != last.managers || !published.removed.is_empty();
         match published.delta.audience().filter(|_| !is_for_all) {
             Some(nodes) => nodes.iter().for_each(|id| {
                 newest.subscribers.get_mut(id).into_iter().for_each(|of_node| offer(of_node, &published));

@@ -105,7 +105,7 @@ async fn lead(control: &Control) {
 /// Removes managers from the Raft group that were demoted or whose join has failed. Not part of the plan loop, because a removal
 /// may take long.
 async fn demotion_loop(control: &Control) {
-    let mut applied = control.store.applied();
+    let mut applied = control.store.needs_plan();
     let mut backoff = DemotionBackoff::default();
     loop {
         applied.borrow_and_update();
@@ -175,7 +175,7 @@ impl DemotionBackoff {
 }
 
 async fn plan_loop(control: &Control) {
-    let mut applied = control.store.applied();
+    let mut applied = control.store.needs_plan();
     let mut liveness = control.liveness.changed();
     let mut debounce = Debounce::default();
     let (mut planner, mut last_resync) = (Box::<Planner>::default(), Instant::now());

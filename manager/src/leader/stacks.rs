@@ -17,18 +17,23 @@ use crate::store;
 const MAX_ROUNDS: usize = 8;
 /// The time between two rounds while the state does not change. They only find the parts of revisions that were never committed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// A round of a deployment reads all nodes and the tasks of its stack. So a large cluster makes it at intervals, and not for each report:
+/// twice a second with 10,000 nodes.
+const INTERVAL_PER_NODE: Duration = Duration::from_micros(50);
 
 /// Decides when the stacks are planned, so that those of an idle cluster cost nothing.
 pub(super) struct StackRounds {
     elected: Instant,
     /// The log index and the time of the last round, if it had nothing to wait for.
     idle: Option<(u64, Instant)>,
+    /// The next round does not begin earlier.
+    pause_end: Instant,
 }
 
 impl StackRounds {
     /// Call when this manager was elected.
     pub(super) fn new() -> Self {
-        Self { elected: Instant::now(), idle: None }
+        Self { elected: Instant::now(), idle: None, pause_end: Instant::now() }
     }
 
     /// Takes the steps that are due. Returns the time until the next ones are.
@@ -37,9 +42,15 @@ impl StackRounds {
         if self.idle.is_some_and(|(planned, at)| planned == index && at.elapsed() < IDLE_INTERVAL) {
             return Ok(None);
         }
+        if let Some(left) = self.pause_end.checked_duration_since(Instant::now()) {
+            return Ok(Some(left));
+        }
         let next_step = advance(control, self.elected.elapsed()).await?;
         let is_at_rest = state.stacks().all(|stack| !stack.removing && stack.deploying().is_none());
         self.idle = (is_at_rest && next_step.is_none()).then(|| (index, Instant::now()));
+        if !is_at_rest {
+            self.pause_end = Instant::now() + INTERVAL_PER_NODE * u32::try_from(state.node_count()).unwrap_or(u32::MAX);
+        }
         Ok(next_step)
     }
 }

@@ -31,6 +31,7 @@ pub struct Delta {
     /// The assignments of routers, if they may have changed, or which nodes get them.
     pub(super) routes: Option<Arc<AssignmentSet>>,
     audience: Option<BTreeSet<OwnedNodeId>>,
+    is_awaited: bool,
 }
 
 /// `None`: the task is removed.
@@ -60,6 +61,7 @@ impl Delta {
                 || is_small(old) != is_small(new)
                 || routing::settings::stored(old) != routing::settings::stored(new),
             audience: None,
+            is_awaited: difference.affects_placement() || difference.routing,
         };
         let has_other_routes = may_route_otherwise && delta.routes != Some(all_routes(old));
         delta.audience = delta.affected_nodes(new).filter(|_| !has_other_routes);
@@ -69,6 +71,11 @@ impl Delta {
     /// The nodes that may get a message. `None`: all of them.
     pub fn audience(&self) -> Option<&BTreeSet<OwnedNodeId>> {
         self.audience.as_ref()
+    }
+
+    /// Whether the leader may wait for nodes to acknowledge the new state, also for those that get no message.
+    pub fn is_awaited(&self) -> bool {
+        self.is_awaited
     }
 
     /// The id and scope of each network whose assignments have changed.
