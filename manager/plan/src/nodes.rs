@@ -363,9 +363,9 @@ pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
 
 /// A message for users about a task whose node sends no heartbeats.
 pub fn node_problem(state: &State, task: &Task) -> Option<String> {
-    let node = state.node_of(task).filter(|_| task.in_service() && task.occupies_node())?;
+    let node = state.absent_node_of(task).filter(|_| task.in_service() && task.occupies_node())?;
     let (name, message) = (node.name(), &node.status().message);
-    match node_state(&node) {
+    match node_state(node) {
         NodeState::Down if task.slot == 0 => Some(format!("node {name} is down: {message}")),
         NodeState::Down => Some(format!(
             "node {name} is down: {message}; the volumes of this task are there: bring the node back, or remove it from the \

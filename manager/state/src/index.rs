@@ -26,6 +26,9 @@ impl State {
         }
         self.recount_tasks_of(&id, old.is_some_and(|old| is_up(&old)), is_up(&node));
         self.index.node_keys.extend(node_keys(&node).map(|key| (key, id.clone())));
+        if matches!(node.status().state(), NodeState::Down | NodeState::Disconnected) {
+            self.index.absent.insert(id.clone(), Arc::clone(&node));
+        }
         self.index.node_states.extend(state_since(&node).map(|since| (since, id.clone())));
         for key in node_addresses(&node) {
             self.set_owner(key, Owner::Node(id.clone()));
@@ -56,6 +59,7 @@ impl State {
     }
 
     fn release_node(&mut self, id: &OwnedNodeId, old: &Node) {
+        self.index.absent.remove(id);
         if let Some(since) = state_since(old) {
             self.index.node_states.remove(&(since, id.clone()));
         }

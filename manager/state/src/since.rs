@@ -119,10 +119,15 @@ impl Difference {
 }
 
 impl NodeBaseline {
+    /// The baseline of a state.
+    pub fn of(state: &State) -> Self {
+        let (facts, usage) = (state.records.all_node_facts.clone(), state.index.workload.nodes.clone());
+        Self { nodes: state.nodes.clone(), facts, usage }
+    }
+
     /// Becomes the baseline of another state. Returns the nodes whose object, facts or [`State::usage`] differ there; may repeat a node.
     pub fn advance(&mut self, state: &State) -> Vec<OwnedNodeId> {
-        let (facts, usage) = (state.records.all_node_facts.clone(), state.index.workload.nodes.clone());
-        let old = std::mem::replace(self, Self { nodes: state.nodes.clone(), facts, usage });
+        let old = std::mem::replace(self, Self::of(state));
         let of_facts = changed_keys(&old.facts, &self.facts).map(|id| id.as_str().into());
         changed_keys(&old.nodes, &self.nodes)
             .chain(changed_keys(&old.usage, &self.usage))

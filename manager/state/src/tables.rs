@@ -119,6 +119,8 @@ pub(crate) struct Indexes {
     /// Nodes that are in the managers' group.
     pub(crate) managers: Table<Node>,
     pub(crate) node_keys: OrdSet<(NodeKey, OwnedNodeId)>,
+    /// Nodes that are down or disconnected.
+    pub(crate) absent: Table<Node>,
     /// Since when each node that has had a session is in its state.
     pub(crate) node_states: OrdSet<(UnixTime, OwnedNodeId)>,
     /// Services whose update or rollback is replacing tasks.
@@ -171,6 +173,11 @@ impl State {
     /// The node of a task. `None`: the task has none yet, or the node was removed.
     pub fn node_of(&self, task: &Task) -> Option<Arc<Node>> {
         self.node(task.node_id()?)
+    }
+
+    /// The node of a task if it is down or disconnected. Cheaper than [`State::node_of`], because few nodes are.
+    pub fn absent_node_of(&self, task: &Task) -> Option<&Arc<Node>> {
+        self.index.absent.get(task.node_id()?)
     }
 
     /// Whether the node was removed from the cluster and may still hold a valid certificate.

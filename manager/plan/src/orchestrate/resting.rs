@@ -36,9 +36,12 @@ pub(super) enum Rest {
 impl Resting {
     /// Begins a round. Returns the slots that still rest after the changes in `dirty`, and the part to read.
     pub(super) fn resume(last: Option<Self>, dirty: Dirty) -> (Self, Dirty) {
+        // Reading numbered slots in order is quicker than looking up most of them. Reading those of a global service reads all nodes.
+        let are_few = |keys: &BTreeSet<OwnedSlotKey>, resting: &Self| {
+            keys.len() as u64 <= resting.all.len() || matches!(keys.first(), Some(OwnedSlotKey::Node(_)))
+        };
         match (last, dirty) {
-            // Reading a service in order is quicker than looking up most of its slots.
-            (Some(mut resting), Dirty::Slots(mut keys)) if keys.len() as u64 <= resting.all.len().max(1) => {
+            (Some(mut resting), Dirty::Slots(mut keys)) if are_few(&keys, &resting) => {
                 keys.iter().for_each(|key| _ = resting.remove(key));
                 keys.append(&mut resting.active);
                 (resting, Dirty::Slots(keys))
@@ -70,7 +73,7 @@ impl Resting {
 
     /// Ends a round. `rest` tells how a steady slot without a decision rests; `None`: it does not.
     pub(super) fn store<'a>(&mut self, slots: &Slots<'a>, mut rest: impl FnMut(&Slot<'a>) -> Option<Rest>) {
-        let mut resting = Vec::new();
+        let (mut resting, mut active) = (Vec::new(), Vec::new());
         for slot in slots.values() {
             // A node without a task of a global service gets one only when it changes.
             let is_absent = slot.state == SlotState::Empty
@@ -78,9 +81,10 @@ impl Resting {
             match (slot.was_idle && slot.is_steady() && !slot.created).then(|| rest(slot)).flatten() {
                 Some(rest) => resting.push((slot.key, rest)),
                 None if is_absent => {}
-                None => _ = self.active.insert(slot.key.into()),
+                None => active.push(slot.key.into()),
             }
         }
+        self.active = active.into_iter().collect();
         self.all.add(resting.iter().map(|(key, _)| *key));
         self.unfinished.add(resting.iter().filter(|(_, rest)| *rest == Rest::Unfinished).map(|(key, _)| *key));
     }

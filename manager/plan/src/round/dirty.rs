@@ -152,10 +152,10 @@ impl DirtyServices {
     }
 }
 
-/// Whether an update has only chosen nodes for its next tasks.
+/// Whether an update has at most chosen nodes for its next tasks.
 fn is_step_of_update(old: &Service, new: &Service) -> bool {
     let rest = |service: &Service| Service { meta: None, preparation: None, ..service.clone() };
-    old.preparation != new.preparation && rest(old) == rest(new)
+    old.revision == new.revision && rest(old) == rest(new)
 }
 
 /// Replaces the last state, and returns the difference from it. `None`: all objects may be affected.

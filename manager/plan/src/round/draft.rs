@@ -9,7 +9,7 @@ use skep_proto::id::{Id, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskI
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Action, Cluster, Network, NodeChange, ObjectKind, ObjectRef, Service, Task, TaskChange, TaskState, TaskStatus,
-    object,
+    action, object,
 };
 use skep_state::{PlainRecord, State};
 
@@ -215,9 +215,8 @@ impl<'a> Draft<'a> {
 
     /// Changes fields of a task.
     pub(crate) fn change_task(&mut self, change: TaskChange) {
-        if !self.apply(&Action::new(change.clone())) {
-            return;
-        }
+        let action = Action::new(change);
+        let (true, Some(action::Kind::Task(change))) = (self.apply(&action), action.kind) else { return };
         debug_assert!(
             self.state.task(change.id()).is_some_and(|task| is_drained_before_stop(&task, &change)),
             "task {} is told to stop, but was not taken out of the balancers",

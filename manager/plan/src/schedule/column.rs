@@ -1,6 +1,8 @@
 //! A value that is derived from each row of the [`NodeTable`], and kept from round to round. The scheduler's indexes are built on it:
 //! before each use, they read only the rows that have changed.
 
+use std::collections::BTreeSet;
+
 use skep_state::NodeCounts;
 
 use super::table::NodeTable;
@@ -37,5 +39,13 @@ impl<T> Column<T> {
     /// Stores the value of a node, and returns its last one.
     pub(super) fn replace(&mut self, at: usize, value: Option<T>) -> Option<T> {
         std::mem::replace(self.values.get_mut(at)?, value)
+    }
+}
+
+/// Replaces the key of something in an index.
+pub(super) fn exchange<T: Ord>(index: &mut BTreeSet<T>, old: Option<T>, new: Option<T>) {
+    if old != new {
+        old.iter().for_each(|old| _ = index.remove(old));
+        index.extend(new);
     }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::column::Column;
+use super::column::{Column, exchange};
 use super::table::{NodeTable, Position};
 use crate::constraint::Class;
 
@@ -40,12 +40,5 @@ impl ClassNodes {
     /// The nodes by id, from this one on.
     pub(super) fn by_id(&self, first: Position) -> impl Iterator<Item = Position> {
         self.by_id.range(first..).copied()
-    }
-}
-
-fn exchange<T: Ord>(set: &mut BTreeSet<T>, old: Option<T>, new: Option<T>) {
-    if old != new {
-        old.iter().for_each(|old| _ = set.remove(old));
-        set.extend(new);
     }
 }

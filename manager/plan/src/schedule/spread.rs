@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use skep_proto::id::NetworkId;
 
-use super::column::Column;
+use super::column::{Column, exchange};
 use super::group::{Group, Needs};
 use super::table::{NodeTable, Rank};
 use crate::constraint::spread_value;
@@ -23,12 +23,17 @@ pub(super) struct Ranking {
     failing: Vec<usize>,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug)]
 struct Member {
     /// The node's value for each preference.
     values: Vec<Arc<str>>,
+    standing: NodeStanding,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct NodeStanding {
     rank: Rank,
-    /// The tasks of other members count for their branches, too.
+    /// The tasks of other nodes count for their branches, too.
     may_suit: bool,
 }
 
@@ -76,20 +81,26 @@ impl Ranking {
     }
 
     fn read(&mut self, table: &NodeTable, group: &Group<'_>, full: &[&NetworkId], at: usize) {
-        let new = (at < table.len() && group.class.check(table.node(at)).is_ok()).then(|| Member {
-            values: group.spread.iter().map(|label| spread_value(table.node(at), label).into()).collect(),
+        let new = (at < table.len() && group.class.check(table.node(at)).is_ok()).then(|| NodeStanding {
             rank: table.rank(at, self.failing.binary_search(&at).is_ok()),
             may_suit: table.refusal(at, group, full).is_none(),
         });
-        match new.as_ref().is_some_and(|new| !new.may_suit && table.is_available(at)) {
+        match new.is_some_and(|new| !new.may_suit && table.is_available(at)) {
             true => self.refused.insert(at),
             false => self.refused.remove(&at),
         };
-        let old = self.members.replace(at, new.clone());
-        if old != new {
-            old.iter().for_each(|old| self.root.count(old, &old.values, false));
-            new.iter().for_each(|new| self.root.count(new, &new.values, true));
+        let current = || group.spread.iter().map(|label| spread_value(table.node(at), label));
+        let mut old = self.members.replace(at, None);
+        if let Some(left) = old.take_if(|old| new.is_none() || !old.values.iter().map(|value| &**value).eq(current())) {
+            self.root.replace(&left.values, Some(left.standing), None);
         }
+        let Some(standing) = new else { return };
+        let before = old.as_ref().map(|old| old.standing);
+        let values = old.map_or_else(|| current().map(Arc::from).collect(), |old| old.values);
+        if before != new {
+            self.root.replace(&values, before, new);
+        }
+        self.members.replace(at, Some(Member { values, standing }));
     }
 }
 
@@ -102,24 +113,22 @@ impl Branch {
         }
     }
 
-    /// Adds or removes a node. `values`: those for the remaining preferences.
-    fn count(&mut self, member: &Member, values: &[Arc<str>], adds: bool) {
-        let tasks = member.rank.tasks_of_service;
-        self.tasks = if adds { self.tasks + tasks } else { self.tasks - tasks };
+    /// Adds, changes or removes a node. `values`: those for the remaining preferences.
+    fn replace(&mut self, values: &[Arc<str>], old: Option<NodeStanding>, new: Option<NodeStanding>) {
+        let tasks = |node: Option<NodeStanding>| node.map_or(0, |node| node.rank.tasks_of_service);
+        self.tasks = self.tasks + tasks(new) - tasks(old);
         let Some((value, rest)) = values.split_first() else {
-            match adds && member.may_suit {
-                true => self.nodes.insert(member.rank),
-                false => self.nodes.remove(&member.rank),
-            };
-            return;
+            old.iter().for_each(|old| _ = self.nodes.remove(&old.rank));
+            return self.nodes.extend(new.filter(|new| new.may_suit).map(|new| new.rank));
         };
         let branch = self.branches.entry(Arc::clone(value)).or_default();
-        self.open.remove(&(branch.tasks, Arc::clone(value)));
-        branch.count(member, rest, adds);
-        if !branch.open.is_empty() || !branch.nodes.is_empty() {
-            self.open.insert((branch.tasks, Arc::clone(value)));
-        } else if branch.tasks == 0 {
+        let key = |it: &Self| (!it.open.is_empty() || !it.nodes.is_empty()).then(|| (it.tasks, Arc::clone(value)));
+        let before = key(branch);
+        branch.replace(rest, old, new);
+        let after = key(branch);
+        if after.is_none() && branch.tasks == 0 {
             self.branches.remove(value);
         }
+        exchange(&mut self.open, before, after);
     }
 }

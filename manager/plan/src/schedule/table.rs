@@ -93,13 +93,22 @@ pub(super) struct NodeTable {
 
 impl NodeTable {
     pub(super) fn of(view: &State) -> Self {
-        let mut table = Self::default();
-        table.refresh(view);
-        table
+        let rows: Vec<Row> = view.nodes().map(|node| Row::of(view, node)).collect();
+        Self {
+            shown: NodeBaseline::of(view),
+            indexes: rows.iter().enumerate().map(|(at, row)| (row.id.clone(), at)).collect(),
+            impaired: rows.iter().filter(|row| row.is_impaired()).map(|row| row.id.clone()).collect(),
+            version: rows.len(),
+            rows,
+            ..Self::default()
+        }
     }
 
     /// Makes the table show this state, and reads only the nodes that differ. The removal of a node changes another one's index.
     pub(super) fn refresh(&mut self, view: &State) {
+        if self.version == 0 {
+            *self = Self::of(view);
+        }
         self.forget_service();
         self.tentative.sort_unstable();
         self.tentative.dedup();
