@@ -25,8 +25,12 @@ use crate::protocol::params::{Params, Path};
 const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "label", "runtime", "_up-to-date"];
 /// The label with the name of a service's stack.
 const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// The list of all tasks is read and sent in pages of this size, so its memory does not grow with the cluster.
-const PAGE_SIZE: u32 = 1000;
+/// The list of all tasks is read and sent in pages, so its memory does not grow with the cluster. Most clusters need only the first one.
+const FIRST_PAGE_SIZE: u32 = 1000;
+/// A page of this size stays in the processor's cache, and its text fits into the buffer of a socket.
+const PAGE_SIZE: u32 = 250;
+/// Enough for the JSON of a simple task.
+const TASK_BYTES: usize = 1024;
 
 /// Which tasks a client wants.
 struct TaskSelection {
@@ -64,7 +68,7 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
     let request = v1::ListTasksRequest {
         service_id: single(services.as_ref()),
         node_id: single(nodes.as_ref()),
-        limit: if watched.is_some() { 0 } else { PAGE_SIZE },
+        limit: if watched.is_some() { 0 } else { FIRST_PAGE_SIZE },
         ..v1::ListTasksRequest::default()
     };
     let page = control.list_tasks(swarm.call(request.clone())).await?.into_inner();
@@ -101,7 +105,7 @@ fn pages(
         while !from_id.is_empty()
             && let Ok(permit) = pages.reserve().await
         {
-            let request = v1::ListTasksRequest { from_id, ..request.clone() };
+            let request = v1::ListTasksRequest { from_id, limit: PAGE_SIZE, ..request.clone() };
             let read = async { Ok(swarm.control().await?.list_tasks(swarm.call(request)).await?.into_inner()) };
             let page: Result<v1::ListTasksResponse, ApiError> = read.await;
             from_id = page.as_ref().map(|page| page.next_id.clone()).unwrap_or_default();
@@ -120,7 +124,8 @@ struct TaskList {
 
 impl TaskList {
     fn text(&mut self, start: &[u8], page: &v1::ListTasksResponse) -> Result<Vec<u8>, ApiError> {
-        let mut text = start.to_vec();
+        let mut text = Vec::with_capacity(page.tasks.len() * TASK_BYTES);
+        text.extend(start);
         let mut specs = BTreeMap::new();
         for (task, view) in page.tasks.iter().filter_map(|view| Some((view.task.as_ref()?, view))) {
             // Only the first task with a specification carries it, and the client may not want that task.

@@ -30,12 +30,14 @@ pub(crate) fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(deseri
 
 /// Renames a member of the container's spec in the spec of a service or task.
 fn rename(spec: &mut Value, from: &str, to: &str) {
-    for path in ["/TaskTemplate/ContainerSpec", "/ContainerSpec"] {
-        if let Some(Value::Object(container)) = spec.pointer_mut(path)
-            && let Some(value) = container.remove(from)
-        {
-            container.insert(to.to_owned(), value);
-        }
+    let task = match spec.get_mut("TaskTemplate") {
+        Some(task) => task,
+        None => spec,
+    };
+    if let Some(Value::Object(container)) = task.get_mut("ContainerSpec")
+        && let Some(value) = container.remove(from)
+    {
+        container.insert(to.to_owned(), value);
     }
 }
 

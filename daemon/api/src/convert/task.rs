@@ -137,8 +137,8 @@ fn attachment_out(attachment: &v1::TaskNetwork, networks: &Networks) -> NetworkA
 }
 
 fn status_out(task: &v1::Task) -> TaskStatus {
-    let status = task.status.clone().unwrap_or_default();
-    let container = status.container.clone().unwrap_or_default();
+    let mut status = task.status.clone().unwrap_or_default();
+    let container = status.container.take().unwrap_or_default();
     // A task without a node, or that has ended, has no open ports.
     let is_open = matches!(status.state(), v1::TaskState::Starting | v1::TaskState::Running);
     TaskStatus {
@@ -148,7 +148,7 @@ fn status_out(task: &v1::Task) -> TaskStatus {
         err: status.error,
         container_status: (!container.container_id.is_empty() || container.exit_code != 0).then(|| {
             models::ContainerStatus {
-                container_id: Some(container.container_id.clone()),
+                container_id: Some(container.container_id),
                 pid: Some(i64::from(container.pid)),
                 exit_code: Some(i64::from(container.exit_code)),
             }

@@ -23,7 +23,7 @@ fn timestamp(ns: i64) -> Timestamp {
 
 /// Formats Unix nanoseconds, e.g. `2026-01-02T03:04:05.6Z`. 0 becomes "never".
 pub(crate) fn rfc3339(ns: i64) -> String {
-    if ns == 0 { NEVER.to_owned() } else { timestamp(ns).to_string() }
+    if ns == 0 { NEVER.to_owned() } else { DateTimePrinter::new().timestamp_to_string(&timestamp(ns)) }
 }
 
 /// Formats with all nine fractional digits, as in log lines.
