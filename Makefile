@@ -134,7 +134,7 @@ bench: setup-test $(if $(filter router%,$(PART)),,dist compile-tests) $(if $(PAR
 	unshare --mount "$(TESTED)/peer-bench" $(PART)
 	@rmdir /run/skep-lab /var/lib/skep-lab 2>/dev/null || true
 
-bench-guard: setup-build ## fail if planner, state, diff or DNS need 10 % more instructions; ACCEPT=1 stores the new figures
+bench-guard: setup-build ## fail if planner, state, diff or DNS need 10 % more instructions, or an event grows with the cluster; ACCEPT=1 stores the new figures
 	@$(SETUP) packages valgrind
 	"$(CARGO)" run --locked --release -p skep-scale --bin bench-guard $(if $(ACCEPT),accept)
 

@@ -48,7 +48,8 @@ impl Managers<'_> {
         let mut status = [0; "HTTP/1.0 200".len()];
         stream.read_exact(&mut status)?;
         ensure!(status.ends_with(b" 200"), "GET {path}: {}", String::from_utf8_lossy(&status));
-        Ok(std::io::copy(&mut stream, &mut std::io::sink())?)
+        // The standard buffer has 8 kB, and the client shares the processors with the manager.
+        Ok(std::io::copy(&mut std::io::BufReader::with_capacity(256 << 10, stream), &mut std::io::sink())?)
     }
 
     /// The number of tasks that the managers know to be running.

@@ -33,6 +33,8 @@ pub(crate) struct PhaseFigures {
     seconds: f64,
     /// Of the manager that leads at the end.
     leader_cpu_seconds: f64,
+    /// Of the busiest other manager. It applies the same log and serves as many nodes, but makes no plans.
+    follower_cpu_seconds: f64,
     /// Of all managers, the agents and the kernel.
     machine_cpu_seconds: f64,
     /// The resident peak of the largest manager.
@@ -57,9 +59,9 @@ pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Results> {
     let mut run =
         Simulation { managers: Managers(lab), fleet: Fleet::new(lab)?, figures: Vec::new(), table: String::new() };
     run.print(
-        "| phase | s | leader's CPU (s) | machine's CPU (s) | largest manager (MB) | messages | their MB | new sessions | elections | nodes down |"
+        "| phase | s | leader's CPU (s) | a follower's | machine's CPU (s) | largest manager (MB) | messages | their MB | new sessions | elections | nodes down |"
     );
-    run.print("|---|---|---|---|---|---|---|---|---|---|");
+    run.print("|---|---|---|---|---|---|---|---|---|---|---|");
     let (nodes, lost) = (u64::from(size.nodes), size.nodes.div_ceil(100));
     run.phase("join", &format!("{nodes} nodes join"), |run| {
         run.fleet.start(size.nodes)?;
@@ -130,8 +132,11 @@ impl Simulation<'_> {
         let after = managers.usage();
         let (leader, now) = (managers.leader()?, self.fleet.send(&Order::Count)?);
         let cpu = after.get(&leader).zip(before.get(&leader)).context("the leader has ended")?;
+        let followers = after.iter().filter(|(node, _)| **node != leader);
+        let followers = followers.filter_map(|(node, now)| Some(now.cpu_seconds - before.get(node)?.cpu_seconds));
         let it = PhaseFigures {
             id,
+            follower_cpu_seconds: followers.fold(0.0, f64::max),
             machine_cpu_seconds: machine,
             seconds,
             leader_cpu_seconds: cpu.0.cpu_seconds - cpu.1.cpu_seconds,
@@ -143,8 +148,9 @@ impl Simulation<'_> {
             nodes_declared_down: managers.nodes_down() - down,
         };
         let row = format!(
-            "| {name} | {seconds:.2} | {:.2} | {machine:.1} | {:.0} | {} | {:.1} | {} | {} | {} |",
+            "| {name} | {seconds:.2} | {:.2} | {:.2} | {machine:.1} | {:.0} | {} | {:.1} | {} | {} | {} |",
             it.leader_cpu_seconds,
+            it.follower_cpu_seconds,
             it.megabytes,
             it.messages,
             it.message_megabytes,

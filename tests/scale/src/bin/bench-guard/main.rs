@@ -1,8 +1,11 @@
 //! Counts the instructions of fixed pieces of work with Valgrind, and compares them with the committed figures. Unlike times, these
-//! counts hardly depend on the machine or on its load. `make bench-guard` runs it.
+//! counts hardly depend on the machine or on its load. It also checks that events cost little more in a larger cluster.
+//! `make bench-guard` runs it.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a program that prints what it measures")]
+
+mod events;
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -23,6 +26,8 @@ use skep_state::State;
 
 const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/benchmarks/instructions.json");
 const TOLERANCE: f64 = 1.1;
+/// What an event may cost with ten times the nodes and tasks. Deeper trees explain some growth.
+const MAX_GROWTH: f64 = 2.0;
 
 /// Prepares a piece of work, and returns it.
 type Workload = fn() -> Result<Box<dyn FnOnce()>>;
@@ -44,7 +49,10 @@ const WORKLOADS: [(&str, Workload); 11] = [
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        [] => compare(&measure()?),
+        [] => compare(&measure()?).and(compare_sizes()),
+        ["growth"] => compare_sizes(),
+        ["prepare", name, nodes] => events::prepare(name, nodes.parse()?).map(std::mem::forget),
+        ["run", name, nodes] => events::prepare(name, nodes.parse()?)?(),
         ["accept"] => Ok(std::fs::write(FIGURES, format!("{:#}\n", serde_json::json!(measure()?)))?),
         [stage @ ("prepare" | "run"), name] => {
             let (_, prepare) = WORKLOADS.iter().find(|(known, _)| *known == name).context("no such workload")?;
@@ -56,7 +64,7 @@ fn main() -> Result<()> {
             }
             Ok(())
         }
-        _ => bail!("usage: bench-guard [accept]"),
+        _ => bail!("usage: bench-guard [accept | growth]"),
     }
 }
 
@@ -75,18 +83,39 @@ fn compare(measured: &BTreeMap<&str, u64>) -> Result<()> {
     Ok(())
 }
 
+fn compare_sizes() -> Result<()> {
+    let ([few, many], mut grows) = (events::SIZES, false);
+    println!("\n| instructions (thousands) | {few} nodes | {many} nodes | ratio |\n|---|---|---|---|");
+    for (name, ..) in events::EVENTS {
+        let of = |nodes: u64| work(&[name, &nodes.to_string()]).map(|all| (all / events::REPETITIONS) as f64 / 1e3);
+        let (small, large) = (of(few)?, of(many)?);
+        println!("| {name} | {small:.0} | {large:.0} | {:.1} |", large / small);
+        grows |= large > small * MAX_GROWTH;
+    }
+    ensure!(
+        !grows,
+        "an event costs over {MAX_GROWTH} times as much in the larger cluster; find what reads all nodes or tasks"
+    );
+    Ok(())
+}
+
 fn measure() -> Result<BTreeMap<&'static str, u64>> {
-    WORKLOADS.iter().map(|(name, _)| Ok((*name, count("run", name)?.saturating_sub(count("prepare", name)?)))).collect()
+    WORKLOADS.iter().map(|(name, _)| Ok((*name, work(&[name])?))).collect()
+}
+
+/// The instructions of some work, without its preparation.
+fn work(arguments: &[&str]) -> Result<u64> {
+    Ok(count("run", arguments)?.saturating_sub(count("prepare", arguments)?))
 }
 
 /// The instructions of a whole process.
-fn count(stage: &str, name: &str) -> Result<u64> {
+fn count(stage: &str, arguments: &[&str]) -> Result<u64> {
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"]);
-    let output = valgrind.arg(std::env::current_exe()?).args([stage, name]).output().context("valgrind")?;
+    let output = valgrind.arg(std::env::current_exe()?).arg(stage).args(arguments).output().context("valgrind")?;
     let text = String::from_utf8_lossy(&output.stderr);
     let figure = text.lines().find_map(|line| line.split_once("refs:")).filter(|_| output.status.success());
-    Ok(figure.with_context(|| format!("{name}: {text}"))?.1.trim().replace(',', "").parse()?)
+    Ok(figure.with_context(|| format!("{arguments:?}: {text}"))?.1.trim().replace(',', "").parse()?)
 }
 
 fn node(number: u64) -> v1::Node {
