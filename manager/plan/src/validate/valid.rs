@@ -9,7 +9,7 @@ use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, ServiceRevision, ServiceSpec, UpdateState, UpdateStatus};
 
-use crate::orchestrate::canonical::is_same_task;
+use crate::orchestrate::canonical::{is_same_task, replaces_tasks};
 
 /// Maximum number of earlier specifications that a service keeps.
 const MAX_HISTORY: usize = 9;
@@ -65,6 +65,14 @@ fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
     before == now && old != new && new.iter().all(|id| old.contains(id) || kept.contains(id))
 }
 
+/// Whether `next` keeps the new tasks of an update that has not completed, as a change of the replicas does. A rollback still has to
+/// return to the tasks before that update: otherwise it would replace those that work with the version that has failed.
+fn continues_update(service: &Service, next: &ServiceSpec) -> bool {
+    matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused)
+        && !replaces_tasks(service.spec(), next)
+        && service.previous_spec.as_ref().is_some_and(|previous| replaces_tasks(previous, next))
+}
+
 impl Valid<ServiceSpec> {
     /// A new service with this specification.
     pub fn into_service(self, id: &ServiceId, created_by: &str) -> Service {
@@ -78,7 +86,8 @@ impl Valid<ServiceSpec> {
             self.0.task.clone_from(&service.spec().task);
         }
         let is_same = service.spec.as_ref() == Some(&self.0);
-        let (previous_spec, previous_spec_version) = if continues_deployment(service, &self.0) {
+        let continues = continues_deployment(service, &self.0) || continues_update(service, &self.0);
+        let (previous_spec, previous_spec_version) = if continues {
             (service.previous_spec.clone(), service.previous_spec_version)
         } else {
             (service.spec.clone(), service.spec_version)

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use skep_common::labels::VOLUME_SHARED;
 use skep_common::log_driver;
 use skep_proto::network::{ENCRYPTED, MTU};
+use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{MountType, NetworkSpec, ServiceSpec, UpdateOrder};
 use skep_state::State;
 
@@ -63,6 +64,10 @@ pub fn warnings(spec: &Valid<ServiceSpec>) -> Vec<String> {
                  the label {VOLUME_SHARED}=true",
                 mount.source
             )
+        }));
+    } else if matches!(spec.mode, Some(Mode::Global(_))) {
+        lines.extend(start_first.map(|(field, _)| {
+            format!("{field}.Order: start-first without effect: a node runs one task of a global service at a time")
         }));
     }
     for network in task.networks.iter().filter(|n| !n.driver_options.is_empty()) {

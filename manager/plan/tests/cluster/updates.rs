@@ -78,6 +78,23 @@ fn a_failing_update_pauses_and_leaves_the_rest_alone() {
 }
 
 #[test]
+fn a_change_during_an_update_does_not_make_its_rollback_spread_the_failed_version() {
+    let changes: [fn(&mut ServiceSpec); 3] =
+        [|s| scale(s, 5), |s| s.annotations.get_or_insert_default().labels = world::map(&[("a", "b")]), |_| {}];
+    for change in changes {
+        let failure_action = FailureAction::Rollback.into();
+        let mut w = updated(4, UpdateConfig { parallelism: 1, failure_action, ..UpdateConfig::default() });
+        w.failing_images.insert("image:2".into());
+        w.settle();
+        let working = w.ready("web");
+        w.update("web", change);
+        w.rest(40);
+        assert_eq!((state(&w), w.ready("web").len()), (UpdateState::RollbackCompleted, 4));
+        assert!(working.iter().all(|task| w.ready("web").contains(task)));
+    }
+}
+
+#[test]
 fn an_update_that_cannot_come_up_ends_in_one_result() {
     use FailureAction::{Continue, Pause, Rollback};
     use UpdateOrder::{StartFirst, StopFirst};
