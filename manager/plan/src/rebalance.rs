@@ -1,5 +1,5 @@
 //! Spreads the tasks of a service over the nodes again, after nodes joined or came back: when a user asks for it, or by itself if the
-//! service has the setting [`Rebalance::Auto`].
+//! service has the setting [`skep_common::labels::Rebalance::Auto`].
 //!
 //! A request for all services also evens out the numbers of tasks on the nodes.
 //!

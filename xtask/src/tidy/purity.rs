@@ -15,6 +15,7 @@ const MAY_USE: &[&str] = &[
     "jiff",
     "prost",
     "prost-types",
+    "rangemap",
     "serde",
     "serde_json",
     "thiserror",
