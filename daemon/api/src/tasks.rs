@@ -27,7 +27,7 @@ const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "l
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The list of all tasks is read and sent in pages, so its memory does not grow with the cluster. Most clusters need only the first one.
 const FIRST_PAGE_SIZE: u32 = 1000;
-/// A page of this size stays in the processor's cache, and its text fits into the buffer of a socket.
+/// Later pages are smaller, because nothing is sent while a page is converted.
 const PAGE_SIZE: u32 = 250;
 /// Enough for the JSON of a simple task.
 const TASK_BYTES: usize = 1024;

@@ -16,7 +16,7 @@ use crate::round::dirty::Dirty;
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 
-/// Reconciles a part of a job without a schedule. Returns the slots that the next round need not read, if it knows them.
+/// Reconciles a part of a job without a schedule. Returns its resting slots. `None`: the next round has to read all slots.
 pub(super) fn reconcile(
     draft: &mut Draft<'_>,
     view: &State,

@@ -78,7 +78,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySlots, ids: &mut Ids<'
     }
 }
 
-/// Reconciles a part of a service. Returns the slots that the next round need not read, if it knows them.
+/// Reconciles a part of a service. Returns its resting slots. `None`: the next round has to read all slots.
 fn reconcile(
     draft: &mut Draft<'_>,
     view: &State,

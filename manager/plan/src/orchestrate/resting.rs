@@ -13,7 +13,7 @@ use super::slots::{self, Slot, SlotState, Slots};
 use crate::round::dirty::Dirty;
 use crate::round::slot_key::{OwnedSlotKey, SlotKey, SlotSet};
 
-/// The slots of a service that the current round has not read. Each of them is filled. The default has none.
+/// The slots of a service that the current round has not read. Each counts as a replica. The default value is empty.
 #[derive(Debug, Default)]
 pub(crate) struct Resting {
     pub(super) all: SlotSet,

@@ -91,7 +91,7 @@ pub(crate) struct DirtyServices {
     pub(crate) last: Option<Baseline>,
     /// Services to look at again in the next round.
     pending: BTreeMap<OwnedServiceId, Dirty>,
-    /// Services to look at again when a node may have room.
+    /// Services whose paused update waits for a suitable node.
     without_room: BTreeSet<OwnedServiceId>,
 }
 

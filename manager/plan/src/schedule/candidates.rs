@@ -38,7 +38,7 @@ impl Candidates {
     pub(super) fn choose_nodes(&mut self, group: &Group<'_>, full: &[&NetworkId], failing: &[usize]) -> Vec<usize> {
         let (table, mut chosen) = (&mut self.table, Vec::new());
         let used_nodes = table.counts().nodes();
-        // A ranking is quicker if most nodes have a task of the service or no room, because it remembers these.
+        // This search reads the nodes that are full or have a task of the service. If there are many, a ranking is quicker.
         if group.spread.is_empty() && !self.refusals.contains_key(&group.needs(full)) {
             let nodes = self.classes.get(group.class.clone()).refresh(table, &group.class);
             if used_nodes <= nodes.len() / 2 {

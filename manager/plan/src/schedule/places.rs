@@ -25,7 +25,7 @@ pub(crate) struct Places<'v> {
     table: &'v mut NodeTable,
     mounters: Mounters<'v>,
     class_nodes: &'v mut ClassNodes,
-    /// No node before this one has room for another task. `None`: no node has.
+    /// The search for a suitable node continues here. `None`: no suitable node is left.
     first_free: Option<Position>,
     /// Whether some node is about to have room. Computed once, because that looks at all tasks.
     opens_somewhere: Option<bool>,

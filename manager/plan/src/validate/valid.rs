@@ -65,8 +65,8 @@ fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
     before == now && old != new && new.iter().all(|id| old.contains(id) || kept.contains(id))
 }
 
-/// Whether `next` keeps the new tasks of an update that has not completed, as a change of the replicas does. A rollback still has to
-/// return to the tasks before that update: otherwise it would replace those that work with the version that has failed.
+/// Whether an update is unfinished and `next` replaces no task, for example because it only scales the service. The previous specification
+/// then has to stay: otherwise a rollback would replace working tasks with the failed version.
 fn continues_update(service: &Service, next: &ServiceSpec) -> bool {
     matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused)
         && !replaces_tasks(service.spec(), next)

@@ -172,7 +172,7 @@ fn advance(
     }
     let blocked: Vec<&Slot<'_>> = step.kept.iter().chain(&step.unplaced).map(|at| &*list[*at]).collect();
     if !waits && !blocked.is_empty() {
-        // Any change of a node or of another service may make room. The orchestrator watches for these once the update has paused.
+        // Any change of a node or of another service may free capacity. A paused update uses `DirtyServices::await_room`.
         draft.look_again();
     }
     let has_old_tasks = blocked.iter().any(|slot| slot.live.iter().any(|task| target.is_outdated(task)));
