@@ -19,6 +19,7 @@ pub mod pace;
 mod peers;
 mod ports;
 mod program;
+pub mod registration;
 pub mod reports;
 mod router;
 mod session;

@@ -22,11 +22,13 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 use tracing::Instrument as _;
+use tracing::field::Empty;
 
 use crate::assignments::{PartialChange, Refused};
 use crate::facts::Monitor;
 use crate::logs;
 use crate::pace::Pace;
+use crate::registration::{self, OpenSession};
 use crate::reports::ReportSender;
 use crate::state::WorkerState;
 
@@ -49,8 +51,6 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// A session shorter than this counts as a failed connection.
 const STABLE_SESSION: Duration = Duration::from_secs(5);
-/// The largest message of a manager, in bytes.
-const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
 /// Starts the thread of the session and of the monitor. It ends with the worker.
 pub(crate) fn start(worker: Arc<WorkerState>, node_id: OwnedNodeId, monitor: Monitor) {
@@ -81,7 +81,7 @@ async fn run(worker: &WorkerState, node_id: &NodeId) {
         for _ in 0..addresses.len() {
             let address = &addresses[next_manager % addresses.len()];
             next_manager = next_manager.wrapping_add(1);
-            let span = tracing::info_span!("session", manager.address = address, session.id = tracing::field::Empty);
+            let span = tracing::info_span!("session", manager.address = Empty, session.id = Empty);
             let outcome = tokio::select! {
                 outcome = run_session(worker, address, &mut pace).instrument(span) => outcome,
                 () = stop.cancelled() => return,
@@ -126,26 +126,26 @@ fn pauses_after(pauses: ExponentialBackoff, open: Duration) -> ExponentialBackof
 /// Runs one session until it ends. Returns how long it was open.
 async fn run_session(worker: &WorkerState, address: &str, pace: &mut Pace) -> Result<Duration, Status> {
     let (link, connector) = (&worker.link, &worker.connector);
-    let channel = connector.channel(address).map_err(|e| Status::unavailable(e.to_string()))?;
-    let mut client = DispatcherClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
     let path_mtu = worker.engine.network().driver().status().borrow().path_mtu.unwrap_or_default();
     let mut description = NodeDescription { path_mtu, ..worker.description.clone() };
     connector.describe(&mut description);
-    let (generation, instance_id) = (worker.assigned.borrow().generation, link.instance_id.clone());
-    let request = SessionRequest { description: Some(description.clone()), generation, instance_id };
-    let opened = async {
-        let mut messages = client.session(request).await?.into_inner();
-        match messages.message().await? {
-            Some(SessionMessage { kind: Some(Kind::Registered(registered)) }) => Ok((registered, messages)),
-            _ => Err(Status::internal("the manager's first message is not a registration")),
+    let ask = |address: String, follows_redirect| {
+        let (generation, instance_id) = (worker.assigned.borrow().generation, link.instance_id.clone());
+        let request =
+            SessionRequest { description: Some(description.clone()), generation, instance_id, follows_redirect };
+        let probe_interval = pace.probe_interval();
+        async move {
+            let channel = connector.channel(&address).map_err(|e| Status::unavailable(e.to_string()))?;
+            let answer = registration::request(channel, request);
+            wait_for_answer(&connector.route(&address), SESSION_TIMEOUT, probe_interval, answer).await
         }
     };
-    let route = connector.route(address);
-    let (registered, messages) = wait_for_answer(&route, SESSION_TIMEOUT, pace.probe_interval(), opened).await?;
-    tracing::Span::current().record("session.id", &registered.session_id);
+    let (address, OpenSession { client, registered, messages }) = Box::pin(registration::open(address, ask)).await?;
+    let route = connector.route(&address);
+    tracing::Span::current().record("manager.address", &address).record("session.id", &registered.session_id);
     tracing::info!("session open");
     let begun = Instant::now();
-    link.connected.send_replace(Some(address.to_owned()));
+    link.connected.send_replace(Some(address));
     link.set_known(true);
     link.set_refusal(None);
     worker.statuses.report_all();
@@ -264,7 +264,7 @@ async fn receive_messages(
             Some(Kind::CloseLogSubscriptionId(id)) => drop(streams.remove(&id)),
             Some(Kind::WantedImageDigest(digest)) => answer_about_image(worker, digest, false),
             Some(Kind::AskedImageDigest(digest)) => answer_about_image(worker, digest, true),
-            Some(Kind::Registered(_)) | None => {}
+            Some(Kind::Registered(_) | Kind::RedirectAddress(_)) | None => {}
         }
     }
 }

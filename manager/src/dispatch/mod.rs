@@ -13,6 +13,7 @@ pub(crate) mod generations;
 pub(crate) mod heartbeat;
 mod logs;
 mod quota;
+mod redirect;
 pub(crate) mod relay;
 mod service;
 mod session;

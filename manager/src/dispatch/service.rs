@@ -12,7 +12,7 @@ use skep_proto::v1::{
     DetachContainerRequest, DetachContainerResponse, ImageReferences, LocateImageRequest, LocateImageResponse, Node,
     NodeBeat, NodeChange, NodeState, NodeStatus, PublishLogsRequest, PublishLogsResponse, ReportImageRequest,
     ReportImageResponse, ReportRequest, ReportResponse, SessionMessage, SessionRequest, TaskStatus, TaskStatusReport,
-    dispatcher_server,
+    dispatcher_server, session_message,
 };
 use skep_state::State;
 use tokio::sync::mpsc;
@@ -21,7 +21,9 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
 use super::relay::Item;
-use super::{Dispatcher, attachments, clones, generation_base, heartbeat, quota, refused, session, source_address};
+use super::{
+    Dispatcher, attachments, clones, generation_base, heartbeat, quota, redirect, refused, session, source_address,
+};
 use crate::control::Control;
 use crate::images::Images;
 use crate::peer::{removed, require_node};
@@ -57,9 +59,18 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         // A manager that has just started may have an old state, and would send an old assignment.
         this.barrier.wait().await?;
         wait_for_node(&this.store, &peer.node_id).await?;
-        let Registration { description, message, instance_id } = this.receive(request)?.1.into_inner();
+        let Registration { description, message, instance_id, follows_redirect } =
+            this.receive(request)?.1.into_inner();
         let view = this.store.view();
         let known = view.state.node(&peer.node_id);
+        let sessions = this.sessions.lock().len();
+        if let Some(node) = known.as_ref().filter(|_| follows_redirect)
+            && let Some(target) = redirect::target(&self.control.raft, &view.state, node, sessions)
+        {
+            this.quotas.spend(&peer.node_id, quota::KNOWN_REGISTRATION, Instant::now())?;
+            let redirect = SessionMessage { kind: Some(session_message::Kind::RedirectAddress(target)) };
+            return Ok(Response::new(Box::pin(futures::stream::iter([Ok(redirect)]))));
+        }
         let is_stored = |node: &Arc<Node>| {
             let status = node.status();
             *node.description() == description && status.message == message && Some(&status.address) == address.as_ref()

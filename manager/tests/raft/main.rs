@@ -14,4 +14,5 @@ mod full;
 mod kill;
 mod managers;
 mod members;
+mod sessions;
 mod support;

@@ -16,13 +16,13 @@ use serde::{Deserialize, Serialize};
 use skep_daemon::identity::{self, Clock, Dialer, Holder, JoiningNode};
 use skep_proto::id::{TaskId, task_container_id};
 use skep_proto::time::unix_ns;
-use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{
     AssignmentChange, AssignmentKind, ContainerStatus, ImageAnswer, NodeDescription, NodeFacts, NodeVolumes, Platform,
     ReportRequest, Resources, SessionMessage, SessionRequest, TaskState, TaskStatus, TaskStatusReport, assignment,
     session_message,
 };
 use skep_worker::pace::Pace;
+use skep_worker::registration::{self, OpenSession};
 use skep_worker::reports::ReportSender;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, watch};
@@ -210,18 +210,16 @@ impl Agent {
     }
 
     async fn session(&self, manager: &str, pace: &mut Pace) -> Result<(), Status> {
-        let mut client =
-            DispatcherClient::new(self.dialer.channel(manager, CONNECT_TIMEOUT)?).max_decoding_message_size(64 << 20);
-        let request = SessionRequest { description: Some(self.description.clone()), ..SessionRequest::default() };
-        let opened = async {
-            let mut messages = client.session(request).await?.into_inner();
-            Ok((messages.message().await?.and_then(|message| message.kind), messages))
+        let ask = |manager: String, follows_redirect| {
+            let (description, pace) = (Some(self.description.clone()), *pace);
+            let request = SessionRequest { description, follows_redirect, ..SessionRequest::default() };
+            async move {
+                let answer = registration::request(self.dialer.channel(&manager, CONNECT_TIMEOUT)?, request);
+                self.answer_of(&manager, &pace, answer).await
+            }
         };
-        let (Some(session_message::Kind::Registered(registered)), messages) =
-            self.answer_of(manager, pace, opened).await?
-        else {
-            return Err(Status::internal("no registration"));
-        };
+        let (manager, OpenSession { client, registered, messages }) =
+            Box::pin(registration::open(manager, ask)).await?;
         pace.answered(registered.heartbeat_ns, registered.spread_ns);
         {
             let mut node = self.node.lock();
@@ -231,7 +229,7 @@ impl Agent {
         }
         tokio::select! {
             ended = self.receive(messages) => ended,
-            ended = self.report(ReportSender::new(client), manager, registered.session_id, pace) => ended,
+            ended = self.report(ReportSender::new(client), &manager, registered.session_id, pace) => ended,
         }
     }
 

@@ -33,7 +33,7 @@ pub(crate) struct PhaseFigures {
     seconds: f64,
     /// Of the manager that leads at the end.
     leader_cpu_seconds: f64,
-    /// Of the busiest other manager. It applies the same log and serves as many nodes, but makes no plans.
+    /// Of the busiest other manager. It applies the same log and serves half of the nodes, but makes no plans.
     follower_cpu_seconds: f64,
     /// Of all managers, the agents and the kernel.
     machine_cpu_seconds: f64,

@@ -38,6 +38,8 @@ pub struct Registration {
     pub message: String,
     /// Distinguishes the worker from one on a copy of its disk. `None`: its version has none.
     pub instance_id: Option<String>,
+    /// Whether the node would open its session with another manager instead.
+    pub follows_redirect: bool,
 }
 
 /// A host name that is safe in tables, in names such as `n2/web`, and in commands that hints suggest. Other characters become `_`.
@@ -60,7 +62,7 @@ impl Untrusted for SessionRequest {
     fn check(self, source: &Reporter<'_>) -> Result<Checked<Registration>, Error> {
         require_small(&self)?;
         // The first assignment of a session is complete, whatever generation the node has.
-        let Self { description, generation: _, instance_id } = self;
+        let Self { description, generation: _, instance_id, follows_redirect } = self;
         let NodeDescription {
             hostname,
             platform,
@@ -123,7 +125,8 @@ impl Untrusted for SessionRequest {
             // These bytes are only compared, and shown in Base64.
             certificate_issuer,
         };
-        Ok(Checked(Registration { description, message: notes.join("; "), instance_id: optional_id(instance_id)? }))
+        let (message, instance_id) = (notes.join("; "), optional_id(instance_id)?);
+        Ok(Checked(Registration { description, message, instance_id, follows_redirect }))
     }
 }
 

@@ -161,7 +161,12 @@ impl Impostor {
         let script = self.script.clone();
         self.call(|mut client| async move {
             let mut messages = client
-                .session(SessionRequest { description, generation: u64::MAX, instance_id: "impostor".into() })
+                .session(SessionRequest {
+                    description,
+                    generation: u64::MAX,
+                    instance_id: "impostor".into(),
+                    follows_redirect: false,
+                })
                 .await?
                 .into_inner();
             if let Some(Kind::Registered(registered)) = messages.message().await?.and_then(|message| message.kind) {
