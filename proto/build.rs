@@ -20,6 +20,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".skep.v1.Object.kind.service")
         // Each endpoint that a node keeps would have this size, almost 2 kB.
         .boxed(".skep.v1.Assignment.kind.task")
+        // Most tasks of a list lack it.
+        .boxed(".skep.v1.TaskView.spec")
         // Only restarted tasks have it.
         .boxed(".skep.v1.Task.history")
         .enum_attribute(".skep.v1.Object.kind", "#[derive(derive_more::From)]")

@@ -81,11 +81,12 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
         return json_list(chosen.iter().map(|view| SortedJson(convert::task::task_out(view, &networks))));
     }
     let mut list = TaskList { selection, writer: TaskWriter::new(networks), is_empty: true };
-    let first = list.text(b"[", &page)?;
-    let body = match page.next_id.is_empty() {
+    let next_id = page.next_id.clone();
+    let first = list.text(b"[", page)?;
+    let body = match next_id.is_empty() {
         true => Body::from(first),
         false => {
-            let rest = pages(swarm, request, page.next_id).map(move |page| list.text(b"", &page?));
+            let rest = pages(swarm, request, next_id).map(move |page| list.text(b"", page?));
             // After an error, the connection ends without the last chunk, and the JSON is incomplete.
             let rest = rest.map_err(|error| std::io::Error::other(error.to_string()));
             Body::from_stream(stream::iter([Ok(first)]).chain(rest))
@@ -123,16 +124,19 @@ struct TaskList {
 }
 
 impl TaskList {
-    fn text(&mut self, start: &[u8], page: &v1::ListTasksResponse) -> Result<Vec<u8>, ApiError> {
+    fn text(&mut self, start: &[u8], page: v1::ListTasksResponse) -> Result<Vec<u8>, ApiError> {
         let mut text = Vec::with_capacity(page.tasks.len() * TASK_BYTES);
         text.extend(start);
-        let mut specs = BTreeMap::new();
-        for (task, view) in page.tasks.iter().filter_map(|view| Some((view.task.as_ref()?, view))) {
+        for view in page.tasks {
+            let is_wanted = self.selection.includes(&view);
+            let Some(task) = view.task else { continue };
             // Only the first task with a specification carries it, and the client may not want that task.
-            let spec = *specs.entry((task.service_id(), task.spec_version)).or_insert(view.spec.as_ref());
-            if self.selection.includes(view) {
+            if let Some(spec) = &view.spec {
+                self.writer.add_spec(&task, spec).map_err(ApiError::internal)?;
+            }
+            if is_wanted {
                 text.extend((!std::mem::take(&mut self.is_empty)).then_some(b','));
-                self.writer.write(task, spec, &mut text).map_err(ApiError::internal)?;
+                self.writer.write(task, &mut text).map_err(ApiError::internal)?;
             }
         }
         text.extend(page.next_id.is_empty().then_some(b']'));
@@ -151,7 +155,7 @@ async fn up_to_date(
     let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id());
     let is_current = |view: &v1::TaskView| {
         let Some(task) = &view.task else { return false };
-        services.get(task.service_id()).is_some_and(|it| update::is_current(it, task, view.spec.as_ref(), ingress))
+        services.get(task.service_id()).is_some_and(|it| update::is_current(it, task, view.spec.as_deref(), ingress))
     };
     let mut chosen: Vec<v1::TaskView> =
         views.iter().filter(|view| selection.includes(view) && is_current(view)).cloned().collect();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::id::{NodeId, ServiceId, TaskId};
-use skep_proto::v1::{GetRequest, ListTasksRequest, ListTasksResponse, ObjectKind, Task, TaskView};
+use skep_proto::v1::{GetRequest, ListTasksRequest, ListTasksResponse, ObjectKind, Service, Task, TaskView};
 use skep_state::State;
 use tonic::Status;
 
@@ -15,7 +15,7 @@ pub(super) async fn get(control: &Control, request: GetRequest) -> Result<TaskVi
     let view = control.current().await?;
     let task =
         view.state.find_task(&request.reference).map_err(|e| errors::find(ObjectKind::Task, &request.reference, &e))?;
-    Ok(show(&view.state, &task, true))
+    Ok(show_whole(&view.state, &task))
 }
 
 /// A page of all tasks, or those of one service or node.
@@ -23,46 +23,54 @@ pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result
     // This manager has answered the first page, too, and its state has not become older since.
     let view = if request.from_id.is_empty() { control.current().await? } else { control.store.view() };
     let state = &view.state;
-    let is_attachment =
-        |task: &Task| state.service(task.service_id()).is_some_and(|service| service.attached_container().is_some());
-    let is_listed = |task: &&Arc<Task>| is_attachment(task) == request.attachments;
+    let is_listed =
+        |service: Option<&Service>| service.and_then(Service::attached_container).is_some() == request.attachments;
     let is_on_node = |task: &&Arc<Task>| request.node_id.is_empty() || task.node_id == request.node_id;
-    let show_whole = |task: &Arc<Task>| show(state, task, true);
+    let show_whole = |task: &Arc<Task>| show_whole(state, task);
     let mut next_id = String::new();
     let tasks = match (request.service_id.as_str(), request.node_id.as_str()) {
         ("", "") => {
             let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
             let mut rest = state.tasks_from(TaskId::new(&request.from_id));
             let (mut page, mut specs) = (Vec::with_capacity(limit.min(state.task_count())), BTreeSet::new());
-            for task in rest.by_ref().take(limit).filter(is_listed) {
-                page.push(show(
-                    state,
-                    task,
-                    request.limit == 0 || specs.insert((task.service_id(), task.spec_version)),
-                ));
+            let mut service = None::<Arc<Service>>;
+            for task in rest.by_ref().take(limit) {
+                // The tasks of one plan have adjacent ids in a large cluster.
+                service =
+                    service.filter(|it| it.id() == task.service_id()).or_else(|| state.service(task.service_id()));
+                if is_listed(service.as_deref()) {
+                    let with_spec = request.limit == 0 || specs.insert((task.service_id(), task.spec_version));
+                    page.push(show(state, task, service.as_deref(), with_spec));
+                }
             }
             next_id = rest.next().map(|task| task.id.clone()).unwrap_or_default();
             page
         }
-        ("", node) => state.tasks_of_node(NodeId::new(node)).filter(is_listed).map(show_whole).collect(),
+        ("", node) => {
+            let tasks = state.tasks_of_node(NodeId::new(node));
+            tasks.filter(|task| is_listed(state.service(task.service_id()).as_deref())).map(show_whole).collect()
+        }
         (service, _) => state.tasks_of_service(ServiceId::new(service)).filter(is_on_node).map(show_whole).collect(),
     };
     Ok(ListTasksResponse { tasks, next_id })
 }
 
+fn show_whole(state: &State, task: &Task) -> TaskView {
+    show(state, task, state.service(task.service_id()).as_deref(), true)
+}
+
 /// The task with its service name. If its node is down or disconnected, the task's error explains that.
-fn show(state: &State, task: &Task, with_spec: bool) -> TaskView {
+fn show(state: &State, task: &Task, service: Option<&Service>, with_spec: bool) -> TaskView {
     let mut shown = task.clone();
     if let (Some(problem), Some(status)) = (skep_plan::nodes::node_problem(state, task), &mut shown.status)
         && status.error.is_empty()
     {
         status.error = problem;
     }
-    let service = state.service(task.service_id());
-    let annotations = service.as_ref().map(|service| service.spec().annotations());
+    let annotations = service.map(|service| service.spec().annotations());
     TaskView {
         task: Some(shown),
-        spec: with_spec.then(|| state.spec_of(task)).flatten().map(Arc::unwrap_or_clone),
+        spec: with_spec.then(|| state.spec_of(task)).flatten().map(|spec| Box::new(Arc::unwrap_or_clone(spec))),
         service_name: annotations.map(|a| a.name.clone()).unwrap_or_default(),
         service_labels: annotations.map(|a| a.labels.clone()).unwrap_or_default(),
     }

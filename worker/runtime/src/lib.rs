@@ -32,7 +32,7 @@ pub use cgroup::Error as CgroupError;
 pub use client::{ANSWER_TIMEOUT, Config, Error, Runtime, Started, State};
 pub use exec::{Exec, ExecProcess, ExecSpec, resize_terminal};
 pub use isolation::{merge_variables, network_files};
-pub use log_reader::{LogLine, LogReader, Stream};
+pub use log_reader::{LineGrouping, LogLine, LogReader, Stream};
 pub use output::{Forward as LogForward, LogFormat, LogOptions};
 pub use rootfs::{merge, renew_file_mount};
 pub use security::apparmor::Error as AppArmorError;

@@ -111,7 +111,7 @@ async fn history(engine: &Engine, container: &LocalContainer, params: &Params) -
         return Ok(Bytes::new());
     }
     let options = LogOptions { stdout: params.flag("stdout"), stderr: params.flag("stderr"), ..LogOptions::default() };
-    let mut batches = logs::read(engine, container, &options)?;
+    let mut batches = logs::read(engine, container, &options, skep_runtime::LineGrouping::Single)?;
     let mut all = BytesMut::new();
     while let Some(batch) = batches.next().await {
         all.extend_from_slice(&logs::plain(batch, has_tty(container)));

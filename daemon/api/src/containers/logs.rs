@@ -17,6 +17,7 @@ use skep_common::frames::{self, Output};
 use skep_engine::{ContainerLog, Engine};
 use skep_proto::id::{OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{self, Driver, LocalContainer, LogBatch, LogLine, LogOptions, TaskView};
+use skep_runtime::LineGrouping;
 use tokio_util::sync::CancellationToken;
 
 use crate::facilities::{BoxStream, TaskLogs};
@@ -64,6 +65,12 @@ impl Framing {
 impl LineFormat {
     fn new(params: &Params, framing: Framing) -> Self {
         Self { timestamps: params.flag("timestamps"), details: params.flag("details"), framing }
+    }
+
+    /// Lines may be joined unless each needs a prefix or a frame.
+    fn grouping(self) -> LineGrouping {
+        let is_per_line = self.timestamps || self.details || self.framing == Framing::Line;
+        if is_per_line { LineGrouping::Single } else { LineGrouping::ByWrite }
     }
 }
 
@@ -195,7 +202,7 @@ pub(crate) async fn of_container(
     let container = engine.containers().inspect(&name)?.record;
     let spec = container.spec.clone().unwrap_or_default();
     let format = LineFormat::new(&params, Framing::of_container(spec.tty, &headers));
-    let batches = read(&engine, &container, &options(&params)?)?;
+    let batches = read(&engine, &container, &options(&params)?, format.grouping())?;
     let details = joined(&attributes(container.log_driver.as_ref(), &spec.env, &spec.labels));
     Ok(answer(ending, version, format, batches, move |_| details.clone()))
 }
@@ -205,11 +212,12 @@ pub(crate) fn read(
     engine: &Engine,
     container: &LocalContainer,
     options: &LogOptions,
+    grouping: LineGrouping,
 ) -> Result<BoxStream<Result<LogBatch, ApiError>>, ApiError> {
     if container.log_driver.as_ref().is_some_and(|driver| driver.name == "none") {
         return Err(ApiError::bad_request("configured logging driver does not support reading"));
     }
-    let log = ContainerLog::open(engine.runtime(), &container.id, options);
+    let log = ContainerLog::open(engine.runtime(), &container.id, options).grouping(grouping);
     Ok(Box::pin(futures::stream::unfold(log, |mut log| async move {
         let batch = log.next_lines(BATCH_BYTES).await?.map(|lines| LogBatch { lines, ..LogBatch::default() });
         Some((batch.map_err(ApiError::internal), log))
@@ -341,7 +349,7 @@ mod tests {
             }),
             ..Default::default()
         };
-        let found = attributes_of_task(&TaskView { spec: Some(spec), ..TaskView::default() });
+        let found = attributes_of_task(&TaskView { spec: Some(Box::new(spec)), ..TaskView::default() });
         let pairs: Vec<_> = found.iter().map(|(name, value)| format!("{name}={}", escape(value))).collect();
         assert_eq!(pairs, ["FOO=a+b", "lab=x%2F%C3%A4", "tag=t"]);
     }

@@ -1,6 +1,7 @@
 //! Converts tasks.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use bollard_stubs::models;
 use serde::Serialize;
@@ -16,10 +17,9 @@ use crate::protocol::clock::rfc3339;
 
 /// A task as in `GET /tasks/{id}`. `networks`: the swarm's networks by id, for the task's addresses.
 pub(crate) fn task_out(view: &v1::TaskView, networks: &Networks) -> Task {
-    let unknown = v1::Task::default();
-    let task = view.task.as_ref().unwrap_or(&unknown);
+    let task = view.task.clone().unwrap_or_default();
     Task {
-        spec: view.spec.as_ref().map(task_spec::to_model),
+        spec: view.spec.as_deref().map(task_spec::to_model),
         networks_attachments: task.networks.iter().map(|network| attachment_out(network, networks)).collect(),
         ..without_shared_parts(task)
     }
@@ -56,19 +56,17 @@ impl TaskWriter {
         Self { networks, specs: BTreeMap::new(), network_texts: BTreeMap::new() }
     }
 
-    /// Appends the JSON of [`task_out`].
-    pub(crate) fn write(
-        &mut self,
-        task: &v1::Task,
-        spec: Option<&v1::TaskSpec>,
-        out: &mut Vec<u8>,
-    ) -> serde_json::Result<()> {
-        let key = (task.service_id().to_owned(), task.spec_version);
-        if spec.is_some() && !self.specs.contains_key(&key) {
-            let whole =
-                serde_json::to_value(Task { spec: spec.map(task_spec::to_model), ..without_shared_parts(task) })?;
-            self.specs.insert(key.clone(), to_raw_value(&whole["Spec"])?);
+    /// Converts the specification of a task, for all tasks that have it.
+    pub(crate) fn add_spec(&mut self, task: &v1::Task, spec: &v1::TaskSpec) -> serde_json::Result<()> {
+        if let Entry::Vacant(entry) = self.specs.entry((task.service_id().to_owned(), task.spec_version)) {
+            let whole = Task { spec: Some(task_spec::to_model(spec)), ..without_shared_parts(v1::Task::default()) };
+            entry.insert(to_raw_value(&serde_json::to_value(whole)?["Spec"])?);
         }
+        Ok(())
+    }
+
+    /// Appends the JSON of [`task_out`], with the specification from [`Self::add_spec`].
+    pub(crate) fn write(&mut self, task: v1::Task, out: &mut Vec<u8>) -> serde_json::Result<()> {
         for attachment in &task.networks {
             if !self.network_texts.contains_key(attachment.network_id()) {
                 let text = to_raw_value(&attachment_out(attachment, &self.networks).network)?;
@@ -80,33 +78,33 @@ impl TaskWriter {
             addresses: network::with_prefix(&self.networks, attachment.network_id(), &attachment.address),
         };
         let listed = ListedTask {
-            rest: without_shared_parts(task),
-            spec: self.specs.get(&key).map(AsRef::as_ref),
+            spec: self.specs.get(&(task.service_id().to_owned(), task.spec_version)).map(AsRef::as_ref),
             networks_attachments: task.networks.iter().map(attachment).collect(),
+            rest: without_shared_parts(task),
         };
         serde_json::to_writer(out, &listed)
     }
 }
 
 /// A task without its specification and networks.
-fn without_shared_parts(task: &v1::Task) -> Task {
-    let meta = task.meta.as_ref();
+fn without_shared_parts(mut task: v1::Task) -> Task {
     let succeeds = task.job && (task.in_service() || task.observed() == v1::TaskState::Complete);
     let desired = if succeeds { v1::TaskState::Complete } else { task.desired_state() };
     // The service's job status has the same number, so that clients can find the tasks of the last run.
     let iteration = if task.run == 0 { task.spec_version } else { task.run };
+    let (status, meta) = (take_status(&mut task), task.meta.as_ref());
     Task {
-        id: task.id.clone(),
+        id: task.id,
         version: version(meta).unwrap_or_default(),
         created_at: created(meta).unwrap_or_default(),
         updated_at: updated(meta).unwrap_or_default(),
-        name: task.name.clone(),
+        name: task.name,
         labels: BTreeMap::new(),
         spec: None,
-        service_id: task.service_id.clone(),
+        service_id: task.service_id,
         slot: task.slot,
-        node_id: task.node_id.clone(),
-        status: status_out(task),
+        node_id: task.node_id,
+        status,
         desired_state: state_out(desired),
         job_iteration: task.job.then_some(models::ObjectVersion { index: Some(iteration) }),
         networks_attachments: Vec::new(),
@@ -136,14 +134,15 @@ fn attachment_out(attachment: &v1::TaskNetwork, networks: &Networks) -> NetworkA
     NetworkAttachment { network, addresses }
 }
 
-fn status_out(task: &v1::Task) -> TaskStatus {
-    let mut status = task.status.clone().unwrap_or_default();
+fn take_status(task: &mut v1::Task) -> TaskStatus {
+    let state = state_out(skep_plan::progress::shown_state(task));
+    let mut status = task.status.take().unwrap_or_default();
     let container = status.container.take().unwrap_or_default();
     // A task without a node, or that has ended, has no open ports.
     let is_open = matches!(status.state(), v1::TaskState::Starting | v1::TaskState::Running);
     TaskStatus {
         timestamp: rfc3339(status.at_ns),
-        state: state_out(skep_plan::progress::shown_state(task)),
+        state,
         message: status.message,
         err: status.error,
         container_status: (!container.container_id.is_empty() || container.exit_code != 0).then(|| {

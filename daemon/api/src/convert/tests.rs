@@ -500,7 +500,7 @@ fn tasks_show_their_state_their_ports_and_their_addresses() {
             }],
             ..Default::default()
         }),
-        spec: spec.task,
+        spec: spec.task.map(Box::new),
         service_name: "web".to_owned(),
         ..Default::default()
     };

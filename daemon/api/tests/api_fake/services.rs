@@ -94,7 +94,7 @@ impl State {
         let annotations = service.annotations.unwrap_or_default();
         v1::TaskView {
             task: Some(task.clone()),
-            spec: self.specs.get(&(task.service_id.clone(), task.spec_version)).cloned(),
+            spec: self.specs.get(&(task.service_id.clone(), task.spec_version)).cloned().map(Box::new),
             service_name: annotations.name,
             service_labels: annotations.labels,
         }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_common::Hinted;
-use skep_proto::id::{ServiceId, VolumeId, task_container_id};
-use skep_proto::v1::{Annotations, GrantKind, Network, ObjectKind, Task, TaskState};
+use skep_proto::id::{ServiceId, TaskId, VolumeId, task_container_id};
+use skep_proto::v1::{Annotations, GrantKind, Network, ObjectKind, Service, Task, TaskState};
 
 use super::denial::{Denial, Right};
 use super::owners::{has_prefix, is_granted};
@@ -62,16 +62,16 @@ impl Permit {
 
     /// Finds the container of a task by its id, or by the task's id or name. For `exec`, a service with one task may stand for it.
     pub fn resolve_container(&self, reference: &str, right: Right) -> Result<Resolved, Denial> {
-        let is_short = |id: &str| reference.len() >= SHORT_ID && id.starts_with(reference);
-        let is_named =
-            |task: &&Arc<Task>| task.name == reference || is_short(&task.id) || is_short(&task_container_id(task.id()));
         let is_running_as = |task: &&Arc<Task>| {
             let rest = task.name.strip_prefix(reference).and_then(|rest| rest.strip_prefix('.'));
             task.observed() == TaskState::Running
                 && task.in_service()
                 && rest.is_some_and(|rest| rest == task.id || right == Right::Exec)
         };
-        let running: Vec<_> = self.tasks().filter(is_running_as).collect();
+        // The name of a task begins with that of its service and a dot.
+        let names = reference.match_indices('.').map(|(at, _)| &reference[..at]).chain([reference]);
+        let running: Vec<_> =
+            self.tasks_of(names.filter_map(|name| self.state.service_named(name))).filter(is_running_as).collect();
         let slots: BTreeSet<_> = running.iter().filter_map(|task| Some(task.name.rsplit_once('.')?.0)).collect();
         if let (2.., Some(first)) = (slots.len(), slots.first()) {
             return Err(Denial::Hidden(
@@ -83,7 +83,7 @@ impl Permit {
             ));
         }
         let task =
-            self.tasks().find(is_named).or_else(|| running.into_iter().max_by_key(|task| task.meta().created_ns));
+            self.identified_task(reference).or_else(|| running.into_iter().max_by_key(|task| task.meta().created_ns));
         let task = task
             .ok_or_else(|| self.absent(reference, right, Denial::Hidden(format!("No such container: {reference}"))))?;
         let found = self.container_of(task);
@@ -98,7 +98,7 @@ impl Permit {
 
     /// The ids of the containers of the tasks that the caller sees.
     pub fn container_ids(&self) -> BTreeSet<String> {
-        self.tasks().map(|task| task_container_id(task.id())).collect()
+        self.tasks_of(self.state.services()).map(|task| task_container_id(task.id())).collect()
     }
 
     /// Whether the caller sees the service with this id.
@@ -143,12 +143,44 @@ impl Permit {
         }
     }
 
-    pub(super) fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
-        let services = self
-            .state
-            .services()
-            .filter(|it| it.attached_container().is_none() && self.sees(it.spec().annotations().stack()));
+    /// The number of running tasks that the caller sees.
+    pub(super) fn running_tasks(&self) -> u64 {
+        let services = self.state.services().filter(|service| self.sees_tasks_of(service));
+        services.map(|service| self.state.task_totals(service.id()).running).sum()
+    }
+
+    /// The visible task with this name, or whose id or container's id begins with `reference`.
+    fn identified_task<'a>(&'a self, reference: &'a str) -> Option<&'a Arc<Task>> {
+        let state = &self.state;
+        let is_short = |id: &str| reference.len() >= SHORT_ID && id.starts_with(reference);
+        let with_name = reference.rsplit_once('.').and_then(|(_, id)| state.tasks_from(TaskId::new(id)).next());
+        let with_id = state.tasks_from(TaskId::new(reference)).take_while(|task| is_short(&task.id));
+        let may_be_container = reference.len() >= SHORT_ID && reference.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let with_container = may_be_container.then(|| {
+            // A client can learn of a container from an event, before the node has reported it.
+            let is_starting = |service: &&Arc<Service>| {
+                let totals = state.task_totals(service.id());
+                totals.ready < totals.in_service
+            };
+            let reported = state.tasks_with_container(reference).map(|(task, _)| task);
+            let candidates = reported.chain(self.tasks_of(state.services().filter(is_starting)));
+            // A node can report any id.
+            candidates.filter(|task| is_short(&task_container_id(task.id())))
+        });
+        let with_name = with_name.filter(|task| task.name == reference);
+        with_name.into_iter().chain(with_id).chain(with_container.into_iter().flatten()).find(|task| {
+            !task.node_id.is_empty() && state.service(task.service_id()).is_some_and(|it| self.sees_tasks_of(&it))
+        })
+    }
+
+    /// The tasks of these services that have a node, and that the caller sees.
+    fn tasks_of<'a>(&'a self, services: impl Iterator<Item = &'a Arc<Service>>) -> impl Iterator<Item = &'a Arc<Task>> {
+        let services = services.filter(|service| self.sees_tasks_of(service));
         services.flat_map(|service| self.state.tasks_of_service(service.id())).filter(|task| !task.node_id.is_empty())
+    }
+
+    fn sees_tasks_of(&self, service: &Service) -> bool {
+        service.attached_container().is_none() && self.sees(service.spec().annotations().stack())
     }
 
     fn container_of(&self, task: &Task) -> Resolved {

@@ -131,7 +131,7 @@ impl Visible for v1::TaskView {
     fn visible(mut self, permit: &Permit) -> Option<Self> {
         let stack = self.service_labels.get(STACK_LABEL).map(String::as_str);
         if !permit.sees_values(stack) {
-            self.spec.iter_mut().for_each(hide_values);
+            self.spec.as_deref_mut().into_iter().for_each(hide_values);
         }
         permit.sees(stack).then_some(self)
     }
@@ -213,7 +213,7 @@ impl Visible for v1::HealthReport {
             }
             condition.cause = condition.cause.and_then(|cause| u32::try_from(kept.binary_search(&cause).ok()?).ok());
         }
-        let running_tasks = permit.tasks().filter(|task| task.is_ready()).count() as u64;
+        let running_tasks = permit.running_tasks();
         self.totals = self.totals.map(|all| v1::SwarmTotals { services: names.len() as u64, running_tasks, ..all });
         self.last_failure = self.last_failure.and_then(|failure| failure.visible(permit));
         Some(self)

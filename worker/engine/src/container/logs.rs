@@ -4,7 +4,7 @@ use futures::FutureExt as _;
 use jiff::Timestamp;
 use skep_common::frames;
 use skep_proto::v1::{LogLine, LogOptions};
-use skep_runtime::{LogReader, Runtime, Stream};
+use skep_runtime::{LineGrouping, LogReader, Runtime, Stream};
 
 /// The log of a container on this node.
 pub struct ContainerLog {
@@ -32,6 +32,12 @@ impl ContainerLog {
             .tail(options.tail.and_then(|n| usize::try_from(n).ok()))
             .follow(options.follow);
         Self { reader, stdout: options.stdout, stderr: options.stderr, error: None }
+    }
+
+    /// See [`LogReader::grouping`].
+    #[must_use]
+    pub fn grouping(self, grouping: LineGrouping) -> Self {
+        Self { reader: self.reader.grouping(grouping), ..self }
     }
 
     /// The next line, and those after it that are ready, until they have `max_bytes`; `None` at the end.

@@ -50,6 +50,15 @@ pub struct LogLine {
     pub partial: bool,
 }
 
+/// What one [`LogLine`] contains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LineGrouping {
+    /// One line, or a part of a long one.
+    Single,
+    /// Adjacent lines with the same stream and time, and the newlines between them. This saves an allocation for each line.
+    ByWrite,
+}
+
 /// A record of the log files.
 #[derive(Deserialize)]
 struct LogRecord {
@@ -66,6 +75,7 @@ pub struct LogReader {
     until: Option<Timestamp>,
     tail: Option<usize>,
     follow: bool,
+    grouping: LineGrouping,
     cursor: Option<Cursor>,
     queue: VecDeque<LogLine>,
     watch: Option<AsyncFd<OwnedFd>>,
@@ -80,6 +90,7 @@ impl LogReader {
             until: None,
             tail: None,
             follow: false,
+            grouping: LineGrouping::Single,
             cursor: None,
             queue: VecDeque::new(),
             watch: None,
@@ -108,6 +119,12 @@ impl LogReader {
     /// Waits for more lines at the end of the log, until the container has ended.
     pub fn follow(mut self, follow: bool) -> Self {
         self.follow = follow;
+        self
+    }
+
+    /// Sets what [`LogReader::next`] returns at once. The default is a single line.
+    pub fn grouping(mut self, grouping: LineGrouping) -> Self {
+        self.grouping = grouping;
         self
     }
 
@@ -159,7 +176,7 @@ impl LogReader {
         }
         let Some(cursor) = &mut self.cursor else { return Ok(false) };
         let mut records = Vec::new();
-        let any = cursor.read(&mut records)?;
+        let any = cursor.read(self.grouping, &mut records)?;
         let (since, until) = (self.since, self.until);
         let before = records.len();
         records.retain(|line| until.is_none_or(|until| line.time <= until));
@@ -237,8 +254,8 @@ impl Cursor {
     }
 
     /// Reads the next piece. Returns `false` at the end of the log.
-    fn read(&mut self, out: &mut Vec<LogLine>) -> io::Result<bool> {
-        if self.read_piece(out)? {
+    fn read(&mut self, grouping: LineGrouping, out: &mut Vec<LogLine>) -> io::Result<bool> {
+        if self.read_piece(grouping, out)? {
             return Ok(true);
         }
         if self.end.is_some_and(|(last, _)| self.number >= last) {
@@ -247,7 +264,7 @@ impl Cursor {
         let found = existing(numbers(&self.dirs.logs()))?.unwrap_or_default();
         let Some(next) = found.into_iter().find(|number| *number > self.number) else { return Ok(false) };
         // The shim creates the next file after the last write to this one, so all its records can be read now.
-        if self.read_piece(out)? {
+        if self.read_piece(grouping, out)? {
             return Ok(true);
         }
         // If the next file was removed by log rotation, the next call continues with the one after it.
@@ -260,7 +277,7 @@ impl Cursor {
         Ok(true)
     }
 
-    fn read_piece(&mut self, out: &mut Vec<LogLine>) -> io::Result<bool> {
+    fn read_piece(&mut self, grouping: LineGrouping, out: &mut Vec<LogLine>) -> io::Result<bool> {
         let start = self.rest.len();
         let left = match self.end {
             Some((last, size)) if self.number == last => size.saturating_sub(self.at),
@@ -276,7 +293,7 @@ impl Cursor {
             return Ok(false);
         }
         if let Some(end) = self.rest.iter().rposition(|byte| *byte == b'\n') {
-            parse(&self.rest[..=end], out);
+            parse(&self.rest[..=end], grouping, out);
             self.rest.drain(..=end);
         } else if self.rest.len() > MAX_RECORD {
             self.rest.clear();
@@ -316,33 +333,55 @@ fn skip_lines(file: &mut File, lines: usize) -> io::Result<u64> {
     file.seek(SeekFrom::Start(at))
 }
 
-/// The text of a JSON string whose only escape is the newline at its end. The parser would copy it twice.
-fn plain_line(json: &[u8]) -> Option<String> {
+/// The text of a JSON string whose only escape is the newline at its end, without that newline. The parser would copy it twice.
+fn plain_line(json: &[u8]) -> Option<&str> {
     let text = json.strip_prefix(b"\"")?.strip_suffix(br#"\n""#)?;
     let is_plain = text.iter().all(|byte| !matches!(byte, ..b' ' | b'"' | b'\\'));
-    Some([str::from_utf8(text).ok().filter(|_| is_plain)?, "\n"].concat())
+    str::from_utf8(text).ok().filter(|_| is_plain)
 }
 
 /// Parses whole records. Skips those that are damaged, for example after a crash.
-fn parse(records: &[u8], out: &mut Vec<LogLine>) {
+fn parse(records: &[u8], grouping: LineGrouping, out: &mut Vec<LogLine>) {
     // The lines of one write of the container differ only in their text. The rest of a record takes most of the time.
-    let (mut start, mut last) = (0, None::<(&[u8], Stream, Timestamp)>);
+    let (mut start, mut last_rest) = (0, None);
     for end in memchr::memchr_iter(b'\n', records) {
-        let line = &records[std::mem::replace(&mut start, end + 1)..end];
-        let similar = last.and_then(|(rest, stream, time)| {
-            let text = line.strip_prefix(br#"{"log":"#)?.strip_suffix(rest)?;
-            Some(LogRecord { log: plain_line(text).or_else(|| serde_json::from_slice(text).ok())?, stream, time })
-        });
-        let Some(LogRecord { log, stream, time }) = similar.or_else(|| {
-            let record: LogRecord = serde_json::from_slice(line).ok()?;
-            last = memchr::memmem::rfind(line, br#","stream":"#).map(|at| (&line[at..], record.stream, record.time));
-            Some(record)
-        }) else {
-            continue;
-        };
-        let mut bytes = log.into_bytes();
-        let partial = bytes.pop_if(|byte| *byte == b'\n').is_none();
-        out.push(LogLine { stream, time, bytes, partial });
+        let record = &records[std::mem::replace(&mut start, end + 1)..end];
+        let json = last_rest.and_then(|rest: &[u8]| record.strip_prefix(br#"{"log":"#)?.strip_suffix(rest));
+        if let Some(text) = json.and_then(plain_line) {
+            continue_write(out, grouping, (text, false));
+        } else if let Some(log) = json.and_then(|json| serde_json::from_slice::<String>(json).ok()) {
+            continue_write(out, grouping, without_newline(&log));
+        } else if let Ok(LogRecord { log, stream, time }) = serde_json::from_slice(record) {
+            last_rest = memchr::memmem::rfind(record, br#","stream":"#).map(|at| &record[at..]);
+            let mut bytes = log.into_bytes();
+            let partial = bytes.pop_if(|byte| *byte == b'\n').is_none();
+            out.push(LogLine { stream, time, bytes, partial });
+        }
+    }
+}
+
+/// The text of a line, and whether it is partial.
+fn without_newline(log: &str) -> (&str, bool) {
+    log.strip_suffix('\n').map_or((log, true), |text| (text, false))
+}
+
+/// Adds a line with the stream and the time of the last one.
+fn continue_write(out: &mut Vec<LogLine>, grouping: LineGrouping, (text, partial): (&str, bool)) {
+    let Some(last) = out.last_mut() else { return };
+    match grouping {
+        LineGrouping::ByWrite => {
+            if !std::mem::replace(&mut last.partial, partial) {
+                last.bytes.push(b'\n');
+            }
+            last.bytes.extend_from_slice(text.as_bytes());
+        }
+        LineGrouping::Single => {
+            // With room for the newline, which most callers add.
+            let mut bytes = Vec::with_capacity(text.len() + 1);
+            bytes.extend_from_slice(text.as_bytes());
+            let line = LogLine { bytes, partial, ..*last };
+            out.push(line);
+        }
     }
 }
 

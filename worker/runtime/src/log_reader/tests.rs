@@ -72,7 +72,7 @@ async fn reading_without_follow_ends_at_the_current_end() {
         }
         let read = |mut cursor: Cursor| {
             let mut out = Vec::new();
-            while cursor.read(&mut out).unwrap() {}
+            while cursor.read(LineGrouping::Single, &mut out).unwrap() {}
             out.into_iter().map(|line| String::from_utf8(line.bytes).unwrap()).collect::<Vec<_>>()
         };
         let [whole, tail] = cursors.map(|cursor| read(cursor.unwrap().unwrap()));
@@ -159,7 +159,12 @@ fn a_record_like_the_one_before_is_parsed_like_any_other() {
     let mut records: Vec<_> = texts.iter().chain(&lines).map(|text| format!("{{\"log\":{text}{rest}\n")).collect();
     records.push(records[0].replace("stdout", "stderr").replace("05Z", "06Z"));
     let (mut together, mut alone) = (Vec::new(), Vec::new());
-    parse(records.concat().as_bytes(), &mut together);
-    records.iter().for_each(|record| parse(record.as_bytes(), &mut alone));
+    parse(records.concat().as_bytes(), LineGrouping::Single, &mut together);
+    records.iter().for_each(|record| parse(record.as_bytes(), LineGrouping::Single, &mut alone));
     assert_eq!((together.len(), &together), (6, &alone));
+
+    let mut writes = Vec::new();
+    parse(records.concat().as_bytes(), LineGrouping::ByWrite, &mut writes);
+    let bytes = "a\nb,\"stream\":\"stderr\"é\nplain é\nbackslash\\n".into();
+    assert_eq!(writes, [LogLine { bytes, partial: true, ..alone[0] }, alone[5].clone()]);
 }

@@ -3,6 +3,7 @@
 use skep_plan::access::tokens::{self, Credential};
 use skep_plan::access::{ImageSource, Permit, Right, audit, grants};
 use skep_plan::images::names;
+use skep_proto::id::task_container_id;
 
 use super::*;
 use crate::world::{map, published, volume};
@@ -216,6 +217,35 @@ fn grants_open_one_thing_and_names_stay_protected() {
         [("shop-web:2", true), ("shop", false), ("shop_db-main", false), ("shop-org/tool", false), ("nginx", false)]
     {
         assert_eq!(permit.check_build("", &[name.to_owned()]).is_ok(), is_allowed, "{name}");
+    }
+}
+
+#[test]
+fn a_container_is_found_by_each_of_its_names_and_only_in_its_stack() {
+    let mut shop = Shop::new();
+    shop.deploy(web(|_| {}));
+    let task = shop.w.ready(&shop.service("shop_web").unwrap().id).remove(0);
+    let (container_id, claimed) = (task_container_id(task.id()), "c".repeat(64));
+    let (slot, _) = task.name.rsplit_once('.').unwrap();
+    let other = Rights { stacks: vec!["other".to_owned()], ..rights() };
+    for (reported, unready, reference, is_found) in [
+        ("", true, &container_id[..], true),
+        (&container_id, false, &container_id, true),
+        (&container_id, false, &container_id[..12], true),
+        (&container_id, false, &container_id[..11], false),
+        (&container_id, false, &task.name, true),
+        (&container_id, false, slot, true),
+        (&container_id, false, "shop_web", false),
+        (&container_id, false, "", false),
+        (&claimed, false, &claimed, false),
+    ] {
+        let container = Some(ContainerStatus { container_id: reported.to_owned(), ..ContainerStatus::default() });
+        let status = Some(TaskStatus { container, unready, ..task.status().clone() });
+        let (id, reporter_node_id) = (task.id.clone(), task.node_id.clone());
+        shop.w.must(vec![Action::new(TaskChange { id, status, reporter_node_id, ..TaskChange::default() })]);
+        let find = |rights| Permit::new(&shop.w.state, &rights).resolve_container(reference, Right::View).ok();
+        assert_eq!(find(rights()).map(|found| found.name), is_found.then(|| task.name.clone()), "{reference:?}");
+        assert_eq!(find(other.clone()), None, "{reference:?}");
     }
 }
 
