@@ -32,23 +32,26 @@ pub(crate) fn compare() -> Result<()> {
         |_| Cost::of(|| command(&["sh", "-c", r#"pigz -1 <"$1" >/dev/null"#, "sh", &layer.to_string_lossy()]));
     let compressions = (0..ROUNDS).map(|round| Ok(compress(round)?.0.elapsed)).collect::<Result<Vec<_>>>()?;
     command(&["pigz", "--keep", &layer.to_string_lossy()])?;
-    let limits = (0..ROUNDS).map(|_| extract(&layer.with_extension("tar.gz"))).collect::<Result<Vec<_>>>()?;
+    let limits = (0..ROUNDS).map(|_| extract(r#"pigz -dc "$1.gz""#, &layer)).collect::<Result<Vec<_>>>()?;
+    let copies = (0..ROUNDS).map(|_| extract(r#"cat "$1""#, &layer)).collect::<Result<Vec<_>>>()?;
     let text = format!(
         "one layer of {} MB with {files} files of the machine's /usr, and `docker-registry` on loopback. Medians of {ROUNDS} rounds in \
          turns, with minimum and maximum.\n\n{comparison}\n`pigz -d | tar x` and `sync` of the same layer take {} s; they compute no \
-         SHA-256, of which a pull needs two. `pigz -1` alone compresses it in {} s.\n",
+         SHA-256, of which a pull needs two. With `cat` and the uncompressed layer, as in an import, they take {} s. \
+         `pigz -1` alone compresses it in {} s.\n",
         LAYER_SIZE / 1_000_000,
         Summary::of(&limits),
+        Summary::of(&copies),
         Summary::of(&compressions)
     );
-    publish("images", "Import, push and pull", &text, &(comparison, limits, compressions))
+    publish("images", "Import, push and pull", &text, &(comparison, limits, compressions, copies))
 }
 
-/// The seconds in which the usual programs put the files of a layer on a new disk.
-fn extract(compressed: &Path) -> Result<f64> {
+/// The seconds in which the usual programs put the files of a layer on a new disk. `source` prints the archive, and gets `layer` as `$1`.
+fn extract(source: &str, layer: &Path) -> Result<f64> {
     let disk = Fresh::disk(4 << 30)?;
-    let (begun, line) = (Instant::now(), r#"pigz -dc "$1" | tar -xC "$2" && sync -f "$2""#);
-    command(&["sh", "-c", line, "sh", &compressed.to_string_lossy(), disk.at])?;
+    let (begun, line) = (Instant::now(), format!(r#"{source} | tar -xC "$2" && sync -f "$2""#));
+    command(&["sh", "-c", &line, "sh", &layer.to_string_lossy(), disk.at])?;
     Ok(begun.elapsed().as_secs_f64())
 }
 

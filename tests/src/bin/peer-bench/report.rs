@@ -56,7 +56,7 @@ impl fmt::Display for Comparison {
             let all: Vec<Summary> = samples.iter().map(|values| Summary::of(values)).collect();
             let cells: Vec<String> = all.iter().map(Summary::to_string).collect();
             let ratios: Vec<String> =
-                all[1..].iter().map(|peer| format!("{:.1}", peer.median / all[0].median)).collect();
+                all[1..].iter().map(|peer| format!("{:.2}", peer.median / all[0].median)).collect();
             writeln!(f, "| {what} | {} | {} |", cells.join(" | "), ratios.join("; "))?;
         }
         Ok(())
