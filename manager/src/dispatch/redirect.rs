@@ -6,14 +6,20 @@ use skep_plan::assignment;
 use skep_proto::v1::{Node, NodeState};
 use skep_state::State;
 
-use crate::raft::{Member, Raft};
+use crate::control::Control;
+use crate::raft::Member;
 
 /// The address of the manager that should have a node's next session. `None`: this one, which has `sessions` already.
-pub(super) fn target(raft: &Raft, state: &State, node: &Node, sessions: usize) -> Option<String> {
+pub(super) fn target(control: &Control, state: &State, node: &Node, sessions: usize) -> Option<String> {
     if assignment::is_small(state) || node.manager.is_some() {
         return None;
     }
+    let raft = &control.raft;
     let leads = raft.leadership().borrow().is_self;
+    // A redirect costs a second handshake, and the followers would not answer in time.
+    if leads && control.liveness.is_overloaded() {
+        return None;
+    }
     let is_candidate =
         |it: &Member| it.voter && !it.leader && it.id != raft.id() && (!leads || raft.is_reachable(it.id));
     let others: Vec<Member> = raft.members().into_iter().filter(is_candidate).collect();

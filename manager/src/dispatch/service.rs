@@ -65,7 +65,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         let known = view.state.node(&peer.node_id);
         let sessions = this.sessions.lock().len();
         if let Some(node) = known.as_ref().filter(|_| follows_redirect)
-            && let Some(target) = redirect::target(&self.control.raft, &view.state, node, sessions)
+            && let Some(target) = redirect::target(&self.control, &view.state, node, sessions)
         {
             this.quotas.spend(&peer.node_id, quota::KNOWN_REGISTRATION, Instant::now())?;
             let redirect = SessionMessage { kind: Some(session_message::Kind::RedirectAddress(target)) };

@@ -13,6 +13,9 @@ use skep_proto::v1::{Node, NodeBeat, NodeState, PortAnswer};
 use skep_state::Pair;
 use tokio::sync::watch;
 
+/// See [`Liveness::is_overloaded`].
+const OVERLOAD_NODES: usize = 100;
+
 /// The heartbeats that this leader has received.
 #[derive(Debug, Default)]
 struct Received {
@@ -82,6 +85,11 @@ impl Liveness {
         if before != answer {
             self.changed.send_modify(|n| *n += 1);
         }
+    }
+
+    /// Whether so many living nodes are silent at once that the managers must be the cause.
+    pub fn is_overloaded(&self) -> bool {
+        self.answers.lock().values().filter(|answer| **answer == PortAnswer::Accepted).nth(OVERLOAD_NODES).is_some()
     }
 
     /// Stores why a silent node whose daemon runs can't open a session. `None`: no reason is known.

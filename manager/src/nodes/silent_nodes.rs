@@ -55,9 +55,7 @@ const MAX_PROBED: usize = 1000;
 /// when the leader is. The others try again after their next probe.
 const MAX_EXAMINED: usize = 32;
 
-/// If more living nodes than this are silent at once, the managers are overloaded. Probes would add to that, so for some time they
-/// begin later.
-const OVERLOAD_NODES: usize = 100;
+/// Probes would add to an overload of the managers, so for some time they begin later.
 const OVERLOAD_TIME: Duration = Duration::from_secs(20);
 const OVERLOAD_FACTOR: u32 = 4;
 
@@ -139,7 +137,7 @@ impl SilentNodes {
     fn search(&mut self, control: &Control) {
         let now = Instant::now();
         let (view, inputs) = (control.store.view(), control.liveness.inputs(now));
-        if inputs.answers.values().filter(|answer| **answer == PortAnswer::Accepted).count() > OVERLOAD_NODES {
+        if control.liveness.is_overloaded() {
             self.last_overload = Some(now);
         }
         let factor = if self.last_overload.is_some_and(|at| now - at < OVERLOAD_TIME) { OVERLOAD_FACTOR } else { 1 };
