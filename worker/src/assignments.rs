@@ -126,6 +126,11 @@ impl Assignments {
         Self { generation: u64::MAX, confirmed: true, ..Self::default() }
     }
 
+    /// Whether these are [`Self::after_leaving`].
+    pub(crate) fn has_left(&self) -> bool {
+        self.generation == u64::MAX
+    }
+
     /// The version of the cluster's CA for which this node has to renew its certificate. 0: it has a current one.
     pub fn renew_certificate(&self) -> u64 {
         self.node().map_or(0, |node| node.renew_certificate)

@@ -77,6 +77,8 @@ pub use translate::permissions::Permission;
 
 /// How long the tasks' supervisors may take to end with the daemon.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node that leaves waits for a session. Longer than the pause between two attempts in a small cluster.
+const LAST_SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The file in the run directory that stores the assignments.
 const ASSIGNMENTS: &str = "assignments";
@@ -491,13 +493,12 @@ impl Worker {
     }
 
     /// Tells a manager that this node leaves, so that the managers don't wait for it, and ends the session. Without a
-    /// session, no manager is told.
+    /// session, it waits only briefly for one: people also leave because the managers are gone.
     pub async fn announce_leave(&self, within: Duration) {
-        if self.0.link.connected.borrow().is_some() {
-            self.0.link.leave_requested.cancel();
-            if tokio::time::timeout(within, self.0.link.leave_acknowledged.cancelled()).await.is_err() {
-                tracing::info!("no manager acknowledged that this node leaves; the managers will report it as down");
-            }
+        let within = if self.0.link.connected.borrow().is_some() { within } else { within.min(LAST_SESSION_TIMEOUT) };
+        self.0.link.leave_requested.cancel();
+        if tokio::time::timeout(within, self.0.link.leave_acknowledged.cancelled()).await.is_err() {
+            tracing::info!("no manager acknowledged that this node leaves; the managers will report it as down");
         }
         self.0.link.session.cancel();
     }

@@ -206,6 +206,10 @@ fn update_known(worker: &WorkerState, status: &Status) {
 fn assign(worker: &WorkerState, change: AssignmentChange) -> Result<(), Refused> {
     let mut result = Ok(());
     worker.assigned.send_if_modified(|held| {
+        // A refusal would end the session, which the node needs to announce that it leaves.
+        if held.has_left() {
+            return false;
+        }
         result = held.take(change).map(|next| *held = Arc::new(next));
         result.is_ok()
     });

@@ -134,6 +134,32 @@ fn a_leaving_node_is_down_immediately() -> Result<()> {
     cluster.down()
 }
 
+/// Each node that leaves changes the assignments of the others, while these are leaving.
+#[test]
+fn the_managers_learn_of_all_nodes_that_leave_together() -> Result<()> {
+    let cluster = Cluster::up("exodus", 5, 1)?;
+    cluster.load_shell("n1")?;
+    let create = "service create --detach --name web --replicas 10 --publish 8080:80 busybox httpd -f";
+    cluster.skep("n1", &create.split(' ').collect::<Vec<_>>())?;
+    cluster.wait_for_tasks("n1", "web", 10)?;
+    let workers = ["n2", "n3", "n4", "n5"];
+    std::thread::scope(|scope| {
+        let lab = &cluster.lab;
+        let leaves = workers.map(|node| scope.spawn(move || lab.skep_ok(node, &["swarm", "leave"])));
+        for replicas in (10..=14).rev() {
+            cluster.skep("n1", &["service", "scale", "--detach", &format!("web={replicas}")])?;
+        }
+        leaves.into_iter().try_for_each(|leave| leave.join().expect("the thread has panicked").map(drop))
+    })?;
+    eventually("the nodes to be down because they have left", || {
+        let reasons =
+            cluster.skep("n1", &[&["node", "inspect", "--format", "{{.Status.Message}}"], &workers[..]].concat())?;
+        ensure!(reasons.matches("left the swarm").count() == workers.len(), "{reasons}");
+        Ok(())
+    })?;
+    cluster.down()
+}
+
 /// Containers of a leaving node have their stop grace period. Neither `swarm leave` nor joining another swarm waits for
 /// it.
 #[test]
