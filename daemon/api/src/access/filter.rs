@@ -83,12 +83,16 @@ pub(super) async fn process(response: Response, note: impl FnOnce(&str)) -> Resu
 }
 
 /// A list of containers, or of their usage. The managers' tasks decide, because labels can claim anything.
-pub(super) async fn containers(permit: &Permit, response: Response) -> Result<Response, ApiError> {
+pub(super) async fn containers(permit: &Permit, limit: usize, response: Response) -> Result<Response, ApiError> {
     if permit.sees(None) {
         return Ok(response);
     }
     let ids = permit.container_ids();
-    edit(response, |list: &mut Vec<ListedContainer>| list.retain(|container| ids.contains(&container.id))).await
+    edit(response, |list: &mut Vec<ListedContainer>| {
+        list.retain(|container| ids.contains(&container.id));
+        list.truncate(limit);
+    })
+    .await
 }
 
 /// The figures of services. Those of whole nodes are visible, as the nodes are.

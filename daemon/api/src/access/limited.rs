@@ -5,13 +5,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::{FromRequest, Request};
 use axum::response::{IntoResponse, Response};
+use axum::{RequestExt as _, Router};
 use bollard_stubs::models::ExecConfig;
 use http::{Method, Uri, header};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
+use serde::de::IgnoredAny;
 use skep_plan::access::tokens::Credential;
 use skep_plan::access::{Denial, Permit, Resolved, Right};
 use skep_proto::v1::ObjectKind;
@@ -22,6 +23,7 @@ use crate::ApiError;
 use crate::facilities::Authority;
 use crate::protocol::body::{self, JsonBody};
 use crate::protocol::caller::Caller;
+use crate::protocol::params::Params;
 use crate::protocol::query::{set_parameter, with_path};
 use crate::routes::route::{Forwarding, Merged, On, Reply};
 use crate::routes::target::Target;
@@ -66,11 +68,15 @@ impl Limiter {
             // The length of the unfiltered answer would tell something. The server leaves the body out.
             *request.method_mut() = Method::GET;
         }
+        let limit = match forwarding {
+            Forwarding::Merged(Merged::Containers) if !permit.sees(None) => without_order(&mut request).await?,
+            _ => usize::MAX,
+        };
         let response = router.oneshot(request).await.into_response();
         match forwarding {
             Forwarding::Volume(Reply::VolumeDetails, _) => filter::volume(permit, &target.name, response).await,
             _ if !response.status().is_success() => Ok(response),
-            Forwarding::Merged(Merged::Containers | Merged::Usage) => filter::containers(permit, response).await,
+            Forwarding::Merged(Merged::Containers | Merged::Usage) => filter::containers(permit, limit, response).await,
             Forwarding::Merged(Merged::History) => filter::history(permit, response).await,
             Forwarding::Merged(Merged::Volumes) => filter::volumes(permit, response).await,
             Forwarding::Merged(Merged::Events) => {
@@ -163,6 +169,23 @@ pub(super) fn resolve(permit: &Permit, target: &Target, right: Right) -> Result<
         }
     };
     permit.resolve(kind, &name, right).map(Some)
+}
+
+/// Makes a request for containers independent of the hidden ones. Returns its limit, which has to be applied after they are removed.
+async fn without_order(request: &mut Request) -> Result<usize, ApiError> {
+    let params = request.extract_parts::<Params>().await?;
+    // The handler refuses what is no JSON object.
+    let filters: BTreeMap<String, IgnoredAny> = serde_json::from_str(params.text("filters")).unwrap_or_default();
+    if let Some(name) = ["before", "since"].into_iter().find(|name| filters.contains_key(*name)) {
+        return Err(Denial::lacks(Right::View, &format!(" for all stacks, because of the filter {name}")).into());
+    }
+    let Ok(limit @ 1..) = params.text("limit").parse::<usize>() else {
+        return Ok(usize::MAX);
+    };
+    // A limit implies `all`.
+    let uri = set_parameter(request.uri(), "limit", "0").and_then(|uri| set_parameter(&uri, "all", "1"));
+    *request.uri_mut() = uri.ok_or_else(|| ApiError::bad_request("invalid query"))?;
+    Ok(limit)
 }
 
 /// Refuses a privileged process. The body is written again, so the container's node reads exactly what was checked.

@@ -240,7 +240,7 @@ fn a_container_is_found_by_each_of_its_names_and_only_in_its_stack() {
         (&claimed, false, &claimed, false),
     ] {
         let container = Some(ContainerStatus { container_id: reported.to_owned(), ..ContainerStatus::default() });
-        let status = Some(TaskStatus { container, unready, ..task.status().clone() });
+        let status = Some(TaskStatus { container, unready, unhealthy: unready, ..task.status().clone() });
         let (id, reporter_node_id) = (task.id.clone(), task.node_id.clone());
         shop.w.must(vec![Action::new(TaskChange { id, status, reporter_node_id, ..TaskChange::default() })]);
         let find = |rights| Permit::new(&shop.w.state, &rights).resolve_container(reference, Right::View).ok();

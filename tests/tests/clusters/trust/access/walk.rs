@@ -226,6 +226,13 @@ fn every_route_answers_each_role_within_its_rights_and_stacks() -> Result<()> {
     tokens.iter().try_for_each(|token| create_in_the_foreign_stack(&cluster, token))?;
     assert_eq!(foreign()?, before);
 
+    // The newest container is a foreign one. It neither uses up a limit, nor can a filter find it.
+    let list = |query: &str| open(&cluster, "n1", &tokens[0], &format!("GET /containers/json?{query}"), "");
+    assert!(body(list("limit=1&filters=%7B%22scope%22:[%22cluster%22]%7D")?.1)?.contains("shop_web"));
+    for filter in ["before", "since"] {
+        assert_eq!(list(&format!("filters=%7B%22{filter}%22:[%22a%22]%7D"))?.0, 403);
+    }
+
     // No header falls back to the rights of the socket, and wrong tokens don't lock a valid one out.
     assert_eq!(open(&cluster, "n2", &tokens[0], "GET /containers/json", "")?.0, 503);
     let wrong = format!("{}00000000", &root[..root.len() - 8]);
