@@ -21,11 +21,11 @@ pub enum SessionAnswer<S> {
 /// A session after its first message.
 #[derive(Debug)]
 pub struct OpenSession {
-    /// For further calls on the session's connection.
+    /// The client that uses the session's connection.
     pub client: DispatcherClient<Channel>,
-    /// The first message.
+    /// The session's id and the period of its heartbeats.
     pub registered: Registered,
-    /// The later ones.
+    /// The messages that the manager sends after the registration.
     pub messages: Streaming<SessionMessage>,
 }
 

@@ -376,7 +376,7 @@ fn continue_write(out: &mut Vec<LogLine>, grouping: LineGrouping, (text, partial
             last.bytes.extend_from_slice(text.as_bytes());
         }
         LineGrouping::Single => {
-            // With room for the newline, which most callers add.
+            // Most callers append a newline, so the buffer reserves one more byte.
             let mut bytes = Vec::with_capacity(text.len() + 1);
             bytes.extend_from_slice(text.as_bytes());
             let line = LogLine { bytes, partial, ..*last };
