@@ -23,13 +23,26 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
+    use prost::Message as _;
     use skep_proto::time::UnixTime;
-    use skep_proto::v1::{Action, Cluster};
+    use skep_proto::v1::{Action, Cluster, Command, Node};
 
     use super::*;
     use crate::raft::StateMachine as _;
     use crate::store::{self, Store};
     use crate::testing::start_single_manager;
+
+    #[test]
+    fn a_batch_ends_at_the_entry_with_a_newer_version() {
+        let node = |id: &str| Action::put(Node { id: id.into(), ..Node::default() });
+        let newer = Action::put(Cluster { id: "c".into(), wire_version: formats::WIRE + 1, ..Cluster::default() });
+        let [before, newer, after] = [node("before"), newer, node("after")]
+            .map(|action| Command { at_ns: 1, actions: vec![action], ..Command::default() }.encode_to_vec());
+        let store = Store::default();
+        store.apply_batch(&[(1, &before), (2, &newer), (3, &after)]).unwrap_err();
+        let view = store.view();
+        assert_eq!((view.index, view.state.node_count(), reason(&view.state).is_some()), (1, 1, true));
+    }
 
     #[tokio::test]
     async fn a_manager_stops_when_the_cluster_has_a_newer_version() {

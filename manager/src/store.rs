@@ -11,7 +11,7 @@ use prost::Message;
 use skep_plan::access::audit;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Command, CommandReply, ObjectKind, Refusal, RefusalReason, action};
-use skep_state::{Change, State};
+use skep_state::{Batch, Change, State};
 use tokio::sync::{broadcast, watch};
 
 use crate::{outdated, raft};
@@ -73,7 +73,7 @@ impl Store {
         self.current.read().clone()
     }
 
-    /// Wakes after each applied command, and has its index.
+    /// Wakes after commands were applied, and has the index of the last one.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
@@ -93,50 +93,62 @@ impl Store {
     pub fn events(&self) -> broadcast::Receiver<Applied> {
         self.events.read().subscribe()
     }
+
+    /// Shows readers the state after `commands`, and then wakes them.
+    fn publish(&self, state: &State, commands: Vec<Applied>) {
+        let index = commands.last().map_or_else(|| self.view().index, |last| last.index);
+        let view = View { index, state: state.clone().into() };
+        let replaced = std::mem::replace(&mut *self.current.write(), view);
+        drop(replaced);
+        if commands.is_empty() {
+            return;
+        }
+        self.applied.send_replace(index);
+        let changes = || commands.iter().flat_map(|command| command.changes.iter());
+        if changes().any(|change| change.kind != ObjectKind::AuditEntry) {
+            self.changed.send_replace(());
+        }
+        // Without a change, the actions of a plan may have been refused.
+        if commands.iter().any(|command| command.changes.is_empty())
+            || !changes().all(is_unused)
+            || state.audit_entry_count() > audit::MAX_ENTRIES
+        {
+            self.needs_plan.send_replace(());
+        }
+        for command in commands.into_iter().filter(|command| !command.changes.is_empty()) {
+            // Fails if there is no reader.
+            let _ = self.events.read().send(command);
+        }
+    }
 }
 
 impl raft::StateMachine for Store {
     fn apply(&self, index: u64, command: &[u8]) -> std::io::Result<Vec<u8>> {
-        // Every member refuses an invalid entry in the same way, so that apply is deterministic.
-        let command = match Command::decode(command) {
-            Ok(command) => command,
-            Err(error) => {
-                let refusal = Refusal {
-                    reason: RefusalReason::Invalid.into(),
-                    message: format!("log entry {index} is not a command that this version of Skep knows: {error}"),
-                    ..Refusal::default()
-                };
-                let reply = CommandReply { index, refusal: Some(refusal), ..CommandReply::default() };
-                return Ok(reply.encode_to_vec());
-            }
+        Ok(self.apply_batch(&[(index, command)])?.concat())
+    }
+
+    fn apply_batch(&self, commands: &[(u64, &[u8])]) -> std::io::Result<Vec<Vec<u8>>> {
+        if commands.is_empty() {
+            return Ok(Vec::new());
+        }
+        // On a copy, so that readers do not wait for a large command. Raft applies one batch at a time.
+        let (mut batch, mut applied) = (Batch::new(&self.view().state), Vec::new());
+        let apply = |&(index, command): &(u64, &[u8])| {
+            debug_assert!(outdated::reason(batch.state()).is_none(), "an outdated manager applies entry {index}");
+            let command = match Command::decode(command) {
+                Ok(command) => command,
+                Err(error) => return Ok(reply_to_invalid(index, &error).encode_to_vec()),
+            };
+            let at_ns = command.at_ns;
+            let (reply, changes) = batch.apply(index, command);
+            outdated::check(batch.state())?;
+            applied.push(Applied { index, at_ns, changes: Arc::new(changes) });
+            Ok(reply.encode_to_vec())
         };
-        // On a copy, so that readers do not wait for a large command. Raft applies one command at a time.
-        let mut state = State::clone(&self.view().state);
-        debug_assert!(outdated::reason(&state).is_none(), "an outdated manager applies entry {index}");
-        let (reply, changes) = state.apply(index, &command);
-        let is_current = outdated::check(&state);
-        let index_of_view = if is_current.is_ok() { index } else { self.view().index };
-        let replaced =
-            std::mem::replace(&mut *self.current.write(), View { index: index_of_view, state: state.into() });
-        drop(replaced);
-        is_current?;
-        self.applied.send_replace(index);
-        if changes.iter().any(|change| change.kind != ObjectKind::AuditEntry) {
-            self.changed.send_replace(());
-        }
-        // Without a change, the actions of a plan may have been refused.
-        if changes.is_empty()
-            || !changes.iter().all(is_unused)
-            || self.view().state.audit_entry_count() > audit::MAX_ENTRIES
-        {
-            self.needs_plan.send_replace(());
-        }
-        if !changes.is_empty() {
-            let applied = Applied { index, at_ns: command.at_ns, changes: Arc::new(changes) };
-            // Fails if there is no reader.
-            let _ = self.events.read().send(applied);
-        }
-        Ok(reply.encode_to_vec())
+        let replies = commands.iter().map(apply).collect();
+        // Also after an error, because the state tells that this manager is outdated.
+        self.publish(batch.state(), applied);
+        replies
     }
 
     fn snapshot(&self) -> Box<dyn FnOnce(&mut dyn std::io::Write) -> std::io::Result<()> + Send> {
@@ -154,6 +166,16 @@ impl raft::StateMachine for Store {
         self.needs_plan.send_replace(());
         Ok(())
     }
+}
+
+/// Every member refuses an invalid entry in the same way, so that apply is deterministic.
+fn reply_to_invalid(index: u64, error: &prost::DecodeError) -> CommandReply {
+    let refusal = Refusal {
+        reason: RefusalReason::Invalid.into(),
+        message: format!("log entry {index} is not a command that this version of Skep knows: {error}"),
+        ..Refusal::default()
+    };
+    CommandReply { index, refusal: Some(refusal), ..CommandReply::default() }
 }
 
 /// Whether a change adds an object that no task depends on.
@@ -252,7 +274,8 @@ fn split_by_size(actions: Vec<Action>, max_bytes: usize) -> impl Iterator<Item =
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_proto::v1::TaskChange;
+    use crate::raft::StateMachine as _;
+    use skep_proto::v1::{ApiCall, Node, TaskChange};
 
     fn action(id: &str) -> Action {
         Action::new(TaskChange { id: id.into(), ..TaskChange::default() })
@@ -266,12 +289,47 @@ mod tests {
         let mut before = store.events();
         assert!(raft::StateMachine::restore(&store, &mut image.as_slice()).is_ok());
         let mut after = store.events();
-        let node = skep_proto::v1::Node { id: "n".into(), ..skep_proto::v1::Node::default() };
+        let node = Node { id: "n".into(), ..Node::default() };
         let put = Action::put(node);
         let command = Command { at_ns: 1, actions: vec![put], ..Command::default() };
         assert!(raft::StateMachine::apply(&store, 1, &command.encode_to_vec()).is_ok());
         assert_eq!(before.try_recv().err(), Some(broadcast::error::TryRecvError::Closed));
         assert_eq!(after.try_recv().map(|applied| applied.index), Ok(1));
+    }
+
+    #[test]
+    fn the_size_of_batches_changes_no_state_reply_or_event() -> std::io::Result<()> {
+        let command = |call: &str, nodes: &[&str], best_effort| {
+            let actions = nodes.iter().map(|&id| Action::put(Node { id: id.into(), ..Node::default() })).collect();
+            let call = Some(ApiCall { id: call.into(), ..ApiCall::default() });
+            Command { at_ns: 1, actions, best_effort, call }.encode_to_vec()
+        };
+        let log = [
+            command("first", &["a"], false),
+            command("refused after its first action", &["undone", "a"], false),
+            command("partly applied", &["a", "b"], true),
+            vec![0xff],
+            command("second", &["c"], false),
+            command("second", &["c"], false),
+            command("refused", &["d", "c"], false),
+            command("third", &["d"], false),
+        ];
+        let log: Vec<_> = (1..).zip(log.iter().map(Vec::as_slice)).collect();
+        let mut results = Vec::new();
+        for size in 1..=log.len() {
+            let (store, mut replies, mut snapshot) = (Store::default(), Vec::new(), Vec::new());
+            let mut events = store.events();
+            for batch in log.chunks(size) {
+                replies.extend(store.apply_batch(batch)?);
+            }
+            assert_eq!(store.view().state.nodes().map(|node| &node.id).collect::<Vec<_>>(), ["a", "b", "c", "d"]);
+            assert_eq!(std::iter::from_fn(|| Some(events.try_recv().ok()?.index)).collect::<Vec<_>>(), [1, 3, 5, 8]);
+            assert_eq!(replies[4], replies[5], "a repeated call gets the first reply");
+            store.snapshot()(&mut snapshot)?;
+            results.push((replies, snapshot));
+        }
+        assert!(results.iter().all(|result| *result == results[0]));
+        Ok(())
     }
 
     #[test]

@@ -83,6 +83,15 @@ pub trait StateMachine: Send + Sync + 'static {
     /// This program can't apply the command or any later one, because a newer version of Skep wrote it. Raft stops with this error.
     fn apply(&self, index: u64, command: &[u8]) -> io::Result<Vec<u8>>;
 
+    /// Applies commands with their log indexes, and returns a reply for each. The result must be that of [`StateMachine::apply`] for each
+    /// of them, because managers divide the log into different batches.
+    ///
+    /// # Errors
+    /// As for [`StateMachine::apply`].
+    fn apply_batch(&self, commands: &[(u64, &[u8])]) -> io::Result<Vec<Vec<u8>>> {
+        commands.iter().map(|&(index, command)| self.apply(index, command)).collect()
+    }
+
     /// Returns a function that writes the current state. The call itself must be cheap.
     fn snapshot(&self) -> SnapshotFn;
 

@@ -15,8 +15,10 @@ use super::snapshot::{Snapshot, SnapshotData, SnapshotStore};
 use super::types::{Blob, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig};
 use super::{SnapshotFn, StateMachine};
 
-/// After this number of entries, other tasks of the runtime can run.
-const YIELD_INTERVAL: u32 = 64;
+/// A batch ends with this number of entries, or of bytes in their commands. Its first proposer and the other tasks of the thread wait for
+/// all of it.
+const BATCH_ENTRIES: usize = 64;
+const BATCH_BYTES: usize = 512 << 10;
 
 /// The caller's state machine, and the last applied entry.
 pub(crate) struct StateMachineAdapter {
@@ -29,6 +31,32 @@ pub(crate) struct StateMachineAdapter {
 impl StateMachineAdapter {
     pub(crate) fn new(inner: Arc<dyn StateMachine>, snapshots: Arc<SnapshotStore>) -> Self {
         Self { inner, snapshots, applied: None, membership: StoredMembership::default() }
+    }
+
+    /// Applies entries, and then answers their proposers.
+    fn apply_batch(&mut self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        let commands: Vec<_> =
+            batch.iter().filter_map(|(entry, _)| Some((entry.log_id.index, command_of(&entry.payload)?))).collect();
+        let mut replies = self.inner.apply_batch(&commands)?.into_iter();
+        debug_assert_eq!(replies.len(), commands.len(), "each command has a reply");
+        for (entry, responder) in batch {
+            let reply = command_of(&entry.payload).and_then(|_| replies.next()).unwrap_or_default();
+            if let Payload::Membership(membership) = entry.payload {
+                self.membership = StoredMembership::new(Some(entry.log_id), membership);
+            }
+            self.applied = Some(entry.log_id);
+            if let Some(responder) = responder {
+                responder.send(Blob(reply.into()));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn command_of(payload: &Payload) -> Option<&[u8]> {
+    match payload {
+        Payload::Normal(command) => Some(&command.0),
+        Payload::Blank | Payload::Membership(_) => None,
     }
 }
 
@@ -65,27 +93,18 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut applied = 0_u32;
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
-            let reply = match entry.payload {
-                Payload::Blank => Vec::new(),
-                Payload::Normal(command) => self.inner.apply(entry.log_id.index, &command.0)?,
-                Payload::Membership(membership) => {
-                    self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                    Vec::new()
-                }
-            };
-            self.applied = Some(entry.log_id);
-            if let Some(responder) = responder {
-                responder.send(Blob(reply.into()));
-            }
-            applied += 1;
-            if applied.is_multiple_of(YIELD_INTERVAL) {
+            bytes += command_of(&entry.payload).map_or(0, <[u8]>::len);
+            batch.push((entry, responder));
+            if batch.len() >= BATCH_ENTRIES || bytes >= BATCH_BYTES {
+                self.apply_batch(std::mem::take(&mut batch))?;
+                bytes = 0;
                 tokio::task::yield_now().await;
             }
         }
-        Ok(())
+        self.apply_batch(batch)
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {

@@ -33,30 +33,38 @@ impl CommandStamp {
 impl State {
     /// Applies the command at a log index. Deterministic: the same commands in the same order give the same state.
     pub fn apply(&mut self, index: u64, command: &Command) -> (CommandReply, Vec<Change>) {
-        let mut reply = CommandReply { index, ..CommandReply::default() };
-        let (at, mut changes) = (UnixTime::from_ns(command.at_ns), Vec::new());
         let before = (!command.best_effort).then(|| self.clone());
+        self.try_apply(index, command).unwrap_or_else(|refusal| {
+            if let Some(before) = before {
+                *self = before;
+            }
+            (self.reply_to_refused(index, command, refusal), Vec::new())
+        })
+    }
+
+    /// After an error, the state has the changes of the actions before the refused one.
+    pub(crate) fn try_apply(&mut self, index: u64, command: &Command) -> Result<(CommandReply, Vec<Change>), Refusal> {
+        let mut reply = CommandReply { index, ..CommandReply::default() };
+        let (at, mut changes) = (UnixTime::from_ns(command.at_ns), Vec::with_capacity(command.actions.len()));
         for action in &command.actions {
             match self.apply_action(index, at, action) {
                 Ok(change) => changes.extend(change),
-                Err(refusal) => match before {
-                    Some(before) => {
-                        *self = before;
-                        match command.call.as_ref().and_then(|call| self.answered.get(&call.id)) {
-                            // The command was proposed twice, and the first one was applied.
-                            Some((index, _)) => reply.index = index,
-                            None => reply.refusal = Some(refusal),
-                        }
-                        return (reply, Vec::new());
-                    }
-                    None => reply.left_out.push(refusal),
-                },
+                Err(refusal) if command.best_effort => reply.left_out.push(refusal),
+                Err(refusal) => return Err(refusal),
             }
         }
         if let Some(call) = command.call.as_ref().filter(|_| !command.best_effort) {
             self.answered.keep(index, at, call);
         }
-        (reply, changes)
+        Ok((reply, changes))
+    }
+
+    pub(crate) fn reply_to_refused(&self, index: u64, command: &Command, refusal: Refusal) -> CommandReply {
+        match command.call.as_ref().and_then(|call| self.answered.get(&call.id)) {
+            // The command was proposed twice, and the first one was applied.
+            Some((index, _)) => CommandReply { index, ..CommandReply::default() },
+            None => CommandReply { index, refusal: Some(refusal), ..CommandReply::default() },
+        }
     }
 
     /// Applies a single action. `Ok(None)`: it changes nothing. The planner also calls this, for its copy of the state.

@@ -23,6 +23,7 @@
 
 mod answered;
 mod apply;
+mod batch;
 mod change;
 mod containers;
 mod find;
@@ -36,6 +37,7 @@ pub mod subnet;
 mod tables;
 mod workload;
 
+pub use batch::Batch;
 pub use change::{Change, Value};
 pub use find::FindError;
 pub use records::PlainRecord;
