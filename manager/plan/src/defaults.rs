@@ -30,19 +30,19 @@ pub(crate) fn task_history(state: &State) -> usize {
     cluster(state).spec().task_history_limit.unwrap_or(HISTORY) as usize
 }
 
-/// The period of heartbeats. It is longer than the configured one if the managers would get over 2,000 heartbeats a second.
+/// The period of heartbeats. It is longer than the configured one if the managers would get over 2,500 heartbeats a second.
 pub fn heartbeat(state: &State) -> Duration {
-    shortest_heartbeat(state).max(configured_heartbeat(state))
+    time_for_all_nodes(state, 2500).max(configured_heartbeat(state))
 }
 
-fn shortest_heartbeat(state: &State) -> Duration {
+fn time_for_all_nodes(state: &State, nodes_per_second: usize) -> Duration {
     // In steps, so that a join rarely changes the timeouts of all nodes.
-    Duration::from_millis(500) * u32::try_from(state.node_count() / 1000).unwrap_or(u32::MAX)
+    Duration::from_millis(500) * u32::try_from(state.node_count() * 2 / nodes_per_second).unwrap_or(u32::MAX)
 }
 
 /// The time over which nodes spread their attempts to open a session. Zero below 3,000 nodes.
 pub fn session_spread(state: &State) -> Duration {
-    shortest_heartbeat(state).saturating_sub(HEARTBEAT)
+    time_for_all_nodes(state, 2000).saturating_sub(HEARTBEAT)
 }
 
 /// The period of heartbeats in a small cluster. In each cluster, it is the measure for how late a heartbeat may be.
