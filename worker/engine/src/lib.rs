@@ -16,7 +16,7 @@ mod tasks;
 mod volumes;
 
 pub use container::build::{BuildStep, StepLimits};
-pub use container::exec::{ExecConfig, ExecInfo};
+pub use container::exec::{ExecConfig, ExecInfo, ExecStreams};
 pub use container::files::{FileChange, PathStat};
 pub use container::health::HEALTH_LABEL;
 pub use container::logs::ContainerLog;

@@ -12,11 +12,12 @@ use futures::StreamExt;
 use http::header;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use skep_engine::{Attachment, Engine};
+use skep_engine::{Attachment, Engine, ExecStreams};
 use skep_proto::v1::{LocalContainer, LogOptions};
 use skep_runtime::Attach;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
+use tokio_util::either::Either;
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
@@ -59,17 +60,17 @@ pub(crate) enum AttachTarget {
     /// A container, which may not have started yet.
     Container(Attachment),
     /// The connected streams of a running process.
-    Program(UnixStream),
+    Program(ExecStreams),
     /// The client wants earlier output only.
     Nothing,
 }
 
 impl AttachTarget {
     /// Returns the streams, and a guard that prevents the container's removal until it is dropped.
-    async fn open(self) -> (Option<UnixStream>, Option<Attachment>) {
+    async fn open(self) -> (Option<Either<UnixStream, ExecStreams>>, Option<Attachment>) {
         match self {
-            Self::Container(mut attachment) => (attachment.stream().await, Some(attachment)),
-            Self::Program(stream) => (Some(stream), None),
+            Self::Container(mut attachment) => (attachment.stream().await.map(Either::Left), Some(attachment)),
+            Self::Program(stream) => (Some(Either::Right(stream)), None),
             Self::Nothing => (None, None),
         }
     }

@@ -12,9 +12,8 @@ use skep_common::frames::{self, Output};
 use skep_lifecycle::Request;
 use skep_proto::v1::LocalContainer;
 use skep_runtime::{Exec, ExecProcess, ExecSpec, resize_terminal};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream, Join, duplex};
+use tokio::net::unix::pipe;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -37,6 +36,9 @@ const PROCESS_START_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes read from a program at once, and the size of its pipes. The kernel provides this memory only when it is used.
 const CHUNK: usize = 256 << 10;
+
+/// The output and the input of a program. They are buffers in this process: with a socket, the kernel would copy each byte twice more.
+pub type ExecStreams = Join<DuplexStream, DuplexStream>;
 
 /// A program that a user wants to run in a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -199,7 +201,7 @@ impl Containers {
         detached: bool,
         raw: bool,
         size: Option<(u16, u16)>,
-    ) -> Result<Option<UnixStream>> {
+    ) -> Result<Option<ExecStreams>> {
         let entry = self.0.execs.find(id)?;
         let wanted = {
             let mut info = entry.info.lock();
@@ -218,7 +220,7 @@ impl Containers {
         let wanted = match wanted {
             Ok(wanted) => wanted,
             Err(reason) if detached => return Err(Error::Conflict(reason)),
-            Err(reason) => return refuse_on_stream(&reason, raw).await.map(Some),
+            Err(reason) => return Ok(Some(refuse_on_stream(&reason, raw).await)),
         };
         let started = self.0.runtime.exec(&entry.container.id, &wanted).await;
         let mut exec = started.map_err(|error| {
@@ -244,7 +246,7 @@ impl Containers {
         Ok(client)
     }
 
-    /// Connects the streams of the process to a client. Returns the client's socket, and the future that copies the
+    /// Connects the streams of the process to a client. Returns the client's streams, and the future that copies the
     /// output until the process closes its streams.
     fn connect_exec(
         &self,
@@ -253,13 +255,12 @@ impl Containers {
         detached: bool,
         raw: bool,
         late: CancellationToken,
-    ) -> io::Result<(Option<UnixStream>, OutputCopy)> {
+    ) -> io::Result<(Option<ExecStreams>, OutputCopy)> {
         let terminal = exec.terminal.take();
         if let Some(terminal) = &terminal {
             *entry.terminal.lock() = Some(terminal.try_clone()?);
         }
-        let (client, ours) = UnixStream::pair()?;
-        let (from, to) = ours.into_split();
+        let (client, from, to) = streams();
         let mut work: OutputCopy = Box::pin(std::future::ready(None));
         let config = entry.info.lock().config.clone();
         let tasks = &self.0.jobs.tasks;
@@ -300,24 +301,28 @@ impl Containers {
     }
 }
 
+/// A client's streams, the other end of its input, and that of its output. Each direction ends when one of its ends is dropped.
+fn streams() -> (ExecStreams, DuplexStream, DuplexStream) {
+    let ((input, from_client), (to_client, output)) = (duplex(CHUNK), duplex(CHUNK));
+    (tokio::io::join(output, input), from_client, to_client)
+}
+
 /// A stream that contains only the reason why a program is not started.
-async fn refuse_on_stream(reason: &str, raw: bool) -> Result<UnixStream> {
-    let pair = UnixStream::pair();
-    let (client, ours) = pair.map_err(|error| Error::failed("the program's streams can't be created", &error))?;
-    let line = format!("{reason}\r\n");
-    output(Some(line.as_bytes()), None::<pipe::Receiver>, ours.into_split().1, raw, CancellationToken::new()).await;
-    Ok(client)
+async fn refuse_on_stream(reason: &str, raw: bool) -> ExecStreams {
+    let ((client, _, to), line) = (streams(), format!("{reason}\r\n"));
+    output(Some(line.as_bytes()), None::<pipe::Receiver>, to, raw, CancellationToken::new()).await;
+    client
 }
 
 /// A future that copies output, and then returns the client's connection.
-type OutputCopy = std::pin::Pin<Box<dyn Future<Output = Option<OwnedWriteHalf>> + Send>>;
+type OutputCopy = std::pin::Pin<Box<dyn Future<Output = Option<DuplexStream>> + Send>>;
 
 /// Waits for the end of a program and of its output, which its children may go on with: these are not waited for.
 async fn finish(
     exit: impl Future<Output = i32>,
     mut output: OutputCopy,
     late: CancellationToken,
-) -> (i32, Option<OwnedWriteHalf>) {
+) -> (i32, Option<DuplexStream>) {
     tokio::pin!(exit);
     let (mut client, mut copied) = (None, false);
     let code = loop {
@@ -344,10 +349,10 @@ async fn finish(
 async fn output(
     mut stdout: Option<impl AsyncRead + Unpin>,
     mut stderr: Option<impl AsyncRead + Unpin>,
-    mut client: OwnedWriteHalf,
+    mut client: DuplexStream,
     raw: bool,
     late: CancellationToken,
-) -> Option<OwnedWriteHalf> {
+) -> Option<DuplexStream> {
     let mut buffers = (vec![0; CHUNK], vec![0; CHUNK]);
     let (mut is_connected, mut late_bytes) = (true, 0);
     while (stdout.is_some() || stderr.is_some()) && late_bytes < MAX_LATE_BYTES {
@@ -391,7 +396,7 @@ async fn read(stream: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [u8]) ->
     count
 }
 
-async fn input(client: OwnedReadHalf, mut program: impl AsyncWrite + Unpin) {
+async fn input(client: DuplexStream, mut program: impl AsyncWrite + Unpin) {
     // The copy ends when either side closes. The process then reads end of file.
     let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(CHUNK, client), &mut program).await;
     let _ = program.shutdown().await;
@@ -407,8 +412,8 @@ mod tests {
         // A child of the program keeps the stream open.
         let (mut child, stdout) = tokio::io::duplex(sent.len());
         child.write_all(&sent).await?;
-        let ((mut client, ours), late) = (UnixStream::pair()?, CancellationToken::new());
-        let work = Box::pin(output(Some(stdout), None::<pipe::Receiver>, ours.into_split().1, true, late.clone()));
+        let ((mut client, _, to), late) = (streams(), CancellationToken::new());
+        let work = Box::pin(output(Some(stdout), None::<pipe::Receiver>, to, true, late.clone()));
         let finished = async { finish(async { 0 }, work, late.clone()).await.0 };
         let received = async {
             late.cancelled().await;
