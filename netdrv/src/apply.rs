@@ -97,7 +97,7 @@ async fn wait_for_links(open_namespaces: &OpenNamespaces, steps: &[Step]) {
     let until = Instant::now() + LINK_READY_TIMEOUT;
     for (namespace, name) in made {
         let Some(netns) = open_namespaces.get(namespace) else { continue };
-        while netns.link.link(name).await.is_ok_and(|link| link.up && !link.operational) && Instant::now() < until {
+        while netns.link.is_starting(name).await.unwrap_or(false) && Instant::now() < until {
             sleep(Duration::from_millis(1)).await;
         }
     }

@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
+use netlink_packet_core::{NetlinkBuffer, Parseable as _};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
-    InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, State,
+    InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoVxlan, LinkAttribute, LinkFlags, LinkHeader, LinkInfo,
+    LinkMessage, LinkMessageBuffer,
 };
 
 use super::device::named;
@@ -23,9 +25,6 @@ pub struct Link {
     pub mtu: u32,
     /// Administrative state. Does not show whether the link has a carrier.
     pub up: bool,
-    /// Operational state: whether the link can forward packets, which is a moment after it was set up. True for types
-    /// of links without this state.
-    pub operational: bool,
     /// Index of the bridge that the link is a port of.
     pub master: Option<u32>,
     /// Index of the other end of a veth pair, in that end's namespace.
@@ -76,7 +75,24 @@ impl Handle {
 
     /// Index of the link of that name.
     pub async fn index(&self, name: &str) -> Result<u32> {
-        Ok(self.link(name).await?.index)
+        Ok(self.header(name).await?.index)
+    }
+
+    /// Whether the link is up and can't forward packets yet, as for a moment after it was set up.
+    pub async fn is_starting(&self, name: &str) -> Result<bool> {
+        let flags = self.header(name).await?.flags;
+        Ok(flags.contains(LinkFlags::Up) && !flags.contains(LinkFlags::Running))
+    }
+
+    /// Parsing the attributes of a link takes several times as long as the query.
+    async fn header(&self, name: &str) -> Result<LinkHeader> {
+        let what = || format!("find link {name}");
+        let get = RouteNetlinkMessage::GetLink(named(name, what)?);
+        let parse = |bytes: &[u8]| {
+            let payload = NetlinkBuffer::new_checked(bytes).ok()?.payload();
+            LinkHeader::parse(&LinkMessageBuffer::new_checked(payload).ok()?).ok()
+        };
+        self.query_bytes(get, false, what, parse).await?.pop().ok_or_else(|| Error::Unexpected(what()))
     }
 }
 
@@ -94,7 +110,6 @@ fn link_of(message: LinkMessage) -> Link {
         mac: None,
         mtu: 0,
         up: message.header.flags.contains(LinkFlags::Up),
-        operational: true,
         master: None,
         peer: None,
         alias: None,
@@ -106,7 +121,6 @@ fn link_of(message: LinkMessage) -> Link {
             LinkAttribute::IfName(name) => link.name = name,
             LinkAttribute::Address(bytes) => link.mac = bytes.try_into().ok().map(Mac),
             LinkAttribute::Mtu(mtu) => link.mtu = mtu,
-            LinkAttribute::OperState(state) => link.operational = matches!(state, State::Up | State::Unknown),
             LinkAttribute::Controller(master) => link.master = Some(master).filter(|m| *m != 0),
             LinkAttribute::Link(peer) => link.peer = Some(peer).filter(|p| *p != 0),
             LinkAttribute::IfAlias(alias) => link.alias = Some(alias),

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
@@ -167,13 +168,29 @@ impl Handle {
         outcome.map_err(|failed| failed_to(what(), failed))
     }
 
-    /// Sends a query and collects the results of `pick`. Repeats a dump if the objects changed during it.
+    /// Sends a query and collects the results of `pick`.
     async fn query<T>(
         &self,
         message: RouteNetlinkMessage,
         dump: bool,
         what: impl Fn() -> String,
         mut pick: impl FnMut(RouteNetlinkMessage) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        // Objects that the library can't parse are of types that are not needed here.
+        let parse = |bytes: &[u8]| match NetlinkMessage::deserialize(bytes).ok()?.payload {
+            NetlinkPayload::InnerMessage(object) => pick(object),
+            _ => None,
+        };
+        self.query_bytes(message, dump, what, parse).await
+    }
+
+    /// `pick` gets each message with its netlink header. Repeats a dump if the objects changed during it.
+    async fn query_bytes<T>(
+        &self,
+        message: RouteNetlinkMessage,
+        dump: bool,
+        what: impl Fn() -> String,
+        mut pick: impl FnMut(&[u8]) -> Option<T>,
     ) -> Result<Vec<T>> {
         for _ in 0..ATTEMPTS {
             let found = self.socket().query(message.clone(), dump, &mut pick);

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use rustix::io::Errno;
@@ -131,12 +131,12 @@ impl Socket {
         self.outbox = bytes;
     }
 
-    /// Sends the outbox, then a query. Calls `pick` for every object in the answer and collects the results.
+    /// Sends the outbox, then a query. Calls `pick` for every message of the answer and collects the results.
     pub(super) fn query<T>(
         &mut self,
         message: RouteNetlinkMessage,
         dump: bool,
-        mut pick: impl FnMut(RouteNetlinkMessage) -> Option<T>,
+        mut pick: impl FnMut(&[u8]) -> Option<T>,
     ) -> std::result::Result<Vec<T>, Failed> {
         self.flush();
         let (sequence, bytes) = self.numbered(message, if dump { NLM_F_DUMP } else { 0 });
@@ -152,12 +152,7 @@ impl Socket {
                 (TYPE_ERROR | TYPE_DONE, None) => return Ok(true),
                 _ => {}
             }
-            // Objects that the library can't parse are of types that are not needed here.
-            if let Ok(NetlinkMessage { payload: NetlinkPayload::InnerMessage(object), .. }) =
-                NetlinkMessage::deserialize(message)
-            {
-                found.extend(pick(object));
-            }
+            found.extend(pick(message));
             Ok(!dump)
         })?;
         if interrupted { Err(Failed::Interrupted) } else { Ok(found) }
