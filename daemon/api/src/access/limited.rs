@@ -12,7 +12,6 @@ use bollard_stubs::models::ExecConfig;
 use http::{Method, Uri, header};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use serde::de::IgnoredAny;
 use skep_plan::access::tokens::Credential;
 use skep_plan::access::{Denial, Permit, Resolved, Right};
 use skep_proto::v1::ObjectKind;
@@ -20,6 +19,7 @@ use tower::ServiceExt;
 
 use super::filter;
 use crate::ApiError;
+use crate::containers::ListQuery;
 use crate::facilities::Authority;
 use crate::protocol::body::{self, JsonBody};
 use crate::protocol::caller::Caller;
@@ -173,13 +173,12 @@ pub(super) fn resolve(permit: &Permit, target: &Target, right: Right) -> Result<
 
 /// Makes a request for containers independent of the hidden ones. Returns its limit, which has to be applied after they are removed.
 async fn without_order(request: &mut Request) -> Result<usize, ApiError> {
-    let params = request.extract_parts::<Params>().await?;
-    // The handler refuses what is no JSON object.
-    let filters: BTreeMap<String, IgnoredAny> = serde_json::from_str(params.text("filters")).unwrap_or_default();
-    if let Some(name) = ["before", "since"].into_iter().find(|name| filters.contains_key(*name)) {
+    let ListQuery { filters, limit, .. } =
+        ListQuery::parse(&request.extract_parts::<Params>().await?, &["node", "scope"])?;
+    if let Some(name) = ["before", "since"].into_iter().find(|name| filters.has(name)) {
         return Err(Denial::lacks(Right::View, &format!(" for all stacks, because of the filter {name}")).into());
     }
-    let Ok(limit @ 1..) = params.text("limit").parse::<usize>() else {
+    let Some(limit) = limit else {
         return Ok(usize::MAX);
     };
     // A limit implies `all`.

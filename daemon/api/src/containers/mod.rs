@@ -55,19 +55,38 @@ const FILTERS: [&str; 15] = [
 /// Label that only containers of tasks have.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
+/// The parameters of a list of containers.
+pub(crate) struct ListQuery {
+    pub(crate) filters: Filters,
+    /// Only this number of the newest containers.
+    pub(crate) limit: Option<usize>,
+    /// Also those that do not run.
+    all: bool,
+    with_size: bool,
+}
+
+impl ListQuery {
+    /// `other_filters`: those that a manager removes before the request reaches [`list`].
+    pub(crate) fn parse(params: &Params, other_filters: &[&str]) -> Result<Self, ApiError> {
+        let filters = params.filters(&[&FILTERS, other_filters].concat())?;
+        filters.known("status", &["created", "running", "paused", "restarting", "removing", "exited", "dead"])?;
+        if let Some(code) = filters.get("exited").iter().find(|code| code.parse::<i32>().is_err()) {
+            return Err(ApiError::bad_request(format!("invalid filter 'exited={code}': give an exit code")));
+        }
+        filters.known("health", &["starting", "healthy", "unhealthy", "none"])?;
+        // Clients send 0 or -1 for no limit.
+        let limit = params.text("limit").parse().ok().filter(|limit| *limit > 0);
+        let all = params.flag("all") || limit.is_some() || filters.has("status");
+        Ok(Self { filters, limit, all, with_size: params.flag("size") })
+    }
+}
+
 pub(crate) async fn list(
     State(containers): State<Containers>,
     State(images): State<Images>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let filters = params.filters(&FILTERS)?;
-    filters.known("status", &["created", "running", "paused", "restarting", "removing", "exited", "dead"])?;
-    if let Some(code) = filters.get("exited").iter().find(|code| code.parse::<i32>().is_err()) {
-        return Err(ApiError::bad_request(format!("invalid filter 'exited={code}': give an exit code")));
-    }
-    filters.known("health", &["starting", "healthy", "unhealthy", "none"])?;
-    let limit: usize = params.text("limit").parse().unwrap_or(0);
-    let all = params.flag("all") || limit > 0 || filters.has("status");
+    let ListQuery { filters, limit, all, with_size } = ListQuery::parse(&params, &[])?;
     let mut containers = containers.list().await;
     let created = created(&containers, &filters)?;
     let is_task = filters.flag("is-task")?;
@@ -88,13 +107,13 @@ pub(crate) async fn list(
             && matches_filters(c, &filters)
     });
     containers.sort_by_key(|c| std::cmp::Reverse(c.record.created_ns));
-    if limit > 0 {
+    if let Some(limit) = limit {
         containers.truncate(limit);
     }
     show_moved_names(&images, &mut containers).await;
     let mut found = Vec::new();
     for container in &containers {
-        let size = if params.flag("size") { Some(size(&images, container).await?) } else { None };
+        let size = if with_size { Some(size(&images, container).await?) } else { None };
         found.push(summary(container, size));
     }
     Ok(Json(found).into_response())

@@ -15,6 +15,7 @@ use super::answer::invalid;
 use super::connection::{document, get};
 use super::entries::{self, MAX_ENTRIES, Owners};
 use super::forwarder::Forwarder;
+use crate::containers::ListQuery;
 use crate::facilities::EngineNode;
 use crate::protocol::body::SortedJson;
 use crate::protocol::params::Params;
@@ -42,7 +43,7 @@ pub(super) async fn containers(
     request: Request,
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
-    let limit = Params::from_request_parts(&mut parts, &()).await?.text("limit").parse();
+    let limit = ListQuery::parse(&Params::from_request_parts(&mut parts, &()).await?, &[])?.limit;
     let owners = Owners::of(forwarder);
     let check = |node: &EngineNode, entry| entries::container(&owners, node, entry);
     let gathered = gather(forwarder, version, nodes, Request::from_parts(parts, body), "", &check);
@@ -57,7 +58,7 @@ pub(super) async fn containers(
     }
     let mut all: Vec<Value> = all.into_iter().map(|(_, container)| container).collect();
     all.sort_by_key(|container| std::cmp::Reverse(container["Created"].as_i64()));
-    if let Ok(limit @ 1..) = limit {
+    if let Some(limit) = limit {
         all.truncate(limit);
     }
     Ok(list(all, &missing))
