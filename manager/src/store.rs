@@ -11,7 +11,7 @@ use prost::Message;
 use skep_plan::access::audit;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Command, CommandReply, ObjectKind, Refusal, RefusalReason, action};
-use skep_state::{Batch, Change, State};
+use skep_state::{Change, CommandBatch, State};
 use tokio::sync::{broadcast, watch};
 
 use crate::{outdated, raft};
@@ -132,7 +132,7 @@ impl raft::StateMachine for Store {
             return Ok(Vec::new());
         }
         // On a copy, so that readers do not wait for a large command. Raft applies one batch at a time.
-        let (mut batch, mut applied) = (Batch::new(&self.view().state), Vec::new());
+        let (mut batch, mut applied) = (CommandBatch::new(&self.view().state), Vec::new());
         let apply = |&(index, command): &(u64, &[u8])| {
             debug_assert!(outdated::reason(batch.state()).is_none(), "an outdated manager applies entry {index}");
             let command = match Command::decode(command) {

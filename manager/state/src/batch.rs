@@ -10,7 +10,7 @@ use crate::tables::State;
 
 /// A copy of the state that takes commands. Each command is applied at most twice.
 #[derive(Debug)]
-pub struct Batch {
+pub struct CommandBatch {
     state: State,
     /// The state at the start, or after the last refusal.
     checkpoint: State,
@@ -18,7 +18,7 @@ pub struct Batch {
     accepted: Vec<(u64, Command)>,
 }
 
-impl Batch {
+impl CommandBatch {
     /// Starts with a copy of `state`.
     pub fn new(state: &State) -> Self {
         Self { state: state.clone(), checkpoint: state.clone(), accepted: Vec::new() }

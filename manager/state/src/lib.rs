@@ -37,7 +37,7 @@ pub mod subnet;
 mod tables;
 mod workload;
 
-pub use batch::Batch;
+pub use batch::CommandBatch;
 pub use change::{Change, Value};
 pub use find::FindError;
 pub use records::PlainRecord;
