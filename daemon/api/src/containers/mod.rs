@@ -74,8 +74,7 @@ impl ListQuery {
             return Err(ApiError::bad_request(format!("invalid filter 'exited={code}': give an exit code")));
         }
         filters.known("health", &["starting", "healthy", "unhealthy", "none"])?;
-        // Clients send 0 or -1 for no limit.
-        let limit = params.text("limit").parse().ok().filter(|limit| *limit > 0);
+        let limit = params.limit()?;
         let all = params.flag("all") || limit.is_some() || filters.has("status");
         Ok(Self { filters, limit, all, with_size: params.flag("size") })
     }

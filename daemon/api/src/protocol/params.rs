@@ -70,6 +70,14 @@ impl Params {
         text.parse().map_err(|_| ApiError::bad_request(format!("invalid {name} {text:?}: give a whole number")))
     }
 
+    /// The `limit` parameter. `None`: it is absent, or 0 or -1, which clients send for no limit.
+    pub(crate) fn limit(&self) -> Result<Option<usize>, ApiError> {
+        match self.text("limit") {
+            "" | "-1" => Ok(None),
+            _ => Ok(usize::try_from(self.number("limit")?).ok().filter(|limit| *limit > 0)),
+        }
+    }
+
     /// The `filters` parameter.
     pub(crate) fn filters(&self, accepted: &[&str]) -> Result<Filters, ApiError> {
         Filters::parse(self.get("filters"), accepted)
@@ -136,6 +144,13 @@ mod tests {
     use skep_model::swarm::RestoreQuery;
 
     use super::*;
+
+    #[test]
+    fn a_limit_is_a_positive_number_or_absent() {
+        let limit = |text: &str| Params(vec![("limit".to_owned(), text.to_owned())]).limit();
+        assert_eq!(["", "-1", "0", "3"].map(limit), [None, None, None, Some(3)].map(Ok));
+        assert!(limit("many").is_err());
+    }
 
     #[test]
     fn a_query_becomes_a_struct() {
