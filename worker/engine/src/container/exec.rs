@@ -12,7 +12,10 @@ use skep_common::frames::{self, Output};
 use skep_lifecycle::Request;
 use skep_proto::v1::LocalContainer;
 use skep_runtime::{Exec, ExecProcess, ExecSpec, resize_terminal};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream, Join, duplex};
+use tokio::io::{
+    AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream, Interest, Join,
+    duplex,
+};
 use tokio::net::unix::pipe;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -272,10 +275,16 @@ impl Containers {
             let reader = pipe::Receiver::from_owned_fd_unchecked(terminal)?;
             work = Box::pin(output(Some(reader), None::<pipe::Receiver>, to, raw, late));
             if config.stdin && !detached {
-                run(Box::pin(input(from, writer)));
+                run(Box::pin(terminal_input(from, writer)));
             }
         } else if !detached {
-            let (stdout, stderr) = (exec.stdout.take(), exec.stderr.take());
+            let (mut stdout, mut stderr) = (exec.stdout.take(), exec.stderr.take());
+            if let Some(unwanted) = stdout.take_if(|_| !config.stdout) {
+                run(Box::pin(discard(unwanted)));
+            }
+            if let Some(unwanted) = stderr.take_if(|_| !config.stderr) {
+                run(Box::pin(discard(unwanted)));
+            }
             for pipe in stdout.iter().map(AsFd::as_fd).chain(exec.stdin.iter().map(AsFd::as_fd)) {
                 // The default size works too, with more switches between the processes.
                 let _ = rustix::pipe::fcntl_setpipe_size(pipe, CHUNK);
@@ -402,9 +411,45 @@ async fn input(client: DuplexStream, mut program: impl AsyncWrite + Unpin) {
     let _ = program.shutdown().await;
 }
 
+/// Like [`input`]. A full terminal without a process is always ready, and yet refuses each write, so `write_all` would loop for ever.
+async fn terminal_input(client: DuplexStream, terminal: pipe::Sender) {
+    let mut client = BufReader::new(client);
+    while let Ok(bytes @ [_, ..]) = client.fill_buf().await
+        && terminal.ready(Interest::WRITABLE).await.is_ok_and(|ready| !ready.is_write_closed())
+    {
+        match terminal.try_write(bytes) {
+            Ok(count) => client.consume(count),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(_) => return,
+        }
+    }
+}
+
+/// Reads output that no client wants, so that the program does not block.
+async fn discard(mut output: impl AsyncRead + Unpin) {
+    let _ = tokio::io::copy(&mut output, &mut tokio::io::sink()).await;
+}
+
 #[cfg(test)]
 mod tests {
+    use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+
     use super::*;
+
+    #[tokio::test]
+    async fn input_ends_when_a_full_terminal_is_closed() -> io::Result<()> {
+        let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+        let terminal = openpt(flags)?;
+        unlockpt(&terminal)?;
+        rustix::io::ioctl_fionbio(&terminal, true)?;
+        let of_program = ioctl_tiocgptpeer(&terminal, flags)?;
+        while rustix::io::write(&terminal, b"line\n").is_ok() {}
+        let (mut client, from, _) = streams();
+        client.write_all(&vec![b'\n'; CHUNK]).await?;
+        let copy = terminal_input(from, pipe::Sender::from_owned_fd_unchecked(terminal)?);
+        drop(of_program);
+        Ok(tokio::time::timeout(Duration::from_secs(60), copy).await?)
+    }
 
     #[tokio::test]
     async fn a_slow_client_gets_all_output_and_children_are_not_awaited() -> io::Result<()> {

@@ -113,6 +113,11 @@ impl Input {
         }
     }
 
+    /// Drops the pending bytes. The input stays open, because a process may open its terminal again.
+    pub(super) fn discard(&mut self) {
+        self.pending = Vec::new();
+    }
+
     pub(super) fn end(&mut self) {
         self.ends = true;
         self.send();

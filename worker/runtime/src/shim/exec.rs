@@ -74,6 +74,7 @@ fn enter_and_run() -> Result<i32, Error> {
     let init = enter(&request, &cgroups)?;
     let identity = identity(&Root::open(Path::new("/"))?, &request.spec)?;
     let slave = if request.spec.streams.tty { Some(make_terminal(&request.spec, &identity)?) } else { None };
+    give_pipes_to(&request.spec, &identity).map_err(failed("change the owner of a stream"))?;
     set_limits(&request.spec)?;
     rustix::process::umask(Mode::from_raw_mode(0o022));
     change_directory(&request.spec.process.cwd)?;
@@ -99,6 +100,17 @@ fn enter_and_run() -> Result<i32, Error> {
             Ok(wait(child, &null))
         }
     }
+}
+
+/// Lets the program's user open `/dev/stdout` and the other streams again. A stream that is no pipe may be a file of the node.
+fn give_pipes_to(spec: &ContainerSpec, identity: &Identity) -> io::Result<()> {
+    let (uid, _) = spec.namespaces.owner(identity.uid, identity.gid);
+    for stream in [rustix::stdio::stdin(), rustix::stdio::stdout(), rustix::stdio::stderr()] {
+        if rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(stream)?.st_mode).is_fifo() {
+            std::os::unix::fs::fchown(stream, Some(uid), None)?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates a terminal in the container, and sends its master side to the daemon over standard output, which is a socket

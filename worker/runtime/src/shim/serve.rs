@@ -154,8 +154,11 @@ impl Shim {
             if is_ready(PollEvent::End) {
                 return self.finish();
             }
-            if is_ready(PollEvent::Input) {
-                self.input.send();
+            match ready.iter().find(|(event, _)| *event == PollEvent::Input) {
+                // A full terminal without a process is always ready, and yet refuses each write.
+                Some((_, flags)) if flags.contains(PollFlags::HUP) => self.input.discard(),
+                Some(_) => self.input.send(),
+                None => {}
             }
             self.serve_attached(&ready);
             self.serve(&ready);
