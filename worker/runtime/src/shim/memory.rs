@@ -15,15 +15,17 @@ const PAGE: usize = 4096;
 pub(super) fn release_memory() {
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let stack = stack_start(&maps);
-    for range in maps.lines().filter_map(unchanged_file_range) {
-        // SAFETY: this process has not written to the range, so the kernel reads the same bytes from the file when they are used again.
-        unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) };
-    }
+    let unchanged: Vec<_> = maps.lines().filter_map(unchanged_file_range).collect();
     drop(maps);
     // SAFETY: no argument is a pointer, and there is no other thread.
     unsafe { libc::malloc_trim(0) };
     if let Some(start) = stack {
         release_stack(start);
+    }
+    // Last, because the steps above need code.
+    for range in unchanged {
+        // SAFETY: this process has not written to the range, so the kernel reads the same bytes from the file when they are used again.
+        unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) };
     }
 }
 

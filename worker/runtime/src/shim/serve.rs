@@ -32,6 +32,9 @@ const MAX_DRAIN: usize = 1 << 20;
 const MAX_REASON: usize = 4096;
 /// How long attached clients may take to read the remaining output after the container has ended.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after the container's start the shim returns its memory. Until then it needs its code for the daemon, and for the end of a
+/// short program.
+const RELEASE_DELAY: Duration = Duration::from_millis(10);
 
 /// The state of the container's process.
 enum Phase {
@@ -73,6 +76,8 @@ pub(super) struct Shim {
     listener: UnixListener,
     clients: Vec<ShimClient>,
     attached: Vec<Attached>,
+    /// When to call [`memory::release_memory`].
+    release_at: Option<Instant>,
 }
 
 /// The container's first process.
@@ -135,6 +140,7 @@ impl Shim {
             listener,
             clients: Vec::new(),
             attached: Vec::new(),
+            release_at: None,
         })
     }
 
@@ -169,7 +175,7 @@ impl Shim {
     }
 
     /// Waits for events.
-    fn wait(&self) -> Vec<(PollEvent, PollFlags)> {
+    fn wait(&mut self) -> Vec<(PollEvent, PollFlags)> {
         debug_assert!(self.clients.len().max(self.attached.len()) <= MAX_CLIENTS, "the clients of a shim have a limit");
         let mut events = vec![PollEvent::End, PollEvent::Connection];
         let mut fds = vec![PollFd::new(&self.program.pidfd, PollFlags::IN), PollFd::new(&self.listener, PollFlags::IN)];
@@ -201,7 +207,13 @@ impl Shim {
             events.push(PollEvent::Attached(index));
             fds.push(PollFd::new(&client.stream, flags));
         }
-        if poll(&mut fds, None).is_err() {
+        let left = self.release_at.map(|at| at.saturating_duration_since(Instant::now()));
+        let timeout = left.filter(|left| !left.is_zero()).and_then(|left| Timespec::try_from(left).ok());
+        // Directly before the wait, because each function that runs afterwards maps 64 kB of the program again.
+        if self.release_at.take_if(|_| timeout.is_none()).is_some() {
+            memory::release_memory();
+        }
+        if poll(&mut fds, timeout.as_ref()).is_err() {
             return Vec::new();
         }
         let found = events.into_iter().zip(fds.iter().map(PollFd::revents));
@@ -282,8 +294,7 @@ impl Shim {
         let bytes = line(&answer);
         self.clients
             .retain_mut(|client| !std::mem::take(&mut client.starts) || client.stream.write_all(&bytes).is_ok());
-        // After the answer, so that the start does not wait for it.
-        memory::release_memory();
+        self.release_at = Some(Instant::now() + RELEASE_DELAY);
     }
 
     fn accept(&mut self) {
