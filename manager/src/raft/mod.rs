@@ -11,6 +11,7 @@ mod codec;
 mod config;
 mod error;
 mod failure_detector;
+mod group_commit;
 mod log;
 mod membership;
 mod monitor;
@@ -40,7 +41,7 @@ use openraft::errors::{Fatal, InitializeError, RaftError};
 use rustls_pki_types::CertificateDer;
 use skep_proto::id::NodeId;
 use skep_proto::v1::raft_server::RaftServer;
-use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -207,6 +208,7 @@ pub(crate) struct Inner {
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) pool: Arc<ConnectionPool>,
     pub(crate) leadership: watch::Sender<Leadership>,
+    pub(crate) commands: mpsc::Sender<group_commit::QueuedCommand>,
     pub(crate) in_flight: Semaphore,
     pub(crate) in_flight_bytes: Semaphore,
     /// Held during a membership change.
@@ -242,7 +244,7 @@ struct Parts {
 struct Owned {
     closer: Option<Closer>,
     /// The tasks `monitor` and `detect_failures`.
-    tasks: [JoinHandle<()>; 2],
+    tasks: [JoinHandle<()>; 3],
 }
 
 /// The library's Raft node.
@@ -345,7 +347,9 @@ impl Raft {
         snapshots: Arc<SnapshotStore>,
         pool: Arc<ConnectionPool>,
     ) -> Self {
+        let (commands, queue) = mpsc::channel(group_commit::MAX_COMMANDS);
         let inner = Arc::new(Inner {
+            commands,
             core,
             log,
             snapshots,
@@ -363,7 +367,11 @@ impl Raft {
             ending: CancellationToken::new(),
             config,
         });
-        let tasks = [tokio::spawn(Arc::clone(&inner).monitor()), tokio::spawn(Arc::clone(&inner).detect_failures())];
+        let tasks = [
+            tokio::spawn(Arc::clone(&inner).monitor()),
+            tokio::spawn(Arc::clone(&inner).detect_failures()),
+            tokio::spawn(group_commit::run(inner.core.clone(), queue)),
+        ];
         Self { inner, owned: Mutex::new(Some(Owned { closer, tasks })) }
     }
 

@@ -71,7 +71,7 @@ impl Inner {
         let _permits = self.acquire_in_flight(command.len(), &deadline).await?;
         let (command, mut backoff) = (Blob(command.into()), Backoff::default());
         loop {
-            let Some(written) = self.with_leader(&deadline, self.core.client_write(command.clone())).await else {
+            let Some(written) = self.with_leader(&deadline, self.write_in_group(command.clone())).await else {
                 let reason = match self.quorum() {
                     _ if self.log.is_full() => "the disk of this manager is full; free some space on it".into(),
                     Err(e) => e.to_string(),
@@ -80,20 +80,19 @@ impl Inner {
                 };
                 return Err(Error::OutcomeUnknown { waited: deadline.waited(), reason });
             };
-            match written {
+            match written? {
                 Ok(response) => {
                     return Ok(Committed { index: response.log_id.index, reply: response.data.0.into() });
                 }
-                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+                Err(ClientWriteError::ForwardToLeader(forward)) => {
                     // The command was refused before it was in the log, so it can be proposed again.
                     self.retry_or_forward(forward, &deadline, &mut backoff).await?;
                 }
-                Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
+                Err(ClientWriteError::LogEntryDiscarded(_)) => {
                     let reason = "another manager has become leader".into();
                     return Err(Error::OutcomeUnknown { waited: deadline.waited(), reason });
                 }
-                Err(RaftError::APIError(other)) => return Err(Error::Membership(other.to_string())),
-                Err(RaftError::Fatal(fatal)) => return Err(fatal.into()),
+                Err(other) => return Err(Error::Membership(other.to_string())),
             }
         }
     }
