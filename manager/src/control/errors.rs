@@ -34,6 +34,27 @@ pub(crate) fn is_leaderless(status: &Status) -> bool {
     status.metadata().contains_key(LEADERLESS_KEY)
 }
 
+/// Metadata key of the errors of [`in_doubt`].
+const DOUBT_KEY: &str = "skep-in-doubt";
+
+/// The last error of a change, of which an earlier attempt may be in the log. That error knows only its own attempt.
+pub(super) fn in_doubt(last: Status) -> Status {
+    if last.code() != Code::Unavailable || is_in_doubt(&last) {
+        return last;
+    }
+    let reason = if is_leaderless(&last) { last.message() } else { "the managers have not confirmed the change" };
+    let mut metadata = last.metadata().clone();
+    metadata.insert(DOUBT_KEY, tonic::metadata::MetadataValue::from_static("1"));
+    let message = format!("{reason}; the change may still take effect, so check this before repeating it");
+    Status::with_metadata(last.code(), message, metadata)
+}
+
+/// Whether the change of a call may be committed in spite of this error.
+pub(super) fn is_in_doubt(status: &Status) -> bool {
+    matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled | Code::Unknown)
+        || status.metadata().contains_key(DOUBT_KEY)
+}
+
 /// Converts an error of Raft.
 pub(crate) fn raft(error: raft::Error) -> Status {
     match &error {

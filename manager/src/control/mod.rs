@@ -362,14 +362,14 @@ macro_rules! control_calls {
                     $(route.set_object_id(&mut message.$id);)?
                     let mut router = route::Router::new(self, &route);
                     loop {
-                        let answer = match router.next().await? {
+                        let answer = match router.next().await.map_err(|error| router.conclude(error))? {
                             route::Target::Here => {
                                 let handled = async {
                                     let mut quick = self.begin_unconfirmed(route.call.clone()).filter(|_| route.creates);
                                     loop {
                                         let call = match quick.take() {
                                             Some(call) => call,
-                                            None => self.begin(route.call.clone()).await?,
+                                            None => Box::pin(self.begin(route.call.clone())).await?,
                                         };
                                         let (rights, audit) = (route.rights.clone(), route.audit.clone());
                                         let call = Call { author: route.author.clone(), rights, audit, ..call };
@@ -386,11 +386,11 @@ macro_rules! control_calls {
                                 router.check_own(answer).await
                             }
                             route::Target::Leader(mut client) => {
-                                router.call_leader(client.$method(route.forward(message.clone()))).await
+                                Box::pin(router.call_leader(client.$method(route.forward(message.clone())))).await
                             }
                         };
                         if let Some(answer) = answer {
-                            return answer;
+                            return answer.map_err(|error| router.conclude(error));
                         }
                     }
                 }

@@ -125,12 +125,21 @@ pub(super) struct Router<'a> {
     started: Instant,
     until: Instant,
     last_error: Option<Status>,
+    /// The outcome of an earlier attempt is not known.
+    is_in_doubt: bool,
 }
 
 impl<'a> Router<'a> {
     pub(super) fn new(control: &'a Control, route: &CallMetadata) -> Self {
         let started = Instant::now();
-        Self { control, hops: route.hops, started, until: started + CALL_DEADLINE, last_error: None }
+        Self {
+            control,
+            hops: route.hops,
+            started,
+            until: started + CALL_DEADLINE,
+            last_error: None,
+            is_in_doubt: false,
+        }
     }
 
     /// Waits until a leader is known. Fails after the deadline, and if managers have had no leader for some time.
@@ -175,6 +184,7 @@ impl<'a> Router<'a> {
             _ = leadership.wait_for(|l| l.leader != asked) => {
                 self.control.leader.close();
                 self.last_error = Some(Status::unavailable("the leader changed during the call"));
+                self.is_in_doubt = true;
                 return None;
             }
         };
@@ -206,6 +216,7 @@ impl<'a> Router<'a> {
     ) -> Option<Result<Response<T>, Status>> {
         match answer {
             Err(status) if should_retry(&status, self.started.elapsed(), Instant::now() < self.until) => {
+                self.is_in_doubt |= errors::is_in_doubt(&status);
                 self.last_error = Some(status);
                 // Connections to a failed leader are refused immediately, but the election takes some time.
                 let _ = tokio::time::timeout(Duration::from_millis(50), leadership.changed()).await;
@@ -213,6 +224,11 @@ impl<'a> Router<'a> {
             }
             answer => Some(answer),
         }
+    }
+
+    /// The error for the caller of a change, from that of its last attempt.
+    pub(super) fn conclude(&self, last: Status) -> Status {
+        if self.is_in_doubt { errors::in_doubt(last) } else { last }
     }
 
     /// The error if no leader was found in time.
@@ -253,6 +269,24 @@ pub(crate) fn is_connection_lost(status: &Status) -> bool {
 mod tests {
     use super::*;
     use crate::raft;
+    use crate::testing::start_single_manager;
+
+    #[tokio::test]
+    async fn a_later_error_does_not_hide_an_unknown_outcome() -> Result<(), Status> {
+        let (_dir, manager) = start_single_manager(Vec::new()).await;
+        let mut router = Router::new(manager.control(), &CallMetadata::of(Request::new(()))?.1);
+        let waited = Duration::ZERO;
+        let timeout = errors::raft(raft::Error::Timeout { waited, activity: String::new() });
+        let unknown = errors::raft(raft::Error::OutcomeUnknown { waited, reason: String::new() });
+        for (attempt, is_in_doubt) in [(&timeout, false), (&unknown, true), (&timeout, true)] {
+            assert!(router.check_own::<()>(Err(attempt.clone())).await.is_none());
+            let leaderless = router.conclude(errors::leaderless("none"));
+            assert!(errors::is_leaderless(&leaderless));
+            assert_eq!(leaderless.message().contains("may still take effect"), is_in_doubt);
+            assert_eq!(router.conclude(timeout.clone()).message().contains("nothing was changed"), !is_in_doubt);
+        }
+        Ok(())
+    }
 
     #[test]
     fn only_errors_that_an_election_may_resolve_are_retried() {
