@@ -1,6 +1,7 @@
 //! `/tasks`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -10,8 +11,7 @@ use skep_model::task::Task;
 use skep_plan::orchestrate::update;
 use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
 use skep_proto::v1::{self, service_spec::Mode};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::runtime::Handle;
 use tonic::Code;
 
 use super::facilities::Control;
@@ -95,25 +95,28 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
 
-/// The rest of the list, beginning at `from_id`. The next page is read in the background while the caller writes this one as JSON.
+/// The rest of the list, beginning at `from_id`. Another thread reads the next page while the caller writes this one as JSON. A task would
+/// not do: the runtime keeps it on the thread that has woken it.
 fn pages(
     swarm: Swarm,
     request: v1::ListTasksRequest,
-    mut from_id: String,
+    from_id: String,
 ) -> impl Stream<Item = Result<v1::ListTasksResponse, ApiError>> {
-    let (pages, receiver) = mpsc::channel(1);
-    tokio::spawn(async move {
-        while !from_id.is_empty()
-            && let Ok(permit) = pages.reserve().await
-        {
-            let request = v1::ListTasksRequest { from_id, limit: PAGE_SIZE, ..request.clone() };
-            let read = async { Ok(swarm.control().await?.list_tasks(swarm.call(request)).await?.into_inner()) };
-            let page: Result<v1::ListTasksResponse, ApiError> = read.await;
-            from_id = page.as_ref().map(|page| page.next_id.clone()).unwrap_or_default();
-            permit.send(page);
-        }
+    let read = Arc::new(move |from_id: String| {
+        let request = v1::ListTasksRequest { from_id, limit: PAGE_SIZE, ..request.clone() };
+        let (swarm, runtime) = (swarm.clone(), Handle::current());
+        let page = async move { Ok::<_, ApiError>(swarm.control().await?.list_tasks(swarm.call(request)).await?) };
+        tokio::task::spawn_blocking(move || runtime.block_on(page))
     });
-    ReceiverStream::new(receiver)
+    stream::try_unfold(Some(read(from_id)), move |reading| {
+        let read = Arc::clone(&read);
+        async move {
+            let Some(reading) = reading else { return Ok(None) };
+            let page = reading.await.map_err(ApiError::internal)??.into_inner();
+            let next = (!page.next_id.is_empty()).then(|| read(page.next_id.clone()));
+            Ok(Some((page, next)))
+        }
+    })
 }
 
 /// A JSON array that is being written.
