@@ -137,7 +137,7 @@ pub struct Manager {
     node_id: OwnedNodeId,
     raft_id: u64,
     address: String,
-    control: Control,
+    control: Arc<Control>,
     dispatcher: Arc<Dispatcher>,
     images: Arc<images::Images>,
     reports: Arc<ReportHandler>,
@@ -252,7 +252,7 @@ impl Manager {
             node_id: config.node_id,
             raft_id: config.raft_id,
             address: config.address,
-            control,
+            control: Arc::new(control),
             dispatcher,
             reports,
             raft,
@@ -427,6 +427,11 @@ impl Manager {
         &self.control
     }
 
+    /// The same as [`Self::control`], and cheaper than a clone of it.
+    pub fn shared_control(&self) -> Arc<Control> {
+        Arc::clone(&self.control)
+    }
+
     /// The clocks of the swarm.
     pub fn clocks(&self) -> &clocks::Clocks {
         &self.control.clocks
@@ -478,30 +483,30 @@ impl Manager {
     /// The gRPC services of a manager. The daemon serves them on 2377/tcp with mutual TLS.
     pub fn routes(&self) -> Routes {
         let peers = PeersService {
-            control: self.control.clone(),
+            control: self.control().clone(),
             reports: Arc::clone(&self.reports),
             dispatcher: Arc::clone(&self.dispatcher),
             images: Arc::clone(&self.images),
         };
-        let control = ControlServer::new(self.control.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let control = ControlServer::new(self.control().clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let dispatcher = DispatcherService {
             dispatcher: Arc::clone(&self.dispatcher),
             images: Arc::clone(&self.images),
-            control: self.control.clone(),
+            control: self.control().clone(),
         };
         let dispatcher =
             DispatcherServer::new(dispatcher).max_decoding_message_size(skep_plan::untrusted::MAX_MESSAGE_BYTES);
         let peers = PeersServer::new(peers).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let members = raft_auth::MemberAuthorizer::new(Arc::clone(&self.store), Arc::clone(&self.control.dialer));
         let raft = self.raft.service(Arc::new(members));
-        let ca = ca::service(Arc::new(nodes::node_registry::ReplicatedRegistry(self.control.clone())));
+        let ca = ca::service(Arc::new(nodes::node_registry::ReplicatedRegistry(self.control().clone())));
         // Callers are checked before their message is read, so that a refused one can't use much memory.
         let caller_check = |callers| CallerCheck { store: Arc::clone(&self.store), callers };
         let mut raft_check = caller_check(Callers::Managers);
         let raft_check = move |request| raft_check.call(request).map(raft_auth::keep_proof);
         let (mut node_check, sessions) = (caller_check(Callers::Nodes), Arc::clone(&self.dispatcher));
         let node_check = move |request| sessions.admit(node_check.call(request)?);
-        let tasks = TaskApiServer::new(self.control.clone()).max_decoding_message_size(control::task_api::BUFFER);
+        let tasks = TaskApiServer::new(self.control().clone()).max_decoding_message_size(control::task_api::BUFFER);
         Routes::new(InterceptedService::new(control, caller_check(Callers::Managers)))
             .add_service(InterceptedService::new(dispatcher, node_check))
             .add_service(InterceptedService::new(tasks, caller_check(Callers::Nodes)))

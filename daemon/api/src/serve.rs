@@ -1,14 +1,16 @@
 //! Serves the API on a listener. When the daemon stops, running requests get a limited time to finish.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use axum::serve::Listener;
+use futures::future::BoxFuture;
 use http::{HeaderValue, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -31,7 +33,7 @@ use crate::protocol::json::UnknownFields;
 use crate::protocol::lists::{ListTurns, is_list};
 use crate::protocol::negotiate;
 use crate::protocol::request_line::{Escaping, MAX_BUFFERED};
-use crate::routes::route::Route;
+use crate::routes::route::{Forwarding, Route};
 use crate::routes::target::Target;
 use crate::routes::{self, Routes};
 use crate::system::unsupported;
@@ -49,6 +51,8 @@ const SCRAPE_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug)]
 pub struct Api {
     router: Router,
+    /// For the routes that are never forwarded.
+    local: Router,
     table: Arc<[Route]>,
     /// `None`: only administrators are served.
     gate: Option<Gate>,
@@ -62,7 +66,7 @@ impl Api {
         let Routes { router, table } = routes.merge(routes::unsupported());
         let router =
             router.method_not_allowed_fallback(unsupported::page_not_found).fallback(unsupported::page_not_found);
-        Self { router, table: table.into(), gate: None, lists: ListTurns::default(), ending }
+        Self { local: router.clone(), router, table: table.into(), gate: None, lists: ListTurns::default(), ending }
     }
 
     /// The same API, which checks tokens and keeps the audit log.
@@ -75,9 +79,8 @@ impl Api {
     /// `list_all_containers`: lists have the containers of all nodes unless the client asks for another scope.
     #[must_use]
     pub fn forwarding(&self, engine: Engine, nodes: Arc<dyn OtherNodes>, list_all_containers: bool) -> Self {
-        let Self { router, table, gate, lists, ending } = self.clone();
-        let router = forward::router(router, Arc::clone(&table), engine, nodes, list_all_containers, ending.clone());
-        Self { router, table, gate, lists, ending }
+        let Self { local, table, ending, .. } = self.clone();
+        Self { router: forward::router(local, table, engine, nodes, list_all_containers, ending), ..self.clone() }
     }
 
     /// Answers `GET /history` for the daemon itself.
@@ -121,21 +124,18 @@ where
     L: Listener,
     L::Addr: std::fmt::Debug,
 {
-    let (ending, gate) = (api.ending.clone(), api.gate.clone());
-    // Version negotiation changes the path, so it comes before routing.
-    let service = TowerToHyperService::new(Router::new().fallback(negotiated).with_state(api));
-    let connections = TaskTracker::new();
+    let (api, connections) = (Arc::new(api), TaskTracker::new());
     loop {
         let (stream, address) = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = ending.cancelled() => break,
+            () = api.ending.cancelled() => break,
         };
         let client = origin(&stream, address);
         let (stream, handle) = Closable::new(stream, client);
-        if let Some(gate) = &gate {
+        if let Some(gate) = &api.gate {
             gate.accept(&handle);
         }
-        connections.spawn(connection(stream, handle, service.clone(), ending.clone()));
+        connections.spawn(connection(stream, handle, Arc::clone(&api)));
     }
     drop(listener);
     connections.close();
@@ -151,13 +151,11 @@ where
 async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     handle: ConnectionHandle,
-    service: TowerToHyperService<Router>,
-    ending: CancellationToken,
+    api: Arc<Api>,
 ) {
-    let service = hyper::service::service_fn(move |mut request: hyper::Request<Incoming>| {
-        request.extensions_mut().insert(handle.clone());
-        hyper::service::Service::call(&service, request.map(Body::new))
-    });
+    // A token of its own, because each poll of the connection locks it.
+    let ending = api.ending.child_token();
+    let service = hyper::service::service_fn(move |request| call(Arc::clone(&api), handle.clone(), request));
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).max_buf_size(MAX_BUFFERED);
     let mut connection = pin!(http.serve_connection(TokioIo::new(Escaping::new(stream)), service).with_upgrades());
@@ -173,8 +171,18 @@ async fn connection(
     }
 }
 
+/// Not generic and not `async`, so that the code of a request is compiled once, in this crate.
+fn call(
+    api: Arc<Api>,
+    client: ConnectionHandle,
+    request: hyper::Request<Incoming>,
+) -> BoxFuture<'static, Result<Response, Infallible>> {
+    Box::pin(async move { Ok(negotiated(&api, &client, request.map(Body::new)).await) })
+}
+
 /// Answers a request in its span. The span has the path of the route only: a query may have secrets, such as build arguments.
-async fn negotiated(State(api): State<Api>, request: Request) -> Response {
+async fn negotiated(api: &Api, client: &ConnectionHandle, request: Request) -> Response {
+    // Version negotiation changes the path, so it comes before routing.
     let split = negotiate::split(request.uri());
     let target = split.as_ref().ok().and_then(|(_, uri)| Target::find(&api.table, request.method(), uri.path()));
     let span = tracing::info_span!(
@@ -184,12 +192,10 @@ async fn negotiated(State(api): State<Api>, request: Request) -> Response {
     );
     let (started, uri) = (Instant::now(), request.uri().clone());
     let wants_list = target.as_ref().is_some_and(|target| is_list(&target.route));
-    let (lists, client) =
-        (api.lists.clone(), request.extensions().get::<ConnectionHandle>().filter(|_| wants_list).cloned());
-    let response = Box::pin(answer(api, split, target.clone(), request).instrument(span.clone()));
-    let response = match client {
-        Some(client) => lists.answer(client, response).await,
-        None => response.await,
+    let response = Box::pin(answer(api, client, split, target.clone(), request).instrument(span.clone()));
+    let response = match wants_list {
+        true => Box::pin(api.lists.clone().answer(client.clone(), response)).await,
+        false => response.await,
     };
     span.in_scope(|| {
         tracing::debug!(
@@ -205,7 +211,8 @@ async fn negotiated(State(api): State<Api>, request: Request) -> Response {
 
 /// `split`: the version of the request, and its URI without it.
 async fn answer(
-    api: Api,
+    api: &Api,
+    client: &ConnectionHandle,
     split: Result<(ApiVersion, Uri), ApiError>,
     target: Option<Target>,
     mut request: Request,
@@ -217,7 +224,7 @@ async fn answer(
             *request.uri_mut() = stripped;
             request.extensions_mut().insert(version);
             request.extensions_mut().insert(ignored.clone());
-            authorised(api, target, request).await.into_response()
+            authorised(api, client, target, request).await.into_response()
         }
         Err(error) => error.into_response(),
     };
@@ -232,14 +239,15 @@ async fn answer(
 
 /// Passes a request to its handler, if its caller may send it.
 async fn authorised(
-    Api { router, gate, .. }: Api,
+    api: &Api,
+    connection: &ConnectionHandle,
     target: Option<Target>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let connection = request.extensions_mut().remove::<ConnectionHandle>();
-    let connection = connection.ok_or_else(|| ApiError::internal("the request has no connection"))?;
-    if let Some(gate) = gate {
-        return Ok(Box::pin(gate.answer(router, &connection, target, request)).await);
+    let is_local = target.as_ref().is_some_and(|target| target.route.forwarding == Forwarding::Never);
+    let router = if is_local { &api.local } else { &api.router }.clone();
+    if let Some(gate) = &api.gate {
+        return Ok(Box::pin(gate.answer(router, connection, target, request)).await);
     }
     let name = connection.origin.administrator().ok_or_else(skep_plan::access::Denial::administration)?;
     request.extensions_mut().insert(Caller::administrator(name));

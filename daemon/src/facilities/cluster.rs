@@ -22,7 +22,7 @@ pub(crate) struct ClusterFacility(pub(crate) Arc<Node>);
 
 impl Cluster for ClusterFacility {
     fn control(&self) -> Option<Arc<Control>> {
-        self.0.manager().map(|manager| Arc::new(manager.control().clone()) as Arc<Control>)
+        self.0.manager().map(|manager| manager.shared_control() as Arc<Control>)
     }
 
     fn until_manager(&self) -> BoxFuture<'_, ()> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use skep_manager::{Manager, raft};
+use skep_manager::raft;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -81,7 +81,7 @@ impl Member {
 
     /// Tells the other managers if this one has another address than they know.
     async fn announce_address(&self) {
-        let Some(manager) = self.manager().filter(Manager::has_moved) else { return };
+        let Some(manager) = self.manager().filter(|manager| manager.has_moved()) else { return };
         let address = self.membership().addresses.advertise;
         let waiting = format!("this manager has the new address {address}; a quorum of the managers must accept it");
         self.set_group_error(|previous| previous.or_else(|| Some(waiting.clone())));

@@ -36,7 +36,7 @@ impl Member {
             let manager = self.manager();
             // Subscribed before the state is read, so that no change is missed.
             let applied = manager.as_ref().map(|manager| manager.store().changed());
-            let seen = manager.as_ref().map_or_else(|| Some(Vec::new()), unlock_key);
+            let seen = manager.as_deref().map_or_else(|| Some(Vec::new()), unlock_key);
             if applied_key != seen {
                 let wanted = match &manager {
                     Some(manager) => current_unlock_key(manager).await,

@@ -48,7 +48,7 @@ pub(crate) enum ManagerStart {
 /// A manager and its gRPC server.
 #[derive(Clone)]
 pub(super) struct RunningManager {
-    pub(super) manager: Manager,
+    pub(super) manager: Arc<Manager>,
     stop: CancellationToken,
     /// Ends the server without a grace period.
     pub(super) abort: CancellationToken,
@@ -116,7 +116,7 @@ pub(super) async fn start_manager(
             tracing::error!(error = %error, "the gRPC server of the manager failed");
         }
     });
-    let running = RunningManager { manager, stop: stop_server, abort, server };
+    let running = RunningManager { manager: Arc::new(manager), stop: stop_server, abort, server };
     let (joins, is_promoted) =
         (matches!(manager_start, ManagerStart::Join), matches!(manager_start, ManagerStart::Promote));
     let joined = stop.run_until_cancelled(join_group(&running.manager, membership, manager_start)).await;

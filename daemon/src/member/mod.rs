@@ -149,7 +149,7 @@ impl Member {
             Role::Worker => None,
         };
         // A manager that has moved opens no session for some seconds, and the managers would replace this node's tasks meanwhile.
-        let moved = running.as_ref().map(|running| &running.manager).filter(|manager| manager.has_moved());
+        let moved = running.as_ref().map(|running| &*running.manager).filter(|manager| manager.has_moved());
         let managers = moved.map(Manager::other_managers).filter(|others| !others.is_empty()).unwrap_or(managers);
         let worker_config = dependencies.worker_config(&identity, &membership, managers)?;
         let worker =
@@ -264,8 +264,8 @@ impl Member {
         &self.worker
     }
 
-    pub(crate) fn manager(&self) -> Option<Manager> {
-        self.manager.read().as_ref().map(|r| r.manager.clone())
+    pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
+        self.manager.read().as_ref().map(|r| Arc::clone(&r.manager))
     }
 
     fn set_manager(&self, running: RunningManager) {

@@ -468,7 +468,7 @@ impl Node {
     }
 
     /// The manager on this node, if this node is a manager.
-    pub(crate) fn manager(&self) -> Option<Manager> {
+    pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
         self.member().and_then(|m| m.manager())
     }
 

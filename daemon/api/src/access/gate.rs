@@ -149,7 +149,9 @@ impl Gate {
                 request.headers_mut().remove(header::AUTHORIZATION);
                 request.extensions_mut().insert(caller.clone());
                 match caller.permit() {
-                    Some(permit) => self.limiter.answer(router, &caller, permit, target, request).await.into_response(),
+                    Some(permit) => {
+                        Box::pin(self.limiter.answer(router, &caller, permit, target, request)).await.into_response()
+                    }
                     None => router.oneshot(request).await.into_response(),
                 }
             }

@@ -63,16 +63,16 @@ pub(crate) fn router(
 ) -> Router {
     let (execs, silent_nodes) = (ExecNodes::default(), SilentNodes::default());
     let forwarder = Forwarder { local, table, engine, others, list_all_containers, execs, silent_nodes, ending };
-    Router::new().fallback(answer).with_state(forwarder)
+    Router::new().fallback(answer).with_state(Arc::new(forwarder))
 }
 
 /// Answers a request on this node, or passes it on to the node that it is about.
 async fn answer(
-    State(forwarder): State<Forwarder>,
+    State(forwarder): State<Arc<Forwarder>>,
     Extension(version): Extension<ApiVersion>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let (forwarder, uri) = (&forwarder, request.uri().clone());
+    let (forwarder, uri) = (&*forwarder, request.uri().clone());
     let Some(target) = Target::find(&forwarder.table, request.method(), uri.path()) else {
         return Ok(forwarder.here(request).await);
     };

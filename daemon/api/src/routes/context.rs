@@ -14,8 +14,22 @@ use crate::facilities::{ImageResolver, NodeInfo, TaskLogs};
 use crate::swarm::state::NodeSwarm;
 use crate::{EventHub, Images, UsageHistory};
 
+/// A context as the state of a router, which clones it several times for each request.
+pub(super) struct SharedContext<T>(Arc<T>);
+
+impl<T> From<T> for SharedContext<T> {
+    fn from(context: T) -> Self {
+        Self(Arc::new(context))
+    }
+}
+
+impl<T> Clone for SharedContext<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
 /// The state of the routes that need no container engine.
-#[derive(Clone)]
 pub(super) struct SwarmContext {
     pub(super) swarm: NodeSwarm,
     pub(super) logs: Arc<dyn TaskLogs>,
@@ -23,7 +37,6 @@ pub(super) struct SwarmContext {
 }
 
 /// The state of the routes that need the container engine.
-#[derive(Clone)]
 pub(super) struct EngineContext {
     pub(super) swarm: NodeSwarm,
     pub(super) containers: Containers,
@@ -33,7 +46,6 @@ pub(super) struct EngineContext {
 }
 
 /// The state of the routes for tokens, grants and the audit log.
-#[derive(Clone)]
 pub(super) struct AccessContext {
     pub(super) swarm: NodeSwarm,
     pub(super) gate: Gate,
@@ -42,8 +54,8 @@ pub(super) struct AccessContext {
 /// Lets handlers extract these parts of a context.
 macro_rules! parts {
     ($context:ty { $($part:ty => $($field:tt).+,)+ }) => {$(
-        impl FromRef<$context> for $part {
-            fn from_ref(context: &$context) -> Self {
+        impl FromRef<SharedContext<$context>> for $part {
+            fn from_ref(SharedContext(context): &SharedContext<$context>) -> Self {
                 Self::clone(&context.$($field).+)
             }
         }

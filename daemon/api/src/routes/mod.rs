@@ -73,12 +73,12 @@ pub(crate) fn metrics(figures: Figures) -> Router {
 
 /// `/info`, the node's membership, and the swarm's objects except networks. These routes need no container engine.
 pub fn swarm(swarm: &Swarm, logs: Arc<dyn TaskLogs>, resolver: Arc<dyn ImageResolver>) -> Routes {
-    Routes::mount(table::swarm(), SwarmContext { swarm: NodeSwarm(swarm.clone()), logs, resolver })
+    Routes::mount(table::swarm(), SwarmContext { swarm: NodeSwarm(swarm.clone()), logs, resolver }.into())
 }
 
 /// Tokens, grants and the audit log.
 pub fn access(swarm: &Swarm, gate: &Gate) -> Routes {
-    Routes::mount(table::access(), AccessContext { swarm: NodeSwarm(swarm.clone()), gate: gate.clone() })
+    Routes::mount(table::access(), AccessContext { swarm: NodeSwarm(swarm.clone()), gate: gate.clone() }.into())
 }
 
 /// The routes that need the container engine: images, builds, containers, networks and volumes.
@@ -90,7 +90,7 @@ pub fn engine(swarm: &Swarm, images: &Images, backups: &Backups, usage: UsageHis
         backups: backups.clone(),
         usage,
     };
-    Routes::mount(table::engine(), context)
+    Routes::mount(table::engine(), context.into())
 }
 
 /// The routes of Docker that Skep refuses.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use super::context::{AccessContext, EngineContext, SwarmContext};
+use super::context::{AccessContext, EngineContext, SharedContext, SwarmContext};
 use super::route::Access::{Administration, Change, Delegation, ExecAndFiles, Logs, Read};
 use super::route::Forwarding::{Container, ContainerInBody, Exec, Merged, Never, Node, OwnContainer, Volume};
 use super::route::Merged::{Containers, Events, History, Usage, Volumes};
@@ -56,7 +56,7 @@ pub(super) fn figures() -> Vec<Row<Figures>> {
     ]
 }
 
-pub(super) fn access() -> Vec<Row<AccessContext>> {
+pub(super) fn access() -> Vec<Row<SharedContext<AccessContext>>> {
     vec![
         skep(Get, "/whoami", access::whoami, Read(On::Nothing), Never),
         skep(Get, "/tokens", access::list_tokens, Delegation, Never),
@@ -69,7 +69,7 @@ pub(super) fn access() -> Vec<Row<AccessContext>> {
 }
 
 #[rustfmt::skip]
-pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
+pub(super) fn swarm() -> Vec<Row<SharedContext<SwarmContext>>> {
     vec![
         docker(Get, "/info", info::info, Read(On::Swarm), Never),
 
@@ -151,7 +151,7 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
 }
 
 #[rustfmt::skip]
-pub(super) fn engine() -> Vec<Row<EngineContext>> {
+pub(super) fn engine() -> Vec<Row<SharedContext<EngineContext>>> {
     vec![
         docker(Get, "/containers/json", containers::list, Read(On::Listed), Merged(Containers)),
         docker(Post, "/containers/create", lifecycle::create, Change(On::Machine), Never),

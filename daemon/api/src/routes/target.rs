@@ -2,6 +2,8 @@
 //!
 //! The router can't do this for a manager: there, the name of a container or volume may begin with its node and a slash.
 
+use std::cell::LazyCell;
+
 use http::Method;
 
 use super::route::{Forwarding, Route};
@@ -19,10 +21,10 @@ pub(crate) struct Target {
 impl Target {
     /// Looks up a request. `None`: it has no route.
     pub(crate) fn find(table: &[Route], method: &Method, path: &str) -> Option<Self> {
-        let unescaped = path.replace("%2F", "/").replace("%2f", "/");
-        // The first letter excludes most routes, and costs less than their patterns. No route begins with a variable.
-        let initial = |path: &str| path.as_bytes().get(1).copied();
-        let similar = table.iter().filter(|route| initial(route.path) == initial(path));
+        let unescaped = LazyCell::new(|| path.replace("%2F", "/").replace("%2f", "/"));
+        // The first segment excludes most routes, and costs less than their patterns. No route begins with a variable.
+        let end = path.bytes().skip(1).position(|byte| matches!(byte, b'/' | b'%')).map_or(path.len(), |at| at + 1);
+        let similar = table.iter().filter(|route| route.path.starts_with(&path[..end]));
         let candidates = similar.filter_map(|route| {
             let rank = route.verb.rank(method);
             // `GET /volumes/n2/backup` can only be about a volume of n2. For a request that may change something, a route with
@@ -30,7 +32,7 @@ impl Target {
             if rank.is_none() && method == Method::GET {
                 return None;
             }
-            let path = if matches!(route.forwarding, Forwarding::Container(..)) { &unescaped } else { path };
+            let path = if matches!(route.forwarding, Forwarding::Container(..)) { unescaped.as_str() } else { path };
             let variable = variable(route, path)?;
             Some((route, variable, path.len() - variable.len(), rank))
         });
