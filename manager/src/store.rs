@@ -251,22 +251,21 @@ pub async fn propose_plan(
 
 /// Splits a list of actions into parts of at most `max_bytes` encoded bytes. A larger action is a part of its own.
 fn split_by_size(actions: Vec<Action>, max_bytes: usize) -> impl Iterator<Item = Vec<Action>> {
-    let mut actions = actions.into_iter().peekable();
+    let mut actions = actions.into_iter();
     std::iter::from_fn(move || {
-        let (mut part, mut size) = (Vec::new(), 0);
-        while let Some(action) = actions.peek() {
-            // The tag and the length prefix of a repeated field.
-            let encoded = action.encoded_len() + 6;
-            size += if matches!(action.kind, Some(action::Kind::Node(_))) {
-                encoded.max(NODE_CHANGE_BYTES)
-            } else {
-                encoded
-            };
-            if size > max_bytes && !part.is_empty() {
-                break;
-            }
-            part.extend(actions.next());
-        }
+        let mut size = 0;
+        let fits = |action: &&Action| {
+            let least = if matches!(action.kind, Some(action::Kind::Node(_))) { NODE_CHANGE_BYTES } else { 0 };
+            // With the tag and the length prefix of a repeated field.
+            size += least.max(action.encoded_len() + 6);
+            size <= max_bytes
+        };
+        // Actions are large, so each is moved once at most.
+        let count = actions.as_slice().iter().take_while(fits).count().max(1);
+        let part: Vec<_> = match count == actions.len() {
+            true => std::mem::take(&mut actions).collect(),
+            false => actions.by_ref().take(count).collect(),
+        };
         (!part.is_empty()).then_some(part)
     })
 }

@@ -66,8 +66,8 @@ impl ReportHandler {
         let outdated = request.registrations.iter().filter_map(|change| facts::outdated_by(&state, change));
         let stored = request.facts.iter().filter_map(|reported| facts::change(&state, reported, at));
         let facts: Vec<Action> = stored.chain(outdated).collect();
-        let changes = changes(&state, request.reports, request.registrations);
-        let actions: Vec<Action> = [facts, failures, changes].into_iter().flatten().collect();
+        let mut actions = changes(&state, request.reports, request.registrations);
+        actions.splice(..0, facts.into_iter().chain(failures));
         // It would keep the memory of all objects that are replaced during the commit.
         drop(state);
         if !actions.is_empty() {
@@ -95,14 +95,14 @@ fn without_acknowledgements(beats: &[NodeBeat]) -> Vec<NodeBeat> {
 
 /// Actions for the reports that change something.
 fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<NodeChange>) -> Vec<Action> {
-    let mut became_ready = BTreeSet::new();
+    let (mut actions, mut became_ready) = (Vec::with_capacity(reports.len() + registrations.len()), BTreeSet::new());
     let statuses = reports.into_iter().filter_map(|mut report| {
         let task = state.task(report.task_id())?;
         let (old, new) = (task.status.as_ref()?, report.status.as_mut()?);
         // `unhealthy` ends the readiness of a task. A task that was never ready is still starting. Its node can't know that after
         // a restart of its daemon.
-        new.unhealthy &=
-            skep_plan::progress::shown_state(&task) == TaskState::Running || became_ready.contains(task.id());
+        new.unhealthy = new.unhealthy
+            && (skep_plan::progress::shown_state(&task) == TaskState::Running || became_ready.contains(task.id()));
         new.unready |= skep_plan::orchestrate::is_held_back(state, &task, new);
         if new.state() == TaskState::Running && !new.unready {
             became_ready.insert(task.id().to_owned());
@@ -129,7 +129,8 @@ fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<Nod
                 || Some(node.certificate_role) != change.certificate_role
         })
     });
-    statuses.chain(registrations.map(Action::new)).collect()
+    actions.extend(statuses.chain(registrations.map(Action::new)));
+    actions
 }
 
 #[cfg(test)]

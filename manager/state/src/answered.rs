@@ -3,10 +3,11 @@
 //! The responses do not affect which commands are applied: if a command is proposed twice, the versions of its objects refuse
 //! the second one.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{AnsweredCall, ApiCall};
 
@@ -24,18 +25,19 @@ const OVERHEAD: usize = 64;
 pub(crate) struct Answered {
     /// The calls with the times of their commands.
     by_index: OrdMap<u64, (UnixTime, Arc<ApiCall>)>,
-    indexes: OrdMap<Arc<str>, u64>,
+    /// The hash of each call's id, with its index. Each change copies some leaves, and numbers need no reference counts.
+    indexes: OrdSet<(u64, u64)>,
     bytes: usize,
 }
 
 impl Answered {
     /// Stores the response of a call, which the command at this index and time executed. Removes old responses.
     pub(crate) fn keep(&mut self, index: u64, at: UnixTime, call: &ApiCall) {
-        if call.id.is_empty() || self.indexes.contains_key(call.id.as_str()) {
+        if call.id.is_empty() || self.get(&call.id).is_some() {
             return;
         }
         self.bytes += size(call);
-        self.indexes.insert(Arc::from(call.id.as_str()), index);
+        self.indexes.insert((hash(&call.id), index));
         self.by_index.insert(index, (at, Arc::new(call.clone())));
         while let Some((index, (oldest_at, oldest))) = self.by_index.get_min().cloned() {
             let is_old = oldest_at < at - RESPONSE_TTL;
@@ -43,15 +45,17 @@ impl Answered {
                 return;
             }
             self.by_index.remove(&index);
-            self.indexes.remove(oldest.id.as_str());
+            self.indexes.remove(&(hash(&oldest.id), index));
             self.bytes -= size(&oldest);
         }
     }
 
     /// A call with the index of its command.
     pub(crate) fn get(&self, id: &str) -> Option<(u64, &ApiCall)> {
-        let index = self.indexes.get(id)?;
-        self.by_index.get(index).map(|(_, call)| (*index, call.as_ref()))
+        let hash = hash(id);
+        let next = |from| self.indexes.get_next(&(hash, from)).filter(|key| key.0 == hash).map(|key| key.1);
+        let indexes = std::iter::successors(next(0), |index| next(index.checked_add(1)?));
+        indexes.filter_map(|index| Some((index, self.by_index.get(&index)?.1.as_ref()))).find(|(_, call)| call.id == id)
     }
 
     /// All calls, the oldest first.
@@ -70,6 +74,11 @@ impl Answered {
         }
         answered
     }
+}
+
+/// May differ between versions of the program; no result depends on it.
+fn hash(id: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(id)
 }
 
 fn size(call: &ApiCall) -> usize {

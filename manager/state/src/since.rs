@@ -12,6 +12,7 @@ use skep_proto::v1::{
 };
 
 use crate::change::without_allocation;
+use crate::containers::ContainerIndex;
 use crate::groups::{Groups, changed_keys};
 use crate::tables::{State, Table};
 use crate::workload::Usage;
@@ -143,6 +144,7 @@ impl Baseline {
         let mut state = state.clone();
         (state.tasks, state.index.by_node) = (Table::default(), Groups::default());
         (state.index.workload.unallocated, state.index.workload.placed) = (Table::default(), Groups::default());
+        state.index.containers = ContainerIndex::default();
         Self(state)
     }
 

@@ -278,7 +278,7 @@ impl<'a> Draft<'a> {
     /// Orders the actions so that each one refers to existing objects only.
     pub(crate) fn finish(mut self) -> Plan {
         let (base, state) = (self.base, &self.state);
-        let mut actions = Vec::new();
+        let mut actions = Vec::with_capacity(self.created.len() + self.tasks.len());
         if let (true, Some(cluster), Some(old)) = (self.changes_cluster, state.cluster(), base.cluster()) {
             actions.push(Action::put(Cluster { meta: old.meta, ..cluster.as_ref().clone() }));
         }
