@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::os::unix::net::UnixStream;
-use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -11,7 +10,7 @@ use skep_tests::cost::Cost;
 use skep_tests::{request, retry};
 
 use crate::report::{Comparison, Summary, publish};
-use crate::stage::{Contestant, Engine, in_turns, on_stage};
+use crate::stage::{Contestant, Engine, command, in_turns, on_stage};
 use crate::{POLL_INTERVAL, WAIT_TIMEOUT};
 
 /// The number of rounds for each engine.
@@ -24,9 +23,9 @@ const PARALLEL_REQUESTS: usize = 4;
 
 /// The measured values, in this order.
 const ROWS: [&str; 12] = [
-    "`docker run --rm` of a program that ends at once (s)",
-    "- with `--network none` (s)",
-    "- the client alone, with `docker version` (s)",
+    "`docker run --rm` of a program that ends at once (ms)",
+    "- with `--network none` (ms)",
+    "- the same client, if an engine did nothing but `unshare` (ms)",
     "`service create` of 30 tasks on an overlay network, until all run (s)",
     "- the machine's CPU time (s)",
     "- of that in the kernel (s)",
@@ -115,24 +114,24 @@ impl Contestant {
         Ok(rows)
     }
 
-    /// The median duration of a short command of Docker's client, in seconds.
-    fn short_runs(&self, command: &str) -> Result<f64> {
-        let mut times = Vec::new();
+    /// The first three [`ROWS`], in turns.
+    fn short_runs(&self) -> Result<Vec<f64>> {
+        let directory = tempfile::tempdir()?;
+        let (engine, floor) = (self.socket("n3"), directory.path().join("floor.sock"));
+        crate::floor::serve(&floor)?;
+        let mut rows = [(&engine, "default"), (&engine, "none"), (&floor, "none")].map(|row| (row, Vec::new()));
         for _ in 0..11 {
-            let begun = Instant::now();
-            let mut run = Command::new("/usr/bin/docker");
-            let host = format!("unix://{}", self.socket("n3").display());
-            let output = run.args(["-H", &host]).args(command.split(' ')).output()?;
-            ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-            times.push(begun.elapsed().as_secs_f64());
+            for ((socket, network), times) in &mut rows {
+                let (host, begun) = (format!("unix://{}", socket.display()), Instant::now());
+                command(&["/usr/bin/docker", "-H", &host, "run", "--rm", "--network", network, "busybox", "true"])?;
+                times.push(begun.elapsed().as_secs_f64() * 1e3);
+            }
         }
-        times.sort_by(f64::total_cmp);
-        Ok(times[times.len() / 2])
+        Ok(rows.iter().map(|(_, times)| Summary::of(times).median).collect())
     }
 
     fn measure(&mut self) -> Result<Vec<f64>> {
-        let commands = ["run --rm busybox true", "run --rm --network none busybox true", "version"];
-        let mut rows = commands.into_iter().map(|command| self.short_runs(command)).collect::<Result<Vec<_>>>()?;
+        let mut rows = self.short_runs()?;
         let info = self.get("n1", "/info")?;
         self.first = info["Swarm"]["NodeID"].as_str().context("n1 has no identifier")?.to_owned();
         self.ok("n1", &["network", "create", "--driver", "overlay", "net"])?;
@@ -142,7 +141,7 @@ impl Contestant {
             self.wait("n1", 30, false)
         })?;
         rows.extend([cost.elapsed, cost.cpu, cost.kernel]);
-        eprintln!("{}: a container in {:.3} s, 30 tasks in {:.2} s", self.engine, rows[0], cost.elapsed);
+        eprintln!("{}: a container in {:.0} ms, 30 tasks in {:.2} s", self.engine, rows[0], cost.elapsed);
         let (daemons, supervisor) = self.memory("n2", "Pss:")?;
         let (_, private) = self.memory("n2", "Private_Dirty:")?;
         let begun = Instant::now();

@@ -8,6 +8,7 @@
 
 mod cluster;
 mod distribution;
+mod floor;
 mod growth;
 mod images;
 mod page;

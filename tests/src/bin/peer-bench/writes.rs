@@ -112,13 +112,19 @@ fn post(stream: &mut BufReader<impl Read + Write>, path: &str, body: &Value) -> 
     let body = body.to_string();
     let head = format!("POST {path} HTTP/1.1\r\nHost: bench\r\nContent-Type: application/json");
     stream.get_mut().write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
+    let (head, answer) = read_message(stream)?;
+    ensure!(head.starts_with("HTTP/1.1 20") && !answer.is_empty(), "{head}{}", String::from_utf8_lossy(&answer));
+    Ok(answer)
+}
+
+/// The head and the body of an HTTP message. The body is empty unless the head states its length.
+pub(crate) fn read_message(stream: &mut BufReader<impl Read>) -> Result<(String, Vec<u8>)> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         ensure!(stream.read_line(&mut head)? > 0, "the connection was closed");
     }
     let length = head.to_lowercase().lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-    let mut answer = vec![0; length.with_context(|| format!("no length in {head}"))?];
-    stream.read_exact(&mut answer)?;
-    ensure!(head.starts_with("HTTP/1.1 20"), "{head}{}", String::from_utf8_lossy(&answer));
-    Ok(answer)
+    let mut body = vec![0; length.unwrap_or(0)];
+    stream.read_exact(&mut body)?;
+    Ok((head, body))
 }
