@@ -11,6 +11,7 @@ use skep_proto::v1::{Meta, ObjectKind, RefusalReason};
 use skep_state::FindError;
 use tonic::{Code, Status};
 
+use super::is_connection_lost;
 use crate::{raft, store};
 
 /// Docker's text for this error. Clients check for it.
@@ -37,21 +38,23 @@ pub(crate) fn is_leaderless(status: &Status) -> bool {
 /// Metadata key of the errors of [`in_doubt`].
 const DOUBT_KEY: &str = "skep-in-doubt";
 
-/// The last error of a change, of which an earlier attempt may be in the log. That error knows only its own attempt.
+/// The error of a change that may be in the log. `last` knows only its own attempt.
 pub(super) fn in_doubt(last: Status) -> Status {
-    if last.code() != Code::Unavailable || is_in_doubt(&last) {
+    let is_inconclusive = matches!(last.code(), Code::Unavailable | Code::Cancelled) || is_connection_lost(&last);
+    if !is_inconclusive || last.metadata().contains_key(DOUBT_KEY) {
         return last;
     }
     let reason = if is_leaderless(&last) { last.message() } else { "the managers have not confirmed the change" };
     let mut metadata = last.metadata().clone();
     metadata.insert(DOUBT_KEY, tonic::metadata::MetadataValue::from_static("1"));
     let message = format!("{reason}; the change may still take effect, so check this before repeating it");
-    Status::with_metadata(last.code(), message, metadata)
+    Status::with_metadata(Code::Unavailable, message, metadata)
 }
 
 /// Whether the change of a call may be committed in spite of this error.
 pub(super) fn is_in_doubt(status: &Status) -> bool {
-    matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled | Code::Unknown)
+    matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
+        || is_connection_lost(status)
         || status.metadata().contains_key(DOUBT_KEY)
 }
 

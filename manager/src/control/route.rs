@@ -228,7 +228,7 @@ impl<'a> Router<'a> {
 
     /// The error for the caller of a change, from that of its last attempt.
     pub(super) fn conclude(&self, last: Status) -> Status {
-        if self.is_in_doubt { errors::in_doubt(last) } else { last }
+        if self.is_in_doubt || errors::is_in_doubt(&last) { errors::in_doubt(last) } else { last }
     }
 
     /// The error if no leader was found in time.
@@ -278,6 +278,7 @@ mod tests {
         let waited = Duration::ZERO;
         let timeout = errors::raft(raft::Error::Timeout { waited, activity: String::new() });
         let unknown = errors::raft(raft::Error::OutcomeUnknown { waited, reason: String::new() });
+        assert!(router.conclude(Status::cancelled("Timeout expired")).message().contains("may still take effect"));
         for (attempt, is_in_doubt) in [(&timeout, false), (&unknown, true), (&timeout, true)] {
             assert!(router.check_own::<()>(Err(attempt.clone())).await.is_none());
             let leaderless = router.conclude(errors::leaderless("none"));

@@ -88,7 +88,7 @@ pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Resu
     let (mut output, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);
     if let Some(mut streams) = streams {
         let read = async {
-            while let Ok(count @ 1..) = streams.output.read(&mut buffer).await {
+            while let Ok(count @ 1..) = streams.read(&mut buffer).await {
                 output.extend_from_slice(&buffer[..count]);
                 output.drain(..output.len().saturating_sub(MAX_OUTPUT));
             }

@@ -12,12 +12,11 @@ mod events;
 mod names;
 mod network;
 mod records;
-pub mod splice;
 mod tasks;
 mod volumes;
 
 pub use container::build::{BuildStep, StepLimits};
-pub use container::exec::{ExecConfig, ExecInfo, ExecInput, ExecStreams};
+pub use container::exec::{ExecConfig, ExecInfo, ExecStreams};
 pub use container::files::{FileChange, PathStat};
 pub use container::health::HEALTH_LABEL;
 pub use container::logs::ContainerLog;

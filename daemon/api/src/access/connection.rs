@@ -66,11 +66,6 @@ impl<S: Send + Unpin + 'static> Closable<S> {
         (Self(slot), handle)
     }
 
-    /// Takes the stream, which its handles then can't close. `None`: it was closed.
-    pub(crate) fn into_inner(self) -> Option<S> {
-        self.0.lock().stream.take()
-    }
-
     fn poll<T>(
         &self,
         direction: Direction,

@@ -1,6 +1,5 @@
 //! `attach` and `exec`: connections that are upgraded to the streams of a process.
 
-use std::io;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -11,24 +10,21 @@ use axum::response::{IntoResponse, Response};
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
 use http::header;
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use skep_engine::splice::splice;
 use skep_engine::{Attachment, Engine, ExecStreams};
 use skep_proto::v1::{LocalContainer, LogOptions};
 use skep_runtime::Attach;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
+use tokio_util::either::Either;
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 
 use super::detach::DetachKeys;
 use super::logs;
-use crate::access::connection::Closable;
 use crate::protocol::body;
-use crate::protocol::caller::Caller;
 use crate::protocol::params::{Params, Path};
-use crate::protocol::request_line::Escaping;
 use crate::protocol::stream::upgraded;
 use crate::{ApiError, ApiVersion};
 
@@ -46,8 +42,6 @@ const COPY_BYTES: RangeInclusive<usize> = 8 << 10..=256 << 10;
 pub(crate) struct Upgrade {
     connection: OnUpgrade,
     is_python: bool,
-    /// The connection has to end when the token is revoked.
-    has_token: bool,
 }
 
 impl Upgrade {
@@ -57,8 +51,7 @@ impl Upgrade {
         let is_python = agent.is_some_and(|agent| {
             ["docker-sdk-python", "ansible"].iter().any(|name| agent.as_bytes().starts_with(name.as_bytes()))
         });
-        let has_token = request.extensions().get::<Caller>().is_none_or(|caller| caller.proof.is_some());
-        Some(Self { connection: request.extensions_mut().remove()?, is_python, has_token })
+        Some(Self { connection: request.extensions_mut().remove()?, is_python })
     }
 }
 
@@ -72,18 +65,12 @@ pub(crate) enum AttachTarget {
     Nothing,
 }
 
-/// The output and the input of a process.
-type ProcessStreams = (Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>);
-
 impl AttachTarget {
     /// Returns the streams, and a guard that prevents the container's removal until it is dropped.
-    async fn open(self) -> (Option<ProcessStreams>, Option<Attachment>) {
+    async fn open(self) -> (Option<Either<UnixStream, ExecStreams>>, Option<Attachment>) {
         match self {
-            Self::Container(mut attachment) => {
-                let streams = attachment.stream().await.map(tokio::io::split);
-                (streams.map(|(output, input)| (Box::new(output) as _, Box::new(input) as _)), Some(attachment))
-            }
-            Self::Program(ExecStreams { output, input }) => (Some((Box::new(output), Box::new(input))), None),
+            Self::Container(mut attachment) => (attachment.stream().await.map(Either::Left), Some(attachment)),
+            Self::Program(stream) => (Some(Either::Right(stream)), None),
             Self::Nothing => (None, None),
         }
     }
@@ -147,8 +134,9 @@ pub(crate) fn connect_client(
     let Some(upgrade) = upgrade else {
         let output = async move {
             let (stream, guard) = source.open().await;
-            let Some((output, input)) = stream else { return futures::stream::empty().boxed() };
-            ReaderStream::new(output).map(move |bytes| (bytes, &guard, &input).0).boxed()
+            let output =
+                stream.map(ReaderStream::new).map_or_else(|| futures::stream::empty().boxed(), StreamExt::boxed);
+            output.map(move |bytes| (bytes, &guard).0).boxed()
         };
         let first = futures::stream::once(std::future::ready(Ok(history)));
         let all = first.chain(futures::stream::once(output).flatten()).take_until(ending.cancelled_owned());
@@ -163,12 +151,6 @@ pub(crate) fn connect_client(
         if !history.is_empty() && client.write_all(&history).await.is_err() {
             return;
         }
-        let source = match source {
-            AttachTarget::Program(program) if keys.is_none() && !upgrade.has_token => {
-                return splice_streams(client.into_inner(), program).await;
-            }
-            other => other,
-        };
         let (stream, guard) = source.open().await;
         if let Some(stream) = stream {
             match keys {
@@ -190,65 +172,26 @@ pub(crate) fn connect_client(
 /// output was sent.
 pub(crate) async fn copy_streams<T>(
     client: impl AsyncRead + AsyncWrite,
-    (mut output, mut input): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    program: impl AsyncRead + AsyncWrite,
     guard: T,
 ) {
     let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut output, mut input) = tokio::io::split(program);
     let input = async {
         let copied = copy(&mut from_client, &mut input).await;
         // The process sees the end of its input, and may continue to write output.
         let _ = input.shutdown().await;
-        drop(input);
-        is_connected_after(copied, from_client).await
+        match copied {
+            // The process takes no more input, but the client still waits for output. Unread input would reset its connection.
+            Err(CopyError::Write) => copy(&mut from_client, &mut tokio::io::sink()).await.is_ok(),
+            copied => copied.is_ok(),
+        }
     };
     let output = async {
         let _ = copy(&mut output, &mut to_client).await;
         let _ = to_client.shutdown().await;
         drop(guard);
     };
-    run_both(input, output).await;
-}
-
-/// Like [`copy_streams`], and without a copy if the client uses a unix socket.
-async fn splice_streams(client: Upgraded, ExecStreams { output, mut input }: ExecStreams) {
-    let parts = match client.downcast::<TokioIo<Escaping<Closable<UnixStream>>>>() {
-        Ok(parts) => parts,
-        Err(client) => return copy_streams(TokioIo::new(client), (output, input), ()).await,
-    };
-    let (socket, unread) = parts.io.into_inner().into_parts();
-    let Some(mut socket) = socket.into_inner() else { return };
-    let (from_client, mut to_client) = socket.split();
-    let input = async {
-        let spliced = async {
-            // This input has arrived with the request.
-            input.write_all_buf(&mut Buf::chain(parts.read_buf, unread)).await?;
-            splice(from_client.as_ref(), &input.0, usize::MAX).await.map(drop)
-        };
-        let copied = spliced.await.map_err(|error| match error.kind() {
-            io::ErrorKind::BrokenPipe => CopyError::Write,
-            _ => CopyError::Read,
-        });
-        drop(input);
-        is_connected_after(copied, from_client).await
-    };
-    let output = async {
-        let _ = splice(&output, to_client.as_ref(), usize::MAX).await;
-        let _ = to_client.shutdown().await;
-    };
-    run_both(input, output).await;
-}
-
-/// Whether a client may still read after its input was copied.
-async fn is_connected_after(copied: Result<(), CopyError>, mut from_client: impl AsyncRead + Unpin) -> bool {
-    match copied {
-        // The process takes no more input, but the client still waits for output. Unread input would reset its connection.
-        Err(CopyError::Write) => copy(&mut from_client, &mut tokio::io::sink()).await.is_ok(),
-        copied => copied.is_ok(),
-    }
-}
-
-/// Runs the two directions of a connection. `input` returns whether the client is still connected.
-async fn run_both(input: impl Future<Output = bool>, output: impl Future<Output = ()>) {
     tokio::pin!(input, output);
     tokio::select! {
         () = &mut output => drop(tokio::time::timeout(CLIENT_CLOSE_TIMEOUT, input).await),

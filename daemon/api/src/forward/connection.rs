@@ -98,7 +98,7 @@ async fn exchange(
     {
         tokio::spawn(forwarder.ending.clone().run_until_cancelled_owned(async move {
             if let (Ok(client), Ok(program)) = tokio::join!(client, program) {
-                copy_streams(TokioIo::new(client), tokio::io::split(TokioIo::new(program)), ()).await;
+                copy_streams(TokioIo::new(client), TokioIo::new(program), ()).await;
             }
         }));
     }

@@ -26,11 +26,6 @@ impl<T> Escaping<T> {
     pub(crate) fn new(inner: T) -> Self {
         Self { inner, scanner: Scanner::default(), unread: Bytes::new() }
     }
-
-    /// The connection, and the bytes that come before its next ones.
-    pub(crate) fn into_parts(self) -> (T, Bytes) {
-        (self.inner, self.unread)
-    }
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for Escaping<T> {

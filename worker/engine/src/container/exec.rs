@@ -4,20 +4,19 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use parking_lot::Mutex;
 use skep_common::frames::{self, Output};
 use skep_lifecycle::Request;
 use skep_proto::v1::LocalContainer;
 use skep_runtime::{Exec, ExecProcess, ExecSpec, resize_terminal};
-use tokio::io::{AsyncWrite, AsyncWriteExt, Interest};
+use tokio::io::{
+    AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream, Interest, Join,
+    duplex,
+};
 use tokio::net::unix::pipe;
-use tokio::task::coop::cooperative;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +24,6 @@ use crate::container::Containers;
 use crate::error::{Error, Result};
 use crate::events::Action;
 use crate::new_id;
-use crate::splice::splice;
 
 /// Maximum number of stored exec instances, both running and ended.
 const MAX_EXECS: usize = 1000;
@@ -39,41 +37,11 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(3600);
 const PROCESS_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of checks for the process id.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The size of the pipes for input and output. The kernel provides this memory only when it is used.
-const PIPE_BYTES: usize = 256 << 10;
-/// So many bytes of a frame are copied. The rest is spliced.
-const COPIED_BYTES: usize = 8 << 10;
+/// Bytes read from a program at once, and the size of its pipes. The kernel provides this memory only when it is used.
+const CHUNK: usize = 256 << 10;
 
-/// A client's ends of the streams of a program.
-#[derive(Debug)]
-pub struct ExecStreams {
-    /// Ends when the exit code is known.
-    pub output: pipe::Receiver,
-    /// Drop it to end the input. Writes fail if the program takes none.
-    pub input: ExecInput,
-}
-
-/// The pipe or terminal from which a program reads.
-#[derive(Debug)]
-pub struct ExecInput(pub pipe::Sender);
-
-impl AsyncWrite for ExecInput {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        // A stream that was closed stays ready for ever. Writes would loop on a full terminal, or on a pipe that was opened again.
-        match self.0.ready(Interest::WRITABLE).now_or_never() {
-            Some(Ok(ready)) if ready.is_write_closed() => Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
-            _ => Pin::new(&mut self.0).poll_write(cx, bytes),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-}
+/// The output and the input of a program. They are buffers in this process: with a socket, the kernel would copy each byte twice more.
+pub type ExecStreams = Join<DuplexStream, DuplexStream>;
 
 /// A program that a user wants to run in a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -252,11 +220,10 @@ impl Containers {
                 })
             }
         };
-        let no_streams = |error: io::Error| Error::failed("the program's streams can't be read", &error);
         let wanted = match wanted {
             Ok(wanted) => wanted,
             Err(reason) if detached => return Err(Error::Conflict(reason)),
-            Err(reason) => return refuse_on_stream(&reason, raw).await.map(Some).map_err(no_streams),
+            Err(reason) => return Ok(Some(refuse_on_stream(&reason, raw).await)),
         };
         let started = self.0.runtime.exec(&entry.container.id, &wanted).await;
         let mut exec = started.map_err(|error| {
@@ -268,7 +235,7 @@ impl Containers {
         })?;
         let late = CancellationToken::new();
         let streams = self.connect_exec(&entry, &mut exec, detached, raw, late.clone());
-        let (client, output) = streams.inspect_err(|_| drop(entry.ended(126))).map_err(no_streams)?;
+        let (client, output) = streams.map_err(|error| Error::failed("the program's streams can't be read", &error))?;
         *entry.process.lock() = exec.process();
         self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
         let containers = self.clone();
@@ -296,34 +263,36 @@ impl Containers {
         if let Some(terminal) = &terminal {
             *entry.terminal.lock() = Some(terminal.try_clone()?);
         }
-        let (mut client, to) = streams()?;
+        let (client, from, to) = streams();
         let mut work: OutputCopy = Box::pin(std::future::ready(None));
         let config = entry.info.lock().config.clone();
+        let tasks = &self.0.jobs.tasks;
+        let run = |work: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| {
+            drop(tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(work)))
+        };
         if let Some(terminal) = terminal {
             let writer = pipe::Sender::from_owned_fd_unchecked(terminal.try_clone()?)?;
             let reader = pipe::Receiver::from_owned_fd_unchecked(terminal)?;
-            work = Box::pin(output(Some(reader), None, to, raw, late));
-            if config.stdin {
-                client.input = ExecInput(writer);
+            work = Box::pin(output(Some(reader), None::<pipe::Receiver>, to, raw, late));
+            if config.stdin && !detached {
+                run(Box::pin(terminal_input(from, writer)));
             }
         } else if !detached {
-            let mut stdout =
-                exec.stdout.take().map(|it| pipe::Receiver::from_owned_fd(it.into_owned_fd()?)).transpose()?;
-            let mut stderr =
-                exec.stderr.take().map(|it| pipe::Receiver::from_owned_fd(it.into_owned_fd()?)).transpose()?;
-            for unwanted in
-                [stdout.take_if(|_| !config.stdout), stderr.take_if(|_| !config.stderr)].into_iter().flatten()
-            {
-                self.0.jobs.tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(discard(unwanted)));
+            let (mut stdout, mut stderr) = (exec.stdout.take(), exec.stderr.take());
+            if let Some(unwanted) = stdout.take_if(|_| !config.stdout) {
+                run(Box::pin(discard(unwanted)));
             }
-            if let Some(stdin) = exec.stdin.take().filter(|_| config.stdin) {
-                client.input = ExecInput(pipe::Sender::from_owned_fd(stdin.into_owned_fd()?)?);
+            if let Some(unwanted) = stderr.take_if(|_| !config.stderr) {
+                run(Box::pin(discard(unwanted)));
             }
-            for pipe in stdout.iter().map(AsFd::as_fd).chain([client.input.0.as_fd(), to.as_fd()]) {
+            for pipe in stdout.iter().map(AsFd::as_fd).chain(exec.stdin.iter().map(AsFd::as_fd)) {
                 // The default size works too, with more switches between the processes.
-                let _ = rustix::pipe::fcntl_setpipe_size(pipe, PIPE_BYTES);
+                let _ = rustix::pipe::fcntl_setpipe_size(pipe, CHUNK);
             }
             work = Box::pin(output(stdout, stderr, to, raw, late));
+            if let Some(stdin) = exec.stdin.take().filter(|_| config.stdin) {
+                run(Box::pin(input(from, stdin)));
+            }
         }
         Ok(((!detached).then_some(client), work))
     }
@@ -341,36 +310,28 @@ impl Containers {
     }
 }
 
-/// A client's streams with a closed input, and the other end of its output.
-fn streams() -> io::Result<(ExecStreams, pipe::Sender)> {
-    let ((input, _), (to_client, output)) = (pipe::pipe()?, pipe::pipe()?);
-    Ok((ExecStreams { output, input: ExecInput(input) }, to_client))
+/// A client's streams, the other end of its input, and that of its output. Each direction ends when one of its ends is dropped.
+fn streams() -> (ExecStreams, DuplexStream, DuplexStream) {
+    let ((input, from_client), (to_client, output)) = (duplex(CHUNK), duplex(CHUNK));
+    (tokio::io::join(output, input), from_client, to_client)
 }
 
 /// A stream that contains only the reason why a program is not started.
-async fn refuse_on_stream(reason: &str, raw: bool) -> io::Result<ExecStreams> {
-    let ((client, mut to), line) = (streams()?, format!("{reason}\r\n"));
-    send(&mut to, (!raw).then_some(Output::Stdout), line.as_bytes(), 0).await?;
-    Ok(client)
-}
-
-/// Sends the start of a frame, of which `rest` bytes follow. `stream`: `None` for output without frames.
-async fn send(client: &mut pipe::Sender, stream: Option<Output>, start: &[u8], rest: usize) -> io::Result<()> {
-    match stream {
-        Some(stream) => client.write_all(&[&frames::header(stream, start.len() + rest), start].concat()).await,
-        None => client.write_all(start).await,
-    }
+async fn refuse_on_stream(reason: &str, raw: bool) -> ExecStreams {
+    let ((client, _, to), line) = (streams(), format!("{reason}\r\n"));
+    output(Some(line.as_bytes()), None::<pipe::Receiver>, to, raw, CancellationToken::new()).await;
+    client
 }
 
 /// A future that copies output, and then returns the client's connection.
-type OutputCopy = Pin<Box<dyn Future<Output = Option<pipe::Sender>> + Send>>;
+type OutputCopy = std::pin::Pin<Box<dyn Future<Output = Option<DuplexStream>> + Send>>;
 
 /// Waits for the end of a program and of its output, which its children may go on with: these are not waited for.
 async fn finish(
     exit: impl Future<Output = i32>,
     mut output: OutputCopy,
     late: CancellationToken,
-) -> (i32, Option<pipe::Sender>) {
+) -> (i32, Option<DuplexStream>) {
     tokio::pin!(exit);
     let (mut client, mut copied) = (None, false);
     let code = loop {
@@ -395,13 +356,13 @@ async fn finish(
 /// Sends the output of a program to its client. After the client has disconnected, the output is discarded. Once `late` is
 /// cancelled, only output that is waiting already is sent.
 async fn output(
-    mut stdout: Option<pipe::Receiver>,
-    mut stderr: Option<pipe::Receiver>,
-    mut client: pipe::Sender,
+    mut stdout: Option<impl AsyncRead + Unpin>,
+    mut stderr: Option<impl AsyncRead + Unpin>,
+    mut client: DuplexStream,
     raw: bool,
     late: CancellationToken,
-) -> Option<pipe::Sender> {
-    let mut buffers = (vec![0; COPIED_BYTES], vec![0; COPIED_BYTES]);
+) -> Option<DuplexStream> {
+    let mut buffers = (vec![0; CHUNK], vec![0; CHUNK]);
     let (mut is_connected, mut late_bytes) = (true, 0);
     while (stdout.is_some() || stderr.is_some()) && late_bytes < MAX_LATE_BYTES {
         let next = async {
@@ -420,51 +381,58 @@ async fn output(
             next = next => next,
             () = given_up => break,
         };
-        let (pipe, buffer) = if stream == Output::Stdout { (&stdout, &buffers.0) } else { (&stderr, &buffers.1) };
-        let Some(pipe) = pipe else { continue };
-        let rest = if is_connected && count == buffer.len() { spliceable_bytes(pipe).unwrap_or(0) } else { 0 };
         if late.is_cancelled() {
-            late_bytes += count + rest;
+            late_bytes += count;
         }
-        is_connected = is_connected
-            && send(&mut client, (!raw).then_some(stream), &buffer[..count], rest).await.is_ok()
-            && splice(pipe, &client, rest).await.is_ok_and(|moved| moved == rest);
+        let bytes = if stream == Output::Stdout { &buffers.0[..count] } else { &buffers.1[..count] };
+        if bytes.is_empty() || !is_connected {
+            continue;
+        }
+        let header = frames::header(stream, bytes.len());
+        is_connected = (raw || client.write_all(&header).await.is_ok()) && client.write_all(bytes).await.is_ok();
     }
     Some(client)
 }
 
-/// The bytes in a pipe that the next frame can take. `None`: it is a terminal.
-fn spliceable_bytes(pipe: &pipe::Receiver) -> Option<usize> {
-    rustix::pipe::fcntl_getpipe_size(pipe).ok()?;
-    Some(usize::try_from(rustix::io::ioctl_fionread(pipe).ok()?).ok()?.min(PIPE_BYTES))
+/// Reads from a stream, and sets it to `None` at its end. Never completes if the stream is `None`.
+async fn read(stream: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [u8]) -> usize {
+    let Some(open) = stream else { return std::future::pending().await };
+    // A terminal reports its end as an error.
+    let count = open.read(buffer).await.unwrap_or(0);
+    if count == 0 {
+        *stream = None;
+    }
+    count
 }
 
-/// Reads from a stream, and sets it to `None` at its end. Never completes if the stream is `None`.
-async fn read(stream: &mut Option<pipe::Receiver>, buffer: &mut [u8]) -> usize {
-    let Some(open) = stream else { return std::future::pending().await };
-    // `AsyncRead` would loop for ever on a stream that the container has closed and opened again.
-    while let Ok(ready) = cooperative(open.ready(Interest::READABLE)).await {
-        match open.try_read(buffer) {
-            Ok(count @ 1..) => return count,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock && !ready.is_read_closed() => {}
-            // A terminal reports its end as an error.
-            _ => break,
+async fn input(client: DuplexStream, mut program: impl AsyncWrite + Unpin) {
+    // The copy ends when either side closes. The process then reads end of file.
+    let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(CHUNK, client), &mut program).await;
+    let _ = program.shutdown().await;
+}
+
+/// Like [`input`]. A full terminal without a process is always ready, and yet refuses each write, so `write_all` would loop for ever.
+async fn terminal_input(client: DuplexStream, terminal: pipe::Sender) {
+    let mut client = BufReader::new(client);
+    while let Ok(bytes @ [_, ..]) = client.fill_buf().await
+        && terminal.ready(Interest::WRITABLE).await.is_ok_and(|ready| !ready.is_write_closed())
+    {
+        match terminal.try_write(bytes) {
+            Ok(count) => client.consume(count),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(_) => return,
         }
     }
-    *stream = None;
-    0
 }
 
 /// Reads output that no client wants, so that the program does not block.
-async fn discard(output: pipe::Receiver) {
-    let (mut output, mut buffer) = (Some(output), vec![0; COPIED_BYTES]);
-    while read(&mut output, &mut buffer).await > 0 {}
+async fn discard(mut output: impl AsyncRead + Unpin) {
+    let _ = tokio::io::copy(&mut output, &mut tokio::io::sink()).await;
 }
 
 #[cfg(test)]
 mod tests {
     use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
-    use tokio::io::AsyncReadExt as _;
 
     use super::*;
 
@@ -476,25 +444,25 @@ mod tests {
         rustix::io::ioctl_fionbio(&terminal, true)?;
         let of_program = ioctl_tiocgptpeer(&terminal, flags)?;
         while rustix::io::write(&terminal, b"line\n").is_ok() {}
-        let (mut input, lines) = (ExecInput(pipe::Sender::from_owned_fd_unchecked(terminal)?), vec![b'\n'; PIPE_BYTES]);
+        let (mut client, from, _) = streams();
+        client.write_all(&vec![b'\n'; CHUNK]).await?;
+        let copy = terminal_input(from, pipe::Sender::from_owned_fd_unchecked(terminal)?);
         drop(of_program);
-        assert!(tokio::time::timeout(Duration::from_secs(60), input.write_all(&lines)).await?.is_err());
-        Ok(())
+        Ok(tokio::time::timeout(Duration::from_secs(60), copy).await?)
     }
 
     #[tokio::test]
     async fn a_slow_client_gets_all_output_and_children_are_not_awaited() -> io::Result<()> {
         let sent = vec![7; 1 << 20];
         // A child of the program keeps the stream open.
-        let (mut child, stdout) = pipe::pipe()?;
-        rustix::pipe::fcntl_setpipe_size(&child, sent.len())?;
+        let (mut child, stdout) = tokio::io::duplex(sent.len());
         child.write_all(&sent).await?;
-        let ((mut client, to), late) = (streams()?, CancellationToken::new());
-        let work = Box::pin(output(Some(stdout), None, to, true, late.clone()));
+        let ((mut client, _, to), late) = (streams(), CancellationToken::new());
+        let work = Box::pin(output(Some(stdout), None::<pipe::Receiver>, to, true, late.clone()));
         let finished = async { finish(async { 0 }, work, late.clone()).await.0 };
         let received = async {
             late.cancelled().await;
-            client.output.read_to_end(&mut Vec::new()).await
+            client.read_to_end(&mut Vec::new()).await
         };
         let (code, received) = tokio::join!(finished, received);
         assert_eq!((code, received?), (0, sent.len()));
