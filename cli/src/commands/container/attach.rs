@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use skep_client::containers::{ContainerExt as _, WaitFor};
 use skep_client::{Client, Connection};
+use skep_common::Hinted;
 use skep_common::phrases::{NO_SUCH_FILE, NOT_IN_PATH, PERMISSION_DENIED};
 use skep_model::docker::{ContainerInspectResponse, ExecConfig};
 
@@ -122,12 +123,15 @@ async fn follow(
 /// Runs another process in a container.
 pub(super) async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     let (api, attached) = (client.execs(), !args.detach);
+    // A short program would end before the first resize.
+    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|_| args.tty);
     let config = ExecConfig {
         cmd: Some(args.command),
         env: Some(args.env),
         user: Some(args.user),
         working_dir: Some(args.workdir),
         tty: Some(args.tty),
+        console_size: size.map(|size| vec![size.ws_row.into(), size.ws_col.into()]),
         privileged: Some(args.privileged),
         attach_stdin: Some(args.interactive && attached),
         attach_stdout: Some(attached),
@@ -142,7 +146,12 @@ pub(super) async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     let connection = api.start(&id, args.tty).await?;
     Ok(match attach_streams(connection, args.interactive, args.tty, async |size| api.resize(&id, size).await).await? {
         SessionEnd::Detached => ExitCode::SUCCESS,
-        SessionEnd::Closed => exit_code(api.get(&id).await?.exit_code.unwrap_or(0)),
+        SessionEnd::Closed => exit_code(api.get(&id).await?.exit_code.ok_or_else(|| {
+            anyhow!(Hinted::new(
+                format!("the connection to {} was lost before the end of the process", args.container),
+                "the process may still run; check that before you start it again"
+            ))
+        })?),
     })
 }
 

@@ -28,7 +28,7 @@ use super::forwarder::Forwarder;
 use crate::ApiError;
 use crate::facilities::EngineNode;
 use crate::protocol::query::parameter;
-use crate::routes::route::{Reply, Route, TimeLimit};
+use crate::routes::route::{Forwarding, Reply, Route, TimeLimit};
 use crate::routes::target::Target;
 
 /// The statuses of errors that a node's API has. Clients react to others, such as redirects, with further requests.
@@ -86,6 +86,8 @@ pub(super) struct Expected {
     may_upgrade: bool,
     /// Time limit for a document, or for the start of a stream.
     pub(super) timeout: Duration,
+    /// The process that the request is about.
+    pub(super) exec_id: Option<String>,
 }
 
 impl Expected {
@@ -93,6 +95,7 @@ impl Expected {
     pub(super) fn of(table: &[Route], method: &Method, uri: &Uri, may_upgrade: bool) -> Option<Self> {
         let Target { route, name, .. } = Target::find(table, method, uri.path())?;
         let (reply, limit) = route.forwarding.expected()?;
+        let exec_id = matches!(route.forwarding, Forwarding::Exec(..)).then(|| name.clone());
         let message = |text: &str| text::message(text, MAX_TEXT_CHARS);
         let (content, printable, subject): (_, fn(&str) -> String, _) = match reply {
             Reply::Json => (Content::Document, one_line, None),
@@ -109,7 +112,7 @@ impl Expected {
         let subject = subject.filter(|_| method != Method::HEAD);
         let measures = parameter(uri, "size").is_some_and(|size| !["0", "false"].contains(&&*size.to_lowercase()));
         let limit = if measures && limit == TimeLimit::Quick { TimeLimit::Work } else { limit };
-        Some(Self { content, subject, printable, may_upgrade, timeout: limit.duration() })
+        Some(Self { content, subject, printable, may_upgrade, timeout: limit.duration(), exec_id })
     }
 }
 

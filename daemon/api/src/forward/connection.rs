@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
+use futures::TryStreamExt as _;
 use http::{StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
+use tokio_util::io::{ReaderStream, StreamReader};
 
 use super::answer::{self, Expected};
 use super::forwarder::Forwarder;
@@ -96,9 +98,13 @@ async fn exchange(
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(client) = client
     {
+        let (execs, exec_id, node_id) = (forwarder.execs.clone(), expected.exec_id.clone(), node.id.clone());
         tokio::spawn(forwarder.ending.clone().run_until_cancelled_owned(async move {
             if let (Ok(client), Ok(program)) = tokio::join!(client, program) {
-                copy_streams(TokioIo::new(client), TokioIo::new(program), ()).await;
+                let (output, input) = tokio::io::split(TokioIo::new(program));
+                let output = ReaderStream::with_capacity(output, MAX_BUFFERED)
+                    .inspect_err(|_| exec_id.iter().for_each(|id| execs.record_interruption(id, &node_id)));
+                copy_streams(TokioIo::new(client), tokio::io::join(StreamReader::new(output), input), ()).await;
             }
         }));
     }

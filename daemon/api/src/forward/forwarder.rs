@@ -47,23 +47,37 @@ impl Forwarder {
 
 /// The nodes of the newest processes that were created through this manager. Other processes are looked up on all nodes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ExecNodes(Arc<Mutex<VecDeque<(String, OwnedNodeId)>>>);
+pub(super) struct ExecNodes(Arc<Mutex<VecDeque<RemoteExec>>>);
+
+#[derive(Clone, Debug)]
+pub(super) struct RemoteExec {
+    id: String,
+    pub(super) node_id: OwnedNodeId,
+    /// The connection that carried its streams has failed. For the client, that looks like the end of the output.
+    pub(super) is_interrupted: bool,
+}
 
 impl ExecNodes {
     /// Returns `false` if another node has a process with this id.
     pub(super) fn insert(&self, exec_id: &str, node_id: &NodeId) -> bool {
         let mut known = self.0.lock();
-        if known.iter().any(|(id, owner)| id == exec_id && *owner != node_id) {
+        if known.iter().any(|exec| exec.id == exec_id && exec.node_id != node_id) {
             return false;
         }
         known.truncate(MAX_EXECS - 1);
-        known.push_front((exec_id.to_owned(), node_id.to_owned()));
+        known.push_front(RemoteExec { id: exec_id.to_owned(), node_id: node_id.to_owned(), is_interrupted: false });
         true
     }
 
-    pub(super) fn get(&self, exec_id: &str) -> Option<OwnedNodeId> {
-        let known = self.0.lock();
-        known.iter().find(|(id, _)| id == exec_id).map(|(_, node_id)| node_id.clone())
+    pub(super) fn get(&self, exec_id: &str) -> Option<RemoteExec> {
+        self.0.lock().iter().find(|exec| exec.id == exec_id).cloned()
+    }
+
+    /// Adds an entry, which hides the older one. That of a long process may be gone.
+    pub(super) fn record_interruption(&self, exec_id: &str, node_id: &NodeId) {
+        let mut known = self.0.lock();
+        known.truncate(MAX_EXECS - 1);
+        known.push_front(RemoteExec { id: exec_id.to_owned(), node_id: node_id.to_owned(), is_interrupted: true });
     }
 }
 

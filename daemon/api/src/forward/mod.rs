@@ -299,7 +299,17 @@ async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &
         return Ok(Destination::Here(None));
     }
     let node = match forwarder.execs.get(id) {
-        Some(node_id) => Some(forwarder.others.node(node_id.as_str())?),
+        // Clients ask for the exit code next. They would report success for a process that still runs, or whose output is lost.
+        Some(exec) if exec.is_interrupted => {
+            let node = forwarder.others.node(exec.node_id.as_str())?.name;
+            return Err(ApiError::unavailable(Hinted::new(
+                format!(
+                    "the connection to node {node} was lost during exec, so its input and output may be incomplete"
+                ),
+                "the process may still run; check that before you start it again",
+            )));
+        }
+        Some(exec) => Some(forwarder.others.node(exec.node_id.as_str())?),
         None => search::exec(forwarder, version, id).await?,
     };
     Ok(node.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))

@@ -122,7 +122,15 @@ fn open_connections_lose_their_rights_with_a_demotion_and_with_a_rotation() -> R
     for line in ["ecparam -genkey -name prime256v1 -out key", "req -x509 -new -key key -subj /CN=root -out crt"] {
         ensure!(Command::new("openssl").args(line.split(' ')).current_dir(dir.path()).status()?.success(), "{line}");
     }
+    cluster.load_shell("n3")?;
+    skep(&cluster, "n3", "run --detach --name shell --network none busybox sleep 1000")?;
+    let lab = cluster.lab.clone();
+    let exec = std::thread::spawn(move || lab.skep("n1", &["exec", "n3/shell", "sh", "-c", "touch /open; sleep 1000"]));
+    eventually("the process of exec", || skep(&cluster, "n3", "exec shell ls /open"))?;
     rotate(&cluster, "n1", &format!("--ca-cert {0}/crt --ca-key {0}/key", dir.path().display()))?;
+    eventually("the end of exec", || exec.is_finished().then_some(()).context("it runs"))?;
+    let exec = exec.join().ok().context("its thread has panicked")??;
+    ensure!(!exec.status.success() && String::from_utf8_lossy(&exec.stderr).contains("was lost"), "{exec:?}");
     assert_eq!(of_n1.rights()?, [false; 2]);
     of_n1.wait_until_streams_end()?;
     cluster.down()

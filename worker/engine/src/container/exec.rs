@@ -12,15 +12,14 @@ use skep_common::frames::{self, Output};
 use skep_lifecycle::Request;
 use skep_proto::v1::LocalContainer;
 use skep_runtime::{Exec, ExecProcess, ExecSpec, resize_terminal};
-use tokio::io::{
-    AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream, Interest, Join,
-    duplex,
-};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream, Interest, Join, duplex};
 use tokio::net::unix::pipe;
+use tokio::sync::oneshot;
+use tokio::task::coop::cooperative;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::container::Containers;
+use crate::container::{Containers, stream_thread};
 use crate::error::{Error, Result};
 use crate::events::Action;
 use crate::new_id;
@@ -41,6 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const CHUNK: usize = 256 << 10;
 
 /// The output and the input of a program. They are buffers in this process: with a socket, the kernel would copy each byte twice more.
+///
+/// `splice` would pass on references to the program's pages. A slow client would then get later changes of a file that `cat` has sent.
 pub type ExecStreams = Join<DuplexStream, DuplexStream>;
 
 /// A program that a user wants to run in a container.
@@ -234,8 +235,17 @@ impl Containers {
             })
         })?;
         let late = CancellationToken::new();
-        let streams = self.connect_exec(&entry, &mut exec, detached, raw, late.clone());
-        let (client, output) = streams.map_err(|error| Error::failed("the program's streams can't be read", &error))?;
+        let ((client, from, to), (copied, output)) = (streams(), oneshot::channel());
+        let wants_streams = !detached || wanted.tty;
+        let connect = || {
+            let config = entry.info.lock().config.clone();
+            let pipes = ProgramStreams::take(&mut exec, &entry)?;
+            stream_thread::spawn(pipes.copy(config, (from, to), raw, late.clone(), copied))
+        };
+        let thread = wants_streams.then(connect).transpose().map_err(|error| {
+            entry.ended(126);
+            Error::failed("the program's streams can't be read", &error)
+        })?;
         *entry.process.lock() = exec.process();
         self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
         let containers = self.clone();
@@ -244,57 +254,9 @@ impl Containers {
             let exec_id = entry.ended(exit_code);
             containers.emit(&entry.container, Action::ExecDie { exec_id, exit_code });
             // The client asks for the exit code once its connection ends.
-            drop(ours);
+            drop((ours, thread));
         }));
-        Ok(client)
-    }
-
-    /// Connects the streams of the process to a client. Returns the client's streams, and the future that copies the
-    /// output until the process closes its streams.
-    fn connect_exec(
-        &self,
-        entry: &ExecEntry,
-        exec: &mut Exec,
-        detached: bool,
-        raw: bool,
-        late: CancellationToken,
-    ) -> io::Result<(Option<ExecStreams>, OutputCopy)> {
-        let terminal = exec.terminal.take();
-        if let Some(terminal) = &terminal {
-            *entry.terminal.lock() = Some(terminal.try_clone()?);
-        }
-        let (client, from, to) = streams();
-        let mut work: OutputCopy = Box::pin(std::future::ready(None));
-        let config = entry.info.lock().config.clone();
-        let tasks = &self.0.jobs.tasks;
-        let run = |work: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| {
-            drop(tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(work)))
-        };
-        if let Some(terminal) = terminal {
-            let writer = pipe::Sender::from_owned_fd_unchecked(terminal.try_clone()?)?;
-            let reader = pipe::Receiver::from_owned_fd_unchecked(terminal)?;
-            work = Box::pin(output(Some(reader), None::<pipe::Receiver>, to, raw, late));
-            if config.stdin && !detached {
-                run(Box::pin(terminal_input(from, writer)));
-            }
-        } else if !detached {
-            let (mut stdout, mut stderr) = (exec.stdout.take(), exec.stderr.take());
-            if let Some(unwanted) = stdout.take_if(|_| !config.stdout) {
-                run(Box::pin(discard(unwanted)));
-            }
-            if let Some(unwanted) = stderr.take_if(|_| !config.stderr) {
-                run(Box::pin(discard(unwanted)));
-            }
-            for pipe in stdout.iter().map(AsFd::as_fd).chain(exec.stdin.iter().map(AsFd::as_fd)) {
-                // The default size works too, with more switches between the processes.
-                let _ = rustix::pipe::fcntl_setpipe_size(pipe, CHUNK);
-            }
-            work = Box::pin(output(stdout, stderr, to, raw, late));
-            if let Some(stdin) = exec.stdin.take().filter(|_| config.stdin) {
-                run(Box::pin(input(from, stdin)));
-            }
-        }
-        Ok(((!detached).then_some(client), work))
+        Ok((!detached).then_some(client))
     }
 
     /// Resizes the terminal of an exec instance.
@@ -310,6 +272,47 @@ impl Containers {
     }
 }
 
+/// This end of a program's pipes, or of its terminal. Use and drop it on a [`stream_thread`].
+struct ProgramStreams {
+    stdin: Option<pipe::Sender>,
+    stdout: Option<pipe::Receiver>,
+    stderr: Option<pipe::Receiver>,
+}
+
+impl ProgramStreams {
+    fn take(exec: &mut Exec, entry: &ExecEntry) -> io::Result<Self> {
+        if let Some(terminal) = exec.terminal.take() {
+            *entry.terminal.lock() = Some(terminal.try_clone()?);
+            let stdin = Some(pipe::Sender::from_owned_fd_unchecked(terminal.try_clone()?)?);
+            return Ok(Self { stdin, stdout: Some(pipe::Receiver::from_owned_fd_unchecked(terminal)?), stderr: None });
+        }
+        Ok(Self {
+            stdin: exec.stdin.take().map(|it| pipe::Sender::from_owned_fd(it.into_owned_fd()?)).transpose()?,
+            stdout: exec.stdout.take().map(|it| pipe::Receiver::from_owned_fd(it.into_owned_fd()?)).transpose()?,
+            stderr: exec.stderr.take().map(|it| pipe::Receiver::from_owned_fd(it.into_owned_fd()?)).transpose()?,
+        })
+    }
+
+    /// Copies the streams that the client wants. `copied` gets the client's connection after the last output.
+    async fn copy(
+        self,
+        config: ExecConfig,
+        (from, to): (DuplexStream, DuplexStream),
+        raw: bool,
+        late: CancellationToken,
+        copied: oneshot::Sender<DuplexStream>,
+    ) {
+        let Self { stdin, mut stdout, mut stderr } = self;
+        for pipe in stdout.iter().map(AsFd::as_fd).chain(stdin.iter().map(AsFd::as_fd)) {
+            // The default size works too, with more switches between the processes.
+            let _ = rustix::pipe::fcntl_setpipe_size(pipe, CHUNK);
+        }
+        let unwanted = (stdout.take_if(|_| !config.stdout && !config.program.tty), stderr.take_if(|_| !config.stderr));
+        let output = async { drop(copied.send(output(stdout, stderr, to, raw, late).await)) };
+        tokio::join!(input(from, stdin.filter(|_| config.stdin)), output, discard(unwanted.0), discard(unwanted.1));
+    }
+}
+
 /// A client's streams, the other end of its input, and that of its output. Each direction ends when one of its ends is dropped.
 fn streams() -> (ExecStreams, DuplexStream, DuplexStream) {
     let ((input, from_client), (to_client, output)) = (duplex(CHUNK), duplex(CHUNK));
@@ -318,18 +321,21 @@ fn streams() -> (ExecStreams, DuplexStream, DuplexStream) {
 
 /// A stream that contains only the reason why a program is not started.
 async fn refuse_on_stream(reason: &str, raw: bool) -> ExecStreams {
-    let ((client, _, to), line) = (streams(), format!("{reason}\r\n"));
-    output(Some(line.as_bytes()), None::<pipe::Receiver>, to, raw, CancellationToken::new()).await;
+    let ((client, _, mut to), line) = (streams(), format!("{reason}\r\n"));
+    send(&mut to, Output::Stdout, line.as_bytes(), raw).await;
     client
 }
 
-/// A future that copies output, and then returns the client's connection.
-type OutputCopy = std::pin::Pin<Box<dyn Future<Output = Option<DuplexStream>> + Send>>;
+/// Returns whether the client is still connected.
+async fn send(client: &mut DuplexStream, stream: Output, bytes: &[u8], raw: bool) -> bool {
+    (raw || client.write_all(&frames::header(stream, bytes.len())).await.is_ok())
+        && client.write_all(bytes).await.is_ok()
+}
 
 /// Waits for the end of a program and of its output, which its children may go on with: these are not waited for.
 async fn finish(
     exit: impl Future<Output = i32>,
-    mut output: OutputCopy,
+    mut output: oneshot::Receiver<DuplexStream>,
     late: CancellationToken,
 ) -> (i32, Option<DuplexStream>) {
     tokio::pin!(exit);
@@ -337,15 +343,15 @@ async fn finish(
     let code = loop {
         tokio::select! {
             code = &mut exit => break code,
-            done = &mut output, if !copied => (client, copied) = (done, true),
+            done = &mut output, if !copied => (client, copied) = (done.ok(), true),
         }
     };
     if !copied {
         client = match tokio::time::timeout(OUTPUT_TIMEOUT, &mut output).await {
-            Ok(client) => client,
+            Ok(client) => client.ok(),
             Err(_) => {
                 late.cancel();
-                tokio::time::timeout(CLIENT_TIMEOUT, output).await.unwrap_or_default()
+                tokio::time::timeout(CLIENT_TIMEOUT, output).await.ok().and_then(std::result::Result::ok)
             }
         };
     }
@@ -356,12 +362,12 @@ async fn finish(
 /// Sends the output of a program to its client. After the client has disconnected, the output is discarded. Once `late` is
 /// cancelled, only output that is waiting already is sent.
 async fn output(
-    mut stdout: Option<impl AsyncRead + Unpin>,
-    mut stderr: Option<impl AsyncRead + Unpin>,
+    mut stdout: Option<pipe::Receiver>,
+    mut stderr: Option<pipe::Receiver>,
     mut client: DuplexStream,
     raw: bool,
     late: CancellationToken,
-) -> Option<DuplexStream> {
+) -> DuplexStream {
     let mut buffers = (vec![0; CHUNK], vec![0; CHUNK]);
     let (mut is_connected, mut late_bytes) = (true, 0);
     while (stdout.is_some() || stderr.is_some()) && late_bytes < MAX_LATE_BYTES {
@@ -388,36 +394,36 @@ async fn output(
         if bytes.is_empty() || !is_connected {
             continue;
         }
-        let header = frames::header(stream, bytes.len());
-        is_connected = (raw || client.write_all(&header).await.is_ok()) && client.write_all(bytes).await.is_ok();
+        is_connected = send(&mut client, stream, bytes, raw).await;
     }
-    Some(client)
+    client
 }
 
 /// Reads from a stream, and sets it to `None` at its end. Never completes if the stream is `None`.
-async fn read(stream: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [u8]) -> usize {
+async fn read(stream: &mut Option<pipe::Receiver>, buffer: &mut [u8]) -> usize {
     let Some(open) = stream else { return std::future::pending().await };
-    // A terminal reports its end as an error.
-    let count = open.read(buffer).await.unwrap_or(0);
-    if count == 0 {
-        *stream = None;
+    // `AsyncRead` would loop for ever on a stream that the container has closed and opened again.
+    while let Ok(ready) = cooperative(open.ready(Interest::READABLE)).await {
+        match open.try_read(buffer) {
+            Ok(count @ 1..) => return count,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock && !ready.is_read_closed() => {}
+            // A terminal reports its end as an error.
+            _ => break,
+        }
     }
-    count
+    *stream = None;
+    0
 }
 
-async fn input(client: DuplexStream, mut program: impl AsyncWrite + Unpin) {
-    // The copy ends when either side closes. The process then reads end of file.
-    let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(CHUNK, client), &mut program).await;
-    let _ = program.shutdown().await;
-}
-
-/// Like [`input`]. A full terminal without a process is always ready, and yet refuses each write, so `write_all` would loop for ever.
-async fn terminal_input(client: DuplexStream, terminal: pipe::Sender) {
-    let mut client = BufReader::new(client);
+/// Copies until either side closes. A stream that was closed stays ready, so `write_all` would loop for ever on a full terminal, or on
+/// a pipe that the program has opened again.
+async fn input(client: DuplexStream, program: Option<pipe::Sender>) {
+    let Some(program) = program else { return };
+    let mut client = BufReader::with_capacity(CHUNK, client);
     while let Ok(bytes @ [_, ..]) = client.fill_buf().await
-        && terminal.ready(Interest::WRITABLE).await.is_ok_and(|ready| !ready.is_write_closed())
+        && program.ready(Interest::WRITABLE).await.is_ok_and(|ready| !ready.is_write_closed())
     {
-        match terminal.try_write(bytes) {
+        match program.try_write(bytes) {
             Ok(count) => client.consume(count),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(_) => return,
@@ -426,13 +432,17 @@ async fn terminal_input(client: DuplexStream, terminal: pipe::Sender) {
 }
 
 /// Reads output that no client wants, so that the program does not block.
-async fn discard(mut output: impl AsyncRead + Unpin) {
-    let _ = tokio::io::copy(&mut output, &mut tokio::io::sink()).await;
+async fn discard(mut output: Option<pipe::Receiver>) {
+    let mut buffer = vec![0; 8 << 10];
+    while output.is_some() {
+        read(&mut output, &mut buffer).await;
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+    use tokio::io::AsyncReadExt as _;
 
     use super::*;
 
@@ -446,7 +456,7 @@ mod tests {
         while rustix::io::write(&terminal, b"line\n").is_ok() {}
         let (mut client, from, _) = streams();
         client.write_all(&vec![b'\n'; CHUNK]).await?;
-        let copy = terminal_input(from, pipe::Sender::from_owned_fd_unchecked(terminal)?);
+        let copy = input(from, Some(pipe::Sender::from_owned_fd_unchecked(terminal)?));
         drop(of_program);
         Ok(tokio::time::timeout(Duration::from_secs(60), copy).await?)
     }
@@ -455,10 +465,11 @@ mod tests {
     async fn a_slow_client_gets_all_output_and_children_are_not_awaited() -> io::Result<()> {
         let sent = vec![7; 1 << 20];
         // A child of the program keeps the stream open.
-        let (mut child, stdout) = tokio::io::duplex(sent.len());
+        let (mut child, stdout) = pipe::pipe()?;
+        rustix::pipe::fcntl_setpipe_size(&child, sent.len())?;
         child.write_all(&sent).await?;
         let ((mut client, _, to), late) = (streams(), CancellationToken::new());
-        let work = Box::pin(output(Some(stdout), None::<pipe::Receiver>, to, true, late.clone()));
+        let work = stream_thread::spawn(output(Some(stdout), None, to, true, late.clone()))?;
         let finished = async { finish(async { 0 }, work, late.clone()).await.0 };
         let received = async {
             late.cancelled().await;

@@ -106,9 +106,12 @@ async fn probe(runtime: &Runtime, id: &str, check: &Check) -> Probe {
     let run = async {
         let wanted = ExecSpec { args: check.args.clone(), ..ExecSpec::default() };
         let mut exec = runtime.exec(id, &wanted).await?;
-        drop(exec.stdin.take());
-        let (stdout, stderr) = (exec.stdout.take(), exec.stderr.take());
-        let (out, err) = tokio::join!(output(stdout), output(stderr));
+        let (stdin, stdout, stderr) = (exec.stdin.take(), exec.stdout.take(), exec.stderr.take());
+        let streams = super::stream_thread::spawn(async {
+            drop(stdin);
+            tokio::join!(output(stdout), output(stderr))
+        });
+        let (out, err) = streams?.await?;
         let code = exec.wait().await?;
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>((code, out + &err))
     };

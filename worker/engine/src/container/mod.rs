@@ -18,6 +18,7 @@ mod recover;
 pub(crate) mod runtime_spec;
 pub mod spec;
 pub(crate) mod state;
+mod stream_thread;
 pub(crate) mod streams;
 pub(crate) mod supervisor;
 pub(crate) mod update;
