@@ -98,7 +98,15 @@ pub(crate) fn terminal_size(params: &Params) -> Result<(u16, u16), ApiError> {
     Ok((number("h")?, number("w")?))
 }
 
-pub(crate) async fn inspect(State(engine): State<Engine>, Path(id): Path) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(
+    State(engine): State<Engine>,
+    State(ending): State<CancellationToken>,
+    Path(id): Path,
+) -> Result<Json<Value>, ApiError> {
+    // The streams were cut, and Docker's client takes a missing exit code for 0.
+    if ending.is_cancelled() {
+        return Err(ApiError::unavailable("the daemon is stopping, so the input and output of exec may be incomplete"));
+    }
     let exec = engine.containers().inspect_exec(&id).await?;
     let program = &exec.config.program;
     let (entrypoint, arguments) = program.args.split_first().map_or(("", &[][..]), |(first, rest)| (first, rest));
