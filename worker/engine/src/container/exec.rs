@@ -26,6 +26,8 @@ use crate::new_id;
 
 /// Maximum number of stored exec instances, both running and ended.
 const MAX_EXECS: usize = 1000;
+/// The exit code of a program that ends with the daemon: 128 and SIGKILL.
+const EXIT_KILLED: i32 = 137;
 /// How long output is still read after the process has exited.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Output that is waiting after that time is still sent, up to this many bytes: what two pipes of the largest size hold.
@@ -249,13 +251,17 @@ impl Containers {
         *entry.process.lock() = exec.process();
         self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
         let containers = self.clone();
-        self.0.jobs.tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(async move {
-            let (exit_code, ours) = finish(async { exec.wait().await.unwrap_or(255) }, output, late).await;
+        self.0.jobs.tasks.spawn(async move {
+            let finished = finish(async { exec.wait().await.unwrap_or(255) }, output, late);
+            // The API may answer for longer than the engine runs, and Docker's client takes a missing exit code for 0.
+            let Some((exit_code, ours)) = containers.0.jobs.stop.run_until_cancelled(finished).await else {
+                return drop(entry.ended(EXIT_KILLED));
+            };
             let exec_id = entry.ended(exit_code);
             containers.emit(&entry.container, Action::ExecDie { exec_id, exit_code });
             // The client asks for the exit code once its connection ends.
             drop((ours, thread));
-        }));
+        });
         Ok((!detached).then_some(client))
     }
 
