@@ -73,7 +73,7 @@ impl ExecNodes {
         self.0.lock().iter().find(|exec| exec.id == exec_id).cloned()
     }
 
-    /// Adds an entry, which hides the older one. That of a long process may be gone.
+    /// Adds a new entry, because the list may have dropped the first one. [`Self::get`] finds the newest.
     pub(super) fn record_interruption(&self, exec_id: &str, node_id: &NodeId) {
         let mut known = self.0.lock();
         known.truncate(MAX_EXECS - 1);

@@ -70,12 +70,12 @@ impl Params {
         text.parse().map_err(|_| ApiError::bad_request(format!("invalid {name} {text:?}: give a whole number")))
     }
 
-    /// The `limit` parameter. `None`: it is absent, or 0 or -1, which clients send for no limit.
+    /// The `limit` parameter. `None`: it is absent or not positive; clients send 0 or -1 for no limit.
     pub(crate) fn limit(&self) -> Result<Option<usize>, ApiError> {
-        match self.text("limit") {
-            "" | "-1" => Ok(None),
-            _ => Ok(usize::try_from(self.number("limit")?).ok().filter(|limit| *limit > 0)),
-        }
+        let Some(text) = self.get("limit").filter(|text| !text.is_empty()) else { return Ok(None) };
+        let invalid = |_| ApiError::bad_request(format!("invalid limit {text:?}: give a whole number"));
+        let limit: isize = text.parse().map_err(invalid)?;
+        Ok((limit > 0).then_some(limit.unsigned_abs()))
     }
 
     /// The `filters` parameter.
