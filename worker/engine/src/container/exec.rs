@@ -28,6 +28,8 @@ use crate::new_id;
 const MAX_EXECS: usize = 1000;
 /// The exit code of a program that ends with the daemon: 128 and SIGKILL.
 const EXIT_KILLED: i32 = 137;
+/// The exit code if the program's own code or a part of its output is lost.
+const EXIT_UNKNOWN: i32 = 255;
 /// How long output is still read after the process has exited.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Output that is waiting after that time is still sent, up to this many bytes: what two pipes of the largest size hold.
@@ -252,7 +254,7 @@ impl Containers {
         self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
         let containers = self.clone();
         self.0.jobs.tasks.spawn(async move {
-            let finished = finish(async { exec.wait().await.unwrap_or(255) }, output, late);
+            let finished = finish(async { exec.wait().await.unwrap_or(EXIT_UNKNOWN) }, output, late);
             // The API may answer for longer than the engine runs, and Docker's client takes a missing exit code for 0.
             let Some((exit_code, ours)) = containers.0.jobs.stop.run_until_cancelled(finished).await else {
                 return drop(entry.ended(EXIT_KILLED));
@@ -357,7 +359,10 @@ async fn finish(
             Ok(client) => client.ok(),
             Err(_) => {
                 late.cancel();
-                tokio::time::timeout(CLIENT_TIMEOUT, output).await.ok().and_then(std::result::Result::ok)
+                let Ok(client) = tokio::time::timeout(CLIENT_TIMEOUT, output).await else {
+                    return (EXIT_UNKNOWN, None);
+                };
+                client.ok()
             }
         };
     }
@@ -465,6 +470,12 @@ mod tests {
         let copy = input(from, Some(pipe::Sender::from_owned_fd_unchecked(terminal)?));
         drop(of_program);
         Ok(tokio::time::timeout(Duration::from_secs(60), copy).await?)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dropped_output_is_no_success() {
+        let (_copying, output) = oneshot::channel();
+        assert_eq!(finish(async { 0 }, output, CancellationToken::new()).await.0, EXIT_UNKNOWN);
     }
 
     #[tokio::test]
