@@ -273,6 +273,7 @@ async fn members_can_not_be_removed_if_there_would_be_no_quorum() {
     // The failed manager can be removed.
     cluster.raft(leader).remove_member(failed).await.unwrap();
     cluster.raft(leader).remove_member(other).await.unwrap();
+    assert_eq!(cluster.raft(leader).members().len(), 1);
     let last = cluster.raft(leader).remove_member(leader).await.unwrap_err();
     assert!(matches!(last, Error::LastMember { .. }), "{last:?}");
     cluster.raft(leader).propose(put("alone", "1"), LONG).await.unwrap();

@@ -19,7 +19,7 @@ use tokio::time::timeout_at;
 use super::error::{Error, Result};
 use super::network::Purpose;
 use super::propose::{Backoff, Deadline, RETRY_DELAY};
-use super::types::{Metrics, Node};
+use super::types::{Metrics, Node, TypeConfig};
 use super::{Inner, Leader, Member};
 
 /// Deadline for the first answer of a new manager. Long, because its machine may be busy.
@@ -337,9 +337,9 @@ impl Inner {
     async fn change(&self, change: ChangeMembers<u64, Node>, retain: bool, deadline: &Deadline) -> Result<()> {
         let mut backoff = Backoff::default();
         loop {
-            let changed = timeout_at(deadline.end, self.core.change_membership(change.clone(), retain)).await;
+            let changed = timeout_at(deadline.end, self.commit_change(change.clone(), retain)).await;
             match changed.map_err(|_| self.outcome_unknown(deadline))? {
-                Ok(_) => return Ok(()),
+                Ok(()) => return Ok(()),
                 Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                     ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
                 ))) if !deadline.has_passed() => tokio::time::sleep(RETRY_DELAY).await,
@@ -356,6 +356,20 @@ impl Inner {
         }
     }
 
+    /// Returns when the metrics show the change, because the next decision reads the members there. openraft may answer earlier. The
+    /// caller sets the deadline.
+    async fn commit_change(
+        &self,
+        change: ChangeMembers<u64, Node>,
+        retain: bool,
+    ) -> std::result::Result<(), RaftError<TypeConfig, ClientWriteError<TypeConfig>>> {
+        let committed = Some(self.core.change_membership(change, retain).await?.log_id);
+        let is_shown = |now: &Metrics| *now.membership_config.log_id() >= committed;
+        // Fails only if openraft has stopped, and the change is committed anyway.
+        let _ = self.core.wait(None).metrics(is_shown, "the new members").await;
+        Ok(())
+    }
+
     /// Completes a change of voters that an earlier leader has begun. Until then, commands need a majority of the old voters and one
     /// of the new voters, so that the loss of a single manager can be too much.
     pub(crate) async fn finish_change(self: Arc<Self>) {
@@ -364,9 +378,9 @@ impl Inner {
         let metrics = self.metrics();
         let voters = metrics.membership_config.membership().get_joint_config().last().cloned().unwrap_or_default();
         debug_assert!(!voters.is_empty(), "a group has voters");
-        let change = self.core.change_membership(ChangeMembers::ReplaceAllVoters(voters), false);
+        let change = self.commit_change(ChangeMembers::ReplaceAllVoters(voters), false);
         match tokio::time::timeout(self.config.change_deadline, change).await {
-            Ok(Ok(_)) => tracing::info!("completed a change of managers that an earlier leader had begun"),
+            Ok(Ok(())) => tracing::info!("completed a change of managers that an earlier leader had begun"),
             Ok(Err(error)) => tracing::debug!(error = %error, "a change of managers can't be completed yet"),
             Err(_) => tracing::debug!("a change of managers was not completed in time"),
         }
