@@ -6,11 +6,13 @@
 
 use std::fs;
 use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 use procfs::FromRead as _;
 use procfs::process::Stat;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use skep_common::record;
 
@@ -85,6 +87,24 @@ impl ProcessId {
     pub(crate) fn alive(&self) -> bool {
         self.boot == boot_id() && start_time(self.pid).is_ok_and(|time| time == self.start_time)
     }
+
+    /// Sends a signal. Returns `None` if the process is gone, or the kernel refuses.
+    pub(crate) fn signal(&self, signal: i32) -> Option<()> {
+        let handle = pidfd_open(Pid::from_raw(self.pid)?, PidfdFlags::empty()).ok()?;
+        // Checked with the pidfd open, so that the signal can't reach a process that reuses the number. A zombie counts: its
+        // other threads may run.
+        let stat = Stat::from_file(format!("/proc/{}/stat", self.pid)).ok()?;
+        let is_same = self.boot == boot_id() && stat.starttime == self.start_time;
+        is_same.then(|| send_signal(&handle, signal).ok())?
+    }
+}
+
+/// Uses the raw system call because rustix doesn't accept real-time signals.
+pub(crate) fn send_signal(pidfd: &OwnedFd, signal: i32) -> io::Result<()> {
+    let none = std::ptr::null::<libc::siginfo_t>();
+    // SAFETY: a signal to a process that the descriptor names; no pointer is read.
+    let done = unsafe { libc::syscall(libc::SYS_pidfd_send_signal, pidfd.as_raw_fd(), signal, none, 0) };
+    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// The start time of a process that isn't a zombie.

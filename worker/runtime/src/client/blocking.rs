@@ -16,7 +16,6 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use rustix::pipe::{PipeFlags, pipe_with};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
 use super::zygote::{Zygote, readable};
@@ -468,14 +467,12 @@ pub(super) fn read_exit(dirs: &Dirs) -> Result<Option<Exit>> {
 
 /// Kills the process in a [`ProcessId`] file, if it still exists.
 fn kill_process(file: &Path) {
-    if let Ok(Some(process)) = read::<ProcessId>(file)
-        && let Some(pid) = Pid::from_raw(process.pid)
-        && let Ok(handle) = pidfd_open(pid, PidfdFlags::empty())
-        // Checked with the pidfd open, so that the signal can't reach a process that reuses the number.
-        && process.alive()
-    {
-        let _ = pidfd_send_signal(&handle, Signal::KILL);
-    }
+    signal_process(file, libc::SIGKILL);
+}
+
+/// Returns whether the process in a [`ProcessId`] file has got the signal.
+pub(super) fn signal_process(file: &Path, signal: i32) -> bool {
+    read::<ProcessId>(file).ok().flatten().and_then(|process| process.signal(signal)).is_some()
 }
 
 /// Reads one line from a pipe before the deadline.

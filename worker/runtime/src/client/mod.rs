@@ -39,6 +39,8 @@ use shim_socket::{ask, connect};
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// A suitable [`Config::answer_timeout`] for a node with busy processors.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Without an answer of its shim in this time, a container that has to stop counts as running.
+const STOP_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest that killed processes may take to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Name prefix of directories in the state directory that are being removed.
@@ -241,7 +243,12 @@ impl Runtime {
     ///
     /// The kernel ignores signals to process 1 for which it has no handler, except SIGKILL and SIGSTOP.
     pub async fn signal(&self, id: &str, signal: i32) -> Result<()> {
-        self.command(id, Request::Signal(signal)).await?;
+        let (liveness, init) = (self.read_liveness(id).await?, self.inner.dirs(id).init_pid());
+        // Directly, because a container that holds the lock of a pipe blocks its shim. If that fails, the shim has the reason.
+        let directly = self.blocking(move |_| Ok(blocking::signal_process(&init, signal)));
+        if !(matches!(liveness, Liveness::Alive) && directly.await?) {
+            self.command(id, Request::Signal(signal)).await?;
+        }
         if signal == libc::SIGKILL { self.unpause_killed(id).await } else { Ok(()) }
     }
 
@@ -256,11 +263,12 @@ impl Runtime {
 
     /// Like [`Runtime::stop`]. `signal` replaces the container's stop signal.
     pub async fn stop_with(&self, id: &str, signal: Option<i32>, grace: Duration) -> Result<Exit> {
-        let left = match self.state(id).await? {
-            State::Missing => return Err(Error::NotFound(id.into())),
-            State::Exited(exit) => return Ok(exit),
-            State::Created => None,
-            State::Running { .. } => Some(self.ask_to_stop(id, signal, grace).await?),
+        let left = match self.state_within(id, STOP_ANSWER_TIMEOUT).await {
+            Ok(State::Missing) => return Err(Error::NotFound(id.into())),
+            Ok(State::Exited(exit)) => return Ok(exit),
+            Ok(State::Created) => None,
+            Ok(State::Running { .. }) | Err(Error::Unresponsive(_)) => Some(self.ask_to_stop(id, signal, grace).await?),
+            Err(error) => return Err(error),
         };
         // Paused processes don't handle signals.
         if left.is_some() && self.is_paused(id) {
@@ -332,12 +340,16 @@ impl Runtime {
     /// The state of a container. If its shim was killed, this kills the container and reports it as exited, with an
     /// error. Returns [`Error::Busy`] while another call creates or removes the container.
     pub async fn state(&self, id: &str) -> Result<State> {
+        self.state_within(id, self.inner.config.answer_timeout).await
+    }
+
+    async fn state_within(&self, id: &str, answer_timeout: Duration) -> Result<State> {
         match self.read_liveness(id).await? {
             Liveness::Missing => return Ok(State::Missing),
             Liveness::Exited(exit) => return Ok(State::Exited(exit)),
             Liveness::Alive => {}
         }
-        match self.request(id, Request::State, self.inner.config.answer_timeout).await {
+        match self.request(id, Request::State, answer_timeout).await {
             Ok(ShimResponse::Running { pid, started_at }) => Ok(State::Running { pid, started_at }),
             Ok(ShimResponse::Created) => Ok(State::Created),
             // The start failed, and the shim is about to exit.

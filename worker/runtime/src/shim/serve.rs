@@ -1,11 +1,11 @@
 //! The event loop of a shim: waits for output, requests and the container's end.
 //!
 //! Output is handled first and the container's end last, so that no output is lost. Every buffer has a limit, slow
-//! clients are disconnected, and no call in the loop blocks.
+//! clients are disconnected, and a call in the loop blocks only while the container holds the lock of a pipe.
 
 use std::io::{self, Read, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use super::logs::{Lines, LogWriter};
 use super::protocol::{Attach, MAX_LINE, Request, ShimResponse, line};
 use super::{Error, failed, memory, reap, terminal};
 use crate::cgroup::Cgroups;
-use crate::state::Dirs;
+use crate::state::{Dirs, send_signal};
 
 /// The most clients that wait for an answer, and the most attached clients.
 const MAX_CLIENTS: usize = 64;
@@ -372,7 +372,7 @@ impl Shim {
                 }
                 Phase::Failed(reason) => failed(reason.clone()),
             },
-            Request::Signal(signal) => match self.signal(signal) {
+            Request::Signal(signal) => match send_signal(&self.program.pidfd, signal) {
                 Ok(()) => Some(ShimResponse::Done),
                 Err(error) => failed(format!("signal {signal}: {error}")),
             },
@@ -389,16 +389,6 @@ impl Shim {
                 _ => failed("the container has no terminal".to_owned()),
             },
         }
-    }
-
-    /// Uses the raw system call because rustix doesn't accept real-time signals.
-    fn signal(&self, signal: i32) -> io::Result<()> {
-        let none = std::ptr::null::<libc::siginfo_t>();
-        // SAFETY: a signal to a process that the descriptor names; no pointer is read.
-        let done = unsafe {
-            libc::syscall(libc::SYS_pidfd_send_signal, self.program.pidfd.as_fd().as_raw_fd(), signal, none, 0)
-        };
-        if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
     fn finish(mut self) {

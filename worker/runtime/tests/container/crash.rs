@@ -153,6 +153,24 @@ async fn a_stopped_shim_does_not_block_the_client() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_container_gets_its_signals_while_its_shim_is_blocked() -> Result<()> {
+    let fixture = Fixture::new()?;
+    fixture.start(&fixture.spec("hung", &["sleep", "1000"])).await?;
+    let (shim, init) = (shim_pid(&fixture.config, "hung")?, init_pid(&fixture.config, "hung")?);
+    // SAFETY: a signal to the shim that this test started.
+    let signal_shim = |signal| unsafe { libc::kill(shim, signal) };
+    signal_shim(libc::SIGSTOP);
+    // The lock of a pipe is released with the end of the container, too.
+    let unblock = async {
+        until("process 1 is gone", || !alive(init)).await;
+        signal_shim(libc::SIGCONT);
+    };
+    let (exit, ()) = tokio::join!(fixture.runtime.stop("hung", Duration::ZERO), unblock);
+    assert_eq!(exit?.signal, Some(libc::SIGKILL));
+    Ok(())
+}
+
+#[tokio::test]
 async fn containers_have_exited_after_a_host_restart() -> Result<()> {
     let fixture = Fixture::new()?;
     fixture.start(&fixture.spec("old", &["sleep", "1000"])).await?;
