@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::header;
+use parking_lot::Mutex;
 use skep_model::task::Task;
 use skep_plan::orchestrate::update;
 use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
 use skep_proto::v1::{self, service_spec::Mode};
 use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, oneshot};
 use tonic::Code;
 
 use super::facilities::Control;
@@ -27,8 +29,10 @@ const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "l
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The list of all tasks is read and sent in pages, so its memory does not grow with the cluster. Most clusters need only the first one.
 const FIRST_PAGE_SIZE: u32 = 1000;
-/// Later pages are smaller, because nothing is sent while a page is converted.
+/// Later pages are smaller, so that they stay in a processor's cache.
 const PAGE_SIZE: u32 = 250;
+/// The pages that all lists convert at a time, and that one list prepares for its client. More would take the processors from Raft.
+const PAGE_THREADS: usize = 3;
 /// Enough for the JSON of a simple task.
 const TASK_BYTES: usize = 1024;
 
@@ -80,13 +84,18 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
         let chosen = up_to_date(&swarm, &page.tasks, &selection, services, &networks).await?;
         return json_list(chosen.iter().map(|view| SortedJson(convert::task::task_out(view, &networks))));
     }
-    let mut list = TaskList { selection, writer: TaskWriter::new(networks), is_empty: true };
-    let next_id = page.next_id.clone();
-    let first = list.text(b"[", page)?;
+    let list = TaskList { swarm, request, selection, networks: networks.into(), writers: Mutex::default() };
+    let (next_id, mut has_task) = (page.next_id.clone(), false);
+    let mut without_first_comma =
+        move |text: Bytes| match text.starts_with(b",") && !std::mem::replace(&mut has_task, true) {
+            true => text.slice(1..),
+            false => text,
+        };
+    let first = Bytes::from([b"[", &*without_first_comma(list.text(page)?)].concat());
     let body = match next_id.is_empty() {
         true => Body::from(first),
         false => {
-            let rest = pages(swarm, request, next_id).map(move |page| list.text(b"", page?));
+            let rest = Arc::new(list).pages(next_id).map_ok(without_first_comma);
             // After an error, the connection ends without the last chunk, and the JSON is incomplete.
             let rest = rest.map_err(|error| std::io::Error::other(error.to_string()));
             Body::from_stream(stream::iter([Ok(first)]).chain(rest))
@@ -95,55 +104,60 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
 
-/// The rest of the list, beginning at `from_id`. Another thread reads the next page while the caller writes this one as JSON. A task would
-/// not do: the runtime keeps it on the thread that has woken it.
-fn pages(
-    swarm: Swarm,
-    request: v1::ListTasksRequest,
-    from_id: String,
-) -> impl Stream<Item = Result<v1::ListTasksResponse, ApiError>> {
-    let read = Arc::new(move |from_id: String| {
-        let request = v1::ListTasksRequest { from_id, limit: PAGE_SIZE, ..request.clone() };
-        let (swarm, runtime) = (swarm.clone(), Handle::current());
-        let page = async move { Ok::<_, ApiError>(swarm.control().await?.list_tasks(swarm.call(request)).await?) };
-        tokio::task::spawn_blocking(move || runtime.block_on(page))
-    });
-    stream::try_unfold(Some(read(from_id)), move |reading| {
-        let read = Arc::clone(&read);
-        async move {
-            let Some(reading) = reading else { return Ok(None) };
-            let page = reading.await.map_err(ApiError::internal)??.into_inner();
-            let next = (!page.next_id.is_empty()).then(|| read(page.next_id.clone()));
-            Ok(Some((page, next)))
-        }
-    })
-}
-
 /// A JSON array that is being written.
 struct TaskList {
+    swarm: Swarm,
+    request: v1::ListTasksRequest,
     selection: TaskSelection,
-    writer: TaskWriter,
-    is_empty: bool,
+    networks: Arc<Networks>,
+    /// Those that no thread uses now. They keep the specifications that they have converted.
+    writers: Mutex<Vec<TaskWriter>>,
 }
 
 impl TaskList {
-    fn text(&mut self, start: &[u8], page: v1::ListTasksResponse) -> Result<Vec<u8>, ApiError> {
+    /// The texts of the pages, beginning at `from_id`. The thread that has read a page converts it, while another one reads the next.
+    fn pages(self: Arc<Self>, from_id: String) -> impl Stream<Item = Result<Bytes, ApiError>> {
+        let started = stream::unfold(from_id, move |from_id| {
+            let (list, runtime, (sender, next_id)) = (Arc::clone(&self), Handle::current(), oneshot::channel());
+            async move {
+                let page = (!from_id.is_empty()).then(|| list.page(from_id, sender))?;
+                let text = tokio::task::spawn_blocking(move || runtime.block_on(page));
+                // Without an id, the page has failed.
+                Some((text, next_id.await.unwrap_or_default()))
+            }
+        });
+        started.buffered(PAGE_THREADS).map(|text| text.map_err(ApiError::internal)?)
+    }
+
+    async fn page(self: Arc<Self>, from_id: String, next_id: oneshot::Sender<String>) -> Result<Bytes, ApiError> {
+        static THREADS: Semaphore = Semaphore::const_new(PAGE_THREADS);
+        let (control, _thread) = (self.swarm.control().await?, THREADS.acquire().await);
+        let request = v1::ListTasksRequest { from_id, limit: PAGE_SIZE, ..self.request.clone() };
+        let page = control.list_tasks(self.swarm.call(request)).await?.into_inner();
+        // Ignored: the client may have disconnected.
+        let _ = next_id.send(page.next_id.clone());
+        self.text(page)
+    }
+
+    /// Each wanted task follows a comma. The last page closes the array.
+    fn text(&self, page: v1::ListTasksResponse) -> Result<Bytes, ApiError> {
+        let mut writer = self.writers.lock().pop().unwrap_or_else(|| TaskWriter::new(Arc::clone(&self.networks)));
         let mut text = Vec::with_capacity(page.tasks.len() * TASK_BYTES);
-        text.extend(start);
         for view in page.tasks {
             let is_wanted = self.selection.includes(&view);
             let Some(task) = view.task else { continue };
-            // Only the first task with a specification carries it, and the client may not want that task.
+            // Only the first task of a page with a specification carries it, and the client may not want that task.
             if let Some(spec) = &view.spec {
-                self.writer.add_spec(&task, spec).map_err(ApiError::internal)?;
+                writer.add_spec(&task, spec).map_err(ApiError::internal)?;
             }
             if is_wanted {
-                text.extend((!std::mem::take(&mut self.is_empty)).then_some(b','));
-                self.writer.write(task, &mut text).map_err(ApiError::internal)?;
+                text.push(b',');
+                writer.write(task, &mut text).map_err(ApiError::internal)?;
             }
         }
         text.extend(page.next_id.is_empty().then_some(b']'));
-        Ok(text)
+        self.writers.lock().push(writer);
+        Ok(text.into())
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::sync::Arc;
 
 use bollard_stubs::models;
 use serde::Serialize;
@@ -27,7 +28,7 @@ pub(crate) fn task_out(view: &v1::TaskView, networks: &Networks) -> Task {
 
 /// Writes the tasks of a list. Most of their text is that of specifications and networks, which it converts once.
 pub(crate) struct TaskWriter {
-    networks: Networks,
+    networks: Arc<Networks>,
     specs: BTreeMap<(OwnedServiceId, u64), Box<RawValue>>,
     network_texts: BTreeMap<OwnedNetworkId, Box<RawValue>>,
 }
@@ -52,7 +53,7 @@ struct ListedAttachment<'a> {
 }
 
 impl TaskWriter {
-    pub(crate) fn new(networks: Networks) -> Self {
+    pub(crate) fn new(networks: Arc<Networks>) -> Self {
         Self { networks, specs: BTreeMap::new(), network_texts: BTreeMap::new() }
     }
 
