@@ -25,6 +25,7 @@ impl State {
             self.release_node(&id, old);
         }
         self.recount_tasks_of(&id, old.is_some_and(|old| is_up(&old)), is_up(&node));
+        self.index_volume_report(&id);
         self.index.node_keys.extend(node_keys(&node).map(|key| (key, id.clone())));
         if matches!(node.status().state(), NodeState::Down | NodeState::Disconnected) {
             self.index.absent.insert(id.clone(), Arc::clone(&node));
@@ -44,6 +45,7 @@ impl State {
         if let Some((id, old)) = self.nodes.remove_with_key(id) {
             self.index.managers.remove(&id);
             self.release_node(&id, &old);
+            self.index_volume_report(&id);
             self.recount_tasks_of(&id, is_up(&old), false);
         }
     }

@@ -35,6 +35,7 @@ mod since;
 mod snapshot;
 pub mod subnet;
 mod tables;
+mod volumes;
 mod workload;
 
 pub use batch::CommandBatch;

@@ -4,8 +4,7 @@
 
 use std::sync::Arc;
 
-use imbl::OrdMap;
-use skep_proto::id::{Id, NodeFactsId, NodeId, OwnedNodeId, OwnedVolumeId, Stored, VolumeId};
+use skep_proto::id::{Id, Stored};
 use skep_proto::v1::{
     AccessToken, AuditEntry, HostCertificate, ImageName, Meta, NodeFacts, NotificationTarget, ObjectKind, Routing,
     ServiceFailures, Stack, StackGrants, StackRevision, Volume, object,
@@ -37,9 +36,6 @@ macro_rules! records {
         #[derive(Debug, Clone, Default)]
         pub(crate) struct RecordTables {
             $(pub(crate) $all: Table<$record>,)*
-            volumes_by_node: OrdMap<(OwnedNodeId, OwnedVolumeId), Arc<Volume>>,
-            moving_volumes: Table<Volume>,
-            facts_with_kept_volumes: Table<NodeFacts>,
         }
 
         $(
@@ -91,11 +87,11 @@ macro_rules! records {
             }
 
             pub(crate) fn remove_record(&mut self, kind: ObjectKind, id: &str) {
-                self.unindex(kind, id);
-                match kind {
-                    $(ObjectKind::$record => drop(self.records.$all.remove(Id::<$record>::new(id))),)*
-                    _ => {}
-                }
+                let old = match kind {
+                    $(ObjectKind::$record => self.records.$all.remove(Id::<$record>::new(id)).map(Value::$record),)*
+                    _ => None,
+                };
+                self.index_record(old, None);
             }
 
             /// All records, for a snapshot.
@@ -129,55 +125,8 @@ impl State {
 
     /// Stores a record. Returns the one that it replaces.
     pub(crate) fn insert_record<T: Tabled>(&mut self, record: Arc<T>) -> Option<Arc<T>> {
-        let id = record.key().to_owned();
-        self.unindex(T::KIND, id.as_str());
-        let old = T::table(self).insert(id.clone(), record);
-        if T::KIND == ObjectKind::Volume
-            && let Some(volume) = self.volume(VolumeId::new(id.as_str()))
-        {
-            if volume.moving.is_some() {
-                self.records.moving_volumes.insert(volume.id().to_owned(), Arc::clone(&volume));
-            }
-            self.records.volumes_by_node.insert((volume.node_id().to_owned(), volume.id().to_owned()), volume);
-        }
-        if T::KIND == ObjectKind::NodeFacts
-            && let Some(facts) = self.node_facts(NodeFactsId::new(id.as_str()))
-            && facts.volumes.as_ref().is_some_and(|report| !report.kept.is_empty())
-        {
-            self.records.facts_with_kept_volumes.insert(facts.id().to_owned(), facts);
-        }
+        let old = T::table(self).insert(record.key().to_owned(), Arc::clone(&record));
+        self.index_record(old.clone().map(T::value), Some(T::value(record)));
         old
-    }
-
-    fn unindex(&mut self, kind: ObjectKind, id: &str) {
-        if kind == ObjectKind::NodeFacts {
-            self.records.facts_with_kept_volumes.remove(NodeFactsId::new(id));
-        }
-        if kind == ObjectKind::Volume
-            && let Some(volume) = self.volume(VolumeId::new(id))
-        {
-            self.records.moving_volumes.remove(volume.id());
-            self.records.volumes_by_node.remove(&(volume.node_id().to_owned(), volume.id().to_owned()));
-        }
-    }
-
-    /// The facts of the nodes that keep a copy of a volume which has moved away, by id.
-    pub fn facts_with_kept_volumes(&self) -> impl Iterator<Item = &Arc<NodeFacts>> {
-        self.records.facts_with_kept_volumes.values()
-    }
-
-    /// The volumes with a move that has not ended, by id.
-    pub fn moving_volumes(&self) -> impl Iterator<Item = &Arc<Volume>> {
-        self.records.moving_volumes.values()
-    }
-
-    /// The volumes of a node by id, also if the node was removed.
-    pub fn volumes_of_node(&self, node_id: &NodeId) -> impl Iterator<Item = &Arc<Volume>> {
-        let from = (node_id.to_owned(), OwnedVolumeId::default());
-        self.records
-            .volumes_by_node
-            .range(from..)
-            .take_while(move |(key, _)| key.0 == node_id)
-            .map(|(_, volume)| volume)
     }
 }

@@ -19,6 +19,7 @@ use crate::containers::ContainerIndex;
 use crate::groups::Groups;
 use crate::records::RecordTables;
 use crate::removed::RemovedNodes;
+use crate::volumes::VolumeIndex;
 use crate::workload::{NodeCounts, TaskTotals, Usage, Workload};
 
 /// The objects of one kind by id.
@@ -140,6 +141,7 @@ pub(crate) struct Indexes {
     /// The ingress network.
     pub(crate) ingress: Option<OwnedNetworkId>,
     pub(crate) workload: Workload,
+    pub(crate) volumes: VolumeIndex,
     /// Replaced whenever a secret or a config is replaced or removed.
     pub(crate) replaced_files: ChangeMark,
 }

@@ -183,7 +183,7 @@ fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveE
         return Err(MoveError::Outdated { volume, node, time: volumes::utc(at_ns) });
     }
     if volumes::copy_on(state, &target.id, name).is_some_and(|copy| copy.size_bytes == Some(0))
-        && let Some(keeper) = state.nodes().find(|other| volumes::kept_on(state, &other.id, name).is_some())
+        && let Some((keeper, _)) = volumes::keepers(state, name).next()
     {
         return Err(MoveError::Empty { volume, keeper: keeper.name().to_owned(), node });
     }

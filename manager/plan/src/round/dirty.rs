@@ -103,10 +103,7 @@ impl DirtyServices {
         wanted: impl Fn(&ServiceId) -> bool,
     ) -> BTreeMap<OwnedServiceId, Dirty> {
         let mut dirty = std::mem::take(&mut self.pending);
-        let Some(difference) = since(&mut self.last, view) else {
-            let all = view.services().map(|s| s.id()).chain(view.services_with_tasks());
-            return all.map(|id| (id.to_owned(), Dirty::Service)).collect();
-        };
+        let Some(difference) = since(&mut self.last, view) else { return all_services(view) };
         if !self.without_room.is_empty() && difference.affects_placement() {
             std::mem::take(&mut self.without_room)
                 .into_iter()
@@ -141,6 +138,18 @@ impl DirtyServices {
         dirty
     }
 
+    /// Like [`Self::take`], for a step that other changes concern. `add_changed` selects them.
+    pub(crate) fn take_with(
+        &mut self,
+        view: &State,
+        add_changed: impl FnOnce(&Difference, &mut BTreeMap<OwnedServiceId, Dirty>),
+    ) -> BTreeMap<OwnedServiceId, Dirty> {
+        let mut dirty = std::mem::take(&mut self.pending);
+        let Some(difference) = since(&mut self.last, view) else { return all_services(view) };
+        add_changed(&difference, &mut dirty);
+        dirty
+    }
+
     /// Keeps a part of a service dirty for the next round: the step has decided something, or waits for a point in time.
     pub(crate) fn keep(&mut self, id: OwnedServiceId, part: Dirty) {
         self.pending.insert(id, part);
@@ -150,6 +159,11 @@ impl DirtyServices {
     pub(crate) fn await_room(&mut self, id: OwnedServiceId) {
         self.without_room.insert(id);
     }
+}
+
+fn all_services(view: &State) -> BTreeMap<OwnedServiceId, Dirty> {
+    let all = view.services().map(|service| service.id()).chain(view.services_with_tasks());
+    all.map(|id| (id.to_owned(), Dirty::Service)).collect()
 }
 
 /// Whether an update has at most chosen nodes for its next tasks.
@@ -167,7 +181,7 @@ fn add(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, task: &Arc<Task>) {
     add_slot(dirty, task.service_id(), SlotKey::of(task));
 }
 
-fn add_slot(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, service_id: &ServiceId, slot: SlotKey<'_>) {
+pub(crate) fn add_slot(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, service_id: &ServiceId, slot: SlotKey<'_>) {
     let part = dirty.entry(service_id.to_owned()).or_insert(Dirty::NOTHING);
     if let Dirty::Slots(slots) = part {
         slots.insert(slot.into());

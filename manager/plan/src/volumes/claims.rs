@@ -8,7 +8,7 @@ use skep_proto::v1::{NodeFacts, NodeState, Stack, Volume, VolumeClaim, VolumeKin
 use skep_state::{Difference, State};
 
 use super::mounters::{Mounters, fixed_start};
-use super::records::{changed_reports, changed_specs};
+use super::records::{changed_reports, changed_specs, reported_names};
 use super::{is_lost, read_report};
 use crate::nodes::node_state;
 
@@ -90,12 +90,7 @@ pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet
     }
     let mounts = changed_specs(difference).flat_map(|service| service.spec().task().container().exclusive_mounts());
     for start in mounts.map(|mount| fixed_start(&mount.source)).collect::<BTreeSet<_>>() {
-        let holders = state.all_node_facts().filter(|facts| reported_names(facts).any(|name| name.starts_with(start)));
-        nodes.extend(holders.map(|facts| NodeId::new(&facts.id)));
+        nodes.extend(state.reported_volumes(start).map(|(_, node_id)| node_id));
     }
     nodes.into_iter().map(NodeId::to_owned).collect()
-}
-
-fn reported_names(facts: &Arc<NodeFacts>) -> impl Iterator<Item = &String> {
-    facts.volumes.iter().flat_map(|report| report.present.keys())
 }

@@ -25,7 +25,7 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         return Hinted::new(format!("directory {name} is missing: {why}"), hint);
     }
     let adopt = format!("skep volume move --adopt {name} NODE");
-    let kept = state.nodes().filter_map(|node| Some((super::kept_on(state, &node.id, name)?, node.name())));
+    let kept = super::keepers(state, name).map(|(node, at_ns)| (at_ns, node.name().to_owned()));
     let why = match kept.max() {
         Some((at_ns, node)) => {
             format!("{why}; node {node} keeps the content of {}, from before a move", utc(at_ns))

@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::template;
+use skep_proto::id::NodeId;
 use skep_proto::v1::{MountType, Node, NodeVolumes, Task, Volume, VolumeFacts, VolumeKind, VolumeState};
 use skep_state::State;
 
@@ -68,7 +69,7 @@ fn tasks_with<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
 
 /// The nodes that report a volume with this name, by id.
 pub fn copies<'a>(state: &'a State, name: &str) -> Vec<(&'a Arc<Node>, VolumeFacts)> {
-    state.nodes().filter_map(|node| Some((node, copy_on(state, &node.id, name)?))).collect()
+    state.nodes_with_volume(name).filter_map(|node| Some((node, copy_on(state, &node.id, name)?))).collect()
 }
 
 /// What a node reports about its volume with this name.
@@ -79,6 +80,12 @@ pub(crate) fn copy_on(state: &State, node_id: &str, name: &str) -> Option<Volume
 /// The time of the content that a node keeps from before a move of the volume, in Unix nanoseconds.
 pub(crate) fn kept_on(state: &State, node_id: &str, name: &str) -> Option<i64> {
     read_report(state, node_id, |report| report.kept.get(name).copied())?
+}
+
+/// The nodes for which [`kept_on`] has a time, by id.
+pub(crate) fn keepers(state: &State, name: &str) -> impl Iterator<Item = (Arc<Node>, i64)> {
+    let node_ids = state.facts_with_kept_volumes().map(|facts| NodeId::new(&facts.id));
+    node_ids.filter_map(move |id| state.node(id).zip(kept_on(state, id.as_str(), name)))
 }
 
 /// Reads the volumes that a node has reported. `None`: it has reported none yet, or is too old to do that.

@@ -55,7 +55,8 @@ impl<'a> Mounters<'a> {
             if !source.starts_with(fixed_start(&mount.source)) {
                 continue;
             }
-            found.extend(numbers(source).into_iter().find_map(|slot| {
+            // Each attempt expands the template, and the slot is usually the whole number.
+            found.extend(numbers(source).into_iter().rev().find_map(|slot| {
                 let binding = consumer.binding(mount, slot).filter(|binding| binding.source == source)?;
                 Some(Mounter { consumer: *consumer, slot, binding, mount })
             }));
@@ -169,7 +170,7 @@ pub(super) fn fixed_start(source: &str) -> &str {
 }
 
 /// The slots that a name may contain. A slot may stand next to other digits, as in `pg16{{.Task.Slot}}`.
-fn numbers(name: &str) -> BTreeSet<u64> {
+pub(super) fn numbers(name: &str) -> BTreeSet<u64> {
     /// Digits of the highest slot.
     const MAX_DIGITS: usize = 6;
     let parts = (0..name.len()).flat_map(|start| (1..=MAX_DIGITS).filter_map(move |len| name.get(start..start + len)));

@@ -1,6 +1,6 @@
 //! The planner's step for volumes: stores the nodes of data, and stops tasks that run apart from theirs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedVolumeId, ServiceId, VolumeId};
@@ -8,12 +8,13 @@ use skep_proto::v1::{Mount, MountType, NodeFacts, Service, Task, Volume, VolumeK
 use skep_state::{Difference, State};
 
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
-use super::mounters::{Mounters, fixed_start};
+use super::mounters::{Mounters, fixed_start, numbers};
 use super::{copy_on, upkeep};
 use crate::cluster::wire_version::has_applications;
 use crate::retire::drain::stop;
-use crate::round::dirty::DirtyObjects;
+use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot};
 use crate::round::draft::Draft;
+use crate::round::slot_key::SlotKey;
 
 /// The most directories and copies of removed services that are remembered for one node. Nobody removes these objects, so a
 /// cluster that runs tests in services with new names would collect them for ever.
@@ -23,7 +24,7 @@ const MAX_UNUSED: usize = 1000;
 #[derive(Debug, Default)]
 pub(crate) struct DirtyVolumes {
     volumes: DirtyObjects<Volume>,
-    services: DirtyObjects<Service>,
+    services: DirtyServices,
 }
 
 /// A slot that uses data of a node.
@@ -51,14 +52,16 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyVolumes) {
         dirty.volumes.keep(id);
     }
     let view = draft.state.clone();
-    let all = || view.services().filter(|service| has_data(service)).map(|service| service.id().to_owned()).collect();
-    for id in dirty.services.take(&view, |difference| changed_services(&view, &mounters, difference), all) {
+    let changed = |difference: &Difference, dirty: &mut _| add_changed_services(&view, &mounters, difference, dirty);
+    for (id, part) in dirty.services.take_with(&view, changed) {
         let Some(service) = view.service(&id).filter(|service| has_data(service)) else { continue };
-        let before = draft.activity();
-        adopt(draft, &mounters, &view, &service);
-        stop_strays(draft, &view, &service);
+        // Otherwise, each slot has data of its own.
+        let is_whole = Consumer::of(&service).is_single() || !service.volume_nodes.is_empty();
+        let (part, before) = (if is_whole { Dirty::Service } else { part }, draft.activity());
+        adopt(draft, &mounters, &view, &service, &part);
+        stop_strays(draft, &view, &service, &part);
         if draft.activity() != before {
-            dirty.services.keep(id);
+            dirty.services.keep(id, part);
         }
     }
 }
@@ -93,43 +96,63 @@ fn changed_volumes(view: &State, difference: &Difference) -> BTreeSet<OwnedVolum
     nodes.extend(changed_reports(difference).map(|facts| NodeId::new(&facts.id)));
     let mut dirty: Vec<&Arc<Volume>> = nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).collect();
 
-    if difference.has_tasks() && view.volumes().any(|volume| !volume.has_data) {
+    if difference.has_tasks() && view.has_volume_without_data() {
         let tasks = difference.tasks().flat_map(|(old, new)| old.into_iter().chain(new));
         let nodes: BTreeSet<&NodeId> = tasks.filter_map(|task| task.node_id()).collect();
         dirty.extend(nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).filter(|volume| !volume.has_data));
     }
 
     let mounts = changed_specs(difference).flat_map(|service| service.spec().task().container().exclusive_mounts());
-    let mut starts: BTreeSet<&str> = mounts.map(|mount| fixed_start(&mount.source)).collect();
+    let starts: BTreeSet<&str> = mounts.map(|mount| fixed_start(&mount.source)).collect();
+    dirty.extend(starts.into_iter().flat_map(|start| view.volumes_with_prefix(start)));
     for (old, new) in &difference.volumes {
         dirty.extend(new);
         // The copies of services end when the name gets an object.
-        starts.extend(new.iter().filter(|new| old.is_none() && new.kind() == VolumeKind::Named).map(|new| new.name()));
-    }
-    if !starts.is_empty() {
-        dirty.extend(view.volumes().filter(|volume| starts.iter().any(|start| volume.name().starts_with(start))));
+        if let Some(new) = new.as_ref().filter(|new| old.is_none() && new.kind() == VolumeKind::Named) {
+            dirty.extend(view.volumes_with_prefix(new.name()).take_while(|other| other.name() == new.name()));
+        }
     }
     dirty.into_iter().map(|volume| volume.id().to_owned()).collect()
 }
 
-fn changed_services(view: &State, mounters: &Mounters<'_>, difference: &Difference) -> BTreeSet<OwnedServiceId> {
-    let mut dirty: BTreeSet<OwnedServiceId> =
-        changed_specs(difference).map(|service| service.id().to_owned()).collect();
+fn add_changed_services(
+    view: &State,
+    mounters: &Mounters<'_>,
+    difference: &Difference,
+    dirty: &mut BTreeMap<OwnedServiceId, Dirty>,
+) {
     let is_single = |id: &&ServiceId| view.service(id).is_some_and(|service| Consumer::of(&service).is_single());
-    dirty.extend(difference.services_of_tasks().filter(is_single).map(ServiceId::to_owned));
+    let whole =
+        changed_specs(difference).map(|service| service.id()).chain(difference.services_of_tasks().filter(is_single));
+    dirty.extend(whole.map(|id| (id.to_owned(), Dirty::Service)));
 
-    let volumes = difference.volumes.iter().flat_map(|(old, new)| old.iter().chain(new));
-    let mut names: BTreeSet<&str> = volumes.map(|volume| volume.name()).collect();
-    let reports = changed_reports(difference).filter_map(|facts| facts.volumes.as_ref());
-    names.extend(reports.flat_map(|report| report.present.keys()).map(String::as_str));
-    let users = names.into_iter().flat_map(|name| mounters.of(name));
-    dirty.extend(users.map(|user| ServiceId::new(user.consumer.id).to_owned()));
-    dirty
+    // A volume concerns the tasks on its node, and the slot whose number is in its id.
+    let mut places = BTreeSet::new();
+    let mut add = |name: &str, volume_id: &str, node_id| {
+        for service_id in mounters.of(name).into_iter().map(|user| ServiceId::new(user.consumer.id)) {
+            dirty.entry(service_id.to_owned()).or_insert(Dirty::NOTHING);
+            numbers(volume_id).into_iter().for_each(|slot| add_slot(dirty, service_id, SlotKey::Number(slot)));
+            if places.insert((service_id, node_id)) {
+                let tasks = view.tasks_of_node(node_id).filter(|task| task.service_id() == service_id);
+                tasks.for_each(|task| add_slot(dirty, service_id, SlotKey::of(task)));
+            }
+        }
+    };
+    for volume in difference.volumes.iter().flat_map(|(old, new)| old.iter().chain(new)) {
+        add(volume.name(), &volume.id, volume.node_id());
+    }
+    for facts in changed_reports(difference) {
+        reported_names(facts).for_each(|name| add(name, name, NodeId::new(&facts.id)));
+    }
+}
+
+pub(super) fn reported_names(facts: &Arc<NodeFacts>) -> impl Iterator<Item = &String> {
+    facts.volumes.iter().flat_map(|report| report.present.keys())
 }
 
 /// Stores the nodes of data that a service has used without an object: before the upgrade, or with another number of replicas.
-fn adopt(draft: &mut Draft<'_>, mounters: &Mounters<'_>, view: &State, service: &Service) {
-    for used in uses(view, service) {
+fn adopt(draft: &mut Draft<'_>, mounters: &Mounters<'_>, view: &State, service: &Service, part: &Dirty) {
+    for used in uses(view, service, part) {
         record(draft, mounters, Consumer::of(service), &used);
     }
     if !service.volume_nodes.is_empty() {
@@ -138,17 +161,17 @@ fn adopt(draft: &mut Draft<'_>, mounters: &Mounters<'_>, view: &State, service: 
 }
 
 /// The tasks that tell where the data of a service is. There are none while a service is scaled down to one of several.
-fn placed_tasks<'a>(state: &'a State, service: &Service) -> Vec<&'a Arc<Task>> {
-    let tasks = state.tasks_of_service(service.id()).filter(|task| task.in_service() && task.occupies_node());
-    let tasks: Vec<_> = tasks.collect();
+fn placed_tasks<'a>(state: &'a State, service: &Service, part: &Dirty) -> Vec<&'a Arc<Task>> {
+    let mut tasks = part.tasks(state, service);
+    tasks.retain(|task| task.in_service() && task.occupies_node());
     if tasks.len() > 1 && Consumer::of(service).is_single() { Vec::new() } else { tasks }
 }
 
 /// The data that the tasks of a service use, and then what an earlier version has stored in the service.
-fn uses(state: &State, service: &Service) -> Vec<DataUse> {
+fn uses(state: &State, service: &Service, part: &Dirty) -> Vec<DataUse> {
     let consumer = Consumer::of(service);
     let mut found: Vec<DataUse> =
-        placed_tasks(state, service).into_iter().flat_map(|task| uses_of_task(state, consumer, task)).collect();
+        placed_tasks(state, service, part).into_iter().flat_map(|task| uses_of_task(state, consumer, task)).collect();
     let stored = service.volume_nodes.iter().filter_map(|(key, node_id)| {
         let (slot, source) = key.split_once('/')?;
         let former = Mount { r#type: MountType::Volume.into(), source: source.to_owned(), ..Mount::default() };
@@ -219,8 +242,9 @@ fn is_used_elsewhere(state: &State, mounters: &Mounters<'_>, consumer: Consumer<
     let name = &used.binding.source;
     mounters.followers(name).iter().filter(|other| other.consumer.name() != consumer.name()).any(|other| {
         let service = state.service(ServiceId::new(other.consumer.id));
-        let last =
-            service.and_then(|service| uses(state, &service).into_iter().find(|used| used.binding.source == *name));
+        let last = service.and_then(|service| {
+            uses(state, &service, &Dirty::Service).into_iter().find(|used| used.binding.source == *name)
+        });
         state.volume(VolumeId::new(&own_id(other.consumer.name(), name))).is_some()
             || last.is_some_and(|last| last.node_id != used.node_id)
     })
@@ -237,9 +261,9 @@ fn forget_oldest(draft: &mut Draft<'_>, node_id: &NodeId) {
 }
 
 /// Stops tasks whose data is on another node: the user has chosen another copy, or the service has one replica now.
-fn stop_strays(draft: &mut Draft<'_>, view: &State, service: &Service) {
+fn stop_strays(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Dirty) {
     let consumer = Consumer::of(service);
-    for task in placed_tasks(view, service) {
+    for task in placed_tasks(view, service, part) {
         let is_elsewhere = |used: &DataUse| {
             consumer.volume(view, &used.binding, used.slot).is_some_and(|volume| {
                 // A task that works is not stopped for data that its successor would not find.

@@ -10,7 +10,7 @@ use skep_state::State;
 use super::binding::{Binding, Consumer, Reach, own_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::{copies, is_absent, is_lost, kept_on, read_report};
+use super::{copies, is_absent, is_lost, keepers};
 use crate::cluster::wire_version::{APPLICATIONS, has_applications};
 use crate::constraint::Class;
 use crate::nodes::node_state;
@@ -180,8 +180,7 @@ impl<'a> SiteSearch<'a, '_> {
                     Reach::Directory | Reach::Node => {}
                 }
             }
-            let keepers = self.state.nodes().filter(|node| kept_on(self.state, &node.id, &name).is_some());
-            self.keepers.extend(keepers.map(|node| node.id().to_owned()));
+            self.keepers.extend(keepers(self.state, &name).map(|(node, _)| node.id().to_owned()));
         } else if is_shared(&holders) {
             // Another node would create a local volume with this name.
             let nodes = holders.into_keys().filter(|node| self.shared.as_ref().is_none_or(|all| all.contains(node)));
@@ -303,13 +302,10 @@ pub(super) fn is_shared(holders: &Holders) -> bool {
 
 /// Whether a task would get a new volume, while a node that may have its data is about to report its volumes.
 pub(crate) fn awaits_reports(state: &State, task: &Task) -> bool {
-    let is_silent = |node: &Node| {
-        node.description().wire_version >= APPLICATIONS
-            && node_state(node) == NodeState::Ready
-            && read_report(state, &node.id, |_| ()).is_none()
-    };
+    let will_report =
+        |node: &Node| node.description().wire_version >= APPLICATIONS && node_state(node) == NodeState::Ready;
     any_binding(state, task, |binding, volume| binding.reach == Reach::Cluster && volume.is_none())
-        && state.nodes().any(|node| is_silent(node))
+        && state.nodes_without_volume_report().any(|node| will_report(node))
 }
 
 /// Whether the data of a task keeps its successor on the same node.

@@ -4,11 +4,14 @@ use proptest::prelude::*;
 
 use super::*;
 
-const NAMES: [&str; 2] = ["one", "two"];
+const NAMES: [&str; 2] = ["one", "two2"];
+const SLOT: &str = "{{.Task.Slot}}";
+/// In slot 2, the last one is the second one.
+const SOURCES: [&str; 3] = [NAMES[0], NAMES[1], "two{{.Task.Slot}}"];
 
 #[derive(Debug, Clone)]
 enum DataOp {
-    /// `mounts`: one bit for each name.
+    /// `mounts`: one bit for each of [`SOURCES`].
     Create {
         service: u8,
         replicas: u64,
@@ -68,7 +71,7 @@ fn op() -> impl Strategy<Value = DataOp> {
     let (service, node, name) = (|| 0..3_u8, || 0..4_u8, || 0..NAMES.len());
     let replicas = || prop_oneof![5 => Just(1_u64), 1 => Just(0), 1 => Just(3)];
     prop_oneof![
-        5 => (service(), replicas(), 1..4_u8).prop_map(|(service, replicas, mounts)| DataOp::Create { service, replicas, mounts }),
+        5 => (service(), replicas(), 1..6_u8).prop_map(|(service, replicas, mounts)| DataOp::Create { service, replicas, mounts }),
         2 => (service(), replicas()).prop_map(|(service, replicas)| DataOp::Scale { service, replicas }),
         1 => (service(), node()).prop_map(|(service, node)| DataOp::Exclude { service, node }),
         3 => service().prop_map(|service| DataOp::Remove { service }),
@@ -106,7 +109,7 @@ impl Disks {
         match op {
             DataOp::Create { service, replicas, mounts } => {
                 let names: Vec<&str> =
-                    (0..NAMES.len()).filter(|at| (mounts >> at) & 1 == 1).map(|at| NAMES[at]).collect();
+                    (0..SOURCES.len()).filter(|at| (mounts >> at) & 1 == 1).map(|at| SOURCES[at]).collect();
                 // A name in use is fine.
                 let _ = w.create(&format!("service{}", w.index), mounting(&format!("s{service}"), replicas, &names));
             }
@@ -219,7 +222,15 @@ impl Disks {
     }
 
     fn names(&self, task: &Task) -> Vec<String> {
-        self.w.state.spec_of(task).unwrap().container().mounts.iter().map(|mount| mount.source.clone()).collect()
+        self.w
+            .state
+            .spec_of(task)
+            .unwrap()
+            .container()
+            .mounts
+            .iter()
+            .map(|mount| mount.source.replace(SLOT, &task.slot.to_string()))
+            .collect()
     }
 
     /// Services that had several replicas have kept different copies, and the user has not chosen one.

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use skep_plan::assignment::Delta;
 use skep_plan::{Heartbeat, Inputs, Planner, validate};
 use skep_proto::formats::WIRE;
-use skep_proto::id::{NetworkId, NodeId, ServiceId};
+use skep_proto::id::{NetworkId, NodeId, ServiceId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
@@ -24,6 +24,7 @@ pub(crate) const REPETITIONS: u64 = 20;
 /// The events before these. They may build indexes.
 const FIRST_EVENTS: u64 = 5;
 const SERVICE: &ServiceId = ServiceId::new("service");
+const VOLUME_OF_SLOT: &str = "data-{{.Task.Slot}}";
 const GIB: i64 = 1 << 30;
 
 /// Creates the services.
@@ -31,7 +32,7 @@ type Setup = fn(&mut Swarm) -> Result<()>;
 /// Gets another number each time.
 type Event = fn(&mut Swarm, u64) -> Result<()>;
 
-pub(crate) const EVENTS: [(&str, Setup, Event); 14] = [
+pub(crate) const EVENTS: [(&str, Setup, Event); 19] = [
     ("a task fails", |it| it.start(|_| {}), fail),
     (
         "a task with preferences fails",
@@ -54,6 +55,11 @@ pub(crate) const EVENTS: [(&str, Setup, Event); 14] = [
         complete,
     ),
     ("a node acknowledges that a published task stops", published, acknowledge),
+    ("a task with a volume fails", |it| with_volume(it, VOLUME_OF_SLOT), fail),
+    ("a node reports the volume of a slot", |it| with_volume(it, VOLUME_OF_SLOT), report_volumes),
+    ("a node reports a volume that each node has", |it| with_volume(it, "data"), report_volumes),
+    ("a task fails while others wait for their data", stranded, fail),
+    ("a new service gets a new volume", |it| with_volume(it, VOLUME_OF_SLOT), add_database),
 ];
 
 /// A leader, with nodes that do what they are told.
@@ -248,6 +254,62 @@ fn published(swarm: &mut Swarm) -> Result<()> {
         .heartbeats
         .extend(first.map(|id| (id.to_owned(), Heartbeat { acknowledged: swarm.index, ..Heartbeat::default() })));
     Ok(())
+}
+
+fn mount(spec: &mut ServiceSpec, volume: &str) {
+    let (r#type, source, target) = (v1::MountType::Volume.into(), volume.into(), "/data".into());
+    let container = spec.task.get_or_insert_default().container.get_or_insert_default();
+    container.mounts.push(v1::Mount { r#type, source, target, ..Default::default() });
+}
+
+fn with_volume(swarm: &mut Swarm, name: &str) -> Result<()> {
+    let report_all =
+        |swarm: &mut Swarm| swarm.commit((0..swarm.nodes).map(|node| volume_report(swarm, node)).collect());
+    report_all(swarm);
+    swarm.start(|spec| mount(spec, name))?;
+    report_all(swarm);
+    swarm.settle();
+    ensure!(
+        swarm.state.volumes().filter(|volume| volume.has_data).count() as u64 == swarm.ready(),
+        "volumes are missing"
+    );
+    Ok(())
+}
+
+/// Ten nodes with volumes are drained.
+fn stranded(swarm: &mut Swarm) -> Result<()> {
+    with_volume(swarm, VOLUME_OF_SLOT)?;
+    let drain = |number| Action::new(v1::NodeChange { id: id(number), drain: true, ..Default::default() });
+    swarm.commit((swarm.nodes - 10..swarm.nodes).map(drain).collect());
+    swarm.settle();
+    swarm.state.pending_tasks().next().map(drop).context("no task waits")
+}
+
+/// The volumes have grown since the last one.
+fn volume_report(swarm: &Swarm, node: u64) -> Action {
+    let (id, facts) = (id(node), v1::VolumeFacts { size_bytes: Some(swarm.index), ..Default::default() });
+    let present =
+        swarm.state.volumes_of_node(NodeId::new(&id)).map(|it| (it.name().to_owned(), facts.clone())).collect();
+    let meta = swarm.state.record_meta(v1::ObjectKind::NodeFacts, &id);
+    Action::put(v1::NodeFacts {
+        id,
+        meta,
+        volumes: Some(v1::NodeVolumes { present, ..Default::default() }),
+        ..Default::default()
+    })
+}
+
+fn report_volumes(swarm: &mut Swarm, number: u64) -> Result<()> {
+    swarm.commit(vec![volume_report(swarm, number)]);
+    swarm.settle();
+    Ok(())
+}
+
+fn add_database(swarm: &mut Swarm, number: u64) -> Result<()> {
+    let name = id(number);
+    swarm.create(ServiceId::new(&name), 1, |spec| mount(spec, &name))?;
+    swarm.settle();
+    swarm.state.volume(VolumeId::new(&name)).map(drop).context("the volume has no node")
 }
 
 fn acknowledge(swarm: &mut Swarm, number: u64) -> Result<()> {
