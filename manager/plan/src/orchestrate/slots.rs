@@ -139,13 +139,16 @@ pub(crate) fn group<'a>(tasks: &[&'a Arc<Task>]) -> Slots<'a> {
 
 /// Chooses `surplus` slots to remove: first slots without a running task, then slots where the service has the most tasks, by its
 /// placement preferences and then by node. Higher slot numbers go first.
+///
+/// If each slot has a volume with its number, only the number counts, so that the same replicas always have the same data.
 pub(crate) fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>> {
     if surplus == 0 {
         return Vec::new();
     }
+    let only_by_number = crate::volumes::has_numbered_volumes(service);
     let (mut removed, mut running) = (Vec::new(), Vec::new());
     for (key, slot) in slots.iter().rev().filter(|(_, s)| s.is_filled()) {
-        match slot.live.last().filter(|_| slot.live.iter().any(|t| t.counts_as_running())) {
+        match slot.live.last().filter(|_| !only_by_number && slot.live.iter().any(|t| t.counts_as_running())) {
             Some(task) => running.push((*key, state.node_of(task))),
             None => removed.push(*key),
         }

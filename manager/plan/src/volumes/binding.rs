@@ -167,6 +167,12 @@ pub(crate) fn follows_data(spec: &ServiceSpec) -> bool {
     container.stays_on_node() || consumer.is_single() && container.exclusive_mounts().next().is_some()
 }
 
+/// Whether the name of a volume of the service contains the slot.
+pub(crate) fn has_numbered_volumes(service: &Service) -> bool {
+    let consumer = Consumer::of(service);
+    consumer.bindings(consumer.container(), 1).iter().any(|binding| binding.by_slot)
+}
+
 /// Whether a service reads files that only some nodes may have.
 pub(crate) fn reads_node_files(spec: &ServiceSpec) -> bool {
     Consumer { id: "", spec }.read_paths().next().is_some()

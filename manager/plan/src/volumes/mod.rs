@@ -25,7 +25,7 @@ use skep_proto::id::NodeId;
 use skep_proto::v1::{MountType, Node, NodeVolumes, Task, Volume, VolumeFacts, VolumeKind, VolumeState};
 use skep_state::State;
 
-pub(crate) use binding::{Reach, follows_data, reads_node_files};
+pub(crate) use binding::{Reach, follows_data, has_numbered_volumes, reads_node_files};
 pub use check::{Finding, Findings, check};
 pub(crate) use claims::{affected_nodes, claims};
 pub(crate) use explain::{utc, way_out};

@@ -55,7 +55,9 @@ pub fn list(state: &State) -> Vec<VolumeView> {
                     let mut users = mounters.of(&name);
                     // The other services use the volume of its own node.
                     let runs_here = |user: &Mounter<'_>| {
-                        let mut tasks = state.tasks_of_node(node.id());
+                        let mut tasks = state
+                            .tasks_of_node(node.id())
+                            .filter(|task| !user.binding.by_slot || task.slot == user.slot);
                         tasks.any(|task| task.service_id == user.consumer.id && task.occupies_node())
                     };
                     users.retain(|user| user.consumer.exists() && (other.is_none() || runs_here(user)));

@@ -326,6 +326,22 @@ fn a_plan_says_where_tasks_run_or_why_they_would_wait() {
 }
 
 #[test]
+fn numbered_volumes_belong_to_their_slots() {
+    let mut w = upgraded(2);
+    w.node("node1", |spec| spec.set_availability(Availability::Pause));
+    w.start("db", mounting("db", 2, &["data-{{.Task.Slot}}"]));
+    w.node("node1", |spec| spec.set_availability(Availability::Active));
+    w.update("db", |spec| scale(spec, 4));
+    w.rest(5);
+    has(&mut w, "node1", "data-1");
+    let other = volumes::list(&w.state).into_iter().find(|view| view.name == "data-1" && view.node_id == "node1");
+    assert_eq!(other.map(|view| view.state()), Some(VolumeState::Copy), "only other slots run there");
+    w.update("db", |spec| scale(spec, 2));
+    w.rest(5);
+    assert_eq!(w.ready("db").iter().map(|task| task.slot).collect::<Vec<_>>(), [1, 2], "although they share a node");
+}
+
+#[test]
 fn data_outlives_its_service() {
     for (source, replicas) in [("data", 1), ("/srv/data", 1), ("data-{{.Task.Slot}}", 2), ("data", 2)] {
         let mut w = upgraded(4);
