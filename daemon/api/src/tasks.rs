@@ -1,7 +1,7 @@
 //! `/tasks`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use axum::body::{Body, Bytes};
 use axum::response::{IntoResponse, Response};
@@ -84,7 +84,8 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
         let chosen = up_to_date(&swarm, &page.tasks, &selection, services, &networks).await?;
         return json_list(chosen.iter().map(|view| SortedJson(convert::task::task_out(view, &networks))));
     }
-    let list = TaskList { swarm, request, selection, networks: networks.into(), writers: Mutex::default() };
+    let manager = Arc::downgrade(&control);
+    let list = TaskList { swarm, manager, request, selection, networks: networks.into(), writers: Mutex::default() };
     let (next_id, mut has_task) = (page.next_id.clone(), false);
     let mut without_first_comma =
         move |text: Bytes| match text.starts_with(b",") && !std::mem::replace(&mut has_task, true) {
@@ -107,6 +108,8 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
 /// A JSON array that is being written.
 struct TaskList {
     swarm: Swarm,
+    /// The one that has answered the first page. After a demotion and a promotion, another one begins with an empty state.
+    manager: Weak<Control>,
     request: v1::ListTasksRequest,
     selection: TaskSelection,
     networks: Arc<Networks>,
@@ -132,6 +135,9 @@ impl TaskList {
     async fn page(self: Arc<Self>, from_id: String, next_id: oneshot::Sender<String>) -> Result<Bytes, ApiError> {
         static THREADS: Semaphore = Semaphore::const_new(PAGE_THREADS);
         let (control, _thread) = (self.swarm.control().await?, THREADS.acquire().await);
+        if !self.manager.ptr_eq(&Arc::downgrade(&control)) {
+            return Err(ApiError::unavailable("this node's manager has restarted during the list; try again"));
+        }
         let request = v1::ListTasksRequest { from_id, limit: PAGE_SIZE, ..self.request.clone() };
         let page = control.list_tasks(self.swarm.call(request)).await?.into_inner();
         // Ignored: the client may have disconnected.
