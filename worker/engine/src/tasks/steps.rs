@@ -9,7 +9,7 @@ use skep_common::labels::HTTP_PORT;
 use skep_common::{Hinted, error_chain};
 use skep_image::reference::by_content;
 use skep_image::{Image, ImageConfig};
-use skep_lifecycle::{Container, Exclusive, Facts, Sandbox};
+use skep_lifecycle::{Container, Desired, Exclusive, Facts, Sandbox};
 use skep_net_plan::NodePort;
 use skep_netdrv::{Namespace, NamespaceError};
 use skep_proto::id::OwnedTaskId;
@@ -72,7 +72,11 @@ pub(crate) trait TaskSteps: Send + Sync + 'static {
 impl TaskSteps for NodeSteps {
     async fn find(&self, entry: &Arc<ContainerEntry>, task: &AssignedTask) -> Result<Facts> {
         let (containers, runtime, id) = (&self.0, &self.0.0.runtime, &entry.record().id);
-        let state = runtime.state(id).await.map_err(|e| Error::failed("the container can't be read", &e))?;
+        let state = match runtime.state(id).await {
+            // A task that has to end counts as running, so that it gets its signals. Any other one may not have started.
+            silent @ Err(skep_runtime::Error::Unresponsive(_)) if task.container.desired > Desired::Running => silent,
+            state => Ok(state.map_err(|e| Error::failed("the container can't be read", &e))?),
+        };
         let stored = runtime.inspect(id).await.ok();
         let image_id = stored.as_ref().and_then(|stored| spec::label(&stored.labels, spec::IMAGE_LABEL));
         // An image that was removed by force has left no record of its volumes and ports.
@@ -85,7 +89,7 @@ impl TaskSteps for NodeSteps {
             restarts: stored.as_ref().map_or(0, |stored| stored.restarts),
             ..containers.task_record(&task.container, &image)
         });
-        let mut facts = containers.adopt(entry, Ok(state), task.container.was_started).await;
+        let mut facts = containers.adopt(entry, state, task.container.was_started).await;
         let is_paused = facts.container == Container::Running && runtime.is_paused(id);
         entry.run_state.send_modify(|run_state| run_state.is_paused = is_paused);
         match Namespace::open(&containers.0.networks.node.sandboxes().join(entry.sandbox_id())) {

@@ -1,6 +1,6 @@
 //! The event loop of a shim: waits for output, requests and the container's end.
 //!
-//! Output is handled first and the container's end last, so that no output is lost. Every buffer has a limit, slow
+//! Output is handled before the container's end, so that no output is lost. Every buffer has a limit, slow
 //! clients are disconnected, and a call in the loop blocks only while the container holds the lock of a pipe.
 
 use std::io::{self, Read, Write};
@@ -148,15 +148,16 @@ impl Shim {
     pub(super) fn run(mut self) {
         loop {
             let ready = self.wait();
+            // Before any output, so that the daemon learns of a program that blocks its pipe at once.
+            if matches!(self.program.phase, Phase::Starting) {
+                self.read_exec_result();
+            }
             for (event, _) in &ready {
                 if let PollEvent::Output(index) = event {
                     self.read_output(*index);
                 }
             }
             let is_ready = |wanted| ready.iter().any(|(event, _)| *event == wanted);
-            if is_ready(PollEvent::Exec) {
-                self.read_exec_result();
-            }
             if is_ready(PollEvent::End) {
                 return self.finish();
             }
