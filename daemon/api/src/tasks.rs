@@ -29,7 +29,7 @@ const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "l
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The list of all tasks is read and sent in pages, so its memory does not grow with the cluster. Most clusters need only the first one.
 const FIRST_PAGE_SIZE: u32 = 1000;
-/// Later pages are smaller, so that they stay in a processor's cache.
+/// Later pages are smaller, because a list keeps several of them in memory.
 const PAGE_SIZE: u32 = 250;
 /// The pages that all lists convert at a time, and that one list prepares for its client. More would take the processors from Raft.
 const PAGE_THREADS: usize = 3;
@@ -108,12 +108,12 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
 /// A JSON array that is being written.
 struct TaskList {
     swarm: Swarm,
-    /// The one that has answered the first page. After a demotion and a promotion, another one begins with an empty state.
+    /// The manager that answered the first page. After a demotion and a promotion, the node has a new manager with an empty state.
     manager: Weak<Control>,
     request: v1::ListTasksRequest,
     selection: TaskSelection,
     networks: Arc<Networks>,
-    /// Those that no thread uses now. They keep the specifications that they have converted.
+    /// The idle writers. They keep the specifications that they have converted.
     writers: Mutex<Vec<TaskWriter>>,
 }
 
@@ -125,7 +125,7 @@ impl TaskList {
             async move {
                 let page = (!from_id.is_empty()).then(|| list.page(from_id, sender))?;
                 let text = tokio::task::spawn_blocking(move || runtime.block_on(page));
-                // Without an id, the page has failed.
+                // A page that fails sends no id, so the stream ends after its error.
                 Some((text, next_id.await.unwrap_or_default()))
             }
         });
@@ -152,7 +152,7 @@ impl TaskList {
         for view in page.tasks {
             let is_wanted = self.selection.includes(&view);
             let Some(task) = view.task else { continue };
-            // Only the first task of a page with a specification carries it, and the client may not want that task.
+            // A page has each specification once, with its first task. The client may not want that task.
             if let Some(spec) = &view.spec {
                 writer.add_spec(&task, spec).map_err(ApiError::internal)?;
             }

@@ -138,7 +138,7 @@ impl DirtyServices {
         dirty
     }
 
-    /// Like [`Self::take`], for a step that other changes concern. `add_changed` selects them.
+    /// Like [`Self::take`], but `add_changed` decides which services and slots a difference makes dirty.
     pub(crate) fn take_with(
         &mut self,
         view: &State,

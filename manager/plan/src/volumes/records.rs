@@ -55,7 +55,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyVolumes) {
     let changed = |difference: &Difference, dirty: &mut _| add_changed_services(&view, &mounters, difference, dirty);
     for (id, part) in dirty.services.take_with(&view, changed) {
         let Some(service) = view.service(&id).filter(|service| has_data(service)) else { continue };
-        // Otherwise, each slot has data of its own.
+        // The tasks of a single replica share their data, and `volume_nodes` covers all slots. Other slots are independent.
         let is_whole = Consumer::of(&service).is_single() || !service.volume_nodes.is_empty();
         let (part, before) = (if is_whole { Dirty::Service } else { part }, draft.activity());
         adopt(draft, &mounters, &view, &service, &part);

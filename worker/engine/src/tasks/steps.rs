@@ -73,7 +73,7 @@ impl TaskSteps for NodeSteps {
     async fn find(&self, entry: &Arc<ContainerEntry>, task: &AssignedTask) -> Result<Facts> {
         let (containers, runtime, id) = (&self.0, &self.0.0.runtime, &entry.record().id);
         let state = match runtime.state(id).await {
-            // A task that has to end counts as running, so that it gets its signals. Any other one may not have started.
+            // The process may never have started. So it counts as running only if the task has to end, and then gets its signals.
             silent @ Err(skep_runtime::Error::Unresponsive(_)) if task.container.desired > Desired::Running => silent,
             state => Ok(state.map_err(|e| Error::failed("the container can't be read", &e))?),
         };
