@@ -1,16 +1,22 @@
 //! Finds tasks by the ids of their containers. A manager does that for each event and each answer of another node's Engine API.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use imbl::OrdSet;
+use itertools::Itertools as _;
 use skep_proto::id::TaskId;
 use skep_proto::v1::Task;
 
 use crate::tables::State;
 
-/// The first eight bytes of each container's id, and those of its task's id. Whole ids would need over 100 MB for a million tasks.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct ContainerIndex(OrdSet<(u64, u64)>);
+/// The first eight bytes of a container's id, and those of its task's id. Whole ids would need over 100 MB for a million tasks.
+type Key = (u64, u64);
+
+/// A set of keys as sorted runs, each at least twice as long as the next. It has the keys that are in an odd number of runs.
+///
+/// The ids of containers are hashes. In a persistent tree, each new one would copy another path, which costs more than its merges.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ContainerIndex(Arc<Vec<Arc<Vec<Key>>>>);
 
 impl ContainerIndex {
     /// Records the change of a task. `None`: it does not exist before or after the change.
@@ -18,19 +24,43 @@ impl ContainerIndex {
         let key = |task: &Task| Some((start(container_id(task)?, 0), start(&task.id, 0)));
         let (old, new) = (old.and_then(key), new.and_then(key));
         if old != new {
-            if let Some(old) = old {
-                self.0.remove(&old);
-            }
-            self.0.extend(new);
+            old.into_iter().chain(new).for_each(|key| self.toggle(key));
         }
     }
+
+    /// Adds a key that the set lacks, or removes one that it has.
+    fn toggle(&mut self, key: Key) {
+        let (runs, mut run) = (Arc::make_mut(&mut self.0), vec![key]);
+        while let Some(last) = runs.pop_if(|last| last.len() < 2 * run.len()) {
+            let mut merged = Vec::with_capacity(last.len() + run.len());
+            merged.extend(odd(last.iter().merge(&run)));
+            merged.shrink_to_fit();
+            run = merged;
+        }
+        runs.extend((!run.is_empty()).then(|| Arc::new(run)));
+    }
+
+    /// The keys of these containers, in ascending order.
+    fn range(&self, containers: RangeInclusive<u64>) -> impl Iterator<Item = Key> {
+        let (first, last) = containers.into_inner();
+        let parts = self
+            .0
+            .iter()
+            .map(|run| &run[run.partition_point(|key| key.0 < first)..run.partition_point(|key| key.0 <= last)]);
+        odd(parts.kmerge())
+    }
+}
+
+/// The keys that a sorted sequence has an odd number of times.
+fn odd<'a>(keys: impl Iterator<Item = &'a Key>) -> impl Iterator<Item = Key> {
+    keys.dedup_with_count().filter_map(|(count, key)| (count % 2 == 1).then_some(*key))
 }
 
 impl State {
     /// The tasks that have reported a container whose id begins with `prefix`, each with that id.
     pub fn tasks_with_container<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Arc<Task>, &'a str)> {
-        let keys = self.index.containers.0.range((start(prefix, 0), 0)..=(start(prefix, u8::MAX), u64::MAX));
-        keys.flat_map(move |&(of_container, of_task)| {
+        let keys = self.index.containers.range(start(prefix, 0)..=start(prefix, u8::MAX));
+        keys.flat_map(move |(of_container, of_task)| {
             let first = TaskId::new(String::from_utf8_lossy(&of_task.to_be_bytes()).trim_end_matches('\0')).to_owned();
             let tasks = self.tasks.range(first..).take_while(move |(id, _)| start(id.as_str(), 0) == of_task);
             let containers = tasks.filter_map(|(_, task)| Some((task, container_id(task)?)));
@@ -56,6 +86,19 @@ mod tests {
 
     use super::*;
 
+    proptest::proptest! {
+        #[test]
+        fn the_runs_are_a_set_of_limited_size(containers in proptest::collection::vec(0..40_u64, 0..300)) {
+            let (mut index, mut set) = (ContainerIndex::default(), std::collections::BTreeSet::new());
+            for key in containers.into_iter().map(|container| (container / 2, container)) {
+                index.toggle(key);
+                set = &set ^ &[key].into();
+                assert!(index.range(5..=15).eq(set.range((5, 0)..(16, 0)).copied()));
+                assert!(index.0.iter().map(|run| run.len()).sum::<usize>() < 2 * 40);
+            }
+        }
+    }
+
     #[test]
     fn ids_with_the_same_start_are_distinguished() {
         let mut state = State::default();
@@ -74,7 +117,7 @@ mod tests {
             state.insert_task(task.into());
         }
         state.remove_task(TaskId::new("removed"));
-        assert_eq!(state.index.containers.0.len(), 3);
+        assert_eq!(state.index.containers.range(0..=u64::MAX).count(), 3);
         for (prefix, expected) in [
             ("", &["same-start-1", "short", "same-start-2"][..]),
             ("012", &["same-start-1", "short"]),

@@ -1,7 +1,6 @@
 //! Inserts and removes objects in the tables and updates the indexes. Only this module writes to the tables. It does not validate
 //! objects: `apply` does.
 
-use std::cell::LazyCell;
 use std::sync::Arc;
 
 use skep_common::labels::{Rebalance, ServiceSettings};
@@ -46,7 +45,7 @@ impl State {
             self.index.managers.remove(&id);
             self.release_node(&id, &old);
             self.index_volume_report(&id);
-            self.recount_tasks_of(&id, is_up(&old), false);
+            debug_assert!(self.tasks_of_node(&id).next().is_none(), "node {id} is removed, and has tasks");
         }
     }
 
@@ -56,7 +55,7 @@ impl State {
             return;
         }
         for task in self.tasks_of_node(node_id).cloned().collect::<Vec<_>>() {
-            self.index.workload.recount(&task, TaskTotals::of(&task, || was_up), TaskTotals::of(&task, || is_up));
+            self.index.workload.recount(&task, TaskTotals::of(&task, was_up), TaskTotals::of(&task, is_up));
         }
     }
 
@@ -124,9 +123,9 @@ impl State {
         let reserved = || spec().and_then(|shared| shared.spec.resources.as_ref()?.reservations).unwrap_or_default();
         self.index.workload.replace(id, old, new, reserved);
         self.index.containers.replace(old, new.map(AsRef::as_ref));
-        let is_node_up =
-            LazyCell::new(|| task.node_id().is_none_or(|id| self.nodes.get(id).is_some_and(|node| is_up(node))));
-        let share = |task: Option<&Task>| task.map(|task| TaskTotals::of(task, || *is_node_up)).unwrap_or_default();
+        // A node with tasks can't be removed.
+        let is_node_up = self.absent_node_of(task).is_none_or(|node| is_up(node));
+        let share = |task: Option<&Task>| task.map(|task| TaskTotals::of(task, is_node_up)).unwrap_or_default();
         self.index.workload.recount(task, share(old), share(new.map(AsRef::as_ref)));
         // Tasks of a global service have no slot.
         if task.slot != 0 && old.is_some_and(serves) != new.is_some_and(|new| serves(new)) {
@@ -142,7 +141,8 @@ impl State {
     /// The indexes, computed from the tables.
     #[cfg(test)]
     pub(crate) fn computed_workload(&self) -> crate::workload::Workload {
-        let mut state = Self { specs: self.specs.clone(), nodes: self.nodes.clone(), ..Self::default() };
+        let mut state = Self { specs: self.specs.clone(), ..Self::default() };
+        self.nodes().for_each(|node| state.insert_node(Arc::clone(node)));
         for (id, task) in &self.tasks {
             state.index.by_service.insert(task.service_id().to_owned(), (task.slot, id.clone()), Arc::clone(task));
             state.update_workload(id, None, Some(task));

@@ -244,9 +244,9 @@ fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u32>, key: &K) {
 
 impl TaskTotals {
     /// The share of one task.
-    pub(crate) fn of(task: &Task, is_node_up: impl FnOnce() -> bool) -> Self {
+    pub(crate) fn of(task: &Task, is_node_up: bool) -> Self {
         let (observed, status, history) = (task.observed(), task.status(), task.history());
-        let is_up = matches!(observed, TaskState::Assigned | TaskState::Running) && is_node_up();
+        let is_up = matches!(observed, TaskState::Assigned | TaskState::Running) && is_node_up;
         let is_ready = is_up && task.is_ready();
         let has_flaw = !status.error.is_empty() || status.unhealthy || history.restarts > 1 || history.short_runs > 1;
         Self {
