@@ -129,7 +129,9 @@ impl Feed {
         }
         // New sessions need only the state, not the delta.
         let is_unused = newest.subscribers.is_empty();
-        let delta = if is_unused { Delta::default() } else { Delta::between(&last.view.state, &view.state) };
+        let has_session = |id: &NodeId| newest.subscribers.contains_key(id);
+        let delta =
+            if is_unused { Delta::default() } else { Delta::for_nodes(&last.view.state, &view.state, &has_session) };
         let removed = view.state.removed_since(&last.view.state);
         let published = Arc::new(Published { managers: managers(&view), view, delta, removed });
         let state = &published.view.state;

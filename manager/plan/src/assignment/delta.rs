@@ -40,10 +40,15 @@ type TaskChanges = BTreeMap<OwnedTaskId, Option<Arc<Task>>>;
 impl Delta {
     /// The changes from one state to a later one.
     pub fn between(old: &State, new: &State) -> Self {
+        Self::for_nodes(old, new, &|_| true)
+    }
+
+    /// Like [`Delta::between`], and only valid for the nodes that are wanted. The leader of a large cluster serves few nodes.
+    pub fn for_nodes(old: &State, new: &State, is_wanted: &dyn Fn(&NodeId) -> bool) -> Self {
         let difference = new.since(old);
         let mut changes =
             Changes { old, new, networks: BTreeMap::new(), tasks: BTreeMap::new(), nodes: BTreeSet::new() };
-        changes.collect(&difference);
+        changes.collect(&difference, is_wanted);
         let networks = changes.networks.into_iter().filter(|((id, _), _)| new.network(id).is_some());
         let runs_router =
             |state, node: &Option<Arc<Node>>| node.as_ref().is_some_and(|it| routing::runs_router(state, it));
@@ -166,11 +171,13 @@ struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    fn collect(&mut self, difference: &Difference) {
+    fn collect(&mut self, difference: &Difference, is_wanted: &dyn Fn(&NodeId) -> bool) {
         self.nodes = crate::moves::affected_nodes(self.new, difference);
         for (old, new) in difference.tasks() {
             self.task(old.map(AsRef::as_ref), new.map(AsRef::as_ref));
-            self.own_task(old, new);
+            if new.or(old).and_then(|task| task.node_id()).is_some_and(is_wanted) {
+                self.own_task(old, new);
+            }
         }
         for (old, new) in &difference.services {
             self.service(old.as_deref(), new.as_deref());

@@ -207,7 +207,7 @@ pub(crate) fn create_task(
     let host_ports = host_ports::allocate(&draft.state, service, &id);
     let status = allocate::first_status(draft, service);
     draft.create_task(Task {
-        name: format!("{}.{suffix}.{id}", service.name()),
+        name: [service.name(), &suffix, id.as_str()].join("."),
         id: id.to_string(),
         service_id: service.id.clone(),
         spec_version: service.spec_version,

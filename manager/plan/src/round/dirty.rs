@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::id::{NodeId, OwnedId, OwnedNodeId, OwnedServiceId, ServiceId};
-use skep_proto::v1::{Node, Service, Task};
+use skep_proto::v1::{Node, Service, Task, TaskState, UpdateState};
 use skep_state::{Baseline, Difference, State};
 
 use crate::facts::prevents_starts;
@@ -119,7 +119,13 @@ impl DirtyServices {
         }
         for id in difference.services_of_tasks().filter(|id| wanted(id)) {
             let Dirty::Slots(slots) = dirty.entry(id.to_owned()).or_insert(Dirty::NOTHING) else { continue };
+            let service = view.service(id).filter(|service| !watches_starts(service));
             for (old, new) in difference.tasks_of(id) {
+                if let (Some(service), Some(old), Some(new)) = (&service, old, new)
+                    && is_step_of_start(service, old, new)
+                {
+                    continue;
+                }
                 // A task keeps its slot, but one of a global service may get its node later.
                 let old = old.into_iter().filter(|old| new.is_none() || old.slot == 0);
                 slots.extend(old.chain(new).map(|task| SlotKey::of(task).into()));
@@ -164,6 +170,19 @@ impl DirtyServices {
 fn all_services(view: &State) -> BTreeMap<OwnedServiceId, Dirty> {
     let all = view.services().map(|service| service.id()).chain(view.services_with_tasks());
     all.map(|id| (id.to_owned(), Dirty::Service)).collect()
+}
+
+/// Whether the start of a task may cause a decision, although its slot has no other task.
+fn watches_starts(service: &Service) -> bool {
+    let has_update = service.update_status.as_ref().is_some_and(|it| it.state() != UpdateState::Completed);
+    has_update || service.is_job() || service.is_global()
+}
+
+/// Whether a task with the current specification has only come closer to running. If its slot waits for that, it is read in each round.
+fn is_step_of_start(service: &Service, old: &Task, new: &Task) -> bool {
+    let is_wanted =
+        |task: &Task| task.in_service() && task.occupies_node() && task.desired_state() == TaskState::Running;
+    is_wanted(old) && is_wanted(new) && old.observed() < new.observed() && new.spec_version == service.spec_version
 }
 
 /// Whether an update has at most chosen nodes for its next tasks.

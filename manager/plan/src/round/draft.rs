@@ -1,11 +1,13 @@
 //! The decisions of one round: a copy of the state to which they are already applied, so that each step sees the decisions of
 //! earlier steps, and the resulting list of actions.
 //!
-//! Several decisions on one object become one action. Actions that the state would refuse are left out.
+//! Several decisions on one object become one action. Actions that the state would refuse are left out. The copy lacks one kind of
+//! decision; see [`Draft::assign_last`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use skep_proto::id::{Id, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, Stored, TaskId};
+use skep_proto::id::{Id, NodeId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, Stored, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Action, Cluster, Network, NodeChange, ObjectKind, ObjectRef, Service, Task, TaskChange, TaskState, TaskStatus,
@@ -39,6 +41,13 @@ pub struct Reason {
     pub predecessor: Option<OwnedTaskId>,
 }
 
+/// The node of a new task that is still pending in the draft's state.
+struct DeferredAssignment {
+    task: Arc<Task>,
+    node_id: OwnedNodeId,
+    status: Arc<TaskStatus>,
+}
+
 /// The state with the decisions of one round.
 pub(crate) struct Draft<'a> {
     base: &'a State,
@@ -59,6 +68,7 @@ pub(crate) struct Draft<'a> {
     /// The last put of each record.
     records: BTreeMap<(ObjectKind, String), Action>,
     created: Vec<OwnedTaskId>,
+    deferred: BTreeMap<OwnedTaskId, DeferredAssignment>,
     /// The number of created tasks of each service.
     growth: BTreeMap<OwnedServiceId, u64>,
     tasks: BTreeMap<OwnedTaskId, TaskChange>,
@@ -103,6 +113,7 @@ impl<'a> Draft<'a> {
             renamed: Vec::new(),
             records: BTreeMap::new(),
             created: Vec::new(),
+            deferred: BTreeMap::new(),
             growth: BTreeMap::new(),
             tasks: BTreeMap::new(),
             removed: BTreeMap::new(),
@@ -213,6 +224,34 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Assigns a pending task to a node.
+    pub(crate) fn assign(&mut self, task: &Task, node_id: &NodeId, status: &TaskStatus) {
+        debug_assert!(task.node_id().is_none_or(|own| own == node_id), "task {} would run on a second node", task.id);
+        let (id, node_id, status) = (task.id.clone(), Some(node_id.to_string()), Some(status.clone()));
+        self.change_task(TaskChange { id, node_id, status, ..TaskChange::default() });
+    }
+
+    /// Like [`Self::assign`], as the last decision about a task without data.
+    ///
+    /// The later steps only need to know which nodes are on a network. If that stays the same, a new task gets its node in
+    /// [`Self::finish`] and not in the state. This saves a third of the time of a large plan.
+    pub(crate) fn assign_last(&mut self, task: &Arc<Task>, node_id: &NodeId, status: &Arc<TaskStatus>) {
+        let joins_network = task.networks.iter().any(|network| !self.state.is_host(network.network_id(), node_id));
+        if joins_network || self.base.task(task.id()).is_some() {
+            return self.assign(task, node_id, status);
+        }
+        let assignment =
+            DeferredAssignment { task: Arc::clone(task), node_id: node_id.to_owned(), status: Arc::clone(status) };
+        self.deferred.insert(task.id().to_owned(), assignment);
+        self.activity += 1;
+    }
+
+    /// The node of a task after the decisions so far.
+    pub(crate) fn node_of(&self, id: &TaskId) -> Option<OwnedNodeId> {
+        let deferred = self.deferred.get(id).map(|assignment| assignment.node_id.clone());
+        deferred.or_else(|| self.state.task(id)?.node_id().map(NodeId::to_owned))
+    }
+
     /// Changes fields of a task.
     pub(crate) fn change_task(&mut self, change: TaskChange) {
         let action = Action::new(change);
@@ -295,10 +334,7 @@ impl<'a> Draft<'a> {
         actions.extend(self.renamed);
         actions.extend(self.records.into_values());
         actions.extend(self.nodes.into_values().map(Action::new));
-        let mut created: Vec<_> = self.created.iter().filter_map(|id| state.task(id)).collect();
-        // A large plan is split into several commands. Each node should get its tasks in one message, and report them in one.
-        created.sort_by_cached_key(|task| task.node_id().map(ToOwned::to_owned));
-        actions.extend(created.into_iter().map(|task| Action::put(Task { meta: None, ..task.as_ref().clone() })));
+        actions.extend(new_tasks(state, &self.created, &self.deferred).map(Action::put));
         let is_stored = |id: &TaskId| base.task(id).is_some();
         let changed = self.tasks.into_iter().filter(|(id, _)| state.task(id).is_some());
         actions.extend(changed.map(|(_, change)| Action::new(change)));
@@ -316,6 +352,34 @@ impl<'a> Draft<'a> {
         }
         Plan { actions, next_wake: self.wake, reasons: self.reasons }
     }
+}
+
+/// The created tasks as they are proposed, by node. A large plan is split into several commands, and each node should get its tasks in one
+/// message and report them in one.
+fn new_tasks(
+    state: &State,
+    created: &[OwnedTaskId],
+    deferred: &BTreeMap<OwnedTaskId, DeferredAssignment>,
+) -> impl Iterator<Item = Task> {
+    debug_assert!(
+        deferred.iter().all(|(id, assignment)| state.task(id).as_ref() == Some(&assignment.task)),
+        "a task was changed after the last decision about it"
+    );
+    let find = |id: &OwnedTaskId| match deferred.get(id) {
+        Some(assignment) => Some((Arc::clone(&assignment.task), Some(assignment))),
+        None => Some((state.task(id)?, None)),
+    };
+    let mut tasks: Vec<_> = created.iter().filter_map(find).collect();
+    tasks.sort_by_cached_key(|(task, assignment)| {
+        assignment.map(|it| &*it.node_id).or(task.node_id()).map(NodeId::to_owned)
+    });
+    tasks.into_iter().map(|(task, assignment)| {
+        let mut task = Task { meta: None, ..task.as_ref().clone() };
+        if let Some(DeferredAssignment { node_id, status, .. }) = assignment {
+            (task.node_id, task.status) = (node_id.as_str().to_owned(), Some(status.as_ref().clone()));
+        }
+        task
+    })
 }
 
 /// Whether a change that tells a task to stop comes after its removal from the balancers, or after its end.

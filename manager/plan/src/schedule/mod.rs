@@ -196,7 +196,7 @@ impl Candidates {
                         && group.class.check(self.table.node(node)).is_ok() =>
                 {
                     self.table.occupy(node, group);
-                    assign(draft, task, bound_to, ASSIGNED);
+                    draft.assign(task, bound_to, &draft.status(TaskState::Assigned, ASSIGNED));
                 }
                 node => {
                     let why = explain::bound(&self.table, node, group, full, task, before);
@@ -215,9 +215,13 @@ impl Candidates {
             Some(avoided) => format!("{ASSIGNED}; {avoided}"),
             None => ASSIGNED.to_owned(),
         };
+        let status = Arc::new(draft.status(TaskState::Assigned, &message));
         for (task, node) in group.unbound.iter().zip(&chosen) {
-            let node = self.table.node(*node).id();
-            assign(draft, task, node, &message);
+            let node = self.table.id(*node);
+            match group.has_data {
+                true => draft.assign(task, node, &status),
+                false => draft.assign_last(task, node, &status),
+            }
         }
         if chosen.len() < group.unbound.len() {
             let why = self.refusals(group, full).message(group.unbound.len() - chosen.len());
@@ -261,17 +265,6 @@ fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a
 
 /// Message in the status of an assigned task.
 const ASSIGNED: &str = "scheduler assigned task to node";
-
-fn assign(draft: &mut Draft<'_>, task: &Task, node_id: &NodeId, message: &str) {
-    debug_assert!(task.node_id().is_none_or(|own| own == node_id), "task {} would run on a second node", task.id);
-    let status = draft.status(TaskState::Assigned, message);
-    draft.change_task(TaskChange {
-        id: task.id.clone(),
-        node_id: Some(node_id.to_string()),
-        status: Some(status),
-        ..TaskChange::default()
-    });
-}
 
 /// Sets the message in the status of a task that waits for a node.
 fn set_reason(draft: &mut Draft<'_>, task: &Task, why: &str) {

@@ -218,6 +218,10 @@ impl NodeTable {
         }
     }
 
+    pub(super) fn id(&self, at: usize) -> &NodeId {
+        &self.rows[at].id
+    }
+
     pub(super) fn node(&self, at: usize) -> &Arc<Node> {
         &self.rows[at].node
     }

@@ -180,8 +180,7 @@ fn dry_run(draft: &mut Draft<'_>, service: &Service, slots: &[(&Slot<'_>, Update
     allocate::tasks(&mut scratch, &mut pools);
     schedule::run_for_update(&mut scratch, service.id(), &mut pools);
     draft.dry_run_candidates = std::mem::take(&mut scratch.candidates);
-    let node = |at: usize| scratch.state.task(TaskId::new(&successor(at)))?.node_id().map(NodeId::to_owned);
-    (0..slots.len()).map(node).collect()
+    (0..slots.len()).map(|at| scratch.node_of(TaskId::new(&successor(at)))).collect()
 }
 
 /// Knows which nodes have the images of a service's specification.
