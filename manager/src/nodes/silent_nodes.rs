@@ -58,6 +58,9 @@ const MAX_EXAMINED: usize = 32;
 /// Probes would add to an overload of the managers, so for some time they begin later.
 const OVERLOAD_TIME: Duration = Duration::from_secs(20);
 const OVERLOAD_FACTOR: u32 = 4;
+/// An overload delays many heartbeats alike. Up to this many nodes with a longer silence than the others are probed in time: they may be
+/// lost, and the replacement of the tasks of other lost nodes may be the cause of the overload.
+const MAX_OUTLIERS: usize = 100;
 
 /// A cluster with more nodes probes them on [`PROBE_RUNTIME`]. When all nodes reconnect, all become silent within a few seconds.
 const NODES_ON_MAIN_RUNTIME: usize = 200;
@@ -141,7 +144,7 @@ impl SilentNodes {
             self.last_overload = Some(now);
         }
         let factor = if self.last_overload.is_some_and(|at| now - at < OVERLOAD_TIME) { OVERLOAD_FACTOR } else { 1 };
-        let silent: Vec<Arc<Node>> = silent(&view.state, &inputs, factor).collect();
+        let silent = silent(&view.state, &inputs, factor);
         self.probes.retain(|id, _| {
             let is_silent = silent.binary_search_by(|node| node.id().cmp(id)).is_ok();
             if !is_silent {
@@ -162,8 +165,9 @@ impl SilentNodes {
     }
 }
 
-/// Nodes that have had a session and have missed a heartbeat. A node that was not probed yet may be late by `factor`.
-fn silent(state: &State, inputs: &Inputs, factor: u32) -> impl Iterator<Item = Arc<Node>> {
+/// Nodes that have had a session and have missed a heartbeat. A node that was not probed yet may be late by `factor`, except for
+/// [`MAX_OUTLIERS`]. Sorted by id.
+fn silent(state: &State, inputs: &Inputs, factor: u32) -> Vec<Arc<Node>> {
     let [period, configured] = [defaults::heartbeat(state), defaults::configured_heartbeat(state)];
     let timeout = period.max(defaults::HEARTBEAT) + configured.max(defaults::HEARTBEAT) / 2;
     // Both are sorted by id, so the search needs no lookup for each node.
@@ -172,11 +176,17 @@ fn silent(state: &State, inputs: &Inputs, factor: u32) -> impl Iterator<Item = A
         let (id, heartbeat) = pair.left_and_right();
         let (id, heartbeat) = (id?, heartbeat.map(|(_, heartbeat)| heartbeat));
         let silence = inputs.now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
-        let is_late =
-            silence > timeout && (silence > timeout.saturating_mul(factor) || inputs.answers.contains_key(id));
-        (is_late && !heartbeat.is_some_and(|heartbeat| heartbeat.left)).then_some(id)
+        let is_late = silence > timeout && !heartbeat.is_some_and(|heartbeat| heartbeat.left);
+        is_late.then_some((silence, id))
     });
-    late.filter_map(|id| state.node(id)).filter(|node| node.status().state() != NodeState::Unknown)
+    let late: Vec<_> = late.collect();
+    let is_due = |(silence, id): &(Duration, &NodeId)| {
+        *silence > timeout.saturating_mul(factor) || inputs.answers.contains_key(*id)
+    };
+    let delayed = late.iter().filter(|it| !is_due(it)).map(|(silence, _)| *silence);
+    let usual = delayed.k_largest(MAX_OUTLIERS + 1).nth(MAX_OUTLIERS).unwrap_or_default();
+    let chosen = late.iter().filter(|it @ (silence, _)| is_due(it) || *silence > usual + SEARCH_INTERVAL);
+    chosen.filter_map(|(_, id)| state.node(id)).filter(|node| node.status().state() != NodeState::Unknown).collect()
 }
 
 /// Whether the machine of `node` has joined the swarm again as another node, or another node has got its address. Then the other
@@ -357,24 +367,35 @@ pub(crate) fn log_state_changes(actions: &[Action]) {
 
 #[cfg(test)]
 mod tests {
-    use skep_plan::LeaderTime;
+    use skep_plan::{Heartbeat, LeaderTime};
     use skep_proto::v1::{Command, NodeStatus};
 
     use super::*;
 
     #[test]
-    fn an_overload_delays_new_probes_and_ends_none() {
+    fn an_overload_delays_new_probes_except_of_outliers_and_ends_none() {
         let status = NodeStatus { state: NodeState::Ready.into(), ..NodeStatus::default() };
-        let node = |id: &str| Action::put(Node { id: id.into(), status: Some(status.clone()), ..Node::default() });
+        let ids: Vec<OwnedNodeId> = (0..200).map(|number| format!("n{number}").into()).collect();
+        let node = |id: &OwnedNodeId| {
+            Action::put(Node { id: id.to_string(), status: Some(status.clone()), ..Node::default() })
+        };
         let mut state = State::default();
-        state.apply(1, &Command { at_ns: 1, actions: vec![node("new"), node("probed")], ..Command::default() });
-        for (heartbeats, factor, expected) in
-            [(1, 1, ""), (2, 1, "new probed"), (2, OVERLOAD_FACTOR, "probed"), (7, OVERLOAD_FACTOR, "new probed")]
-        {
-            let mut inputs = Inputs { now: LeaderTime(defaults::HEARTBEAT * heartbeats), ..Inputs::default() };
-            inputs.answers.insert("probed".into(), PortAnswer::Accepted);
-            let found: Vec<String> = silent(&state, &inputs, factor).map(|node| node.id.clone()).collect();
-            assert_eq!(found.join(" "), expected, "after {heartbeats} heartbeats, with the factor {factor}");
+        state.apply(1, &Command { at_ns: 1, actions: ids.iter().map(node).collect(), ..Command::default() });
+        let (lost, probed) = (&ids[150], &ids[170]);
+        let heard = Heartbeat { at: LeaderTime(defaults::HEARTBEAT), ..Heartbeat::default() };
+        let heartbeats = ids.iter().filter(|id| *id != lost).map(|id| (id.clone(), heard)).collect();
+        let mut inputs = Inputs { heartbeats, ..Inputs::default() };
+        inputs.answers.insert(probed.clone(), PortAnswer::Accepted);
+        for (periods, factor, expected) in [
+            (1, 1, vec![]),
+            (2, OVERLOAD_FACTOR, vec![lost]),
+            (3, 1, ids.iter().sorted().collect()),
+            (3, OVERLOAD_FACTOR, vec![lost, probed]),
+            (8, OVERLOAD_FACTOR, ids.iter().sorted().collect()),
+        ] {
+            inputs.now = LeaderTime(defaults::HEARTBEAT * periods);
+            let found: Vec<_> = silent(&state, &inputs, factor).iter().map(|node| node.id().to_owned()).collect();
+            assert!(found.iter().eq(expected), "after {periods} periods, with the factor {factor}: {found:?}");
         }
     }
 
