@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use skep_common::debounce::Debounce;
+use skep_plan::assignment;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{NodeBeat, NodeChange, NodeFacts, RelayRequest, TaskStatusReport};
 use tokio::sync::mpsc;
@@ -26,6 +27,9 @@ use crate::raft::Raft;
 const QUEUE_SIZE: usize = 131_072;
 /// Size limit of a batch, in items.
 const BATCH_SIZE: usize = 1024;
+/// A batch that is not full waits this long for each node of the cluster. Reports about neighbouring tasks then share the copies of the
+/// state's tables, and all share one commit and one plan.
+const GATHER_TIME_PER_NODE: Duration = Duration::from_micros(10);
 /// Size limit for the facts in a batch, in bytes. Later heartbeats of their nodes forward the others.
 const BATCH_FACTS_BYTES: usize = 4 * skep_proto::MAX_FACTS_BYTES;
 /// Deadline for one batch. Long, because the leader's machine may be busy.
@@ -124,7 +128,11 @@ pub(crate) async fn run(
             n = items.recv_many(&mut batch, BATCH_SIZE) => if n == 0 { return },
             () = stop.cancelled() => return,
         }
-        tokio::time::sleep_until(debounce.next_run(Instant::now()).into()).await;
+        let now = Instant::now();
+        tokio::time::sleep_until(debounce.next_run(now).into()).await;
+        if let Some(time) = gather_time(&reports) {
+            let _ = tokio::time::timeout_at((now + time).into(), fill(&mut batch, &mut items)).await;
+        }
         let started = Instant::now();
         let room = BATCH_SIZE - batch.len();
         batch.extend(std::iter::from_fn(|| items.try_recv().ok()).take(room));
@@ -137,6 +145,18 @@ pub(crate) async fn run(
         }
         debounce.finished(started, Instant::now());
     }
+}
+
+/// `None`: the cluster is small.
+fn gather_time(reports: &ReportHandler) -> Option<Duration> {
+    let state = reports.store.view().state;
+    (!assignment::is_small(&state))
+        .then(|| GATHER_TIME_PER_NODE * u32::try_from(state.node_count()).unwrap_or(u32::MAX))
+}
+
+/// Returns when the batch is full or the queue is closed.
+async fn fill(batch: &mut Vec<Item>, items: &mut mpsc::Receiver<Item>) {
+    while items.recv_many(batch, BATCH_SIZE - batch.len()).await > 0 {}
 }
 
 /// One request for all items of a batch. It has only one heartbeat and the newest facts of each node.

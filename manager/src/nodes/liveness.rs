@@ -145,7 +145,8 @@ impl Liveness {
         let mut has_news = false;
         let mut known = self.known.lock();
         for beat in beats {
-            let before = known.heartbeats.get(beat.node_id()).copied();
+            let entry = known.heartbeats.get_mut(beat.node_id());
+            let before = entry.as_deref().copied();
             let acknowledged = beat.applied_generation.max(before.map_or(0, |b| b.acknowledged));
             let at = match before {
                 // Heartbeats may arrive in a different order than they were sent.
@@ -158,7 +159,11 @@ impl Liveness {
             // Heartbeats are sent separately, and may arrive after the message that the node has left.
             let left = beat.left || before.is_some_and(|b| b.left);
             has_news |= before.is_none_or(|b| b.acknowledged != acknowledged || b.left != left);
-            known.heartbeats.insert(beat.node_id().to_owned(), Heartbeat { at, acknowledged, left });
+            let heartbeat = Heartbeat { at, acknowledged, left };
+            match entry {
+                Some(entry) => *entry = heartbeat,
+                None => _ = known.heartbeats.insert(beat.node_id().to_owned(), heartbeat),
+            }
         }
         drop(known);
         if has_news {

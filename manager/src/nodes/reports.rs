@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use skep_plan::conditions::failures;
 use skep_plan::facts;
 use skep_proto::id::OwnedNodeId;
-use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, TaskChange, TaskState, TaskStatusReport};
+use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, Task, TaskChange, TaskState, TaskStatusReport};
 use skep_state::State;
 use tonic::Status;
 
@@ -38,7 +38,7 @@ impl ReportHandler {
     ///
     /// # Errors
     /// This manager does not lead or has lost its quorum. The sender tries again.
-    pub(crate) async fn handle(&self, now: Instant, request: RelayRequest) -> Result<u64, Status> {
+    pub(crate) async fn handle(&self, now: Instant, mut request: RelayRequest) -> Result<u64, Status> {
         if !self.raft.leadership().borrow().is_self {
             return Err(Status::unavailable("this manager does not lead"));
         }
@@ -51,9 +51,17 @@ impl ReportHandler {
         {
             return Ok(leadership);
         }
+        // In this order, each search in the state follows the path of the one before. The reports of one task keep their order.
+        request.reports.sort_by_cached_key(|report| report.task_id().to_owned());
         // A new leader may not have applied the latest tasks yet. It would drop their reports, because it does not know them.
         let term = self.raft.leadership().borrow().term;
-        if self.caught_up_term.load(Ordering::Acquire) != term || is_ahead(&request, &self.store.view().state) {
+        let read_tasks = || {
+            let state = self.store.view().state;
+            request.reports.iter().map(|report| state.task(report.task_id())).collect::<Vec<_>>()
+        };
+        let (is_new_leader, tasks) = (self.caught_up_term.load(Ordering::Acquire) != term, read_tasks());
+        let is_behind = is_new_leader || is_ahead(&request, &tasks, &self.store.view().state);
+        if is_behind {
             self.raft.read_barrier(DEADLINE).await.map_err(control::raft_error)?;
             self.caught_up_term.store(term, Ordering::Release);
         }
@@ -62,11 +70,13 @@ impl ReportHandler {
         let recording = if failures().is_empty() { None } else { Some(self.recording_failures.lock().await) };
         // Before the statuses: a batch that is repeated finds no failure in a task that has ended already.
         let failures = if recording.is_some() { failures() } else { Vec::new() };
+        // The tasks may have changed during either wait.
+        let tasks = if is_behind || recording.is_some() { read_tasks() } else { tasks };
         let (state, at) = (self.store.view().state, control::now());
         let outdated = request.registrations.iter().filter_map(|change| facts::outdated_by(&state, change));
         let stored = request.facts.iter().filter_map(|reported| facts::change(&state, reported, at));
         let facts: Vec<Action> = stored.chain(outdated).collect();
-        let mut actions = changes(&state, request.reports, request.registrations);
+        let mut actions = changes(&state, request.reports, tasks, request.registrations);
         actions.splice(..0, facts.into_iter().chain(failures));
         // It would keep the memory of all objects that are replaced during the commit.
         drop(state);
@@ -82,9 +92,8 @@ impl ReportHandler {
 
 /// Whether a batch names a task or node that is not in the state. It may have been removed. But a follower can also apply an entry
 /// before a busy leader does, and its nodes answer at once.
-fn is_ahead(request: &RelayRequest, state: &State) -> bool {
-    request.reports.iter().any(|report| state.task(report.task_id()).is_none())
-        || request.registrations.iter().any(|change| state.node(change.id()).is_none())
+fn is_ahead(request: &RelayRequest, tasks: &[Option<Arc<Task>>], state: &State) -> bool {
+    tasks.contains(&None) || request.registrations.iter().any(|change| state.node(change.id()).is_none())
 }
 
 /// The heartbeats, without the generations that they acknowledge.
@@ -93,11 +102,16 @@ fn without_acknowledgements(beats: &[NodeBeat]) -> Vec<NodeBeat> {
     heard.map(|beat| NodeBeat { applied_generation: 0, ..beat.clone() }).collect()
 }
 
-/// Actions for the reports that change something.
-fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<NodeChange>) -> Vec<Action> {
+/// Actions for the reports that change something. `tasks`: the task of each report.
+fn changes(
+    state: &State,
+    reports: Vec<TaskStatusReport>,
+    tasks: Vec<Option<Arc<Task>>>,
+    registrations: Vec<NodeChange>,
+) -> Vec<Action> {
     let (mut actions, mut became_ready) = (Vec::with_capacity(reports.len() + registrations.len()), BTreeSet::new());
-    let statuses = reports.into_iter().filter_map(|mut report| {
-        let task = state.task(report.task_id())?;
+    let statuses = reports.into_iter().zip(tasks).filter_map(|(mut report, task)| {
+        let task = task?;
         let (old, new) = (task.status.as_ref()?, report.status.as_mut()?);
         // `unhealthy` ends the readiness of a task. A task that was never ready is still starting. Its node can't know that after
         // a restart of its daemon.
