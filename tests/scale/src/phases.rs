@@ -17,6 +17,7 @@ use crate::{Results, Size};
 const TIMEOUT: Duration = Duration::from_mins(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const IDLE_TIME: Duration = Duration::from_secs(20);
+const SERVICE_LISTS: usize = 100;
 /// They create the services at the same time.
 const CLIENTS: usize = 32;
 /// The tasks of a service, and of the one that is updated.
@@ -83,6 +84,10 @@ pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Results> {
     })?;
     run.idle("idle", "with them")?;
     run.phase("services", "list of services", |run| run.managers.download("/services?status=1").map(drop))?;
+    // One request is shorter than the bursts of heartbeats with which it may share the processors.
+    run.phase("services-repeated", &format!("the same {SERVICE_LISTS} times"), |run| {
+        (0..SERVICE_LISTS).try_for_each(|_| run.managers.download("/services?status=1").map(drop))
+    })?;
     run.phase("tasks", "list of tasks", |run| run.managers.download("/tasks").map(drop))?;
     run.phase("lists", "all lists in a loop", |run| {
         let begun = Instant::now();
@@ -92,8 +97,14 @@ pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Results> {
             .take_while(|_| begun.elapsed() < IDLE_TIME)
             .try_for_each(|path| run.managers.download(path).map(drop))
     })?;
-    run.phase("lose", &format!("{lost} nodes lost, until their tasks run elsewhere"), |run| {
+    run.phase("lose", &format!("{lost} nodes lost, until their tasks are reported as running"), |run| {
+        let begun = Instant::now();
         run.fleet.lose(lost)?;
+        run.until("tasks on other agents", |traffic| traffic.running >= size.tasks)?;
+        run.print(&format!(
+            "| {lost} nodes lost, until other nodes have their tasks | {:.2} | | | | | | | | | |",
+            begun.elapsed().as_secs_f64()
+        ));
         run.until_running(size.tasks)
     })?;
     run.phase("reconnect", "all nodes reconnect at once", |run| {
