@@ -66,10 +66,7 @@ impl RunningManager {
 
 /// Binds the port for other nodes.
 pub(crate) async fn listen(address: SocketAddr) -> Result<TcpListener> {
-    // The default queue has 128 connections, and all nodes connect at once after a failure.
-    const BACKLOG: i32 = 4096;
-    let with_backlog = |listener| Ok(rustix::net::listen(&listener, BACKLOG).map(|()| listener)?);
-    TcpListener::bind(address).await.and_then(with_backlog).with_context(|| {
+    crate::servers::bind(address).await.with_context(|| {
         format!(
             "can't listen on {address}; if another manager or Docker's swarm uses this port, choose another one with \
              --listen-addr"

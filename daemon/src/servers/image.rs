@@ -22,7 +22,6 @@ use skep_proto::v1::{
 };
 use skep_worker::Worker;
 use skep_worker::images::{ArrivingImage, PORT};
-use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -60,11 +59,11 @@ pub(crate) struct NodeServices {
 pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder, stop: CancellationToken) {
     let NodeServices { images: store, worker, engine, announced } = services;
     let address = SocketAddr::from((address, PORT));
-    let listener = match TcpListener::bind(address).await {
+    let listener = match super::bind(address).await {
         // Behind NAT, the machine does not have the address at which the others reach it.
         Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
             let any = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-            TcpListener::bind(SocketAddr::new(any, PORT)).await
+            super::bind(SocketAddr::new(any, PORT)).await
         }
         bound => bound,
     };

@@ -181,6 +181,7 @@ fn show(control: &Control, node: &Node) -> Node {
     let mut shown = node.clone();
     if let Some(status) = &mut shown.status
         && status.state() == NodeState::Ready
+        && !status.machine_answers
         && control.raft.leadership().borrow().is_self
         && control.liveness.awaits(node.id())
     {
