@@ -384,7 +384,11 @@ fn overlay(state: &State, node: &Node, fault: &OverlayFault, peers: &[Arc<Node>]
     let (networks, port) = if is_plain { ("overlay", port) } else { ("encrypted", port.saturating_add(1)) };
     let predicate =
         format!("gets few or no answers over {networks} networks from {}", names(peers.iter().map(|peer| peer.name())));
-    let hint = format!("open {port}/udp between the nodes; {}", on(node, "skep doctor"));
+    let hint = match peers.first().filter(|_| peers.iter().all(|peer| absence(peer).is_some())) {
+        // Without its daemon, a node does not learn of new nodes on its networks.
+        Some(peer) => format!("{} sends no heartbeats; {}", peer.name(), on(peer, "systemctl status skep")),
+        None => format!("open {port}/udp between the nodes; {}", on(node, "skep doctor")),
+    };
     finding(node, ConditionKind::OverlayDown, &predicate).critical().hint(hint)
 }
 

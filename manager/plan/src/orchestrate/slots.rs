@@ -12,6 +12,7 @@ use skep_state::State;
 
 use crate::allocate::{self, host_ports};
 use crate::constraint::spread_value;
+use crate::nodes::is_tied;
 use crate::orchestrate::restart;
 use crate::round::draft::{Draft, PROVISIONAL, Reason};
 use crate::round::slot_key::SlotKey;
@@ -137,8 +138,9 @@ pub(crate) fn group<'a>(tasks: &[&'a Arc<Task>]) -> Slots<'a> {
     slots
 }
 
-/// Chooses `surplus` slots to remove: first slots without a running task, then slots where the service has the most tasks, by its
-/// placement preferences and then by node. Higher slot numbers go first.
+/// Chooses `surplus` slots to remove: first slots without a running task, then those whose task may soon be replaced because its node
+/// is disconnected, then slots where the service has the most tasks, by its placement preferences and then by node. Higher slot numbers
+/// go first.
 ///
 /// If each slot has a volume with its number, only the number counts, so that the same replicas always have the same data.
 pub(crate) fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>> {
@@ -146,14 +148,16 @@ pub(crate) fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>,
         return Vec::new();
     }
     let only_by_number = crate::volumes::has_numbered_volumes(service);
-    let (mut removed, mut running) = (Vec::new(), Vec::new());
+    let (mut removed, mut disconnected, mut running) = (Vec::new(), Vec::new(), Vec::new());
     for (key, slot) in slots.iter().rev().filter(|(_, s)| s.is_filled()) {
         match slot.live.last().filter(|_| !only_by_number && slot.live.iter().any(|t| t.counts_as_running())) {
+            Some(task) if state.absent_node_of(task).is_some() && !is_tied(state, task) => disconnected.push(*key),
             Some(task) => running.push((*key, state.node_of(task))),
             None => removed.push(*key),
         }
     }
     let running: Vec<_> = running.iter().map(|(key, node)| (*key, node.as_deref())).collect();
+    removed.append(&mut disconnected);
     removed.extend(fullest_first(&running, &service.spec().task().placement().spread));
     removed.truncate(usize::try_from(surplus).unwrap_or(usize::MAX));
     removed
