@@ -72,10 +72,16 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySlots, ids: &mut Ids<'
             // Without a resting slot, the next round need not look for the changed ones.
             let is_whole = dirty.resting.get(&id).is_some_and(|resting| resting.all.len() == 0 && !service.is_global());
             dirty.services.keep(id, if is_whole { Dirty::Service } else { part });
-        } else if update::waits_for_nodes(service.update_status()) {
+        } else if depends_on_room(&view, &service) {
             dirty.services.await_room(id);
         }
     }
+}
+
+/// Whether the tasks of other services decide how an update goes on. They may free a node, or take the one that a pending task could have.
+fn depends_on_room(view: &State, service: &Service) -> bool {
+    update::waits_for_nodes(service.update_status())
+        || (update::is_updating(service) && view.pending_tasks_of(service.id()).next().is_some())
 }
 
 /// Reconciles a part of a service. Returns its resting slots. `None`: the next round has to read all slots.

@@ -91,7 +91,7 @@ pub(crate) struct DirtyServices {
     pub(crate) last: Option<Baseline>,
     /// Services to look at again in the next round.
     pending: BTreeMap<OwnedServiceId, Dirty>,
-    /// Services whose paused update waits for a suitable node.
+    /// Services whose update waits for a suitable node.
     without_room: BTreeSet<OwnedServiceId>,
 }
 
