@@ -3,7 +3,6 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use itertools::Itertools as _;
 use skep_proto::id::TaskId;
 use skep_proto::v1::Task;
 
@@ -32,32 +31,39 @@ impl ContainerIndex {
     fn toggle(&mut self, key: Key) {
         let (runs, mut run) = (Arc::make_mut(&mut self.0), vec![key]);
         while let Some(last) = runs.pop_if(|last| last.len() < 2 * run.len()) {
-            let mut merged = Vec::with_capacity(last.len() + run.len());
-            merged.extend(odd(last.iter().merge(&run)));
-            merged.shrink_to_fit();
-            run = merged;
+            run = symmetric_difference(&last, &run);
         }
         runs.extend((!run.is_empty()).then(|| Arc::new(run)));
     }
 
-    /// The keys of these containers, in ascending order.
+    /// The keys of these containers, each once.
     fn range(&self, containers: RangeInclusive<u64>) -> impl Iterator<Item = Key> {
         let (first, last) = containers.into_inner();
-        let parts = self
-            .0
-            .iter()
-            .map(|run| &run[run.partition_point(|key| key.0 < first)..run.partition_point(|key| key.0 <= last)]);
-        odd(parts.kmerge())
+        let count =
+            |runs: &[Arc<Vec<Key>>], key: &Key| runs.iter().filter(|run| run.binary_search(key).is_ok()).count();
+        self.0.iter().enumerate().flat_map(move |(at, run)| {
+            let keys = run[run.partition_point(|key| key.0 < first)..].iter().take_while(move |key| key.0 <= last);
+            keys.copied().filter(move |key| count(&self.0[..at], key) == 0 && count(&self.0[at..], key) % 2 == 1)
+        })
     }
 }
 
-/// The keys that a sorted sequence has an odd number of times.
-fn odd<'a>(keys: impl Iterator<Item = &'a Key>) -> impl Iterator<Item = Key> {
-    keys.dedup_with_count().filter_map(|(count, key)| (count % 2 == 1).then_some(*key))
+/// The keys that only one of two sorted runs has, sorted.
+fn symmetric_difference(mut left: &[Key], mut right: &[Key]) -> Vec<Key> {
+    let mut keys = Vec::with_capacity(left.len() + right.len());
+    while let (Some(a), Some(b)) = (left.first(), right.first()) {
+        if a != b {
+            keys.push(*a.min(b));
+        }
+        (left, right) = (&left[usize::from(a <= b)..], &right[usize::from(b <= a)..]);
+    }
+    keys.extend(left.iter().chain(right));
+    keys.shrink_to_fit();
+    keys
 }
 
 impl State {
-    /// The tasks that have reported a container whose id begins with `prefix`, each with that id.
+    /// The tasks that have reported a container whose id begins with `prefix`, each with that id, in any order.
     pub fn tasks_with_container<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Arc<Task>, &'a str)> {
         let keys = self.index.containers.range(start(prefix, 0)..=start(prefix, u8::MAX));
         keys.flat_map(move |(of_container, of_task)| {
@@ -93,7 +99,9 @@ mod tests {
             for key in containers.into_iter().map(|container| (container / 2, container)) {
                 index.toggle(key);
                 set = &set ^ &[key].into();
-                assert!(index.range(5..=15).eq(set.range((5, 0)..(16, 0)).copied()));
+                let mut found: Vec<_> = index.range(5..=15).collect();
+                found.sort_unstable();
+                assert!(found.iter().eq(set.range((5, 0)..(16, 0))));
                 assert!(index.0.iter().map(|run| run.len()).sum::<usize>() < 2 * 40);
             }
         }
@@ -119,13 +127,14 @@ mod tests {
         state.remove_task(TaskId::new("removed"));
         assert_eq!(state.index.containers.range(0..=u64::MAX).count(), 3);
         for (prefix, expected) in [
-            ("", &["same-start-1", "short", "same-start-2"][..]),
+            ("", &["same-start-1", "same-start-2", "short"][..]),
             ("012", &["same-start-1", "short"]),
             ("012345678", &["short"]),
             ("01ffffffff", &["same-start-2"]),
             ("a", &[]),
         ] {
-            let found: Vec<_> = state.tasks_with_container(prefix).map(|(task, _)| &task.id).collect();
+            let mut found: Vec<_> = state.tasks_with_container(prefix).map(|(task, _)| &task.id).collect();
+            found.sort();
             assert_eq!(found, expected, "{prefix}");
         }
     }
