@@ -99,7 +99,7 @@ pub(crate) async fn resolve(
                 tracing::info!(image = container.image, %error, "the image is not resolved");
                 warning = (!named).then(|| {
                     format!(
-                        "image {} was not found on a node or in its registry; each node looks for it again",
+                        "image {} was not found on a manager or in its registry; each node looks for it again",
                         container.image
                     )
                 });
