@@ -8,7 +8,7 @@ use skep_proto::id::{NetworkId, OwnedServiceId};
 
 use super::explain::Refusals;
 use super::group::{Group, Needs};
-use super::place::ClassNodes;
+use super::place::{ClassNodes, Search};
 use super::spread::Ranking;
 use super::table::NodeTable;
 use crate::constraint::Class;
@@ -23,6 +23,7 @@ const MAX_NODES_OF_SHARED_RANKING: usize = 256;
 pub(crate) struct Candidates {
     pub(super) table: NodeTable,
     pub(super) classes: Recent<Class, ClassNodes>,
+    searches: Recent<Needs, Search>,
     /// By class, preferences, and the service if it does not share the ranking.
     rankings: Recent<(Class, Vec<String>, Option<OwnedServiceId>), Ranking>,
     /// For the needs that no node has met.
@@ -37,14 +38,14 @@ impl Candidates {
     /// Chooses a node for each unbound task of the table's current service, as long as suitable nodes are left, and updates their load.
     pub(super) fn choose_nodes(&mut self, group: &Group<'_>, full: &[&NetworkId], failing: &[usize]) -> Vec<usize> {
         let (table, mut chosen) = (&mut self.table, Vec::new());
-        let used_nodes = table.counts().nodes();
-        // This search reads the nodes that are full or have a task of the service. If there are many, a ranking is quicker.
-        if group.spread.is_empty() && !self.refusals.contains_key(&group.needs(full)) {
+        let (used_nodes, needs) = (table.counts().nodes(), group.needs(full));
+        // This search reads the nodes that have a task of the service. If there are many, a ranking is quicker.
+        if group.spread.is_empty() && !self.refusals.contains_key(&needs) {
             let nodes = self.classes.get(group.class.clone()).refresh(table, &group.class);
             if used_nodes <= nodes.len() / 2 {
-                let unused =
-                    nodes.by_load().filter(|at| table.of_service(*at) == 0 && failing.binary_search(at).is_err());
-                chosen.extend(unused.filter(|at| table.refusal(*at, group, full).is_none()).take(group.unbound.len()));
+                let is_unused = |at| table.of_service(at) == 0 && failing.binary_search(&at).is_err();
+                let refusal = |at| table.refusal(at, group, full);
+                chosen = self.searches.get(needs).find(table, nodes, group.unbound.len(), is_unused, refusal);
                 chosen.iter().for_each(|at| table.occupy(*at, group));
             }
         }
