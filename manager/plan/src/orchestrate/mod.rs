@@ -52,12 +52,17 @@ pub(crate) struct DirtySlots {
     services: DirtyServices,
     /// A service without an entry is read completely.
     resting: BTreeMap<OwnedServiceId, Resting>,
+    paused: update::PausedUpdates,
 }
 
 /// Reconciles all dirty services.
 pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySlots, ids: &mut Ids<'_>) {
     let view = draft.state.clone();
-    for (id, mut part) in dirty.services.take(&view, |_| true) {
+    let mut due = dirty.services.take(&view, |_| true);
+    for id in dirty.paused.take_due(&view) {
+        due.entry(id).or_insert(Dirty::NOTHING);
+    }
+    for (id, mut part) in due {
         let (last, before) = (dirty.resting.remove(&id), draft.activity());
         let Some(service) = view.service(&id) else { continue };
         if service.removing {
@@ -72,7 +77,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySlots, ids: &mut Ids<'
             // Without a resting slot, the next round need not look for the changed ones.
             let is_whole = dirty.resting.get(&id).is_some_and(|resting| resting.all.len() == 0 && !service.is_global());
             dirty.services.keep(id, if is_whole { Dirty::Service } else { part });
-        } else if depends_on_room(&view, &service) {
+        } else if depends_on_room(&view, &service) && !dirty.paused.add(&view, &service) {
             dirty.services.await_room(id);
         }
     }

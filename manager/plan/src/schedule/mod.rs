@@ -33,7 +33,7 @@ use crate::round::draft::Draft;
 use crate::volumes::Mounters;
 pub(crate) use candidates::Candidates;
 use group::{Group, group_of};
-pub(crate) use places::Places;
+pub(crate) use places::{Places, depends_on_data, may_suit};
 pub(crate) use rebalance::{moves, moves_of_all};
 pub(crate) use vacancies::{NoVacancy, Vacancies};
 pub(crate) use waiting::WaitingServices;

@@ -9,7 +9,7 @@ use skep_state::State;
 use super::Candidates;
 use super::group::{Group, group_of};
 use super::place::ClassNodes;
-use super::table::{NodeTable, Position};
+use super::table::{NodeTable, Position, fits_without};
 use super::{data, explain};
 use crate::allocate::host_ports;
 use crate::constraint::Class;
@@ -124,6 +124,18 @@ impl<'v> Places<'v> {
         self.first_free = nodes.find(|position| fits(&position.at));
         self.first_free.map(|position| position.at)
     }
+}
+
+/// Whether volumes or directories decide where the next tasks of a service may run.
+pub(crate) fn depends_on_data(view: &State, service: &Service) -> bool {
+    group_of(view, &successor(service, SlotKey::Number(1))).is_none_or(|group| group.has_data)
+}
+
+/// Whether a node would suit a next task of a service if it were available, and the tasks had ended that `leaves` selects. Reads only this node.
+pub(crate) fn may_suit(view: &State, service: &Service, node: &NodeId, leaves: impl FnMut(&Task) -> bool) -> bool {
+    let task = successor(service, SlotKey::Number(1));
+    let (Some(node), Some(group)) = (view.node(node), group_of(view, &task)) else { return false };
+    group.class.check(&node).is_ok() && fits_without(view, &node, &group, leaves)
 }
 
 /// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other one.

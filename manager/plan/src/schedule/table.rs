@@ -338,6 +338,20 @@ impl NodeTable {
     }
 }
 
+/// Whether a task of the group would fit on the node if that were available, and the tasks had ended that `leaves` selects.
+pub(super) fn fits_without(
+    view: &State,
+    node: &Arc<Node>,
+    group: &Group<'_>,
+    mut leaves: impl FnMut(&Task) -> bool,
+) -> bool {
+    let mut row = Row { available: true, ..Row::of(view, node) };
+    for task in view.tasks_of_node(node.id()).filter(|task| task.occupies_node() && leaves(task)) {
+        row.release(view, task, group.service_id);
+    }
+    row.refusal(&view.node_counts(group.service_id), group, &[]).is_none()
+}
+
 /// The first bytes of an id, as a number with the same order.
 fn prefix(id: &NodeId) -> u64 {
     let mut bytes = [0; 8];

@@ -6,6 +6,7 @@ use skep_proto::formats::WIRE;
 use skep_proto::id::NodeId;
 use skep_proto::v1::service_spec::Mode;
 
+use super::unplaced::reserve;
 use super::*;
 use crate::world::map;
 use crate::world::random::{NODES, Op, op, run};
@@ -20,6 +21,11 @@ enum Step {
         zone: u8,
     },
     Complete(usize),
+    /// An update that may lack room, or make room for another one.
+    Reserve {
+        service: u8,
+        gib: i64,
+    },
     /// The log loses the actions after so many.
     PartialPlan(usize),
     /// Only this node reports.
@@ -38,7 +44,14 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn service(number: usize, (replicas, mode, needs, start_first): (u64, u8, u8, bool)) -> ServiceSpec {
+fn reservation() -> impl Strategy<Value = Step> {
+    (0..4_u8, 0..8_i64).prop_map(|(service, gib)| Step::Reserve { service, gib })
+}
+
+/// The random choices for [`service`].
+type Shape = (u64, u8, u8, bool);
+
+fn service(number: usize, (replicas, mode, needs, start_first): Shape) -> ServiceSpec {
     let mut wanted = spec(&format!("s{number}"), replicas);
     let job = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: replicas.div_ceil(3), total_completions: replicas });
     match mode {
@@ -52,10 +65,7 @@ fn service(number: usize, (replicas, mode, needs, start_first): (u64, u8, u8, bo
     }
     match needs {
         1 => constrain(&mut wanted, "node.labels.zone!=0"),
-        2 => {
-            task(&mut wanted).resources.get_or_insert_default().reservations.get_or_insert_default().memory_bytes =
-                3 << 30
-        }
+        2 => reserve(&mut wanted, 3),
         3 if !matches!(mode, 1 | 2) => wanted.endpoint = published(8000, PublishMode::Host),
         _ => {}
     }
@@ -103,6 +113,12 @@ fn take(w: &mut World, step: Step) {
             let running: Vec<_> = w.state.tasks().filter(|task| task.job && task.is_ready()).cloned().collect();
             pick.checked_rem(running.len()).into_iter().for_each(|at| w.end(&running[at].id, TaskState::Complete));
         }
+        Step::Reserve { service, gib } => {
+            if let Ok(service) = w.state.find_service(&format!("s{service}")) {
+                w.update(&service.id, |spec| reserve(spec, gib));
+                (0..10).for_each(|_| w.turn(1000, 5));
+            }
+        }
         Step::PartialPlan(actions) => {
             let plan = w.plan();
             w.apply(plan.actions.into_iter().take(actions).collect(), true);
@@ -115,6 +131,18 @@ fn take(w: &mut World, step: Step) {
     }
 }
 
+fn replay(services: Vec<Shape>, steps: Vec<Step>) {
+    let mut w = World::new(0);
+    w.change_cluster(|cluster| cluster.wire_version = WIRE);
+    (0..NODES + 2).rev().for_each(|number| join(&mut w, number));
+    w.failing_images.insert("image:3".into());
+    for (number, shape) in services.into_iter().enumerate() {
+        w.create(&format!("s{number}"), service(number, shape)).unwrap();
+    }
+    w.rest(2);
+    steps.into_iter().for_each(|step| take(&mut w, step));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 30, max_shrink_iters: 400, ..ProptestConfig::default() })]
 
@@ -123,14 +151,15 @@ proptest! {
         services in proptest::collection::vec((1..16_u64, 0..9_u8, 0..6_u8, any::<bool>()), 2..5),
         steps in proptest::collection::vec(step(), 1..100),
     ) {
-        let mut w = World::new(0);
-        w.change_cluster(|cluster| cluster.wire_version = WIRE);
-        (0..NODES + 2).rev().for_each(|number| join(&mut w, number));
-        w.failing_images.insert("image:3".into());
-        for (number, shape) in services.into_iter().enumerate() {
-            w.create(&format!("s{number}"), service(number, shape)).unwrap();
-        }
-        w.rest(2);
-        steps.into_iter().for_each(|step| take(&mut w, step));
+        replay(services, steps);
+    }
+
+    /// No service has a second reason to wait: if a round changes the reason, a planner with memory writes the message in the next one.
+    #[test]
+    fn also_while_updates_wait_for_room(
+        services in proptest::collection::vec((1..8_u64, 0..9_u8, 1..3_u8, any::<bool>()), 2..5),
+        steps in proptest::collection::vec(prop_oneof![6 => step(), 1 => reservation()], 1..50),
+    ) {
+        replay(services, steps);
     }
 }

@@ -8,7 +8,7 @@ use super::*;
 
 type Change = fn(&mut ServiceSpec);
 
-fn reserve(spec: &mut ServiceSpec, gibibytes: i64) {
+pub(super) fn reserve(spec: &mut ServiceSpec, gibibytes: i64) {
     let reservations = Some(Resources { memory_bytes: gibibytes << 30, ..Resources::default() });
     task(spec).resources = Some(ResourceRequirements { reservations, ..ResourceRequirements::default() });
 }

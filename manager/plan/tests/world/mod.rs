@@ -281,13 +281,17 @@ impl World {
     /// Plans and applies until nothing is left to do at this moment. Everything planned has to be accepted.
     pub fn settle(&mut self) -> Plan {
         // An update or its rollback replaces tasks without a node in turns, too. Each takes two rounds, and needs no report.
-        let was_updated = |task: &Task| {
-            self.state
-                .service(task.service_id())
-                .is_some_and(|it| it.previous_spec.is_some() || it.update_status.is_some())
-        };
-        let replaceable = self.state.pending_tasks().filter(|task| was_updated(task)).count();
-        for _ in 0..8 + 2 * replaceable {
+        // The first round may create such tasks.
+        let mut replaceable = 0;
+        for round in 0.. {
+            if round <= 1 {
+                let services = self.state.pending_tasks().filter_map(|task| self.state.service(task.service_id()));
+                let updated = services.filter(|it| it.previous_spec.is_some() || it.update_status.is_some());
+                replaceable = updated.count().max(replaceable);
+            }
+            if round == 8 + 2 * replaceable {
+                break;
+            }
             let plan = self.plan();
             if plan.actions.is_empty() {
                 return plan;

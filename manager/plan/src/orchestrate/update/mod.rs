@@ -9,6 +9,7 @@
 //! successor will have a node. Otherwise it is *kept*, and the update pauses after all other slots until a node is available.
 //! It is also only stopped when that node has the image: see `preparation`.
 
+mod paused;
 mod preparation;
 mod status;
 mod survey;
@@ -35,6 +36,7 @@ use crate::retire::drain::stop;
 use crate::round::draft::{Draft, PROVISIONAL};
 use crate::round::slot_key::SlotKey;
 use crate::schedule::{Candidates, Places, is_refused};
+pub(super) use paused::PausedUpdates;
 pub use status::waits_for_nodes;
 use survey::{Survey, current_task};
 use target::Target;
@@ -172,7 +174,7 @@ fn advance(
     }
     let blocked: Vec<&Slot<'_>> = step.kept.iter().chain(&step.unplaced).map(|at| &*list[*at]).collect();
     if !waits && !blocked.is_empty() {
-        // Any change of a node or of another service may free capacity. A paused update uses `DirtyServices::await_room`.
+        // Any change of a node or of another service may free capacity. The caller watches that for a paused update.
         draft.look_again();
     }
     let has_old_tasks = blocked.iter().any(|slot| slot.live.iter().any(|task| target.is_outdated(task)));

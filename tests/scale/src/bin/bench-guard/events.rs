@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use skep_plan::assignment::Delta;
+use skep_plan::orchestrate::update::waits_for_nodes;
 use skep_plan::{Heartbeat, Inputs, Planner, validate};
 use skep_proto::formats::WIRE;
 use skep_proto::id::{NetworkId, NodeId, ServiceId, VolumeId};
@@ -24,6 +25,7 @@ pub(crate) const REPETITIONS: u64 = 20;
 /// The events before these. They may build indexes.
 const FIRST_EVENTS: u64 = 5;
 const SERVICE: &ServiceId = ServiceId::new("service");
+const OTHER_SERVICE: &ServiceId = ServiceId::new("other");
 const VOLUME_OF_SLOT: &str = "data-{{.Task.Slot}}";
 const GIB: i64 = 1 << 30;
 
@@ -32,7 +34,7 @@ type Setup = fn(&mut Swarm) -> Result<()>;
 /// Gets another number each time.
 type Event = fn(&mut Swarm, u64) -> Result<()>;
 
-pub(crate) const EVENTS: [(&str, Setup, Event); 19] = [
+pub(crate) const EVENTS: [(&str, Setup, Event); 21] = [
     ("a task fails", |it| it.start(|_| {}), fail),
     (
         "a task with preferences fails",
@@ -41,6 +43,8 @@ pub(crate) const EVENTS: [(&str, Setup, Event); 19] = [
     ),
     ("a task with a limit for each node fails", |it| it.start(|spec| placement(spec).max_replicas = 2), fail),
     ("a task fails while others wait for memory", waiting, fail),
+    ("a task fails while an update waits for memory", paused_update, fail),
+    ("a task fails while most nodes are full", mostly_full, fail_any),
     ("a node joins, and gets a global task", |it| it.start(global), join),
     ("a node joins while tasks wait", waiting, join),
     ("a node is lost", |it| it.start(|_| {}), lose),
@@ -174,9 +178,13 @@ impl Swarm {
     }
 
     fn update(&mut self) -> Result<()> {
-        let service = self.state.service(SERVICE).context("no service")?;
+        self.change(SERVICE, |spec| spec.task.get_or_insert_default().force_update += 1)
+    }
+
+    fn change(&mut self, id: &ServiceId, change: impl FnOnce(&mut ServiceSpec)) -> Result<()> {
+        let service = self.state.service(id).context("no service")?;
         let mut spec = service.spec().clone();
-        spec.task.get_or_insert_default().force_update += 1;
+        change(&mut spec);
         self.commit(vec![Action::put(validate::service(&self.state, spec, Some(&service))?.update(&service, ""))]);
         self.plan();
         Ok(())
@@ -188,7 +196,11 @@ impl Swarm {
 
     /// Ends a task of a node.
     fn end_task(&mut self, node: u64, state: TaskState) -> Result<()> {
-        let task = self.state.tasks_of_node(NodeId::new(&id(node))).find(|task| task.is_ready()).cloned();
+        let task = self
+            .state
+            .tasks_of_node(NodeId::new(&id(node)))
+            .find(|task| task.is_ready() && task.service_id() == SERVICE)
+            .cloned();
         self.commit(vec![report(&*task.context("the node has no task")?, state)]);
         Ok(())
     }
@@ -221,12 +233,35 @@ fn start_first(spec: &mut ServiceSpec) {
         Some(v1::UpdateConfig { parallelism: 1, order: v1::UpdateOrder::StartFirst.into(), ..Default::default() });
 }
 
+fn reserve(spec: &mut ServiceSpec, memory_bytes: i64) {
+    let resources = spec.task.get_or_insert_default().resources.get_or_insert_default();
+    resources.reservations.get_or_insert_default().memory_bytes = memory_bytes;
+}
+
+fn paused_update(swarm: &mut Swarm) -> Result<()> {
+    swarm.create(OTHER_SERVICE, swarm.nodes, |_| {})?;
+    swarm.start(|_| {})?;
+    swarm.change(OTHER_SERVICE, |spec| reserve(spec, 2 * GIB))?;
+    let service = swarm.state.service(OTHER_SERVICE).context("no service")?;
+    ensure!(waits_for_nodes(service.update_status()), "the update is not paused");
+    Ok(())
+}
+
+/// The full nodes have fewer tasks than the others.
+fn mostly_full(swarm: &mut Swarm) -> Result<()> {
+    let free = swarm.nodes / 10;
+    for (id, replicas, memory) in
+        [(OTHER_SERVICE, swarm.nodes - free, GIB), (ServiceId::new("small"), 2 * free, GIB / 8)]
+    {
+        swarm.create(id, replicas, |spec| reserve(spec, memory))?;
+        swarm.settle();
+    }
+    swarm.create(SERVICE, free / 2, |spec| reserve(spec, GIB / 8)).map(|()| swarm.settle())
+}
+
 fn waiting(swarm: &mut Swarm) -> Result<()> {
     for number in 0..swarm.nodes / 20 {
-        swarm.create(ServiceId::new(&id(number)), 11, |spec| {
-            let resources = spec.task.get_or_insert_default().resources.get_or_insert_default();
-            resources.reservations.get_or_insert_default().memory_bytes = 2 * GIB;
-        })?;
+        swarm.create(ServiceId::new(&id(number)), 11, |spec| reserve(spec, 2 * GIB))?;
     }
     swarm.start(|_| {})
 }
@@ -320,6 +355,15 @@ fn acknowledge(swarm: &mut Swarm, number: u64) -> Result<()> {
 
 fn fail(swarm: &mut Swarm, number: u64) -> Result<()> {
     swarm.replacing(|swarm| swarm.end_task(number, TaskState::Failed))
+}
+
+fn fail_any(swarm: &mut Swarm, number: u64) -> Result<()> {
+    let task = swarm.state.tasks_of_slot(SERVICE, 1 + number % swarm.ready()).find(|task| task.is_ready());
+    let failure = report(task.context("the slot has no task")?, TaskState::Failed);
+    swarm.replacing(|swarm| {
+        swarm.commit(vec![failure]);
+        Ok(())
+    })
 }
 
 fn complete(swarm: &mut Swarm, number: u64) -> Result<()> {
