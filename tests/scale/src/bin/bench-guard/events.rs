@@ -241,7 +241,11 @@ fn reserve(spec: &mut ServiceSpec, memory_bytes: i64) {
 fn paused_update(swarm: &mut Swarm) -> Result<()> {
     swarm.create(OTHER_SERVICE, swarm.nodes, |_| {})?;
     swarm.start(|_| {})?;
-    swarm.change(OTHER_SERVICE, |spec| reserve(spec, 2 * GIB))?;
+    swarm.change(OTHER_SERVICE, |spec| {
+        reserve(spec, 2 * GIB);
+        // This policy has no monitoring period, which would not end here.
+        spec.update.get_or_insert_default().set_failure_action(v1::FailureAction::Continue);
+    })?;
     let service = swarm.state.service(OTHER_SERVICE).context("no service")?;
     ensure!(waits_for_nodes(service.update_status()), "the update is not paused");
     Ok(())
