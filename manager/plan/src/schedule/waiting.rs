@@ -1,6 +1,7 @@
 //! Remembers the services for whose tasks no node is suitable, so that these tasks cost nothing while they wait.
 //!
-//! This only saves time: a scheduler that tries all pending tasks in each round comes to the same result.
+//! This only saves time: a scheduler that tries all pending tasks in each round comes to the same result. Only a message may come
+//! one round later, if the tasks that a round places change the reason for which others wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 
