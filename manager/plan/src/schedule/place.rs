@@ -48,7 +48,7 @@ pub(super) struct Search {
     /// The version of the table at the last search.
     version: usize,
     last_full: Option<LoadKey>,
-    /// All nodes up to `last_full` that may have room. Some keys are outdated.
+    /// All nodes up to `last_full` that may have capacity. If the load of a node changes, a later search removes its old key.
     open: BTreeSet<LoadKey>,
 }
 
@@ -85,7 +85,7 @@ impl Search {
         self.open.extend(passed.into_iter().take_while(|key| Some(*key) < self.last_full));
         let suitable =
             nodes.by_load.iter().map(|(_, position)| position.at).filter(|at| is_wanted(*at) && refusal(*at).is_none());
-        debug_assert!(suitable.take(count).eq(found.iter().copied()), "the search has skipped a node with room");
+        debug_assert!(suitable.take(count).eq(found.iter().copied()), "the search has skipped a suitable node");
         found
     }
 

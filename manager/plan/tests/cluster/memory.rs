@@ -21,7 +21,7 @@ enum Step {
         zone: u8,
     },
     Complete(usize),
-    /// An update that may lack room, or make room for another one.
+    /// Changes the memory reservation of a service. That may pause its update, or let another one continue.
     Reserve {
         service: u8,
         gib: i64,

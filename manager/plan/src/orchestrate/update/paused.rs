@@ -16,7 +16,7 @@ use crate::schedule::{depends_on_data, may_suit};
 /// The check of a node reads its tasks. If more nodes have changed, it is quicker to try the updates.
 const MAX_CHECKED_NODES: usize = 64;
 
-/// Paused updates that only a change of their own service or of a node's room can continue.
+/// Paused updates. Each can continue only after its service or the free capacity of a node changes.
 #[derive(Debug, Default)]
 pub(crate) struct PausedUpdates {
     services: BTreeSet<OwnedServiceId>,
@@ -51,7 +51,7 @@ impl PausedUpdates {
     }
 }
 
-/// Whether the change of a node may alter the next step. Lost room counts too, because a start-first update may have waited for it.
+/// Whether the change of a node may alter the next step. A loss of capacity counts too: a start-first update then stops waiting for it.
 fn matters(old: &State, new: &State, service: &Service, node: &NodeId) -> bool {
     // An update does not keep the task of a node that stops answering.
     let has_task = || new.tasks_of_node(node).any(|task| task.service_id() == service.id());
