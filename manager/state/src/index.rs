@@ -13,7 +13,7 @@ use skep_proto::v1::{
 
 use crate::subnet::parse_address;
 use crate::tables::{ChangeMark, Names, NetworkAddress, NodeKey, Owner, SharedSpec, State};
-use crate::workload::{TaskTotals, serves};
+use crate::workload::{TaskTotals, count_down, count_up, serves};
 
 impl State {
     pub(crate) fn insert_node(&mut self, node: Arc<Node>) {
@@ -31,6 +31,7 @@ impl State {
         }
         self.index.node_states.extend(state_since(&node).map(|since| (since, id.clone())));
         for key in node_addresses(&node) {
+            count_up(&mut self.index.attached_nodes, &key.network);
             self.set_owner(key, Owner::Node(id.clone()));
         }
         if node.manager.is_some() {
@@ -68,6 +69,7 @@ impl State {
             self.index.node_keys.remove(&(key, id.clone()));
         }
         for key in node_addresses(old) {
+            count_down(&mut self.index.attached_nodes, &key.network);
             self.release(&key, &Owner::Node(id.clone()));
         }
     }
@@ -173,10 +175,7 @@ impl State {
     fn release(&mut self, key: &NetworkAddress, owner: &Owner) {
         if self.index.addresses.get(key) == Some(owner) {
             self.index.addresses.remove(key);
-            match self.index.used_addresses.get_mut(&key.network) {
-                Some(count) if *count > 1 => *count -= 1,
-                _ => drop(self.index.used_addresses.remove(&key.network)),
-            }
+            count_down(&mut self.index.used_addresses, &key.network);
         }
     }
 

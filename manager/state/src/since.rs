@@ -99,9 +99,14 @@ impl Difference {
 
     /// Whether any object differs that the planner reads to allocate addresses or to choose nodes.
     pub fn affects_placement(&self) -> bool {
+        self.has_placement_objects() || self.has_tasks()
+    }
+
+    /// Like [`Difference::affects_placement`], but tasks do not count.
+    pub fn has_placement_objects(&self) -> bool {
         let of_objects = [self.nodes.len(), self.services.len(), self.networks.len(), self.node_facts.len()];
         let of_data = [self.volumes.len(), self.stacks.len(), self.stack_revisions.len()];
-        self.cluster || of_objects.iter().chain(&of_data).any(|count| *count > 0) || self.has_tasks()
+        self.cluster || of_objects.iter().chain(&of_data).any(|count| *count > 0)
     }
 
     /// The services of which a task differs among those that need a node.
@@ -143,7 +148,7 @@ impl Baseline {
     pub fn of(state: &State) -> Self {
         let mut state = state.clone();
         (state.tasks, state.index.by_node) = (Table::default(), Groups::default());
-        (state.index.workload.unallocated, state.index.workload.placed) = (Table::default(), Groups::default());
+        (state.index.workload.unallocated, state.index.workload.placed) = (Groups::default(), Groups::default());
         state.index.containers = ContainerIndex::default();
         Self(state)
     }

@@ -117,6 +117,8 @@ pub(crate) struct Indexes {
     pub(crate) addresses: OrdMap<NetworkAddress, Owner>,
     /// The number of used addresses of each network.
     pub(crate) used_addresses: OrdMap<OwnedNetworkId, u32>,
+    /// The number of nodes with an address on each network.
+    pub(crate) attached_nodes: OrdMap<OwnedNetworkId, u32>,
     /// Nodes that are in the managers' group.
     pub(crate) managers: Table<Node>,
     pub(crate) node_keys: OrdSet<(NodeKey, OwnedNodeId)>,
@@ -419,6 +421,16 @@ impl State {
         self.index.used_addresses.get(network_id).copied().unwrap_or_default()
     }
 
+    /// The number of nodes that have an address on a network.
+    pub fn attached_nodes(&self, network_id: &NetworkId) -> u32 {
+        self.index.attached_nodes.get(network_id).copied().unwrap_or_default()
+    }
+
+    /// The number of pending tasks on a network that are not bound to a node.
+    pub fn unbound_tasks(&self, network_id: &NetworkId) -> u32 {
+        self.index.workload.unbound.get(network_id).copied().unwrap_or_default()
+    }
+
     /// The used addresses of a network in ascending order.
     pub fn addresses_of(&self, network_id: &NetworkId) -> impl Iterator<Item = (u32, &Owner)> {
         let at = |address| NetworkAddress { network: network_id.to_owned(), address };
@@ -436,9 +448,14 @@ impl State {
         self.index.ports.get(&port).map(|id| &**id)
     }
 
-    /// The tasks in service that need addresses, by id.
-    pub fn unallocated_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
-        self.index.workload.unallocated.values()
+    /// The tasks in service that need addresses. The tasks of a queue have the same specification and error, and are sorted by id.
+    pub fn address_queues(&self) -> impl Iterator<Item = impl Iterator<Item = &Arc<Task>>> {
+        self.index.workload.unallocated.iter().map(|(_, tasks)| tasks.values())
+    }
+
+    /// A task of a service, if it needs a node.
+    pub fn pending_task(&self, service_id: &ServiceId, id: &TaskId) -> Option<&Arc<Task>> {
+        self.index.workload.pending.of(service_id).get(id)
     }
 
     /// The tasks in service that need a node, by service and id.

@@ -74,9 +74,11 @@ impl NodeCounts {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Workload {
     /// Tasks that need addresses.
-    pub(crate) unallocated: OrdMap<OwnedTaskId, Arc<Task>>,
+    pub(crate) unallocated: Groups<AddressQueue, OwnedTaskId, Arc<Task>>,
     /// Tasks that need a node.
     pub(crate) pending: Groups<OwnedServiceId, OwnedTaskId, Arc<Task>>,
+    /// The number of pending tasks on each network that are not bound to a node.
+    pub(crate) unbound: OrdMap<OwnedNetworkId, u32>,
     /// Tasks that have to stop when the balancers have removed them.
     pub(crate) draining: OrdMap<OwnedTaskId, Arc<Task>>,
     /// The number of tasks that a node has on a network.
@@ -93,6 +95,27 @@ pub(crate) struct Workload {
     pub(crate) stopping: Groups<OwnedServiceId, OwnedNodeId, u32>,
     /// (service, slot) with several tasks in service: the newest one is about to replace the others.
     pub(crate) crowded: OrdSet<(OwnedServiceId, u64)>,
+}
+
+/// Tasks that need the same addresses, and show the same message.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct AddressQueue {
+    service_id: OwnedServiceId,
+    spec_version: u64,
+    /// Repeats the message of a task that waits. Empty for a new task, which saves an allocation.
+    error: String,
+}
+
+impl AddressQueue {
+    fn of(task: &Task) -> Self {
+        let (service_id, error) = (task.service_id().to_owned(), task.status().error.clone());
+        Self { service_id, spec_version: task.spec_version, error }
+    }
+}
+
+/// The networks of a task without a node.
+fn networks_if_unbound(task: &Task) -> impl Iterator<Item = OwnedNetworkId> {
+    task.networks.iter().filter(|_| task.node_id.is_empty()).map(|network| network.network_id().to_owned())
 }
 
 /// What a task waits for.
@@ -169,8 +192,11 @@ impl Workload {
     fn list(&mut self, id: &OwnedTaskId, task: &Arc<Task>) {
         let service = || task.service_id().to_owned();
         match need(task) {
-            Some(Need::Addresses) => drop(self.unallocated.insert(id.clone(), Arc::clone(task))),
-            Some(Need::Node) => self.pending.insert(service(), id.clone(), Arc::clone(task)),
+            Some(Need::Addresses) => self.unallocated.insert(AddressQueue::of(task), id.clone(), Arc::clone(task)),
+            Some(Need::Node) => {
+                self.pending.insert(service(), id.clone(), Arc::clone(task));
+                networks_if_unbound(task).for_each(|network| count_up(&mut self.unbound, &network));
+            }
             Some(Need::Balancers) => drop(self.draining.insert(id.clone(), Arc::clone(task))),
             None => {}
         }
@@ -182,8 +208,11 @@ impl Workload {
     fn unlist(&mut self, id: &OwnedTaskId, task: &Task) {
         let service = || task.service_id().to_owned();
         match need(task) {
-            Some(Need::Addresses) => drop(self.unallocated.remove(id)),
-            Some(Need::Node) => self.pending.remove(service(), id),
+            Some(Need::Addresses) => self.unallocated.remove(AddressQueue::of(task), id),
+            Some(Need::Node) => {
+                self.pending.remove(service(), id);
+                networks_if_unbound(task).for_each(|network| count_down(&mut self.unbound, &network));
+            }
             Some(Need::Balancers) => drop(self.draining.remove(id)),
             None => {}
         }
@@ -228,14 +257,14 @@ impl Workload {
     }
 }
 
-fn count_up<K: Ord + Clone>(counts: &mut OrdMap<K, u32>, key: &K) {
+pub(crate) fn count_up<K: Ord + Clone>(counts: &mut OrdMap<K, u32>, key: &K) {
     // Most keys are new. `entry` would search three times for them.
     if let Some(count) = counts.insert(key.clone(), 1) {
         counts.insert(key.clone(), count + 1);
     }
 }
 
-fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u32>, key: &K) {
+pub(crate) fn count_down<K: Ord + Clone>(counts: &mut OrdMap<K, u32>, key: &K) {
     match counts.get_mut(key) {
         Some(count) if *count > 1 => *count -= 1,
         _ => drop(counts.remove(key)),

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId, ServiceId};
 use skep_proto::v1::{
     Endpoint, NetworkAttachmentConfig, NetworkConfig, Node, NodeAttachment, NodeChange, PortConfig, PublishMode,
-    ResolutionMode, Service, ServiceSpec, Task, TaskChange, TaskNetwork, TaskSpec, TaskState, TaskStatus, VirtualIp,
+    ResolutionMode, Service, ServiceSpec, TaskChange, TaskNetwork, TaskSpec, TaskState, TaskStatus, VirtualIp,
 };
 use skep_proto::{HOST_NETWORK, PublishedPort};
 use skep_state::subnet::{format_address, parse_address};
@@ -33,6 +33,8 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30_000..=32_767;
 
 /// Message in the status of a task that has its addresses.
 const PENDING: &str = "pending task scheduling";
+/// Message in the status of a task whose service lacks an address or a port.
+const NO_ENDPOINT: &str = "waits for the addresses and ports of its service: a network or the range of ports is full";
 
 /// Whether a port is published on all nodes, through the routing mesh.
 pub(crate) fn is_mesh(port: &PortConfig) -> bool {
@@ -190,7 +192,7 @@ pub(crate) struct DirtyTasks {
 
 /// Like [`tasks`], unless nothing has changed since an attempt without a result.
 pub(crate) fn changed_tasks(draft: &mut Draft<'_>, dirty: &mut DirtyTasks, pools: &mut Pools) {
-    if draft.state.unallocated_tasks().next().is_none() {
+    if draft.state.address_queues().next().is_none() {
         dirty.last = None;
         return;
     }
@@ -203,39 +205,44 @@ pub(crate) fn changed_tasks(draft: &mut Draft<'_>, dirty: &mut DirtyTasks, pools
     }
 }
 
-/// Allocates the addresses of new tasks. Tasks that have all of them become `PENDING`.
+/// Allocates the addresses of new tasks in the order of their ids. Tasks that have all of them become `PENDING`.
+///
+/// If a task keeps waiting for the same reason, the tasks behind it in its queue do so too, and are not read.
 pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     let view = draft.state.clone();
     let mut allocated: BTreeMap<&ServiceId, bool> = BTreeMap::new();
-    let waits: Arc<str> =
-        "waits for the addresses and ports of its service: a network or the range of ports is full".into();
-    let pending: Arc<str> = PENDING.into();
     let mut nodes = NodeReserve::default();
-    let mut waits_for_growth: BTreeMap<(&ServiceId, u64), bool> = BTreeMap::new();
-    for task in view.unallocated_tasks() {
+    let mut queues: Vec<_> = view.address_queues().collect();
+    let count = queues.len();
+    let mut next_in = |queue: usize| queues[queue].next().map(|task| (task.id(), (task, queue)));
+    let mut heads: BTreeMap<_, _> = (0..count).filter_map(&mut next_in).collect();
+    while let Some((_, (task, queue))) = heads.pop_first() {
         let Some(service) = view.service(task.service_id()).filter(|s| !s.removing) else { continue };
         let Some(spec) = view.spec_of(task) else { continue };
         let ready = *allocated.entry(task.service_id()).or_insert_with(|| is_allocated(&view, &service));
-        let given = if ready { addresses(&view, &service, &spec, pools, &mut nodes) } else { Err(Arc::clone(&waits)) };
-        let (state, message, networks) = match given {
-            Ok(networks) => (TaskState::Pending, Arc::clone(&pending), networks),
-            Err(message) => (TaskState::New, message, Vec::new()),
-        };
-        if state == TaskState::New {
-            let is_temporary = waits_for_growth.entry((task.service_id(), task.spec_version)).or_insert_with(|| {
-                networks_of(&view, &service, &spec).iter().any(|network| pools.grows(&view, network.target()))
-            });
-            if *is_temporary {
+        let given = if ready { addresses(&view, &service, &spec, pools, &mut nodes) } else { Err(NO_ENDPOINT.into()) };
+        match given {
+            Ok(networks) => {
+                let status = Some(draft.status(TaskState::Pending, PENDING));
+                draft.change_task(TaskChange { id: task.id.clone(), networks, status, ..TaskChange::default() });
+                heads.extend(next_in(queue));
+            }
+            Err(_) if networks_of(&view, &service, &spec).iter().any(|it| pools.grows(&view, it.target())) => {
                 draft.look_again();
             }
-            if *is_temporary || *task.status().message == *message {
-                continue;
+            Err(why) if task.status().error == *why => {}
+            Err(why) => {
+                // `docker service ps` shows the reason in the column of errors.
+                let status = Some(TaskStatus { error: why.to_string(), ..draft.status(TaskState::New, &why) });
+                for task in std::iter::successors(Some(task), |_| next_in(queue).map(|(_, (task, _))| task)) {
+                    draft.change_task(TaskChange {
+                        id: task.id.clone(),
+                        status: status.clone(),
+                        ..TaskChange::default()
+                    });
+                }
             }
         }
-        // `docker service ps` shows the reason in the column of errors.
-        let error = if state == TaskState::New { message.to_string() } else { String::new() };
-        let status = TaskStatus { error, ..draft.status(state, &message) };
-        draft.change_task(TaskChange { id: task.id.clone(), networks, status: Some(status), ..TaskChange::default() });
     }
 }
 
@@ -254,28 +261,14 @@ pub(crate) fn lack_of_addresses(state: &State, network: &NetworkId) -> Option<Ar
 struct NodeReserve {
     /// Number of tasks that got an address in this round, by network.
     given: BTreeMap<OwnedNetworkId, u32>,
-    /// For networks that are nearly full.
-    unassigned: BTreeMap<OwnedNetworkId, Unassigned>,
-}
-
-/// The tasks and nodes of a network that were not paired before this round.
-#[derive(Debug, Clone, Copy)]
-struct Unassigned {
-    /// Number of tasks without a node.
-    tasks: u32,
-    /// Number of nodes without an address.
-    nodes: u32,
 }
 
 impl NodeReserve {
     /// Allocates an address for a task, if an address for its node remains. `wanted`: the address that the user chose.
     fn take(&mut self, state: &State, pools: &mut Pools, network: &NetworkId, wanted: Option<u32>) -> Option<u32> {
-        let all = count(state.node_count());
-        // No reserve is needed while there are more free addresses than nodes.
-        let reserve = if pools.left(state, network) > all { 0 } else { self.reserve(state, network) };
         let address = match wanted {
             Some(address) => pools.take_address(state, network, address).then_some(address)?,
-            None => pools.take_with_reserve(state, network, reserve)?,
+            None => pools.take_with_reserve(state, network, self.reserve(state, network))?,
         };
         match self.given.get_mut(network) {
             Some(given) => *given += 1,
@@ -292,21 +285,10 @@ impl NodeReserve {
     }
 
     /// The number of addresses to reserve for nodes when one more task gets an address.
-    fn reserve(&mut self, state: &State, network: &NetworkId) -> u32 {
+    fn reserve(&self, state: &State, network: &NetworkId) -> u32 {
         let given = self.given.get(network).copied().unwrap_or_default();
-        let Unassigned { tasks, nodes } = *self.unassigned.entry(network.to_owned()).or_insert_with(|| {
-            let is_unassigned = |task: &&Arc<Task>| {
-                task.node_id.is_empty()
-                    && !task.observed().is_terminal()
-                    && task.networks.iter().any(|n| n.network_id() == network)
-            };
-            let has_no_address = |node: &&Arc<Node>| node.attachments.iter().all(|a| a.network_id() != network);
-            Unassigned {
-                tasks: count(state.pending_tasks().filter(is_unassigned).count()),
-                nodes: count(state.nodes().filter(has_no_address).count()),
-            }
-        });
-        nodes.min(tasks.saturating_add(given).saturating_add(1))
+        let nodes = count(state.node_count()).saturating_sub(state.attached_nodes(network));
+        nodes.min(state.unbound_tasks(network).saturating_add(given).saturating_add(1))
     }
 }
 

@@ -28,9 +28,9 @@ struct Pool {
     network: Arc<Network>,
     /// The addresses to allocate, one range for each subnet.
     ranges: Vec<RangeInclusive<u32>>,
-    /// The last allocated address. The search starts after it, so that released addresses are not reused at once.
-    cursor: u32,
-    moved: bool,
+    /// The addresses that the search has found in this round, in that order. It continues after the last one, so that released
+    /// addresses are not reused at once.
+    found: Vec<u32>,
     /// The reserved addresses, and those of this round.
     used: HashSet<u32>,
     /// The number of free addresses.
@@ -53,7 +53,8 @@ impl Pools {
         let address = address?;
         let is_new = pool.used.insert(address);
         debug_assert!(is_new, "{} has two owners in network {network_id}", format_address(address));
-        (pool.left, pool.cursor, pool.moved) = (pool.left - 1, address, true);
+        pool.left -= 1;
+        pool.found.push(address);
         Some(address)
     }
 
@@ -78,6 +79,8 @@ impl Pools {
             && pool.used.remove(&address)
         {
             pool.left += u32::from(pool.contains(address));
+            // Otherwise, each attempt of a task that waits for another network would change this one.
+            pool.found.pop_if(|last| *last == address);
         }
     }
 
@@ -106,10 +109,12 @@ impl Pools {
     pub(crate) fn save(&self, draft: &mut Draft<'_>) {
         for (id, pool) in &self.open {
             let subnet = pool.next_subnet(&draft.state);
-            let Some(network) = draft.state.network(id).filter(|_| pool.moved || subnet.is_some()) else { continue };
+            let Some(network) = draft.state.network(id).filter(|_| !pool.found.is_empty() || subnet.is_some()) else {
+                continue;
+            };
             let mut network = Arc::unwrap_or_clone(network);
-            if pool.moved {
-                network.last_address = format_address(pool.cursor);
+            if let Some(last) = pool.found.last() {
+                network.last_address = format_address(*last);
             }
             network.more_subnets.extend(subnet.map(|subnet| subnet.to_string()));
             draft.put_network(network);
@@ -135,8 +140,7 @@ impl Pool {
         let mut pool = Self {
             state: state.clone(),
             ranges: subnets_of(&network).map(range).filter(|range| !range.is_empty()).collect(),
-            cursor: parse_address(&network.last_address).unwrap_or(0),
-            moved: false,
+            found: Vec::new(),
             used: reserved(&network).collect(),
             left: 0,
             is_short: false,
@@ -162,10 +166,11 @@ impl Pool {
         self.ranges.iter().any(|range| range.contains(&address))
     }
 
-    /// The first free address after the cursor. The search continues in the next subnets, and then from the beginning.
+    /// The first free address after the last allocated one. The search continues in the next subnets, and then from the beginning.
     fn next_free(&self) -> Option<u32> {
-        let current = self.ranges.iter().position(|range| range.contains(&self.cursor));
-        let rest = current.map(|at| self.cursor + 1..=*self.ranges[at].end()).filter(|rest| !rest.is_empty());
+        let last = self.found.last().copied().or_else(|| parse_address(&self.network.last_address)).unwrap_or(0);
+        let current = self.ranges.iter().position(|range| range.contains(&last));
+        let rest = current.map(|at| last + 1..=*self.ranges[at].end()).filter(|rest| !rest.is_empty());
         let others = self.ranges.iter().cycle().skip(current.map_or(0, |at| at + 1)).take(self.ranges.len());
         rest.into_iter().chain(others.cloned()).find_map(|mut range| {
             let mut owned = self.state.addresses_in(self.network.id(), range.clone()).peekable();
@@ -174,7 +179,7 @@ impl Pool {
     }
 
     fn next_subnet(&self, state: &State) -> Option<Ipv4Net> {
-        let is_needed = self.is_short || (self.moved && growth::is_low(self.left, self.size()));
+        let is_needed = self.is_short || (!self.found.is_empty() && growth::is_low(self.left, self.size()));
         is_needed.then(|| growth::next_subnet(state, &self.network))?
     }
 }

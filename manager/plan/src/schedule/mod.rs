@@ -9,6 +9,7 @@ mod column;
 mod data;
 mod explain;
 mod group;
+mod parked;
 mod place;
 mod places;
 mod rebalance;
@@ -75,8 +76,10 @@ fn place_services(
     let mut nodes = std::mem::take(&mut draft.candidates);
     nodes.table.refresh(&view);
     let mut groups: Vec<Group<'_>> = groups.into_values().collect();
-    groups.sort_by_cached_key(|group| !has_successors(&view, group));
     let mounters = Mounters::new(&view);
+    groups.iter_mut().for_each(|group| waiting.parked.park(&view, &mounters, &mut nodes, group));
+    groups.retain(|group| !group.bound.is_empty() || !group.unbound.is_empty());
+    groups.sort_by_cached_key(|group| !has_successors(&view, group));
     for mut group in groups {
         let full = group.full_networks(&view, pools);
         let (service_id, wait, before) = (group.service_id, Wait::of(&view, &group, &full), draft.activity());
@@ -133,8 +136,11 @@ fn pending<'a>(
     waiting: &mut WaitingServices,
 ) -> BTreeMap<GroupKey<'a>, Group<'a>> {
     let mut groups: BTreeMap<GroupKey<'_>, Group<'_>> = BTreeMap::new();
-    let limit = |attempt: &Attempt| if *attempt == Attempt::First { 1 } else { usize::MAX };
-    for task in due.iter().flat_map(|(id, attempt)| view.pending_tasks_of(id).take(limit(attempt))) {
+    let tasks = due.iter().flat_map(|(id, attempt)| match attempt {
+        Attempt::First => view.pending_tasks_of(id).take(1).collect(),
+        Attempt::All => waiting.parked.unparked(view, id),
+    });
+    for task in tasks.collect::<Vec<_>>() {
         if task.not_before() > draft.now {
             draft.wake_at(task.not_before());
             waiting.set(task.service_id(), Wait::NextRound);
@@ -173,12 +179,7 @@ impl Candidates {
         };
         let chosen = requests::chosen_nodes(view, &service);
         for task in std::mem::take(&mut group.unbound) {
-            let is_suitable = |id: &&NodeId| {
-                let fits = |at: usize| {
-                    self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok()
-                };
-                self.table.index_of(id).is_some_and(fits) && predecessor(view, task, id).is_none()
-            };
+            let is_suitable = |id: &&NodeId| self.check_bound(view, group, full, task, id).is_ok();
             match chosen.get(&task.slot).copied().filter(is_suitable) {
                 Some(node) => group.bound.push((task, node.to_owned())),
                 None => group.unbound.push(task),
@@ -186,22 +187,30 @@ impl Candidates {
         }
     }
 
+    /// The index of a node in the table if a task of the group can start there now. Fails with the reason for users.
+    fn check_bound(
+        &self,
+        view: &State,
+        group: &Group<'_>,
+        full: &[&NetworkId],
+        task: &Task,
+        node_id: &NodeId,
+    ) -> Result<usize, String> {
+        let (node, before) = (self.table.index_of(node_id), predecessor(view, task, node_id));
+        let fits =
+            |at: usize| self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok();
+        node.filter(|at| before.is_none() && fits(*at))
+            .ok_or_else(|| explain::bound(&self.table, node, group, full, task, before))
+    }
+
     fn place_group(&mut self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&NetworkId]) {
         for (task, bound_to) in &group.bound {
-            let before = predecessor(view, task, bound_to);
-            match self.table.index_of(bound_to) {
-                Some(node)
-                    if before.is_none()
-                        && self.table.refusal(node, group, full).is_none()
-                        && group.class.check(self.table.node(node)).is_ok() =>
-                {
+            match self.check_bound(view, group, full, task, bound_to) {
+                Ok(node) => {
                     self.table.occupy(node, group);
                     draft.assign(task, bound_to, &draft.status(TaskState::Assigned, ASSIGNED));
                 }
-                node => {
-                    let why = explain::bound(&self.table, node, group, full, task, before);
-                    set_reason(draft, task, &why);
-                }
+                Err(why) => set_reason(draft, task, &why),
             }
         }
         if group.unbound.is_empty() {

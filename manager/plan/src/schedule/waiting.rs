@@ -10,6 +10,7 @@ use skep_state::{Baseline, State};
 
 use super::explain::MAX_TASKS_WITH_COUNTS;
 use super::group::{Group, Needs};
+use super::parked::ParkedTasks;
 use crate::round::dirty::since;
 
 /// The services that have pending tasks.
@@ -19,6 +20,8 @@ pub(crate) struct WaitingServices {
     services: BTreeMap<OwnedServiceId, Wait>,
     /// The same services, so that a round reads only those that are due.
     by_wait: BTreeMap<Wait, BTreeSet<OwnedServiceId>>,
+    /// A [`Wait`] is about the other tasks of its service.
+    pub(super) parked: ParkedTasks,
 }
 
 /// What may change the result of the last attempt to place the tasks of a service. Each variant includes those before it.
@@ -37,11 +40,12 @@ pub(super) enum Wait {
 pub(super) enum Attempt {
     /// The first one, and the others only if its result has changed.
     First,
+    /// All that are not parked.
     All,
 }
 
 impl WaitingServices {
-    /// The services to try in this round. The caller has to call [`WaitingServices::set`] for each that has pending tasks.
+    /// The services to try in this round. The caller has to call [`WaitingServices::set`] for each that has unparked tasks.
     /// `retry` returns what a service still waits for, if its last result holds.
     pub(super) fn take(
         &mut self,
@@ -55,10 +59,11 @@ impl WaitingServices {
         let mut due = BTreeMap::new();
         let mut try_all = |id: &ServiceId| _ = due.insert(id.to_owned(), Attempt::All);
         let Some(difference) = since(&mut self.last, view) else {
-            (self.services, self.by_wait) = Default::default();
+            (self.services, self.by_wait, self.parked) = Default::default();
             view.pending_tasks().for_each(|task| try_all(task.service_id()));
             return due;
         };
+        self.parked.wake(view, &difference).iter().for_each(|id| try_all(id));
         difference.services_of_pending().for_each(&mut try_all);
         difference.services.iter().flat_map(|(old, new)| old.iter().chain(new)).for_each(|it| try_all(it.id()));
         due.keys().for_each(|id| _ = self.remove(id));
@@ -83,6 +88,9 @@ impl WaitingServices {
     pub(super) fn set(&mut self, service_id: &ServiceId, mut wait: Wait) {
         if let Some(of_other_group) = self.remove(service_id) {
             wait = wait.max(of_other_group).max(Wait::Anything);
+        }
+        if self.parked.has(service_id) {
+            wait = wait.max(Wait::Anything);
         }
         self.services.insert(service_id.to_owned(), wait.clone());
         self.by_wait.entry(wait).or_default().insert(service_id.to_owned());

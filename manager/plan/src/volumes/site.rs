@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::Hinted;
-use skep_proto::id::{OwnedNodeId, StackId, VolumeId};
+use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
 use skep_proto::v1::{Availability, ContainerSpec, Node, NodeState, Resources, Task, Volume, VolumeKind};
 use skep_state::State;
 
@@ -314,6 +314,27 @@ pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
         return state.spec_of(task).is_some_and(|spec| spec.container().stays_on_node());
     }
     any_binding(state, task, |_, volume| volume.is_some_and(|volume| volume.node_id == task.node_id))
+}
+
+/// Whether the site of a task stays the same until its service changes, a volume moves, or the volumes or the report of this node change.
+pub(crate) fn depends_only_on(state: &State, task: &Task, node_id: &NodeId) -> bool {
+    let is_open = |binding: &Binding, volume: Option<&Volume>| {
+        let is_final = |volume: &Volume| {
+            // A new object for the name would replace a copy.
+            (binding.reach != Reach::Cluster || volume.kind() == VolumeKind::Named)
+                && volume.node_id() == node_id
+                && !is_absent(state, volume)
+        };
+        let is_moving = state.volume(VolumeId::new(&binding.source)).is_some_and(|volume| volume.moving.is_some());
+        is_moving || (binding.reach != Reach::Node && !volume.is_some_and(is_final))
+    };
+    // The companions of a slot follow from the current mounts of its service.
+    let has_no_companions = state.service(task.service_id()).zip(state.spec_of(task)).is_some_and(|(service, spec)| {
+        let consumer = Consumer::of(&service);
+        consumer.container().mounts == spec.container().mounts
+            && consumer.read_paths().all(|mount| !mount.create_source)
+    });
+    has_applications(state) && has_no_companions && !any_binding(state, task, is_open)
 }
 
 fn any_binding(state: &State, task: &Task, test: impl Fn(&Binding, Option<&Volume>) -> bool) -> bool {

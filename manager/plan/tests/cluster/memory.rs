@@ -67,6 +67,12 @@ fn service(number: usize, (replicas, mode, needs, start_first): Shape) -> Servic
         1 => constrain(&mut wanted, "node.labels.zone!=0"),
         2 => reserve(&mut wanted, 3),
         3 if !matches!(mode, 1 | 2) => wanted.endpoint = published(8000, PublishMode::Host),
+        6 => ["net-id", "small-id"].into_iter().for_each(|network| attach(&mut wanted, network)),
+        7 | 8 => {
+            let per_slot = if needs == 7 { "-{{.Task.Slot}}" } else { "" };
+            container(&mut wanted).mounts.push(world::volume(&format!("data{number}{per_slot}")));
+            reserve(&mut wanted, 2);
+        }
         _ => {}
     }
     wanted.annotations.get_or_insert_default().labels = match mode {
@@ -135,6 +141,8 @@ fn replay(services: Vec<Shape>, steps: Vec<Step>) {
     let mut w = World::new(0);
     w.change_cluster(|cluster| cluster.wire_version = WIRE);
     (0..NODES + 2).rev().for_each(|number| join(&mut w, number));
+    w.create_network("net-id", "net", "");
+    w.create_network("small-id", "small", "10.9.0.0/28");
     w.failing_images.insert("image:3".into());
     for (number, shape) in services.into_iter().enumerate() {
         w.create(&format!("s{number}"), service(number, shape)).unwrap();
@@ -150,6 +158,14 @@ proptest! {
     fn a_planner_with_memory_decides_like_a_new_one(
         services in proptest::collection::vec((1..16_u64, 0..9_u8, 0..6_u8, any::<bool>()), 2..5),
         steps in proptest::collection::vec(step(), 1..100),
+    ) {
+        replay(services, steps);
+    }
+
+    #[test]
+    fn also_while_tasks_wait_for_addresses_or_data(
+        services in proptest::collection::vec((1..12_u64, 0..9_u8, 6..9_u8, any::<bool>()), 2..5),
+        steps in proptest::collection::vec(step(), 1..60),
     ) {
         replay(services, steps);
     }

@@ -234,6 +234,10 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     addresses.keys().for_each(|(network, _)| *counts.entry(network.clone()).or_default() += 1);
     prop_assert_eq!(counts, state.index.used_addresses.iter().map(|(k, n)| (k.to_string(), *n)).collect());
+    for id in state.networks().map(|network| network.id()) {
+        let nodes = state.addresses_of(id).filter(|(_, owner)| matches!(owner, crate::tables::Owner::Node(_)));
+        prop_assert_eq!(nodes.count(), state.attached_nodes(id) as usize);
+    }
     prop_assert_eq!(&state.computed_workload(), &state.index.workload);
     let managers: Vec<_> = state.nodes().filter(|n| n.manager.is_some()).collect();
     prop_assert_eq!(managers, state.managers().collect::<Vec<_>>());

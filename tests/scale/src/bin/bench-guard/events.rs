@@ -10,7 +10,7 @@ use skep_plan::assignment::Delta;
 use skep_plan::orchestrate::update::waits_for_nodes;
 use skep_plan::{Heartbeat, Inputs, Planner, validate};
 use skep_proto::formats::WIRE;
-use skep_proto::id::{NetworkId, NodeId, ServiceId, VolumeId};
+use skep_proto::id::{NetworkId, NodeFactsId, NodeId, ServiceId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
@@ -34,7 +34,7 @@ type Setup = fn(&mut Swarm) -> Result<()>;
 /// Gets another number each time.
 type Event = fn(&mut Swarm, u64) -> Result<()>;
 
-pub(crate) const EVENTS: [(&str, Setup, Event); 21] = [
+pub(crate) const EVENTS: [(&str, Setup, Event); 25] = [
     ("a task fails", |it| it.start(|_| {}), fail),
     (
         "a task with preferences fails",
@@ -45,6 +45,9 @@ pub(crate) const EVENTS: [(&str, Setup, Event); 21] = [
     ("a task fails while others wait for memory", waiting, fail),
     ("a task fails while an update waits for memory", paused_update, fail),
     ("a task fails while most nodes are full", mostly_full, fail_any),
+    ("a task fails while global tasks wait for memory", waiting_global, fail),
+    ("a task on a small network fails", small_network, fail_any),
+    ("a task fails while others wait for addresses", full_network, fail),
     ("a node joins, and gets a global task", |it| it.start(global), join),
     ("a node joins while tasks wait", waiting, join),
     ("a node is lost", |it| it.start(|_| {}), lose),
@@ -63,6 +66,7 @@ pub(crate) const EVENTS: [(&str, Setup, Event); 21] = [
     ("a node reports the volume of a slot", |it| with_volume(it, VOLUME_OF_SLOT), report_volumes),
     ("a node reports a volume that each node has", |it| with_volume(it, "data"), report_volumes),
     ("a task fails while others wait for their data", stranded, fail),
+    ("a task fails while the volumes of others are missing", missing_volumes, fail),
     ("a new service gets a new volume", |it| with_volume(it, VOLUME_OF_SLOT), add_database),
 ];
 
@@ -270,6 +274,38 @@ fn waiting(swarm: &mut Swarm) -> Result<()> {
     swarm.start(|_| {})
 }
 
+fn waiting_global(swarm: &mut Swarm) -> Result<()> {
+    swarm.create(OTHER_SERVICE, 0, |spec| {
+        global(spec);
+        reserve(spec, 2 * GIB);
+    })?;
+    swarm.start(|_| {})?;
+    swarm.state.pending_tasks().next().map(drop).context("no task waits")
+}
+
+/// Starts a service on a new network.
+fn on_network(swarm: &mut Swarm, subnet: &str, service: &ServiceId, replicas: u64) -> Result<()> {
+    let configs = vec![v1::IpamConfig { subnet: subnet.into(), ..Default::default() }];
+    let ipam = Some(v1::Ipam { configs, ..Default::default() });
+    let spec = v1::NetworkSpec { annotations: Some(v1::Annotations::named("net")), ipam, ..Default::default() };
+    swarm.commit(vec![Action::put(validate::network(&swarm.state, spec, NetworkId::new("net"))?)]);
+    let attachment = v1::NetworkAttachmentConfig { target: "net".into(), ..Default::default() };
+    swarm.create(service, replicas, |spec| spec.task.get_or_insert_default().networks.push(attachment))?;
+    swarm.settle();
+    Ok(())
+}
+
+/// The network has fewer addresses than the cluster has nodes.
+fn small_network(swarm: &mut Swarm) -> Result<()> {
+    on_network(swarm, "10.9.0.0/24", SERVICE, 10)
+}
+
+fn full_network(swarm: &mut Swarm) -> Result<()> {
+    swarm.start(|_| {})?;
+    on_network(swarm, "10.9.0.0/28", OTHER_SERVICE, swarm.nodes)?;
+    swarm.state.address_queues().next().map(drop).context("no task waits")
+}
+
 fn job(swarm: &mut Swarm) -> Result<()> {
     let job = v1::ReplicatedJob { max_concurrent: swarm.nodes, total_completions: 2 * swarm.nodes };
     swarm.start(|spec| spec.mode = Some(Mode::ReplicatedJob(job)))
@@ -315,13 +351,30 @@ fn with_volume(swarm: &mut Swarm, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Ten nodes with volumes are drained.
+/// A tenth of the nodes with volumes are drained.
 fn stranded(swarm: &mut Swarm) -> Result<()> {
     with_volume(swarm, VOLUME_OF_SLOT)?;
     let drain = |number| Action::new(v1::NodeChange { id: id(number), drain: true, ..Default::default() });
-    swarm.commit((swarm.nodes - 10..swarm.nodes).map(drain).collect());
+    swarm.commit((swarm.nodes * 9 / 10..swarm.nodes).map(drain).collect());
     swarm.settle();
     swarm.state.pending_tasks().next().map(drop).context("no task waits")
+}
+
+/// The drained nodes have lost their volumes.
+fn missing_volumes(swarm: &mut Swarm) -> Result<()> {
+    stranded(swarm)?;
+    let facts =
+        (swarm.nodes * 9 / 10..swarm.nodes).filter_map(|node| swarm.state.node_facts(NodeFactsId::new(&id(node))));
+    let empty =
+        facts.map(|facts| v1::NodeFacts { volumes: Some(v1::NodeVolumes::default()), ..facts.as_ref().clone() });
+    swarm.commit(empty.map(Action::put).collect());
+    swarm.settle();
+    swarm
+        .state
+        .pending_tasks()
+        .find(|task| task.status().error.contains("is missing"))
+        .map(drop)
+        .context("no task waits")
 }
 
 /// The volumes have grown since the last one.
