@@ -297,7 +297,7 @@ fn on_network(swarm: &mut Swarm, subnet: &str, service: &ServiceId, replicas: u6
 
 /// The network has fewer addresses than the cluster has nodes.
 fn small_network(swarm: &mut Swarm) -> Result<()> {
-    on_network(swarm, "10.9.0.0/24", SERVICE, 10)
+    on_network(swarm, "10.9.0.0/24", SERVICE, FIRST_EVENTS + REPETITIONS)
 }
 
 fn full_network(swarm: &mut Swarm) -> Result<()> {
