@@ -1,4 +1,4 @@
-//! Tests of the addresses that users choose: those of published ports, and IPv6 addresses of containers.
+//! Tests of the addresses that users choose: subnets, addresses of published ports, and IPv6 addresses of containers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod world;
@@ -108,4 +108,35 @@ fn no_task_gets_an_ipv6_address_that_is_chosen_or_reserved() {
         ["10.9.0.4", "10.9.0.5", "10.9.0.9"].iter().all(|address| !given.contains(&(*address).to_owned())),
         "{given:?}"
     );
+}
+
+#[test]
+fn tasks_on_a_full_network_are_replaced_while_others_wait() {
+    let mut w = World::new(3);
+    w.create_network("net-id", "net", "10.9.0.0/28");
+    // Two services, nine tasks and two nodes use all 13 addresses.
+    for (name, replicas, node) in [("a", 8, "node0"), ("b", 1, "node1")] {
+        let mut spec = spec(name, replicas);
+        attach(&mut spec, "net-id");
+        world::constrain(&mut spec, &format!("node.id=={node}"));
+        w.create(name, spec).unwrap();
+        w.rest(10);
+    }
+    assert_eq!(w.state.used_addresses(NetworkId::new("net-id")), 13);
+    w.update("a", |spec| world::scale(spec, 20));
+    w.rest(10);
+    for (name, ready, by_update) in [("a", 8, false), ("b", 1, false), ("b", 1, true)] {
+        let old = w.ready(name)[0].id.clone();
+        match by_update {
+            true => w.update(name, |spec| task(spec).force_update += 1),
+            false => w.fail(&old),
+        }
+        (0..20).for_each(|_| w.turn(1000, 5));
+        assert_eq!(w.ready(name).iter().filter(|task| task.id != old).count(), ready, "{name}, update: {by_update}");
+    }
+    let mut late = spec("late", 1);
+    attach(&mut late, "net-id");
+    w.create("late", late).unwrap();
+    w.rest(10);
+    assert!(w.tasks("late")[0].status().error.starts_with("network net has no free address"));
 }

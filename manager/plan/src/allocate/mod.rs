@@ -15,7 +15,7 @@ use std::sync::Arc;
 use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId, ServiceId};
 use skep_proto::v1::{
     Endpoint, NetworkAttachmentConfig, NetworkConfig, Node, NodeAttachment, NodeChange, PortConfig, PublishMode,
-    ResolutionMode, Service, ServiceSpec, TaskChange, TaskNetwork, TaskSpec, TaskState, TaskStatus, VirtualIp,
+    ResolutionMode, Service, ServiceSpec, Task, TaskChange, TaskNetwork, TaskSpec, TaskState, TaskStatus, VirtualIp,
 };
 use skep_proto::{HOST_NETWORK, PublishedPort};
 use skep_state::subnet::{format_address, parse_address};
@@ -25,6 +25,7 @@ use crate::allocate::pools::count;
 use crate::allocate::reserved::Reserved;
 use crate::round::dirty::{DirtyObjects, since};
 use crate::round::draft::Draft;
+use crate::round::slot_key::{SlotKey, tasks_in};
 pub(crate) use network::{Error as NetworkError, FixedProperties as NetworkPlan, can_join, plan as plan_network};
 pub(crate) use pools::{Pools, derived_from, reserved as reserved_addresses};
 
@@ -33,8 +34,6 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30_000..=32_767;
 
 /// Message in the status of a task that has its addresses.
 const PENDING: &str = "pending task scheduling";
-/// Message in the status of a task whose service lacks an address or a port.
-const NO_ENDPOINT: &str = "waits for the addresses and ports of its service: a network or the range of ports is full";
 
 /// Whether a port is published on all nodes, through the routing mesh.
 pub(crate) fn is_mesh(port: &PortConfig) -> bool {
@@ -207,24 +206,27 @@ pub(crate) fn changed_tasks(draft: &mut Draft<'_>, dirty: &mut DirtyTasks, pools
 
 /// Allocates the addresses of new tasks in the order of their ids. Tasks that have all of them become `PENDING`.
 ///
-/// If a task keeps waiting for the same reason, the tasks behind it in its queue do so too, and are not read.
+/// Tasks that already wait come last, so that they do not take the addresses of a task that is being replaced. If one keeps
+/// waiting for the same reason, the tasks behind it in its queue are not read.
 pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     let view = draft.state.clone();
-    let mut allocated: BTreeMap<&ServiceId, bool> = BTreeMap::new();
+    let mut obstacles: BTreeMap<&ServiceId, Option<Arc<str>>> = BTreeMap::new();
     let mut nodes = NodeReserve::default();
     let mut queues: Vec<_> = view.address_queues().collect();
     let count = queues.len();
-    let mut next_in = |queue: usize| queues[queue].next().map(|task| (task.id(), (task, queue)));
+    let mut next_in = |queue: usize| queues[queue].next().map(|task| ((is_waiting(task), task.id()), (task, queue)));
     let mut heads: BTreeMap<_, _> = (0..count).filter_map(&mut next_in).collect();
     while let Some((_, (task, queue))) = heads.pop_first() {
         let Some(service) = view.service(task.service_id()).filter(|s| !s.removing) else { continue };
         let Some(spec) = view.spec_of(task) else { continue };
-        let ready = *allocated.entry(task.service_id()).or_insert_with(|| is_allocated(&view, &service));
-        let given = if ready { addresses(&view, &service, &spec, pools, &mut nodes) } else { Err(NO_ENDPOINT.into()) };
-        match given {
+        let obstacle = obstacles.entry(task.service_id()).or_insert_with(|| lack_of_endpoint(&view, &service, pools));
+        let mut allocate = |pools: &mut Pools, claim| match obstacle {
+            Some(why) => Err(Arc::clone(why)),
+            None => addresses(&view, &service, &spec, pools, &mut nodes, claim),
+        };
+        match allocate(pools, Claim::Additional) {
             Ok(networks) => {
-                let status = Some(draft.status(TaskState::Pending, PENDING));
-                draft.change_task(TaskChange { id: task.id.clone(), networks, status, ..TaskChange::default() });
+                store(draft, task, Ok(networks));
                 heads.extend(next_in(queue));
             }
             Err(_) if networks_of(&view, &service, &spec).iter().any(|it| pools.grows(&view, it.target())) => {
@@ -232,25 +234,64 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
             }
             Err(why) if task.status().error == *why => {}
             Err(why) => {
-                // `docker service ps` shows the reason in the column of errors.
-                let status = Some(TaskStatus { error: why.to_string(), ..draft.status(TaskState::New, &why) });
                 for task in std::iter::successors(Some(task), |_| next_in(queue).map(|(_, (task, _))| task)) {
-                    draft.change_task(TaskChange {
-                        id: task.id.clone(),
-                        status: status.clone(),
-                        ..TaskChange::default()
-                    });
+                    let replaces = !is_waiting(task) && replaces_ended_task(&view, &service, &spec, task);
+                    let networks = replaces.then(|| allocate(pools, Claim::Replacement).ok()).flatten();
+                    store(draft, task, networks.ok_or(&*why));
                 }
             }
         }
     }
 }
 
+/// Whether an earlier round has found no addresses for a task.
+fn is_waiting(task: &Task) -> bool {
+    !task.status().error.is_empty()
+}
+
+/// Whether the previous task of the slot has had a node and addresses on all networks of this one, and has ended.
+fn replaces_ended_task(state: &State, service: &Service, spec: &TaskSpec, task: &Task) -> bool {
+    let earlier = tasks_in(state, service, &SlotKey::of(task).into()).into_iter().filter(|other| other.id != task.id);
+    earlier.max_by_key(|other| other.meta().created_ns).is_some_and(|previous| {
+        let was_on =
+            |network: &NetworkAttachmentConfig| previous.networks.iter().any(|it| it.network_id == network.target);
+        previous.observed().is_terminal()
+            && previous.node_id().is_some()
+            && networks_of(state, service, spec).iter().all(was_on)
+    })
+}
+
+/// Stores the addresses of a task, or the reason why it has none.
+fn store(draft: &mut Draft<'_>, task: &Task, result: Result<Vec<TaskNetwork>, &str>) {
+    let (networks, status) = match result {
+        Ok(networks) => (networks, draft.status(TaskState::Pending, PENDING)),
+        // `docker service ps` shows the reason in the column of errors.
+        Err(why) => (Vec::new(), TaskStatus { error: why.to_owned(), ..draft.status(TaskState::New, why) }),
+    };
+    draft.change_task(TaskChange { id: task.id.clone(), networks, status: Some(status), ..TaskChange::default() });
+}
+
+/// The message for users if a service lacks a virtual IP address or a port.
+fn lack_of_endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Arc<str>> {
+    if is_allocated(state, service) {
+        return None;
+    }
+    let is_full = |network: &NetworkAttachmentConfig| {
+        service.endpoint().virtual_ips.iter().all(|it| it.network_id != network.target)
+            && config_of(state, network.target()).is_none()
+            && !pools.has_free(state, network.target())
+    };
+    Some(match networks_of(state, service, service.spec().task()).into_iter().find(is_full) {
+        Some(network) => pools.exhausted(state, network.target()),
+        None => "waits for the addresses and ports of its service: a network or the range of ports is full".into(),
+    })
+}
+
 /// The message for users if a new task would get no address on a network, and the network can't grow.
 pub(crate) fn lack_of_addresses(state: &State, network: &NetworkId) -> Option<Arc<str>> {
     let mut pools = Pools::default();
     let is_full = config_of(state, network).is_none()
-        && NodeReserve::default().take(state, &mut pools, network, None).is_none()
+        && NodeReserve::default().take(state, &mut pools, network, None, Claim::Additional).is_none()
         && !pools.grows(state, network);
     is_full.then(|| pools.exhausted(state, network))
 }
@@ -263,11 +304,28 @@ struct NodeReserve {
     given: BTreeMap<OwnedNetworkId, u32>,
 }
 
+/// Why a task needs an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Claim {
+    /// The network gets one more task, whose node may need an address too.
+    Additional,
+    /// The task replaces one that has ended. It may use the reserve, because the network had addresses for that task and its node.
+    Replacement,
+}
+
 impl NodeReserve {
     /// Allocates an address for a task, if an address for its node remains. `wanted`: the address that the user chose.
-    fn take(&mut self, state: &State, pools: &mut Pools, network: &NetworkId, wanted: Option<u32>) -> Option<u32> {
+    fn take(
+        &mut self,
+        state: &State,
+        pools: &mut Pools,
+        network: &NetworkId,
+        wanted: Option<u32>,
+        claim: Claim,
+    ) -> Option<u32> {
         let address = match wanted {
             Some(address) => pools.take_address(state, network, address).then_some(address)?,
+            None if claim == Claim::Replacement => pools.take(state, network)?,
             None => pools.take_with_reserve(state, network, self.reserve(state, network))?,
         };
         match self.given.get_mut(network) {
@@ -299,6 +357,7 @@ fn addresses(
     spec: &TaskSpec,
     pools: &mut Pools,
     nodes: &mut NodeReserve,
+    claim: Claim,
 ) -> Result<Vec<TaskNetwork>, Arc<str>> {
     let mut given: Vec<(TaskNetwork, u32)> = Vec::new();
     let mut configured_by_nodes = Vec::new();
@@ -316,7 +375,7 @@ fn addresses(
         let wanted = parse_address(&network.address);
         let held = held_address(state, &network).filter(|held| Some(*held) != wanted);
         let is_free = held.is_none_or(|held| pools.take_address(state, network.target(), held));
-        let Some(address) = is_free.then(|| nodes.take(state, pools, network.target(), wanted)).flatten() else {
+        let Some(address) = is_free.then(|| nodes.take(state, pools, network.target(), wanted, claim)).flatten() else {
             held.filter(|_| is_free).into_iter().for_each(|held| pools.release(network.target(), held));
             for (network, address) in given {
                 nodes.release(pools, network.network_id(), address);
