@@ -179,7 +179,7 @@ impl Candidates {
         };
         let chosen = requests::chosen_nodes(view, &service);
         for task in std::mem::take(&mut group.unbound) {
-            let is_suitable = |id: &&NodeId| self.check_bound(view, group, full, task, id).is_ok();
+            let is_suitable = |id: &&NodeId| self.index_if_suitable(view, group, full, task, id).is_some();
             match chosen.get(&task.slot).copied().filter(is_suitable) {
                 Some(node) => group.bound.push((task, node.to_owned())),
                 None => group.unbound.push(task),
@@ -187,30 +187,40 @@ impl Candidates {
         }
     }
 
-    /// The index of a node in the table if a task of the group can start there now. Fails with the reason for users.
-    fn check_bound(
+    /// The index of a node in the table, if a task of the group can start there now.
+    fn index_if_suitable(
         &self,
         view: &State,
         group: &Group<'_>,
         full: &[&NetworkId],
         task: &Task,
         node_id: &NodeId,
-    ) -> Result<usize, String> {
-        let (node, before) = (self.table.index_of(node_id), predecessor(view, task, node_id));
+    ) -> Option<usize> {
         let fits =
             |at: usize| self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok();
-        node.filter(|at| before.is_none() && fits(*at))
-            .ok_or_else(|| explain::bound(&self.table, node, group, full, task, before))
+        self.table.index_of(node_id).filter(|at| fits(*at) && predecessor(view, task, node_id).is_none())
+    }
+
+    /// The message for users if [`Self::index_if_suitable`] refuses a node.
+    fn why_unsuitable(
+        &self,
+        view: &State,
+        group: &Group<'_>,
+        full: &[&NetworkId],
+        task: &Task,
+        node_id: &NodeId,
+    ) -> String {
+        explain::bound(&self.table, self.table.index_of(node_id), group, full, task, predecessor(view, task, node_id))
     }
 
     fn place_group(&mut self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&NetworkId]) {
         for (task, bound_to) in &group.bound {
-            match self.check_bound(view, group, full, task, bound_to) {
-                Ok(node) => {
+            match self.index_if_suitable(view, group, full, task, bound_to) {
+                Some(node) => {
                     self.table.occupy(node, group);
                     draft.assign(task, bound_to, &draft.status(TaskState::Assigned, ASSIGNED));
                 }
-                Err(why) => set_reason(draft, task, &why),
+                None => set_reason(draft, task, &self.why_unsuitable(view, group, full, task, bound_to)),
             }
         }
         if group.unbound.is_empty() {

@@ -149,7 +149,10 @@ impl Candidates {
         };
         self.table.select_service(view, group.service_id);
         // A full network does not count as a reason, because any node can free an address.
-        let why = self.check_bound(view, group, &[], task, &node).err()?;
+        if self.index_if_suitable(view, group, &[], task, &node).is_some() {
+            return None;
+        }
+        let why = self.why_unsuitable(view, group, &[], task, &node);
         let is_local = !group.has_data || volumes::depends_only_on(view, task, &node);
         (is_local && is_shown(&why)).then_some(Trigger::Node(node))
     }
