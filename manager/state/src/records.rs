@@ -52,7 +52,7 @@ macro_rules! records {
 
             impl Tabled for $record {
                 fn table(state: &mut State) -> &mut Table<Self> {
-                    &mut state.records.$all
+                    &mut Arc::make_mut(&mut state.records).$all
                 }
 
                 fn value(record: Arc<Self>) -> Value {
@@ -88,7 +88,7 @@ macro_rules! records {
 
             pub(crate) fn remove_record(&mut self, kind: ObjectKind, id: &str) {
                 let old = match kind {
-                    $(ObjectKind::$record => self.records.$all.remove(Id::<$record>::new(id)).map(Value::$record),)*
+                    $(ObjectKind::$record => $record::table(self).remove(Id::<$record>::new(id)).map(Value::$record),)*
                     _ => None,
                 };
                 self.index_record(old, None);

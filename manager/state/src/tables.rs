@@ -91,7 +91,8 @@ pub struct State {
     pub(crate) networks: Table<Network>,
     pub(crate) secrets: Table<Secret>,
     pub(crate) configs: Table<Config>,
-    pub(crate) records: RecordTables,
+    /// Shared, because the planner clones the state in each step, and records rarely change between steps.
+    pub(crate) records: Arc<RecordTables>,
     /// (service id, version of the task specification)
     pub(crate) specs: OrdMap<(OwnedServiceId, u64), SharedSpec>,
     pub(crate) answered: Answered,
