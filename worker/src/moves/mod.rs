@@ -133,11 +133,14 @@ impl Moves {
             let current = Arc::clone(&assigned.borrow());
             // The node that has got a volume may have been the only manager.
             let is_informed = manager.borrow().is_some() && current.is_confirmed();
-            let may_be_last = move |name: &str| {
-                let mut claims = current.node().into_iter().flat_map(|node| &node.volumes);
-                !is_informed || claims.any(|claim| claim.name == name && claim.needed)
-            };
-            let expired = self.on_disk(move |volumes| Ok(volumes.expire_kept(SystemTime::now(), may_be_last)));
+            let expired = self.on_disk(move |volumes| {
+                let may_be_last = |name: &str| {
+                    let claim = current.node().and_then(|node| node.volumes.iter().find(|claim| claim.name == name));
+                    // Older managers set only `needed`.
+                    !is_informed || claim.is_some_and(|it| it.may_be_lost || (it.needed && !volumes.is_present(name)))
+                };
+                Ok(volumes.expire_kept(SystemTime::now(), may_be_last))
+            });
             let next = expired.await.unwrap_or_default().map(|left| tokio::time::Instant::now() + left);
             drop(self.remove_discarded().await);
             tokio::select! {

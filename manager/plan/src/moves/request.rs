@@ -63,6 +63,8 @@ pub enum MoveError {
     Occupied { volume: String, node: String },
     #[error("{}", Hinted::new(format!("node {node} has only the content that volume {volume} had at {time}, before it moved"), FORCE))]
     Outdated { volume: String, node: String, time: String },
+    #[error("{}", Hinted::new(format!("node {node} has a new volume {volume}, and also keeps the content of {time}"), choice_hint(volume, node)))]
+    TwoCopies { volume: String, node: String, time: String },
     #[error("{}", Hinted::new(format!("the data of volume {volume} is on node {owner}, and the copy on node {node} may be older"), FORCE))]
     Owned { volume: String, owner: String, node: String },
     #[error("{}", Hinted::new(format!("volume {volume} is empty on node {node}, and node {keeper} keeps earlier content"), FORCE))]
@@ -86,6 +88,12 @@ const FORCE: &str = "add --force to use that copy; the services then lack all th
 
 fn remove_hint(volume: &str, node: &str) -> String {
     format!("\"skep volume ls --all\" shows both; if you do not need that data: skep volume rm {node}/{volume}")
+}
+
+fn choice_hint(volume: &str, node: &str) -> String {
+    format!(
+        "add --force to use the new volume. To use the kept content, first remove the new volume: skep volume rm {node}/{volume}"
+    )
 }
 
 fn adopt_hint(volume: &str) -> String {
@@ -180,7 +188,11 @@ fn has_other_data(state: &State, node: &Node, volume: &Volume) -> bool {
 fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveError> {
     let (volume, node) = (name.to_owned(), target.name().to_owned());
     if let Some(at_ns) = volumes::kept_on(state, &target.id, name) {
-        return Err(MoveError::Outdated { volume, node, time: volumes::utc(at_ns) });
+        let time = volumes::utc(at_ns);
+        return Err(match volumes::copy_on(state, &target.id, name) {
+            Some(_) => MoveError::TwoCopies { volume, node, time },
+            None => MoveError::Outdated { volume, node, time },
+        });
     }
     if volumes::copy_on(state, &target.id, name).is_some_and(|copy| copy.size_bytes == Some(0))
         && let Some((keeper, _)) = volumes::keepers(state, name).next()

@@ -24,7 +24,7 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
     removed.truncate(MAX_VOLUMES);
     removed.retain(|name| is_name(name) && fits(name.len()));
     let kept = kept.into_iter().take(MAX_VOLUMES);
-    let kept = kept.filter(|(name, _)| is_name(name) && !present.contains_key(name) && fits(name.len()));
+    let kept = kept.filter(|(name, _)| is_name(name) && fits(name.len()));
     let kept = kept.map(|(name, at_ns)| (name, past(at_ns, now))).collect();
     let count = present.len();
     let checked = present.into_iter().take(MAX_VOLUMES).filter_map(|(name, facts)| {
@@ -99,7 +99,7 @@ mod tests {
             ("large", labels("skep.backup.before", 1 << 20)),
         ];
         let present = present.into_iter().map(|(name, facts)| (name.to_owned(), facts)).collect();
-        let kept = ["data", "moved", "a b"].map(|name| (name.to_owned(), i64::MAX)).into();
+        let kept = ["moved", "a b"].map(|name| (name.to_owned(), i64::MAX)).into();
         let checked = volumes(
             NodeVolumes { present, removed: vec!["old".into(), "a/b".into()], partial: false, kept },
             UnixTime::EPOCH,

@@ -40,7 +40,8 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
             }
         }
         for name in report.kept.keys().filter(|name| may_be_lost(state, name)) {
-            claims.entry(name.clone()).or_default().needed = true;
+            let claim = claims.entry(name.clone()).or_default();
+            (claim.needed, claim.may_be_lost) = (true, true);
         }
     });
     claims.into_iter().map(|(name, claim)| VolumeClaim { name, ..claim }).collect()

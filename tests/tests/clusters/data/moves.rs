@@ -142,6 +142,12 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
         Ok(())
     })?;
     refused(&cluster, "volume move --adopt spare n5", "before it moved")?;
+    // A task's new volume does not hide that copy.
+    let reader = "--constraint node.hostname==n5 --mount source=spare,target=/spare,readonly busybox true";
+    skep(&cluster, &format!("service create --name reader --mode global-job {reader}"))?;
+    skep(&cluster, "service rm reader")?;
+    eventually("both copies", || refused(&cluster, "volume move --adopt spare n5", "also keeps the content"))?;
+    eventually("the removal of the new volume", || skep(&cluster, "volume rm n5/spare"))?;
     skep(&cluster, "volume move --adopt --force spare n5")?;
     refused(&cluster, "volume move --adopt --force spare n1", "it has no volume spare")?;
 

@@ -223,7 +223,7 @@ impl Volumes {
             if let Ok(left) = (retired + KEEP).duration_since(now) {
                 return Some(left);
             }
-            if may_be_last(&name) && !self.is_present(&name) {
+            if may_be_last(&name) {
                 tracing::info!(volume = name, "the copy from before its move stays: there may be no other");
                 // If this fails, the next call only asks earlier.
                 let _ = File::open(&path).and_then(|directory| directory.set_modified(now));

@@ -46,7 +46,7 @@ pub struct VolumeInventory {
     pub present: Vec<PresentVolume>,
     /// The claimed volumes that a user has removed.
     pub removed: Vec<String>,
-    /// The copies from before a move, with the time of their content. A volume with the same name hides its copy.
+    /// The copies from before a move, with the time of their content. A copy is left out once the swarm's volume is back on this node.
     pub kept: BTreeMap<String, UnixTime>,
 }
 
@@ -154,7 +154,7 @@ impl Volumes {
         records.retain(|record| self.has_directory(record));
         records.sort_by_key(|record| !claims.contains_key(&record.name));
         let mut kept = self.kept();
-        kept.retain(|name, _| self.find(name).is_err());
+        kept.retain(|name, _| self.find(name).is_err() || !claims.get(name).is_some_and(|claim| claim.named));
         // Read after the directories: a volume that is being removed is already listed here.
         let known = self.0.swarm.known.lock();
         let removed = known.removed.iter().filter(|name| !records.iter().any(|record| record.name == **name));
