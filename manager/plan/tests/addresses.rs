@@ -134,9 +134,30 @@ fn tasks_on_a_full_network_are_replaced_while_others_wait() {
         (0..20).for_each(|_| w.turn(1000, 5));
         assert_eq!(w.ready(name).iter().filter(|task| task.id != old).count(), ready, "{name}, update: {by_update}");
     }
+    w.start("outside", spec("outside", 1));
+    let mut joining = w.service("outside").spec().clone();
+    attach(&mut joining, "net-id");
+    let refused = validate::service(&w.state, joining, Some(&w.service("outside"))).unwrap_err().to_string();
+    assert!(refused.contains("needs 3 addresses of network net, which has 0 left"), "{refused}");
     let mut late = spec("late", 1);
     attach(&mut late, "net-id");
     w.create("late", late).unwrap();
     w.rest(10);
     assert!(w.tasks("late")[0].status().error.starts_with("network net has no free address"));
+}
+
+#[test]
+fn a_drain_on_a_full_network_keeps_all_replicas() {
+    let mut w = World::new(3);
+    w.change_cluster(|cluster| cluster.wire_version = skep_proto::formats::WIRE);
+    w.create_network("net-id", "net", "10.9.0.0/28");
+    for (name, replicas, constraint) in [("web", 6, "node.id!=node2"), ("many", 20, "node.id==node1")] {
+        let mut spec = spec(name, replicas);
+        attach(&mut spec, "net-id");
+        world::constrain(&mut spec, constraint);
+        w.start(name, spec);
+    }
+    w.node("node0", |node| node.set_availability(Availability::Drain));
+    (0..20).for_each(|_| w.turn(1000, 5));
+    assert_eq!(w.ready("web").iter().filter(|task| task.node_id == "node1").count(), 6);
 }

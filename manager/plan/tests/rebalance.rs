@@ -38,7 +38,7 @@ fn only_tasks_that_can_move_and_even_out_a_difference_are_chosen() {
     let table: [(&str, Change, Result<usize, &str>); 7] = [
         ("two nodes are new", |_| {}, Ok(2)),
         ("the difference is one", |s| scale(s, 2), Ok(0)),
-        ("volumes", |s| container(s).mounts = vec![volume("v")], Err("volumes")),
+        ("volumes", |s| container(s).mounts = vec![volume("data")], Err("volumes")),
         ("ports of nodes", |s| s.endpoint = published(0, PublishMode::Host), Err("ports")),
         ("constraints", |s| constrain(s, "node.id!=node3"), Ok(2)),
         ("global", |s| s.mode = Some(service_spec::Mode::Global(Global {})), Err("replicated")),
@@ -149,7 +149,7 @@ fn all_services_together_even_out_the_load_of_nodes() {
 fn tasks_that_cannot_move_count_as_load() {
     let mut w = World::new(1);
     let mut database = spec("db", 1);
-    container(&mut database).mounts = vec![volume("v")];
+    container(&mut database).mounts = vec![volume("data")];
     w.start("db", database);
     w.start("web", spec("web", 1));
     w.add_node("node1");

@@ -249,10 +249,10 @@ fn is_waiting(task: &Task) -> bool {
     !task.status().error.is_empty()
 }
 
-/// Whether the previous task of the slot has had a node and addresses on all networks of this one, and has ended.
+/// Whether the task of the slot that changed last has had a node and addresses on all networks of this one, and has ended.
 fn replaces_ended_task(state: &State, service: &Service, spec: &TaskSpec, task: &Task) -> bool {
     let earlier = tasks_in(state, service, &SlotKey::of(task).into()).into_iter().filter(|other| other.id != task.id);
-    earlier.max_by_key(|other| other.meta().created_ns).is_some_and(|previous| {
+    earlier.max_by_key(|other| (other.meta().updated_ns, other.node_id().is_some())).is_some_and(|previous| {
         let was_on =
             |network: &NetworkAttachmentConfig| previous.networks.iter().any(|it| it.network_id == network.target);
         previous.observed().is_terminal()
@@ -294,6 +294,13 @@ pub(crate) fn lack_of_addresses(state: &State, network: &NetworkId) -> Option<Ar
         && NodeReserve::default().take(state, &mut pools, network, None, Claim::Additional).is_none()
         && !pools.grows(state, network);
     is_full.then(|| pools.exhausted(state, network))
+}
+
+/// The number of free addresses of a network, if it has fewer than `needed` and can't grow.
+pub(crate) fn shortage(state: &State, network_id: &NetworkId, needed: u64) -> Option<u32> {
+    let network = state.network(network_id).filter(|_| config_of(state, network_id).is_none())?;
+    let free = Pools::default().left(state, network_id);
+    (u64::from(free) < needed && growth::next_subnet(state, &network).is_none()).then_some(free)
 }
 
 /// Reserves addresses for balancers. Each node needs one on the networks of its tasks: if tasks used all addresses of a

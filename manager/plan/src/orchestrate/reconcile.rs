@@ -51,6 +51,7 @@ fn leave_unsuitable_nodes<'a>(
     let has_no_other_node =
         slot.live.last().is_some_and(|task| task.observed() <= TaskState::Pending && !task.status().error.is_empty());
     let mut kept = Vec::with_capacity(slot.live.len());
+    let mut frees_addresses = false;
     for task in std::mem::take(&mut slot.live) {
         let node = view.node_of(task);
         let moves = service.moving.contains(&task.id);
@@ -84,7 +85,11 @@ fn leave_unsuitable_nodes<'a>(
                     },
                 );
                 slot.stopping.push(task);
+                frees_addresses = true;
             }
+        } else if frees_addresses && task.observed() == TaskState::New {
+            // Only a task that is created after the end of its predecessor gets that task's addresses.
+            stop(draft, task, "it needs the addresses of its predecessor");
         } else {
             kept.push(task);
         }

@@ -10,8 +10,8 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState};
 use skep_state::State;
 
-use super::group::Group;
-use super::{Candidates, explain, set_reason};
+use super::group::{Group, group_of};
+use super::{Candidates, explain, is_refused, set_reason};
 use crate::cluster::wire_version::has_applications;
 use crate::images::requests;
 use crate::round::draft::Draft;
@@ -22,6 +22,8 @@ use crate::volumes::{self, FirstPlacement, Mounters, Site};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of volumes in `Service.volume_nodes` before unused ones are removed.
 const MAX_VOLUMES: usize = 10_000;
+/// Part of the message of a task that waits for a move.
+const BEING_MOVED: &str = "is being moved";
 
 /// Where a task may run. `state` has the decisions of this round.
 pub(super) fn site(state: &State, mounters: &Mounters<'_>, group: &Group<'_>, task: &Task) -> Site {
@@ -43,13 +45,33 @@ pub(super) fn site(state: &State, mounters: &Mounters<'_>, group: &Group<'_>, ta
 /// Why a task can run on no node.
 pub(super) fn obstacle(site: &Site) -> Option<String> {
     match site {
-        Site::Moving(volume) => Some(format!("volume {volume} is being moved")),
+        Site::Moving(volume) => Some(format!("volume {volume} {BEING_MOVED}")),
         Site::Blocked(Hinted { message, hint }) => Some(format!("{message}; {hint}")),
         Site::Anywhere | Site::Node(..) | Site::First(_) => None,
     }
 }
 
+/// Whether a task of the group is new, or has waited for a move, and can only run on the node of its data.
+pub(super) fn returns_to_data(view: &State, mounters: &Mounters<'_>, group: &Group<'_>) -> bool {
+    let is_first_attempt = |task: &Task| !is_refused(task) || task.status().error.contains(BEING_MOVED);
+    let is_tied = |task: &Task| matches!(site(view, mounters, group, task), Site::Node(..));
+    group.has_data && group.unbound.iter().any(|task| is_first_attempt(task) && is_tied(task))
+}
+
 impl Candidates {
+    /// Holds capacity for the tasks that wait for a move. It is held on both nodes, because the tasks return if the move fails.
+    pub(super) fn hold_for_moves(&mut self, view: &State, mounters: &Mounters<'_>) {
+        for (volume, record) in view.moving_volumes().filter_map(|volume| Some((volume, volume.moving.as_ref()?))) {
+            let waits = |task: &&Arc<Task>| matches!(Site::of_task(view, mounters, task), Site::Moving(name) if name == volume.id);
+            for service in volume.services.iter().filter_map(|name| view.find_service(name).ok()) {
+                for group in view.pending_tasks_of(service.id()).filter(waits).filter_map(|task| group_of(view, task)) {
+                    self.table.hold(NodeId::new(&record.source_node_id), &group);
+                    self.table.hold(NodeId::new(&record.target_node_id), &group);
+                }
+            }
+        }
+    }
+
     /// Places the tasks of a group with their data, and stores the nodes of new volumes.
     pub(super) fn place_with_data<'v>(
         &mut self,

@@ -51,7 +51,9 @@ pub(crate) fn run(draft: &mut Draft<'_>, waiting: &mut WaitingServices, pools: &
         nodes.table.select_service(view, service_id);
         nodes.refuses_as_before(view, &group, &full).then(|| Wait::of(view, &group, &full))
     });
-    place_services(draft, &due, waiting, pools);
+    if !due.is_empty() {
+        place_services(draft, &due, waiting, pools);
+    }
 }
 
 /// Assigns the pending tasks of a service and those of all updates, which get their nodes first. The other tasks that wait do not
@@ -79,7 +81,8 @@ fn place_services(
     let mounters = Mounters::new(&view);
     groups.iter_mut().for_each(|group| waiting.parked.park(&view, &mounters, &mut nodes, group));
     groups.retain(|group| !group.bound.is_empty() || !group.unbound.is_empty());
-    groups.sort_by_cached_key(|group| !has_successors(&view, group));
+    nodes.hold_for_moves(&view, &mounters);
+    groups.sort_by_cached_key(|group| (!has_successors(&view, group), !data::returns_to_data(&view, &mounters, group)));
     for mut group in groups {
         let full = group.full_networks(&view, pools);
         let (service_id, wait, before) = (group.service_id, Wait::of(&view, &group, &full), draft.activity());

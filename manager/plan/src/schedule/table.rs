@@ -328,6 +328,15 @@ impl NodeTable {
         }
     }
 
+    /// Keeps other tasks from the resources and ports that a task of the group needs on the node, until the next refresh.
+    pub(super) fn hold(&mut self, node_id: &NodeId, group: &Group<'_>) {
+        if let Some(at) = self.index_of(node_id) {
+            let row = self.touch(at);
+            row.reserve(group.reserved);
+            row.host_ports.extend(ports(group.host_ports));
+        }
+    }
+
     /// Adds a task of the group to the node.
     pub(super) fn occupy(&mut self, at: usize, group: &Group<'_>) {
         let more = i32::from(self.service == group.service_id);

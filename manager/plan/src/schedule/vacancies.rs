@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use skep_proto::v1::{Node, Resources, Service, Task};
+use skep_proto::id::{NetworkId, ServiceId};
+use skep_proto::v1::{NetworkAttachmentConfig, Node, Resources, Service, Task};
 use skep_state::State;
 
 use super::explain;
 use super::group::{Group, group_of};
 use super::places::successor;
 use super::table::NodeTable;
+use crate::allocate::{networks_of, shortage};
 use crate::round::slot_key::SlotKey;
 
 /// The room that nodes have left, after the tasks that were given a node so far.
@@ -49,11 +51,13 @@ impl<'v> Vacancies<'v> {
         for group in &mut groups {
             self.table.select_service(view, group.service_id);
             let (table, own) = (&self.table, std::mem::replace(&mut group.reserved, total));
+            let full = full_networks(view, group.service_id);
+            let full: Vec<&NetworkId> = full.iter().map(|network| network.target()).collect();
             let fits =
-                |at: &usize| group.class.check(table.node(*at)).is_ok() && table.refusal(*at, group, &[]).is_none();
+                |at: &usize| group.class.check(table.node(*at)).is_ok() && table.refusal(*at, group, &full).is_none();
             if !nodes.is_empty() && !nodes.iter().any(fits) {
                 let service = view.service(group.service_id).map(|service| service.name().to_owned());
-                let reason = explain::on_nodes(table, nodes.iter().copied(), group, &[]);
+                let reason = explain::on_nodes(table, nodes.iter().copied(), group, &full);
                 return Err(NoVacancy { service: service.unwrap_or_default(), reason });
             }
             nodes.retain(fits);
@@ -66,6 +70,12 @@ impl<'v> Vacancies<'v> {
         groups.iter().for_each(|group| self.table.occupy(at, group));
         Ok(Arc::clone(self.table.node(at)))
     }
+}
+
+/// The networks of a service that have no address for a further node.
+fn full_networks(view: &State, service_id: &ServiceId) -> Vec<NetworkAttachmentConfig> {
+    let networks = view.service(service_id).map(|service| networks_of(view, &service, service.spec().task()));
+    networks.into_iter().flatten().filter(|network| shortage(view, network.target(), 1).is_some()).collect()
 }
 
 /// What the next task of a slot needs. A slot without a task, such as that of a job that has ended, needs no room now.

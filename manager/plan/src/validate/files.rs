@@ -69,7 +69,9 @@ fn check_mount(mount: &Mount) -> Result<(), Error> {
             MountType::Bind if source.is_empty() => format!("the bind mount at {target} needs a source"),
             MountType::Bind => format!("`{source}` can't be mounted at {target}: it is no absolute path"),
             MountType::Tmpfs => format!("the tmpfs at {target} can't have a source"),
-            MountType::Volume => format!("`{source}` is no name of a volume"),
+            MountType::Volume => format!(
+                "`{source}` is no name of a volume: use 2 to 255 letters, digits and `_.-`, and begin with a letter or digit"
+            ),
             MountType::Image => format!("the mount at {target} needs the name of an image as its source"),
         };
         return Err(invalid(format!("{MOUNTS}.Source"), why));
@@ -116,7 +118,8 @@ fn check_mount(mount: &Mount) -> Result<(), Error> {
 fn is_volume_name(name: &str) -> bool {
     let plain = name.replace("{{", "").replace("}}", "").replace(' ', "");
     let valid = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-    name.len() <= 255 && plain.chars().all(valid) && !name.starts_with(['.', '-', '_'])
+    // An anonymous volume has no name.
+    matches!(name.len(), 0 | 2..=255) && plain.chars().all(valid) && !name.starts_with(['.', '-', '_'])
 }
 
 /// The paths in use, with the field that uses them.

@@ -6,7 +6,7 @@ use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 
-use crate::world::{World, constrain, container, scale, spec, task, volume};
+use crate::world::{World, attach, constrain, container, scale, spec, task, volume};
 
 fn mounting(name: &str, volumes: &[&str]) -> ServiceSpec {
     let mut spec = spec(name, 1);
@@ -107,7 +107,9 @@ fn step(w: &mut World) {
     w.turn(500, 1);
     let moving = w.state.volume(VolumeId::new("data")).unwrap().moving.clone();
     if moving.is_some_and(|record| record.phase() >= MovePhase::LastCopy && !record.adopt) {
-        assert!(w.workers.values().all(|worker| worker.running.is_empty()), "a task runs after the last copy began");
+        let others = w.state.tasks().filter(|task| w.state.spec_of(task).unwrap().container().mounts.is_empty());
+        let running: usize = w.workers.values().map(|worker| worker.running.len()).sum();
+        assert_eq!(running, others.filter(|task| task.is_ready()).count(), "a task runs after the last copy began");
     }
 }
 
@@ -238,6 +240,52 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
         _ = facts.volumes.get_or_insert_default().present.insert("data".into(), empty)
     });
     assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Empty { .. })));
+    add_copy(&mut w, "node0", "data");
+    assert!(matches!(start(&mut w, "node0", MoveMode::Adopt), Err(MoveError::TwoCopies { .. })));
+}
+
+#[test]
+fn a_waiting_task_does_not_take_the_memory_of_a_task_that_moves() {
+    for (cancelled_in, node) in
+        [(Some(MovePhase::Stopping), "node0"), (Some(MovePhase::LastCopy), "node0"), (None, "node1")]
+    {
+        let mut w = world();
+        let all = Some(*w.state.node(NodeId::new(node)).unwrap().description().resources());
+        let reserve_all = |spec: &mut ServiceSpec| task(spec).resources.get_or_insert_default().reservations = all;
+        w.update("db", reserve_all);
+        assert_on(&mut w, "node0", "updated");
+        start(&mut w, "node1", MoveMode::Copy).unwrap();
+        run_until(&mut w, cancelled_in.unwrap_or(MovePhase::Switched));
+        let mut rival = spec("another", 1);
+        reserve_all(&mut rival);
+        constrain(&mut rival, &format!("node.id=={node}"));
+        w.create("another", rival).unwrap();
+        w.settle();
+        if cancelled_in.is_some() {
+            w.must(moves::cancel(&w.state, "data").unwrap().0);
+        }
+        assert_on(&mut w, node, &format!("cancelled in {cancelled_in:?}"));
+    }
+}
+
+#[test]
+fn on_a_full_network_a_volume_moves_only_to_a_node_with_an_address() {
+    let mut w = world();
+    w.create_network("net-id", "net", "10.9.0.0/28");
+    w.update("db", |db| attach(db, "net-id"));
+    assert_on(&mut w, "node0", "updated");
+    // Three services, eight tasks and two nodes use all 13 addresses.
+    for (name, replicas, node) in [("a", 6, "node0"), ("b", 1, "node1")] {
+        let mut other = spec(name, replicas);
+        attach(&mut other, "net-id");
+        constrain(&mut other, &format!("node.id=={node}"));
+        w.start(name, other);
+    }
+    w.update("a", |a| scale(a, 20));
+    let refused = start(&mut w, "node2", MoveMode::Copy).unwrap_err().to_string();
+    assert!(refused.contains("no free network address"), "{refused}");
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    assert_on(&mut w, "node1", "moved");
 }
 
 #[test]
