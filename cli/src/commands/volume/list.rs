@@ -85,6 +85,8 @@ const SWARM_FIELDS: [&str; 4] = [".Node", ".State", ".Size", ".Users"];
 /// Joins both lists. `with_others`: volumes that only the managers know get a row, too.
 fn rows<'a>(listed: &'a [Volume], known: &'a [SwarmVolume], with_others: bool) -> Vec<VolumeRow<'a>> {
     let is_same = |volume: &Volume, known: &SwarmVolume| match volume.name.split_once('/') {
+        // A node can have a new volume beside its copy from before a move.
+        _ if known.state == VolumeState::Kept => false,
         Some((node, name)) => name == known.name && (node == known.node || node == known.node_id),
         None => known.is_here && volume.name == known.name,
     };

@@ -83,7 +83,7 @@ pub enum MoveError {
 
 const UPGRADE: &str = "complete the upgrade";
 const PLACE: &str =
-    "choose another node, or let the service run on both: a constraint can be added again after the move";
+    "correct that, or choose another node: the service must be able to run on both nodes until the move has ended";
 const FORCE: &str = "add --force to use that copy; the services then lack all that was written elsewhere";
 
 fn remove_hint(volume: &str, node: &str) -> String {

@@ -68,7 +68,7 @@ pub(super) fn shortfall(state: &State, service: &Service) -> Option<Shortfall> {
     if running >= wanted || service.removing {
         return None;
     }
-    let is_unplaced = |task: &Task| task.observed() == TaskState::Pending && !task.status().error.is_empty();
+    let is_unplaced = |task: &Task| task.observed() <= TaskState::Pending && !task.status().error.is_empty();
     let stuck = newest.values().find(|task| !served.contains(&task.slot) && (is_unplaced(task) || is_final(task)));
     let failed = state.tasks_of_service(service.id()).filter(|task| task.has_failed() && !served.contains(&task.slot));
     let explaining = stuck.copied().or_else(|| failed.max_by_key(|task| task.status().at_ns).map(|task| &**task));

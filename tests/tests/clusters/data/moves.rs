@@ -147,6 +147,7 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     skep(&cluster, &format!("service create --name reader --mode global-job {reader}"))?;
     skep(&cluster, "service rm reader")?;
     eventually("both copies", || refused(&cluster, "volume move --adopt spare n5", "also keeps the content"))?;
+    assert_eq!(skep(&cluster, "volume ls --all")?.matches("n5/spare").count(), 2);
     eventually("the removal of the new volume", || skep(&cluster, "volume rm n5/spare"))?;
     skep(&cluster, "volume move --adopt --force spare n5")?;
     refused(&cluster, "volume move --adopt --force spare n1", "it has no volume spare")?;
