@@ -138,7 +138,7 @@ fn tasks_on_a_full_network_are_replaced_while_others_wait() {
     let mut joining = w.service("outside").spec().clone();
     attach(&mut joining, "net-id");
     let refused = validate::service(&w.state, joining, Some(&w.service("outside"))).unwrap_err().to_string();
-    assert!(refused.contains("needs 3 addresses of network net, which has 0 left"), "{refused}");
+    assert!(refused.contains("net has 0 free addresses, and the services that join it need 3"), "{refused}");
     let mut late = spec("late", 1);
     attach(&mut late, "net-id");
     w.create("late", late).unwrap();

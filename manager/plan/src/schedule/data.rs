@@ -72,6 +72,15 @@ impl Candidates {
         }
     }
 
+    /// Holds capacity for the tasks that wait for their restart delay, if they can only run on the node of their data.
+    pub(super) fn hold_for_restarts(&mut self, view: &State, mounters: &Mounters<'_>, delayed: &[&Arc<Task>]) {
+        for (task, group) in delayed.iter().filter_map(|task| Some((task, group_of(view, task)?))) {
+            if let Site::Node(node_id, _) = site(view, mounters, &group, task) {
+                self.table.hold(&node_id, &group);
+            }
+        }
+    }
+
     /// Places the tasks of a group with their data, and stores the nodes of new volumes.
     pub(super) fn place_with_data<'v>(
         &mut self,

@@ -71,7 +71,7 @@ fn place_services(
     pools: &mut Pools,
 ) {
     let view = draft.state.clone();
-    let groups = pending(draft, &view, due, waiting);
+    let (groups, delayed) = pending(draft, &view, due, waiting);
     if groups.is_empty() {
         return;
     }
@@ -82,6 +82,7 @@ fn place_services(
     groups.iter_mut().for_each(|group| waiting.parked.park(&view, &mounters, &mut nodes, group));
     groups.retain(|group| !group.bound.is_empty() || !group.unbound.is_empty());
     nodes.hold_for_moves(&view, &mounters);
+    nodes.hold_for_restarts(&view, &mounters, &delayed);
     groups.sort_by_cached_key(|group| (!has_successors(&view, group), !data::returns_to_data(&view, &mounters, group)));
     for mut group in groups {
         let full = group.full_networks(&view, pools);
@@ -131,13 +132,14 @@ struct GroupKey<'a> {
     host_ports: Vec<u32>,
 }
 
-/// The groups of tasks that may start now. Requests another round when the next task may start.
+/// The groups of tasks that may start now, and the delayed tasks. Requests another round when the next task may start.
 fn pending<'a>(
     draft: &mut Draft<'_>,
     view: &'a State,
     due: &'a BTreeMap<OwnedServiceId, Attempt>,
     waiting: &mut WaitingServices,
-) -> BTreeMap<GroupKey<'a>, Group<'a>> {
+) -> (BTreeMap<GroupKey<'a>, Group<'a>>, Vec<&'a Arc<Task>>) {
+    let mut delayed = Vec::new();
     let mut groups: BTreeMap<GroupKey<'_>, Group<'_>> = BTreeMap::new();
     let tasks = due.iter().flat_map(|(id, attempt)| match attempt {
         Attempt::First => view.pending_tasks_of(id).take(1).collect(),
@@ -146,6 +148,7 @@ fn pending<'a>(
     for task in tasks.collect::<Vec<_>>() {
         if task.not_before() > draft.now {
             draft.wake_at(task.not_before());
+            delayed.push(task);
             waiting.set(task.service_id(), Wait::NextRound);
             continue;
         }
@@ -163,7 +166,7 @@ fn pending<'a>(
             None => group.unbound.push(task),
         }
     }
-    groups
+    (groups, delayed)
 }
 
 impl Candidates {

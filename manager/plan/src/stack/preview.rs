@@ -84,6 +84,11 @@ pub(super) fn run(
         let Some(new) = content::service(&after, name) else { continue };
         let Some(found) = service_change(before, &after, &new) else { continue };
         changes.push(found);
+        // Its own step has not counted the services after it.
+        if let Some(old) = content::service(before, name) {
+            validate::check_added_networks(&after, new.spec(), &old)
+                .map_err(|why| apply::invalid(&StackObject::new(Kind::Service, name), why))?;
+        }
         // Validation accepts what it has returned, and only its type has warnings.
         let warnings = validate::service(&after, new.spec().clone(), Some(&*new)).map(|it| validate::warnings(&it));
         let warnings = warnings.unwrap_or_default().into_iter().chain(validate::route_warnings(&after, new.spec()));

@@ -4,6 +4,7 @@
 //! Called by the cluster API on the leader, with the latest state. The state itself refuses conflicts between concurrent requests
 //! (names, ports, subnets). The errors here name the field and say what to do.
 
+mod addresses;
 mod container;
 mod files;
 mod host;
@@ -37,6 +38,7 @@ use skep_state::subnet::parse_subnet;
 
 use crate::access::squatting;
 
+pub(crate) use addresses::check_added_networks;
 pub use network::{default_ingress, free_address, joining, network, network_removal, only_overlay};
 pub use notifications::notification_target;
 pub use ports::manager_address;

@@ -5,17 +5,16 @@ use skep_common::{log_driver, units};
 use skep_proto::HOST_NETWORK;
 use skep_proto::id::NetworkId;
 use skep_proto::v1::{
-    Driver, EndpointSpec, FailureAction, Placement, PublishMode, Replicated, ResolutionMode, RestartCondition, Service,
-    ServiceSpec, TaskSpec, UpdateConfig, service_spec::Mode,
+    Driver, EndpointSpec, FailureAction, Placement, PublishMode, Replicated, RestartCondition, Service, ServiceSpec,
+    TaskSpec, UpdateConfig, service_spec::Mode,
 };
 use skep_state::State;
 
 use super::{
-    Error, MAX_SERVICE_NAME, Valid, annotations, check_name, container, invalid, is_duration, labels, limits, network,
-    ports, routes, scaling, socket,
+    Error, MAX_SERVICE_NAME, Valid, annotations, check_added_networks, check_name, container, invalid, is_duration,
+    labels, limits, network, ports, routes, scaling, socket,
 };
 use crate::access::squatting;
-use crate::allocate;
 use crate::constraint::Constraint;
 use crate::defaults::TASKS_PER_NODE;
 
@@ -100,34 +99,6 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     squatting::check_hosts(state, &spec, old).map_err(|why| invalid("Labels", why))?;
     old.map_or(Ok(()), |old| check_added_networks(state, &spec, old))?;
     Ok(Valid(spec))
-}
-
-/// Refuses to add a network that lacks addresses for the ready tasks. The update would stop a task whose successor can't start.
-fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Service) -> Result<(), Error> {
-    let is_added = |id: &&NetworkId| old.spec().task().networks.iter().all(|it| it.target() != *id);
-    for id in spec.task().networks.iter().map(|it| it.target()).filter(is_added) {
-        let needed = addresses_to_join(state, spec, old, id);
-        if let Some((network, free)) = state.network(id).zip(allocate::shortage(state, id, needed)) {
-            let name = network.name();
-            let why = format!(
-                "the service needs {needed} addresses of network {name}, which has {free} left: remove tasks, or use a larger subnet"
-            );
-            return Err(invalid("TaskTemplate.Networks", why));
-        }
-    }
-    Ok(())
-}
-
-/// The addresses that the ready tasks of a service need on a further network. Includes the virtual IP address and the reserve for nodes.
-fn addresses_to_join(state: &State, spec: &ServiceSpec, old: &Service, network: &NetworkId) -> u64 {
-    let ready = state.tasks_of_service(old.id()).filter(|task| task.is_ready() && task.in_service());
-    let mut tasks = ready.filter(|task| task.networks.iter().all(|it| it.network_id() != network)).count() as u64;
-    if let Some(Mode::Replicated(wanted)) = spec.mode {
-        tasks = tasks.min(wanted.replicas);
-    }
-    let nodes = (state.node_count() as u64).saturating_sub(state.attached_nodes(network).into());
-    let has_virtual_ip = tasks > 0 && spec.endpoint().mode() != ResolutionMode::Dnsrr;
-    tasks + nodes.min(tasks) + u64::from(has_virtual_ip)
 }
 
 /// Refuses a new constraint with a host name that several nodes have: the tasks and their secrets could get to the wrong machine.

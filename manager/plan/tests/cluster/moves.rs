@@ -245,7 +245,7 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
 }
 
 #[test]
-fn a_waiting_task_does_not_take_the_memory_of_a_task_that_moves() {
+fn a_waiting_task_does_not_take_the_memory_of_a_task_that_moves_or_restarts() {
     for (cancelled_in, node) in
         [(Some(MovePhase::Stopping), "node0"), (Some(MovePhase::LastCopy), "node0"), (None, "node1")]
     {
@@ -265,6 +265,9 @@ fn a_waiting_task_does_not_take_the_memory_of_a_task_that_moves() {
             w.must(moves::cancel(&w.state, "data").unwrap().0);
         }
         assert_on(&mut w, node, &format!("cancelled in {cancelled_in:?}"));
+        w.fail(&w.ready("db")[0].id);
+        (0..10).for_each(|_| w.turn(1000, 5));
+        assert_on(&mut w, node, "restarted");
     }
 }
 

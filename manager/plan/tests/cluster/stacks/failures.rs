@@ -8,7 +8,7 @@ use skep_proto::v1::DeploymentResult::{Deployed, Failed, Replaced, RolledBack};
 use skep_proto::v1::*;
 
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
-use crate::world::{SECOND, container, published, scale, task, volume};
+use crate::world::{SECOND, attach, container, published, scale, task, volume};
 
 const CLOSED: &str = "it accepts no connections";
 
@@ -382,4 +382,18 @@ fn a_new_task_with_closed_ports_gets_no_traffic_and_replaces_no_further_task() {
         assert!(ended.is_good() == opens && ended.cause.contains(CLOSED) != opens, "{ended:#?}");
         assert_eq!(running(&shop, if opens { "2" } else { "1" }).len(), replicas);
     }
+}
+
+#[test]
+fn services_that_join_a_small_network_are_counted_together() {
+    let mut shop = Shop::new();
+    shop.w.create_network("net-id", "net", "10.9.0.0/29");
+    shop.send(&request(document([service("a", "v1"), service("b", "v1")]))).unwrap();
+    (0..20).for_each(|_| shop.turn(1000));
+    let joining = |name| with(service(name, "v1"), |spec| attach(spec, "net"));
+    for other in ["b", "new"] {
+        let refused = shop.send(&request(document([joining("a"), joining(other)]))).unwrap_err().to_string();
+        assert!(refused.contains("has 5 free addresses, and the services that join it need 6"), "{other}: {refused}");
+    }
+    shop.send(&request(document([joining("a"), service("b", "v1")]))).unwrap();
 }
