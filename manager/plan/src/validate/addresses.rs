@@ -1,21 +1,24 @@
 //! Checks that a network has enough addresses before running services join it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::id::NetworkId;
-use skep_proto::v1::{ResolutionMode, Service, ServiceSpec, service_spec::Mode};
+use skep_proto::v1::{ResolutionMode, Service, ServiceSpec, Task, service_spec::Mode};
 use skep_state::State;
 
 use super::{Error, invalid};
 use crate::allocate::shortage;
+use crate::constraint::Class;
 use crate::orchestrate::update::is_updating;
 
-/// Refuses to add a network that lacks addresses for the ready tasks. The update would stop a task whose successor can't start.
+/// Refuses to add a network that lacks addresses for a running service. The update would stop a task whose successor can't start.
 pub(crate) fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Service) -> Result<(), Error> {
     let added = spec.task().networks.iter().map(|it| it.target()).filter(|id| !is_attached(old.spec(), id));
-    for id in added.filter(|id| ready_tasks_outside(state, old, spec, id) > 0) {
+    for id in added.filter(|id| ready_tasks_outside(state, old, id) > 0) {
+        let Some((network, free)) = state.network(id).zip(shortage(state, id, u64::MAX)) else { continue };
         let needed = demand(state, spec, old, id);
-        if let Some((network, free)) = state.network(id).zip(shortage(state, id, needed)) {
+        if needed > u64::from(free) {
             let why = format!(
                 "network {} has {free} free addresses, and the services that join it need {needed}: remove tasks, or use a \
                  larger subnet",
@@ -34,27 +37,37 @@ fn demand(state: &State, spec: &ServiceSpec, old: &Service, network: &NetworkId)
         !other.removing && is_attached(other.spec(), network) && (!has_endpoint(other) || is_updating(other))
     };
     let others = state.services().filter(|other| other.id != old.id).filter(is_joining);
-    let (mut tasks, mut virtual_ips) = (0, 0);
+    let (mut tasks, mut virtual_ips, mut classes) = (0, 0, BTreeSet::new());
     for (service, spec) in others.map(|other| (&**other, other.spec())).chain([(old, spec)]) {
-        let is_new = state.tasks_of_service(service.id()).next().is_none();
-        tasks += match spec.mode {
-            Some(Mode::Replicated(wanted)) if is_new => wanted.replicas,
-            _ => ready_tasks_outside(state, service, spec, network),
-        };
+        tasks += joining_tasks(state, service, spec, network);
         virtual_ips += u64::from(!has_endpoint(service) && spec.endpoint().mode() != ResolutionMode::Dnsrr);
+        classes.insert(Class::of(spec.task().placement()));
     }
-    let nodes = (state.node_count() as u64).saturating_sub(state.attached_nodes(network).into());
-    tasks + virtual_ips + nodes.min(tasks)
+    tasks + virtual_ips + joining_nodes(state, &classes, network).min(tasks)
 }
 
-/// The number of ready tasks that are not on the network, and that get a successor with `spec`.
-fn ready_tasks_outside(state: &State, service: &Service, spec: &ServiceSpec, network: &NetworkId) -> u64 {
+/// The number of further tasks that a service gets on the network with `spec`.
+fn joining_tasks(state: &State, service: &Service, spec: &ServiceSpec, network: &NetworkId) -> u64 {
+    let Some(Mode::Replicated(wanted)) = spec.mode else { return ready_tasks_outside(state, service, network) };
+    let live = state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal());
+    wanted.replicas.saturating_sub(live.filter(|task| has_address(task, network)).count() as u64)
+}
+
+/// The number of suitable nodes without an address on the network. The allocator keeps one more address free if other nodes remain.
+fn joining_nodes(state: &State, classes: &BTreeSet<Class>, network: &NetworkId) -> u64 {
+    let outside = state.nodes().filter(|node| node.attachments.iter().all(|it| it.network_id() != network));
+    let (suitable, others): (Vec<_>, Vec<_>) =
+        outside.partition(|node| classes.iter().any(|it| it.check(node).is_ok()));
+    suitable.len() as u64 + u64::from(!others.is_empty())
+}
+
+fn ready_tasks_outside(state: &State, service: &Service, network: &NetworkId) -> u64 {
     let ready = state.tasks_of_service(service.id()).filter(|task| task.is_ready() && task.in_service());
-    let tasks = ready.filter(|task| task.networks.iter().all(|it| it.network_id() != network)).count() as u64;
-    match spec.mode {
-        Some(Mode::Replicated(wanted)) => tasks.min(wanted.replicas),
-        _ => tasks,
-    }
+    ready.filter(|task| !has_address(task, network)).count() as u64
+}
+
+fn has_address(task: &Task, network: &NetworkId) -> bool {
+    task.networks.iter().any(|it| it.network_id() == network)
 }
 
 fn is_attached(spec: &ServiceSpec, network: &NetworkId) -> bool {

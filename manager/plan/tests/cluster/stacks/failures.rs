@@ -8,7 +8,7 @@ use skep_proto::v1::DeploymentResult::{Deployed, Failed, Replaced, RolledBack};
 use skep_proto::v1::*;
 
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
-use crate::world::{SECOND, attach, container, published, scale, task, volume};
+use crate::world::{SECOND, attach, constrain, container, published, scale, task, volume};
 
 const CLOSED: &str = "it accepts no connections";
 
@@ -395,5 +395,12 @@ fn services_that_join_a_small_network_are_counted_together() {
         let refused = shop.send(&request(document([joining("a"), joining(other)]))).unwrap_err().to_string();
         assert!(refused.contains("has 5 free addresses, and the services that join it need 6"), "{other}: {refused}");
     }
-    shop.send(&request(document([joining("a"), service("b", "v1")]))).unwrap();
+    let scaled = with(joining("a"), |spec| {
+        scale(spec, 3);
+        spec.endpoint.get_or_insert_default().set_mode(ResolutionMode::Dnsrr);
+    });
+    assert!(shop.send(&request(document([scaled.clone()]))).unwrap_err().to_string().contains("need 6"));
+    shop.send(&request(document([with(scaled, |spec| constrain(spec, "node.id==node0"))]))).unwrap();
+    (0..20).for_each(|_| shop.turn(1000));
+    assert_eq!(shop.w.state.tasks().filter(|task| task.is_ready() && !task.networks.is_empty()).count(), 3);
 }
