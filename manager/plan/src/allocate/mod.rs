@@ -249,7 +249,8 @@ fn is_waiting(task: &Task) -> bool {
     !task.status().error.is_empty()
 }
 
-/// Whether the task of the slot that changed last has had a node and addresses on all networks of this one, and has ended.
+/// Whether the predecessor has ended, and had a node and addresses on all networks of this task. The predecessor is the slot's
+/// other task with the latest change.
 fn replaces_ended_task(state: &State, service: &Service, spec: &TaskSpec, task: &Task) -> bool {
     let earlier = tasks_in(state, service, &SlotKey::of(task).into()).into_iter().filter(|other| other.id != task.id);
     earlier.max_by_key(|other| (other.meta().updated_ns, other.node_id().is_some())).is_some_and(|previous| {

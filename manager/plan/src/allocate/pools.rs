@@ -215,7 +215,7 @@ fn exhausted(state: &State, network_id: &NetworkId) -> String {
             let may_grow = growth::is_automatic(state, &network) && network.ipv6.is_none();
             let advice = match may_grow && growth::next_subnet(state, &network).is_none() {
                 true => ", and can't get another subnet: remove tasks, or other networks if the address pool is full",
-                false => ": remove tasks or nodes that are down, or use a larger subnet",
+                false => ": remove tasks, remove lost nodes, or use a larger subnet",
             };
             format!("network {name} has no free address left in {subnets}{advice}")
         }

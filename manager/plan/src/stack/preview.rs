@@ -84,7 +84,7 @@ pub(super) fn run(
         let Some(new) = content::service(&after, name) else { continue };
         let Some(found) = service_change(before, &after, &new) else { continue };
         changes.push(found);
-        // Its own step has not counted the services after it.
+        // The check in `put_service` does not see the services that come later in the stack.
         if let Some(old) = content::service(before, name) {
             validate::check_added_networks(&after, new.spec(), &old)
                 .map_err(|why| apply::invalid(&StackObject::new(Kind::Service, name), why))?;

@@ -99,14 +99,14 @@ mod tests {
             ("large", labels("skep.backup.before", 1 << 20)),
         ];
         let present = present.into_iter().map(|(name, facts)| (name.to_owned(), facts)).collect();
-        let kept = ["moved", "a b"].map(|name| (name.to_owned(), i64::MAX)).into();
+        let kept = ["data", "moved", "a b"].map(|name| (name.to_owned(), i64::MAX)).into();
         let checked = volumes(
             NodeVolumes { present, removed: vec!["old".into(), "a/b".into()], partial: false, kept },
             UnixTime::EPOCH,
         );
         let present =
             [("data".to_owned(), VolumeFacts { size_bytes: Some(MAX_SIZE), ..VolumeFacts::default() })].into();
-        let kept = [("moved".to_owned(), 0)].into();
+        let kept = [("data".to_owned(), 0), ("moved".to_owned(), 0)].into();
         assert_eq!(checked, NodeVolumes { present, removed: vec!["old".into()], partial: true, kept });
     }
 }
