@@ -64,7 +64,7 @@ pub struct Planner {
     service_endpoints: dirty::DirtyObjects<Service>,
     services: orchestrate::DirtySlots,
     new_tasks: allocate::DirtyTasks,
-    pending_tasks: schedule::WaitingServices,
+    scheduler: schedule::Scheduler,
     candidates: schedule::Candidates,
     dry_run_candidates: schedule::Candidates,
     node_attachments: dirty::DirtyObjects<Node>,
@@ -100,7 +100,7 @@ impl Planner {
         orchestrate::run(&mut draft, &mut self.services, ids);
         drain::advance(&mut draft, &mut self.balancers, inputs);
         allocate::changed_tasks(&mut draft, &mut self.new_tasks, &mut pools);
-        schedule::run(&mut draft, &mut self.pending_tasks, &mut pools);
+        self.scheduler.run(&mut draft, &mut pools);
         allocate::nodes(&mut draft, &mut self.node_attachments, &mut pools);
         pools.save(&mut draft);
         reap::run(&mut draft, &mut self.task_history);
@@ -120,11 +120,11 @@ impl Planner {
     fn forget_new_tasks(&mut self, draft: &draft::Draft<'_>) {
         let baselines = [
             &mut self.new_tasks.last,
-            &mut self.pending_tasks.last,
             &mut self.node_attachments.last,
             &mut self.task_history.services.last,
             &mut self.versions.last,
         ];
+        draft.grown_services().for_each(|id| self.scheduler.forget_tasks_of(id));
         for baseline in baselines.into_iter().flatten() {
             draft.grown_services().for_each(|id| baseline.forget_tasks_of(id));
         }

@@ -67,7 +67,7 @@ async fn advance(control: &Control, led_for: Duration) -> Result<Option<Duration
         let now = UnixTime::from(control.clocks.now());
         let elected_at = now - led_for;
         // Only deployments use these, and each reads all nodes.
-        let (reported_until, applied_by_routers) = match state.stacks().any(|stack| stack.deploying().is_some()) {
+        let (reported_until, applied_by_routers) = match state.deploying_stacks().next().is_some() {
             true => (skep_plan::nodes::reported_until(state.nodes(), &inputs, now), AppliedRoutes::of(&state, &inputs)),
             false => (elected_at, AppliedRoutes::ALL),
         };

@@ -84,7 +84,7 @@ impl<K: Ord, V> PartialEq for Entries<K, V> {
 }
 
 /// The keys that only one of two maps has, or whose values differ.
-pub(crate) fn changed_keys<'a, K: Ord, V: PartialEq>(
+pub fn changed_keys<'a, K: Ord, V: PartialEq>(
     old: &'a OrdMap<K, V>,
     new: &'a OrdMap<K, V>,
 ) -> impl Iterator<Item = &'a K> {

@@ -209,6 +209,7 @@ impl State {
             self.remove_unused_spec(&id, old.spec_version);
             self.remove_unused_spec(&id, old.previous_spec_version);
         }
+        self.index_mounts(&service, |group| drop(group.insert(id.clone(), Arc::clone(&service))));
         if service.preparation.is_some() {
             self.index.preparing.insert(id.clone(), Arc::clone(&service));
         }
@@ -251,6 +252,7 @@ impl State {
 
     fn release_service(&mut self, id: &OwnedServiceId, old: &Service) {
         release_name(&mut self.index.service_names, old.name(), id);
+        self.index_mounts(old, |group| drop(group.remove(id)));
         self.index.preparing.remove(id);
         self.index.routed.remove(id);
         self.index.updating.remove(id);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use skep_proto::id::{NodeId, OwnedNodeId, ServiceId};
+use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, ServiceId};
 use skep_proto::v1::{
     ImageName, Network, Node, NodeFacts, Service, ServiceFailures, Stack, StackRevision, Task, Volume,
 };
@@ -99,14 +99,15 @@ impl Difference {
 
     /// Whether any object differs that the planner reads to allocate addresses or to choose nodes.
     pub fn affects_placement(&self) -> bool {
-        self.has_placement_objects() || self.has_tasks()
-    }
-
-    /// Like [`Difference::affects_placement`], but tasks do not count.
-    pub fn has_placement_objects(&self) -> bool {
         let of_objects = [self.nodes.len(), self.services.len(), self.networks.len(), self.node_facts.len()];
         let of_data = [self.volumes.len(), self.stacks.len(), self.stack_revisions.len()];
-        self.cluster || of_objects.iter().chain(&of_data).any(|count| *count > 0)
+        self.cluster || of_objects.iter().chain(&of_data).any(|count| *count > 0) || self.has_tasks()
+    }
+
+    /// The networks that differ, or in which an address has another owner. May repeat a network.
+    pub fn address_pools(&self) -> impl Iterator<Item = &NetworkId> {
+        let of_addresses = changed_keys(&self.old.index.addresses, &self.new.index.addresses).map(|key| &*key.network);
+        of_addresses.chain(self.networks.iter().filter_map(|(old, new)| Some(new.as_ref().or(old.as_ref())?.id())))
     }
 
     /// The services of which a task differs among those that need a node.

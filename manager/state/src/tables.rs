@@ -17,6 +17,7 @@ use skep_proto::v1::{Cluster, Config, Network, Node, RemovedNode, Secret, Servic
 use crate::answered::Answered;
 use crate::containers::ContainerIndex;
 use crate::groups::Groups;
+use crate::mounts::MountIndex;
 use crate::records::RecordTables;
 use crate::removed::RemovedNodes;
 use crate::volumes::VolumeIndex;
@@ -145,6 +146,7 @@ pub(crate) struct Indexes {
     pub(crate) ingress: Option<OwnedNetworkId>,
     pub(crate) workload: Workload,
     pub(crate) volumes: VolumeIndex,
+    pub(crate) mounts: Arc<MountIndex>,
     /// Replaced whenever a secret or a config is replaced or removed.
     pub(crate) replaced_files: ChangeMark,
 }
@@ -464,8 +466,13 @@ impl State {
         self.index.workload.pending.iter().flat_map(|(_, tasks)| tasks.values())
     }
 
+    /// The services with a task that needs a node, by id.
+    pub fn services_with_pending_tasks(&self) -> impl Iterator<Item = &ServiceId> {
+        self.index.workload.pending.iter().map(|(id, _)| &**id)
+    }
+
     /// The tasks of a service that need a node, by id.
-    pub fn pending_tasks_of(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
+    pub fn pending_tasks_of<'a>(&'a self, service_id: &ServiceId) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
         self.index.workload.pending.of(service_id).values()
     }
 

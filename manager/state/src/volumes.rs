@@ -76,6 +76,9 @@ impl State {
         if let Some(Value::Volume(new)) = &new {
             self.index.volumes.insert(new);
         }
+        if let Some(Value::Stack(stack)) = new.as_ref().or(old.as_ref()) {
+            self.index_stack(stack.id());
+        }
         let (old, new) = (as_facts(old), as_facts(new));
         if let Some(facts) = new.as_ref().or(old.as_ref()) {
             self.index.volumes.replace_facts(facts.id(), old.as_ref(), new.as_ref());
@@ -99,7 +102,7 @@ impl State {
     }
 
     /// The volumes whose names begin with a text, by name and id.
-    pub fn volumes_with_prefix(&self, prefix: &str) -> impl Iterator<Item = &Arc<Volume>> {
+    pub fn volumes_with_prefix<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a Arc<Volume>> {
         let volumes = self.index.volumes.by_name.range((Arc::from(prefix), OwnedId::default())..);
         volumes.take_while(move |(key, _)| key.0.starts_with(prefix)).map(|(_, volume)| volume)
     }

@@ -66,8 +66,7 @@ impl<'a> Owners<'a> {
     /// The specifications that other services have, or may get without a further request.
     pub(super) fn foreign_specs(&self) -> impl Iterator<Item = &'a ServiceSpec> {
         let of_services = self.state.services().flat_map(|service| possible_specs(service));
-        let deploying: BTreeSet<&String> =
-            self.state.stacks().filter(|it| it.deploying().is_some()).map(|it| &it.id).collect();
+        let deploying: BTreeSet<&String> = self.state.deploying_stacks().map(|it| &it.id).collect();
         let revisions = self.state.stack_revisions().filter(move |part| deploying.contains(&part.stack));
         of_services
             .chain(revisions.flat_map(|part| &part.services).map(|it| it.spec()))

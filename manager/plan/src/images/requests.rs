@@ -44,8 +44,10 @@ pub(crate) fn of_node(state: &State, node_id: &NodeId) -> Vec<ImageRequest> {
             images: skep_proto::image::all(service.spec().task().container()),
         })
     };
-    let of_stacks =
-        state.stacks().flat_map(|stack| handovers(stack)).filter(|handover| handover.node_id == node_id.as_str());
+    let of_stacks = state
+        .deploying_stacks()
+        .flat_map(|stack| handovers(stack))
+        .filter(|handover| handover.node_id == node_id.as_str());
     state
         .preparing_services()
         .filter_map(request)

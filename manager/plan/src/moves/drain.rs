@@ -84,7 +84,7 @@ impl<'a> DrainPlan<'a> {
         }
         let waits_for_node = |task: &&Arc<Task>| {
             has_applications(state)
-                && matches!(Site::of_task(state, &mounters, task), Site::Node(id, _) if id == node.id())
+                && matches!(Site::of_task(state, &mounters, task, &mut Default::default()), Site::Node(id, _) if id == node.id())
         };
         let tasks = state.tasks_of_node(node.id()).chain(state.pending_tasks().filter(waits_for_node));
         let tasks = tasks.filter(|task| task.in_service() && !task.observed().is_terminal());

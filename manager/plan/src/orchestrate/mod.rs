@@ -31,8 +31,9 @@ use crate::orchestrate::resting::Resting;
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
 use crate::retire::drain::stop;
 use crate::round::dirty::{Dirty, DirtyServices};
-use crate::round::draft::Draft;
+use crate::round::draft::{Draft, StepResult};
 use crate::round::slot_key::SlotKey;
+use crate::round::timers::ServiceTimers;
 pub use canonical::{canonical, replaces_tasks, same_meaning};
 pub use update::{is_held_back, tasks_to_replace};
 
@@ -52,41 +53,56 @@ pub(crate) struct DirtySlots {
     services: DirtyServices,
     /// A service without an entry is read completely.
     resting: BTreeMap<OwnedServiceId, Resting>,
-    paused: update::PausedUpdates,
+    updates: update::WatchedUpdates,
+    timers: ServiceTimers,
 }
 
 /// Reconciles all dirty services.
 pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySlots, ids: &mut Ids<'_>) {
     let view = draft.state.clone();
     let mut due = dirty.services.take(&view, |_| true);
-    for id in dirty.paused.take_due(&view) {
+    for id in dirty.updates.take_due(&view).into_iter().chain(dirty.timers.expired(draft.now)) {
         due.entry(id).or_insert(Dirty::NOTHING);
     }
-    for (id, mut part) in due {
-        let (last, before) = (dirty.resting.remove(&id), draft.activity());
+    while let Some((id, mut part)) = due.pop_first() {
+        dirty.updates.remove(&id);
+        dirty.timers.set(&id, None);
+        let last = dirty.resting.remove(&id);
         let Some(service) = view.service(&id) else { continue };
-        if service.removing {
-            for task in part.tasks(&view, &service).into_iter().filter(|t| !t.observed().is_terminal()) {
-                stop(draft, task, "its service is removed");
+        let result = draft.observe(|draft| {
+            if service.removing {
+                for task in part.tasks(&view, &service).into_iter().filter(|t| !t.observed().is_terminal()) {
+                    stop(draft, task, "its service is removed");
+                }
+            } else {
+                let scope = Resting::resume(last, std::mem::replace(&mut part, Dirty::NOTHING));
+                dirty
+                    .resting
+                    .extend(reconcile(draft, &view, &service, scope, ids).map(|resting| (id.clone(), resting)));
             }
-        } else {
-            let scope = Resting::resume(last, std::mem::replace(&mut part, Dirty::NOTHING));
-            dirty.resting.extend(reconcile(draft, &view, &service, scope, ids).map(|resting| (id.clone(), resting)));
-        }
-        if draft.activity() != before {
-            // Without a resting slot, the next round need not look for the changed ones.
-            let is_whole = dirty.resting.get(&id).is_some_and(|resting| resting.all.len() == 0 && !service.is_global());
-            dirty.services.keep(id, if is_whole { Dirty::Service } else { part });
-        } else if depends_on_room(&view, &service) && !dirty.paused.add(&view, &service) {
-            dirty.services.await_room(id);
+        });
+        let inputs = draft.candidates.take_inputs();
+        match result {
+            StepResult::Decided => {
+                // An update sees the decisions about the services before it.
+                for other in dirty.updates.take_due(&draft.state) {
+                    match other > id {
+                        true => _ = due.entry(other).or_insert(Dirty::NOTHING),
+                        false => dirty.services.keep(other, Dirty::NOTHING),
+                    }
+                }
+                // Without a resting slot, the next round need not look for the changed ones.
+                let is_whole =
+                    dirty.resting.get(&id).is_some_and(|resting| resting.all.len() == 0 && !service.is_global());
+                dirty.services.keep(id, if is_whole { Dirty::Service } else { part });
+            }
+            StepResult::Waits(until) => {
+                dirty.timers.set(&id, until);
+                dirty.updates.add(&draft.state, service, inputs);
+            }
         }
     }
-}
-
-/// Whether the tasks of other services decide how an update goes on. They may free a node, or take the one that a pending task could have.
-fn depends_on_room(view: &State, service: &Service) -> bool {
-    update::waits_for_nodes(service.update_status())
-        || (update::is_updating(service) && view.pending_tasks_of(service.id()).next().is_some())
+    dirty.timers.earliest().into_iter().for_each(|at| draft.wake_at(at));
 }
 
 /// Reconciles a part of a service. Returns its resting slots. `None`: the next round has to read all slots.

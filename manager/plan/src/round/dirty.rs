@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use skep_proto::id::{NodeId, OwnedId, OwnedNodeId, OwnedServiceId, ServiceId};
 use skep_proto::v1::{Node, Service, Task, TaskState, UpdateState};
-use skep_state::{Baseline, Difference, State};
+use skep_state::{Baseline, Difference, Pair, State};
 
 use crate::facts::prevents_starts;
 use crate::round::slot_key::{OwnedSlotKey, SlotKey, tasks_in};
@@ -91,8 +91,6 @@ pub(crate) struct DirtyServices {
     pub(crate) last: Option<Baseline>,
     /// Services to look at again in the next round.
     pending: BTreeMap<OwnedServiceId, Dirty>,
-    /// Services whose update waits for a suitable node.
-    without_room: BTreeSet<OwnedServiceId>,
 }
 
 impl DirtyServices {
@@ -104,11 +102,6 @@ impl DirtyServices {
     ) -> BTreeMap<OwnedServiceId, Dirty> {
         let mut dirty = std::mem::take(&mut self.pending);
         let Some(difference) = since(&mut self.last, view) else { return all_services(view) };
-        if !self.without_room.is_empty() && difference.affects_placement() {
-            std::mem::take(&mut self.without_room)
-                .into_iter()
-                .for_each(|id| _ = dirty.entry(id).or_insert(Dirty::NOTHING));
-        }
         for pair in &difference.services {
             match pair {
                 (Some(old), Some(new)) if is_step_of_update(old, new) => {
@@ -160,11 +153,6 @@ impl DirtyServices {
     pub(crate) fn keep(&mut self, id: OwnedServiceId, part: Dirty) {
         self.pending.insert(id, part);
     }
-
-    /// Makes a service dirty when a node or another service changes.
-    pub(crate) fn await_room(&mut self, id: OwnedServiceId) {
-        self.without_room.insert(id);
-    }
 }
 
 fn all_services(view: &State) -> BTreeMap<OwnedServiceId, Dirty> {
@@ -186,7 +174,7 @@ fn is_step_of_start(service: &Service, old: &Task, new: &Task) -> bool {
 }
 
 /// Whether an update has at most chosen nodes for its next tasks.
-fn is_step_of_update(old: &Service, new: &Service) -> bool {
+pub(crate) fn is_step_of_update(old: &Service, new: &Service) -> bool {
     let rest = |service: &Service| Service { meta: None, preparation: None, ..service.clone() };
     old.revision == new.revision && rest(old) == rest(new)
 }
@@ -194,6 +182,33 @@ fn is_step_of_update(old: &Service, new: &Service) -> bool {
 /// Replaces the last state, and returns the difference from it. `None`: all objects may be affected.
 pub(crate) fn since(last: &mut Option<Baseline>, view: &State) -> Option<Difference> {
     Some(last.replace(Baseline::of(view))?.until(view)).filter(|difference| !difference.cluster)
+}
+
+/// The old and the new version of each object.
+pub(crate) fn versions<T>(pairs: &[Pair<T>]) -> impl Iterator<Item = &Arc<T>> {
+    pairs.iter().flat_map(|(old, new)| old.iter().chain(new))
+}
+
+/// Like [`versions`], for the objects that are new, are removed, or differ in a part.
+pub(crate) fn changed_in<'a, T, P: PartialEq>(
+    pairs: &'a [Pair<T>],
+    part: impl Fn(&'a T) -> P,
+) -> impl Iterator<Item = &'a Arc<T>> {
+    let changed = pairs.iter().filter(move |&(old, new)| old.as_deref().map(&part) != new.as_deref().map(&part));
+    changed.flat_map(|(old, new)| old.iter().chain(new))
+}
+
+/// The nodes of which a task differs.
+pub(crate) fn nodes_of_tasks(difference: &Difference) -> BTreeSet<&NodeId> {
+    difference.tasks().flat_map(|(old, new)| old.into_iter().chain(new)).filter_map(|task| task.node_id()).collect()
+}
+
+/// The nodes whose object, facts or tasks differ.
+pub(crate) fn changed_nodes(difference: &Difference) -> BTreeSet<&NodeId> {
+    let mut nodes = nodes_of_tasks(difference);
+    nodes.extend(versions(&difference.nodes).map(|node| node.id()));
+    nodes.extend(versions(&difference.node_facts).map(|facts| NodeId::new(&facts.id)));
+    nodes
 }
 
 fn add(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, task: &Arc<Task>) {

@@ -55,7 +55,7 @@ pub(crate) struct Draft<'a> {
     pub(crate) state: State,
     pub(crate) now: UnixTime,
     pub(crate) inputs: Inputs,
-    /// Lent by the planner.
+    /// The nodes as updates see them. Lent by the planner.
     pub(crate) candidates: Candidates,
     /// The same for the dry runs of updates.
     pub(crate) dry_run_candidates: Candidates,
@@ -76,7 +76,17 @@ pub(crate) struct Draft<'a> {
     removed: BTreeMap<ObjectKind, BTreeSet<String>>,
     reasons: BTreeMap<OwnedTaskId, Reason>,
     wake: Option<UnixTime>,
-    activity: u64,
+    decisions: u64,
+    wake_requests: u64,
+}
+
+/// What a part of a round has done.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum StepResult {
+    /// It has to run in the next round, too.
+    Decided,
+    /// It has nothing to do before its inputs change, or before this time.
+    Waits(Option<UnixTime>),
 }
 
 /// The order of removals: an object is removed after those that refer to it.
@@ -119,25 +129,35 @@ impl<'a> Draft<'a> {
             removed: BTreeMap::new(),
             reasons: BTreeMap::new(),
             wake: None,
-            activity: 0,
+            decisions: 0,
+            wake_requests: 0,
         }
     }
 
     /// Counts decisions, also refused ones, and requested wake-ups. A step during which the count did not change has nothing
     /// left to do.
     pub(crate) fn activity(&self) -> u64 {
-        self.activity
+        self.decisions + self.wake_requests
+    }
+
+    /// Runs a part of a round, and tells what it has done.
+    pub(crate) fn observe(&mut self, step: impl FnOnce(&mut Self)) -> StepResult {
+        let (decisions, earlier) = (self.decisions, self.wake.take());
+        step(self);
+        let result = if self.decisions == decisions { StepResult::Waits(self.wake) } else { StepResult::Decided };
+        self.wake = self.wake.into_iter().chain(earlier).min();
+        result
     }
 
     /// Lets the current step look at its object again in the next round, whatever causes that round.
     pub(crate) fn look_again(&mut self) {
-        self.activity += 1;
+        self.decisions += 1;
     }
 
     /// Requests another round at this time.
     pub(crate) fn wake_at(&mut self, at: UnixTime) {
         if at > self.now {
-            self.activity += 1;
+            self.wake_requests += 1;
             self.wake = Some(self.wake.map_or(at, |earlier| earlier.min(at)));
         }
     }
@@ -243,7 +263,7 @@ impl<'a> Draft<'a> {
         let assignment =
             DeferredAssignment { task: Arc::clone(task), node_id: node_id.to_owned(), status: Arc::clone(status) };
         self.deferred.insert(task.id().to_owned(), assignment);
-        self.activity += 1;
+        self.decisions += 1;
     }
 
     /// The node of a task after the decisions so far.
@@ -310,7 +330,7 @@ impl<'a> Draft<'a> {
     /// Applies an action to the state. Returns whether it was accepted and changed the state.
     fn apply(&mut self, action: &Action) -> bool {
         let outcome = self.state.apply_action(PROVISIONAL, self.now, action);
-        self.activity += u64::from(!matches!(outcome, Ok(None)));
+        self.decisions += u64::from(!matches!(outcome, Ok(None)));
         matches!(outcome, Ok(Some(_)))
     }
 

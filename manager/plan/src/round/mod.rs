@@ -4,3 +4,4 @@ pub(crate) mod dirty;
 pub(crate) mod draft;
 pub(crate) mod inputs;
 pub(crate) mod slot_key;
+pub(crate) mod timers;

@@ -9,6 +9,7 @@ use skep_proto::id::{NetworkId, OwnedServiceId};
 use super::explain::Refusals;
 use super::group::{Group, Needs};
 use super::place::{ClassNodes, Search};
+use super::places::PlaceInputs;
 use super::spread::Ranking;
 use super::table::NodeTable;
 use crate::constraint::Class;
@@ -28,6 +29,7 @@ pub(crate) struct Candidates {
     rankings: Recent<(Class, Vec<String>, Option<OwnedServiceId>), Ranking>,
     /// For the needs that no node has met.
     pub(super) refusals: BTreeMap<Needs, Refusals>,
+    pub(super) inputs: PlaceInputs,
 }
 
 /// The indexes that were used last, the latest first.
@@ -35,6 +37,11 @@ pub(crate) struct Candidates {
 pub(super) struct Recent<K, V>(Vec<(K, V)>);
 
 impl Candidates {
+    /// What the answers of [`Places`](super::Places) have depended on since the last call.
+    pub(crate) fn take_inputs(&mut self) -> PlaceInputs {
+        std::mem::take(&mut self.inputs)
+    }
+
     /// Chooses a node for each unbound task of the table's current service, as long as suitable nodes are left, and updates their load.
     pub(super) fn choose_nodes(&mut self, group: &Group<'_>, full: &[&NetworkId], failing: &[usize]) -> Vec<usize> {
         let (table, mut chosen) = (&mut self.table, Vec::new());

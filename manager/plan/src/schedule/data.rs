@@ -1,6 +1,6 @@
 //! Places the tasks that have data on a node. [`crate::volumes`] decides where they may run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState};
 use skep_state::State;
 
-use super::group::{Group, group_of};
+use super::group::Group;
 use super::{Candidates, explain, is_refused, set_reason};
 use crate::cluster::wire_version::has_applications;
 use crate::images::requests;
 use crate::round::draft::Draft;
-use crate::volumes::{self, FirstPlacement, Mounters, Site};
+use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
 
 /// How long a task with a new volume waits for nodes that have not reported their volumes. They need milliseconds, and one that
 /// never reports must not block the others.
@@ -27,12 +27,24 @@ const BEING_MOVED: &str = "is being moved";
 
 /// Where a task may run. `state` has the decisions of this round.
 pub(super) fn site(state: &State, mounters: &Mounters<'_>, group: &Group<'_>, task: &Task) -> Site {
+    traced_site(state, mounters, group, task, &mut BTreeSet::new())
+}
+
+/// Like [`site`], and adds to `inputs` what the result depends on.
+pub(super) fn traced_site(
+    state: &State,
+    mounters: &Mounters<'_>,
+    group: &Group<'_>,
+    task: &Task,
+    inputs: &mut BTreeSet<SiteInput>,
+) -> Site {
     if !group.has_data {
         return Site::Anywhere;
     }
     if has_applications(state) {
-        return Site::of_task(state, mounters, task);
+        return Site::of_task(state, mounters, task, inputs);
     }
+    inputs.insert(SiteInput::Nodes);
     // Until all managers know volumes as objects, each service has its own list. Volumes on removed nodes are lost.
     let stored = |name: &String| {
         let service = state.service(task.service_id())?;
@@ -59,28 +71,6 @@ pub(super) fn returns_to_data(view: &State, mounters: &Mounters<'_>, group: &Gro
 }
 
 impl Candidates {
-    /// Holds capacity for the tasks that wait for a move. It is held on both nodes, because the tasks return if the move fails.
-    pub(super) fn hold_for_moves(&mut self, view: &State, mounters: &Mounters<'_>) {
-        for (volume, record) in view.moving_volumes().filter_map(|volume| Some((volume, volume.moving.as_ref()?))) {
-            let waits = |task: &&Arc<Task>| matches!(Site::of_task(view, mounters, task), Site::Moving(name) if name == volume.id);
-            for service in volume.services.iter().filter_map(|name| view.find_service(name).ok()) {
-                for group in view.pending_tasks_of(service.id()).filter(waits).filter_map(|task| group_of(view, task)) {
-                    self.table.hold(NodeId::new(&record.source_node_id), &group);
-                    self.table.hold(NodeId::new(&record.target_node_id), &group);
-                }
-            }
-        }
-    }
-
-    /// Holds capacity for the tasks that wait for their restart delay, if they can only run on the node of their data.
-    pub(super) fn hold_for_restarts(&mut self, view: &State, mounters: &Mounters<'_>, delayed: &[&Arc<Task>]) {
-        for (task, group) in delayed.iter().filter_map(|task| Some((task, group_of(view, task)?))) {
-            if let Site::Node(node_id, _) = site(view, mounters, &group, task) {
-                self.table.hold(&node_id, &group);
-            }
-        }
-    }
-
     /// Places the tasks of a group with their data, and stores the nodes of new volumes.
     pub(super) fn place_with_data<'v>(
         &mut self,

@@ -4,10 +4,11 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::id::{NetworkId, OwnedNodeId};
+use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId};
 use skep_proto::v1::{Availability, NodeState, Task};
+use skep_state::State;
 
-use super::column::Column;
+use super::column::{Column, exchange};
 use super::group::Group;
 use super::table::{FAILURE_WINDOW, FAILURES, NodeTable, Refusal};
 use crate::constraint::Mismatch;
@@ -17,8 +18,13 @@ use crate::nodes::node_state;
 
 /// The most avoided nodes that a message names. Each assigned task stores the message.
 const MAX_NAMED_NODES: usize = 10;
-/// The most waiting tasks of a group whose message counts nodes. Such a message is written again whenever a node joins or is lost.
+/// The most waiting tasks of a service whose message counts nodes. Such a message is written again whenever a node joins or is lost.
 pub(super) const MAX_TASKS_WITH_COUNTS: usize = 10;
+
+/// Whether the messages of a service's pending tasks count nodes, after `placed` of them have got a node.
+pub(super) fn counts_nodes(view: &State, service_id: &ServiceId, placed: usize) -> bool {
+    view.pending_tasks_of(service_id).nth(MAX_TASKS_WITH_COUNTS + placed).is_none()
+}
 
 /// The message of a task that waits for a node.
 pub(super) fn no_suitable_node(why: &str) -> String {
@@ -88,7 +94,7 @@ pub(super) fn on_nodes(
 
 /// Why no node is suitable for the tasks of a group.
 pub(super) fn unbound(table: &NodeTable, group: &Group<'_>, full: &[&NetworkId]) -> String {
-    Refusals::default().refresh(table, group, full).message(1)
+    Refusals::default().refresh(table, group, full).message(true)
 }
 
 /// Counts the nodes by why they do not suit groups with certain needs.
@@ -96,6 +102,8 @@ pub(super) fn unbound(table: &NodeTable, group: &Group<'_>, full: &[&NetworkId])
 pub(super) struct Refusals {
     nodes: Column<Obstacles>,
     counts: BTreeMap<Obstacles, usize>,
+    suitable: BTreeSet<usize>,
+    revision: u64,
 }
 
 /// A node with neither is suitable.
@@ -111,23 +119,34 @@ impl Refusals {
         for at in self.nodes.take_outdated(table, group.max_replicas != 0) {
             let new = (at < table.len()).then(|| Obstacles::of(table, at, group, full));
             new.into_iter().for_each(|new| *self.counts.entry(new).or_default() += 1);
-            self.nodes.replace(at, new).into_iter().for_each(|old| *self.counts.entry(old).or_default() -= 1);
+            let old = self.nodes.replace(at, new);
+            old.into_iter().for_each(|old| *self.counts.entry(old).or_default() -= 1);
+            let [was_suitable, is_suitable] = [old, new].map(|it| (it == Some(Obstacles::default())).then_some(at));
+            exchange(&mut self.suitable, was_suitable, is_suitable);
+            self.revision += u64::from(old != new);
         }
         self.counts.retain(|_, count| *count > 0);
         self
     }
 
-    pub(super) fn has_suitable_node(&self) -> bool {
-        self.counts.contains_key(&Obstacles::default())
+    /// Increases whenever the result for a node changes.
+    pub(super) fn revision(&self) -> u64 {
+        self.revision
     }
 
-    /// The message that each of `tasks` waiting tasks of a group stores. Above [`MAX_TASKS_WITH_COUNTS`], it has no numbers, and names only
+    /// How many tasks of the group the nodes can take, up to a limit.
+    pub(super) fn capacity(&self, table: &NodeTable, group: &Group<'_>, limit: usize) -> usize {
+        let add = |sum: usize, at: &usize| Some(sum + table.capacity(*at, group)).filter(|sum| *sum < limit);
+        self.suitable.iter().try_fold(0, add).unwrap_or(limit)
+    }
+
+    /// The message that each waiting task of a group stores. Unless it [`counts_nodes`], it has no numbers, and names only
     /// the first kind of reason that occurs: capacity, availability, placement. That rarely changes, so a lost node does not rewrite each task.
-    pub(super) fn message(&self, tasks: usize) -> String {
+    pub(super) fn message(&self, counts_nodes: bool) -> String {
         if self.counts.is_empty() {
             return "the cluster has no node".to_owned();
         }
-        if tasks <= MAX_TASKS_WITH_COUNTS {
+        if counts_nodes {
             let mut counts = BTreeMap::new();
             self.counts.iter().for_each(|(obstacles, nodes)| *counts.entry(obstacles.first()).or_default() += nodes);
             return text(&counts);

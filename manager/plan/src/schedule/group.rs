@@ -1,6 +1,7 @@
 //! Pending tasks that are placed together, and what they need from a node.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use skep_proto::PublishedPort;
@@ -51,7 +52,20 @@ pub(super) struct Needs {
     full_networks: Vec<OwnedNetworkId>,
 }
 
+/// What the tasks of a group have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey<'a> {
+    service_id: &'a ServiceId,
+    spec_version: u64,
+    /// Allocated ports differ between the tasks of one specification.
+    host_ports: Vec<u32>,
+}
+
 impl<'a> Group<'a> {
+    pub(super) fn tasks(&self) -> impl Iterator<Item = &'a Arc<Task>> {
+        self.bound.iter().map(|(task, _)| *task).chain(self.unbound.iter().copied())
+    }
+
     /// The networks without a free address. Only nodes that already have an address there are suitable.
     pub(super) fn full_networks(&self, view: &State, pools: &mut Pools) -> Vec<&'a NetworkId> {
         self.networks.iter().copied().filter(|network| !pools.has_free(view, network)).collect()
@@ -71,6 +85,27 @@ impl<'a> Group<'a> {
             full_networks: full.iter().copied().map(NetworkId::to_owned).collect(),
         }
     }
+}
+
+/// Divides pending tasks into groups, by service and specification.
+pub(super) fn groups<'a>(view: &State, tasks: impl IntoIterator<Item = &'a Arc<Task>>) -> Vec<Group<'a>> {
+    let mut groups: BTreeMap<GroupKey<'_>, Group<'_>> = BTreeMap::new();
+    for task in tasks {
+        let host_ports = task.host_ports.iter().map(|port| port.published_port).collect();
+        let key = GroupKey { service_id: task.service_id(), spec_version: task.spec_version, host_ports };
+        let group = match groups.entry(key) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => match group_of(view, task) {
+                Some(group) => entry.insert(group),
+                None => continue,
+            },
+        };
+        match task.node_id() {
+            Some(node) => group.bound.push((task, node.to_owned())),
+            None => group.unbound.push(task),
+        }
+    }
+    groups.into_values().collect()
 }
 
 /// The group for a task. `None`: the state has no specification for it, which does not happen.

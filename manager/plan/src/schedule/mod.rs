@@ -18,97 +18,107 @@ mod table;
 mod vacancies;
 mod waiting;
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use skep_proto::id::{NetworkId, NodeId, OwnedServiceId, ServiceId};
+use skep_proto::id::{NetworkId, NodeId, ServiceId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Task, TaskChange, TaskState, TaskStatus};
-use skep_state::State;
+use skep_state::{Baseline, State};
 
 use crate::allocate::Pools;
 use crate::images::requests;
 use crate::orchestrate::update::is_updating;
 use crate::retire::drain::stop;
+use crate::round::dirty::since;
 use crate::round::draft::Draft;
 use crate::volumes::Mounters;
 pub(crate) use candidates::Candidates;
-use group::{Group, group_of};
-pub(crate) use places::{Places, depends_on_data, may_suit};
+use group::{Group, groups};
+use parked::{ParkedTasks, Trigger};
+pub(crate) use places::{PlaceInputs, Places, may_suit};
 pub(crate) use rebalance::{moves, moves_of_all};
 pub(crate) use vacancies::{NoVacancy, Vacancies};
-pub(crate) use waiting::WaitingServices;
-use waiting::{Attempt, Wait};
+use waiting::Triage;
 
-/// Assigns all pending tasks for which a node is available.
-pub(crate) fn run(draft: &mut Draft<'_>, waiting: &mut WaitingServices, pools: &mut Pools) {
-    let (view, nodes) = (&draft.state, &mut draft.candidates);
-    let due = waiting.take(view, |service_id| {
-        let first = view.pending_tasks_of(service_id).next()?;
-        let group = Group { unbound: vec![first], ..group_of(view, first)? };
-        let full = group.full_networks(view, pools);
-        nodes.table.refresh(view);
-        nodes.table.select_service(view, service_id);
-        nodes.refuses_as_before(view, &group, &full).then(|| Wait::of(view, &group, &full))
-    });
-    if !due.is_empty() {
-        place_services(draft, &due, waiting, pools);
+/// What the scheduler keeps from round to round.
+#[derive(Debug, Default)]
+pub(crate) struct Scheduler {
+    last: Option<Baseline>,
+    parked: ParkedTasks,
+    nodes: Candidates,
+}
+
+impl Scheduler {
+    /// Assigns all pending tasks for which a node is available.
+    pub(crate) fn run(&mut self, draft: &mut Draft<'_>, pools: &mut Pools) {
+        if draft.state.pending_tasks().next().is_none() {
+            (self.last, self.parked) = Default::default();
+            return;
+        }
+        if self.wake(&draft.state, draft.now, pools) {
+            place_due(draft, &mut self.parked, &mut self.nodes, pools);
+        }
+        self.parked.next_time(draft.now).into_iter().for_each(|at| draft.wake_at(at));
+    }
+
+    /// Frees the tasks of a service. The next round reads those that are pending then.
+    pub(crate) fn forget_tasks_of(&mut self, id: &ServiceId) {
+        if let Some(last) = &mut self.last {
+            last.forget_tasks_of(id);
+            self.parked.wake_service(id);
+        }
+    }
+
+    /// Wakes the tasks that the changes since the last round concern. Returns whether this round may have something to do.
+    fn wake(&mut self, view: &State, now: UnixTime, pools: &mut Pools) -> bool {
+        let Some(difference) = since(&mut self.last, view) else {
+            self.parked = ParkedTasks::with_due(view.services_with_pending_tasks());
+            return true;
+        };
+        self.parked.wake_range(view, Trigger::NextRound..=Trigger::Time(now));
+        if !difference.affects_placement() {
+            return !self.parked.due_tasks(view).is_empty();
+        }
+        self.parked.wake_changed(view, &difference);
+        for id in difference.address_pools() {
+            let trigger = Trigger::FullNetwork(id.to_owned());
+            if self.parked.awaits(&trigger) && !pools.has_free(view, id) {
+                self.parked.wake(view, &trigger);
+            }
+        }
+        true
     }
 }
 
-/// Assigns the pending tasks of a service and those of all updates, which get their nodes first. The other tasks that wait do not
-/// change the result, and may be very many.
-pub(crate) fn run_for_update(draft: &mut Draft<'_>, service_id: &ServiceId, pools: &mut Pools) {
-    let services = draft.state.updating_services().map(|service| service.id()).chain([service_id]);
-    let due = services.map(|id| (id.to_owned(), Attempt::All)).collect();
-    place_services(draft, &due, &mut WaitingServices::default(), pools);
+/// Assigns the pending tasks of a service and those of all updates, which get their nodes first. Tasks that wait for a move hold their
+/// capacity. The other tasks that wait do not change the result, and may be very many.
+pub(crate) fn run_for_update(draft: &mut Draft<'_>, service_id: &ServiceId, nodes: &mut Candidates, pools: &mut Pools) {
+    let state = &draft.state;
+    let of_moves =
+        state.moving_volumes().flat_map(|volume| &volume.services).filter_map(|name| state.service_named(name));
+    let services = state.updating_services().chain(of_moves).map(|service| service.id());
+    let mut parked = ParkedTasks::with_due(services.chain([service_id]));
+    place_due(draft, &mut parked, nodes, pools);
 }
 
-fn place_services(
-    draft: &mut Draft<'_>,
-    due: &BTreeMap<OwnedServiceId, Attempt>,
-    waiting: &mut WaitingServices,
-    pools: &mut Pools,
-) {
-    let view = draft.state.clone();
-    let (groups, delayed) = pending(draft, &view, due, waiting);
-    if groups.is_empty() {
-        return;
-    }
-    let mut nodes = std::mem::take(&mut draft.candidates);
-    nodes.table.refresh(&view);
-    let mut groups: Vec<Group<'_>> = groups.into_values().collect();
-    let mounters = Mounters::new(&view);
-    groups.iter_mut().for_each(|group| waiting.parked.park(&view, &mounters, &mut nodes, group));
-    groups.retain(|group| !group.bound.is_empty() || !group.unbound.is_empty());
-    nodes.hold_for_moves(&view, &mounters);
-    nodes.hold_for_restarts(&view, &mounters, &delayed);
-    groups.sort_by_cached_key(|group| (!has_successors(&view, group), !data::returns_to_data(&view, &mounters, group)));
+/// The tasks that it places or refuses stay due, because the managers' log may refuse these decisions.
+fn place_due(draft: &mut Draft<'_>, parked: &mut ParkedTasks, nodes: &mut Candidates, pools: &mut Pools) {
+    let view = &draft.state.clone();
+    let mounters = &Mounters::new(view);
+    Triage { view, mounters, parked, nodes, pools }.run(draft);
+    let mut groups = groups(view, parked.due_tasks(view));
+    groups.sort_by_cached_key(|group| (!has_successors(view, group), !data::returns_to_data(view, mounters, group)));
     for mut group in groups {
-        let full = group.full_networks(&view, pools);
-        let (service_id, wait, before) = (group.service_id, Wait::of(&view, &group, &full), draft.activity());
-        nodes.table.select_service(&view, service_id);
-        if due.get(service_id) == Some(&Attempt::First) {
-            if nodes.refuses_as_before(&view, &group, &full) {
-                waiting.set(service_id, wait);
-                continue;
-            }
-            group.unbound = view.pending_tasks_of(service_id).collect();
-        }
+        let full = group.full_networks(view, pools);
+        nodes.table.select_service(view, group.service_id);
         match group.has_data {
-            true => nodes.place_with_data(draft, &view, &mounters, group, &full),
+            true => nodes.place_with_data(draft, view, mounters, group, &full),
             false => {
-                nodes.bind_successors(&view, &mut group, &full);
-                nodes.place_group(draft, &view, &group, &full);
+                nodes.bind_successors(view, &mut group, &full);
+                nodes.place_group(draft, view, &group, &full);
             }
         }
-        waiting.set(service_id, if draft.activity() == before { wait } else { Wait::NextRound });
     }
-    let awaited = waiting.needs();
-    if nodes.refusals.len() > awaited.len() + candidates::MAX_INDEXES {
-        nodes.refusals.retain(|needs, _| awaited.contains(needs));
-    }
-    draft.candidates = nodes;
 }
 
 /// Whether the scheduler has found no node for a task.
@@ -119,65 +129,11 @@ pub(crate) fn is_refused(task: &Task) -> bool {
 /// Whether an update has just created tasks of the group. These are placed first: their predecessors were stopped to make room
 /// for them, and not for waiting tasks of other services.
 fn has_successors(view: &State, group: &Group<'_>) -> bool {
-    let mut tasks = group.unbound.iter().copied().chain(group.bound.iter().map(|(task, _)| *task));
-    view.service(group.service_id).is_some_and(|service| is_updating(&service)) && tasks.any(|task| !is_refused(task))
-}
-
-/// What the tasks of a group have in common.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct GroupKey<'a> {
-    service_id: &'a ServiceId,
-    spec_version: u64,
-    /// Allocated ports differ between the tasks of one specification.
-    host_ports: Vec<u32>,
-}
-
-/// The groups of tasks that may start now, and the delayed tasks. Requests another round when the next task may start.
-fn pending<'a>(
-    draft: &mut Draft<'_>,
-    view: &'a State,
-    due: &'a BTreeMap<OwnedServiceId, Attempt>,
-    waiting: &mut WaitingServices,
-) -> (BTreeMap<GroupKey<'a>, Group<'a>>, Vec<&'a Arc<Task>>) {
-    let mut delayed = Vec::new();
-    let mut groups: BTreeMap<GroupKey<'_>, Group<'_>> = BTreeMap::new();
-    let tasks = due.iter().flat_map(|(id, attempt)| match attempt {
-        Attempt::First => view.pending_tasks_of(id).take(1).collect(),
-        Attempt::All => waiting.parked.unparked(view, id),
-    });
-    for task in tasks.collect::<Vec<_>>() {
-        if task.not_before() > draft.now {
-            draft.wake_at(task.not_before());
-            delayed.push(task);
-            waiting.set(task.service_id(), Wait::NextRound);
-            continue;
-        }
-        let host_ports = task.host_ports.iter().map(|port| port.published_port).collect();
-        let key = GroupKey { service_id: task.service_id(), spec_version: task.spec_version, host_ports };
-        let group = match groups.entry(key) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => match group_of(view, task) {
-                Some(group) => entry.insert(group),
-                None => continue,
-            },
-        };
-        match task.node_id() {
-            Some(node) => group.bound.push((task, node.to_owned())),
-            None => group.unbound.push(task),
-        }
-    }
-    (groups, delayed)
+    view.service(group.service_id).is_some_and(|service| is_updating(&service))
+        && group.tasks().any(|task| !is_refused(task))
 }
 
 impl Candidates {
-    /// Whether no node is suitable for the unbound tasks of a group, for the reason that they show already.
-    fn refuses_as_before(&mut self, view: &State, group: &Group<'_>, full: &[&NetworkId]) -> bool {
-        let tasks = view.pending_tasks_of(group.service_id).take(explain::MAX_TASKS_WITH_COUNTS + 1).count();
-        let refusals = self.refusals(group, full);
-        let message = explain::no_suitable_node(&refusals.message(tasks));
-        !refusals.has_suitable_node() && group.unbound.iter().all(|task| task.status().message == message)
-    }
-
     /// Binds the next tasks of an update to the nodes that have got their images for them, if these still have room.
     fn bind_successors(&mut self, view: &State, group: &mut Group<'_>, full: &[&NetworkId]) {
         let Some(service) = view.service(group.service_id).filter(|service| service.preparation.is_some()) else {
@@ -249,7 +205,7 @@ impl Candidates {
             }
         }
         if chosen.len() < group.unbound.len() {
-            let why = self.refusals(group, full).message(group.unbound.len() - chosen.len());
+            let why = self.refusals(group, full).message(explain::counts_nodes(view, group.service_id, chosen.len()));
             let has_older_tasks = view.crowded_slots(group.service_id).next().is_some();
             for task in &group.unbound[chosen.len()..] {
                 set_reason(draft, task, &why);

@@ -1,174 +1,237 @@
-//! Parks the pending tasks that wait for one certain node or for their data. The scheduler skips such a task until its trigger occurs.
+//! Parks the pending tasks that can't start, so that they cost nothing while they wait. The scheduler skips such a task until one of its
+//! triggers occurs. `waiting` decides which triggers a task gets.
 //!
 //! This only saves time: a new scheduler parks the same tasks before it places any.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
+use skep_proto::id::{OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::Task;
 use skep_state::{Difference, State};
 
-use super::group::Group;
-use super::{Candidates, data, explain, is_refused};
-use crate::volumes::{self, Mounters, Site};
+use super::explain::MAX_TASKS_WITH_COUNTS;
+use super::group::Needs;
+use super::table::{Hold, Holds};
+use crate::round::dirty::{changed_nodes, is_step_of_update};
+use crate::volumes::{SiteInput, changed_inputs};
 
-/// The parked tasks of all services.
+/// The pending tasks of all services. Each is either parked or *due*.
 #[derive(Debug, Default)]
 pub(super) struct ParkedTasks {
+    /// The services that may have due tasks.
+    due: BTreeSet<OwnedServiceId>,
     services: BTreeMap<OwnedServiceId, PendingTasks>,
-    by_trigger: BTreeMap<Trigger, BTreeSet<(OwnedServiceId, OwnedTaskId)>>,
+    by_trigger: BTreeMap<Trigger, BTreeSet<TaskRef>>,
+    holds: Holds,
 }
 
 /// The pending tasks of a service that has at least one parked task.
 #[derive(Debug)]
 struct PendingTasks {
-    parked: BTreeMap<OwnedTaskId, Trigger>,
-    unparked: BTreeSet<OwnedTaskId>,
+    parked: BTreeMap<TaskRef, Arc<Wait>>,
+    due: BTreeSet<OwnedTaskId>,
 }
 
-/// The change that may let a task start, or give it another message. A change of its service and a move of a volume always count.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Trigger {
-    /// This node changes, or its facts, tasks or volumes.
-    Node(OwnedNodeId),
-    /// An object changes from which [`Site`] is computed.
-    Data,
+/// What a parked task waits for.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Wait {
+    pub(super) triggers: Vec<Trigger>,
+    /// The capacity that other tasks must leave free for it.
+    pub(super) holds: Vec<(OwnedNodeId, Hold)>,
 }
+
+/// A change that may let a task start, or give it another message. A change of the task or of its service always counts.
+///
+/// The order matters: the scheduler polls the variants before `NextRound`, and `Time` follows it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Trigger {
+    /// A node has capacity for the task and for those before it in the queue, or their message changes.
+    Queue(Arc<Queue>),
+    /// Any node has another reason to refuse these needs than in this revision, or has none.
+    Refusals(Arc<Needs>, u64),
+    /// This network, which is full, gets a free address.
+    FreeAddress(OwnedNetworkId),
+    NextRound,
+    Time(UnixTime),
+    /// This network becomes full.
+    FullNetwork(OwnedNetworkId),
+    /// This node changes, or its facts, tasks or holds.
+    Node(OwnedNodeId),
+    Site(SiteInput),
+}
+
+/// What the tasks have in common that wait for the same capacity on any node. They get it in the order of their services and ids.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Queue {
+    pub(super) needs: Needs,
+    pub(super) message: String,
+    /// See [`MAX_TASKS_WITH_COUNTS`].
+    pub(super) counts_nodes: bool,
+}
+
+/// Compares tasks by service and id. It is much smaller than these ids, and shares the task with the state.
+#[derive(Debug, Clone)]
+struct TaskRef(Arc<Task>);
 
 impl ParkedTasks {
-    /// Whether a task of the service is parked.
-    pub(super) fn has(&self, service_id: &ServiceId) -> bool {
-        self.services.contains_key(service_id)
+    /// No task is parked, and those of these services are due.
+    pub(super) fn with_due<'a>(services: impl Iterator<Item = &'a ServiceId>) -> Self {
+        Self { due: services.map(ServiceId::to_owned).collect(), ..Self::default() }
     }
 
-    /// The pending tasks of a service that are not parked, by id.
-    pub(super) fn unparked<'a>(&self, view: &'a State, service_id: &'a ServiceId) -> Vec<&'a Arc<Task>> {
-        match self.services.get(service_id) {
-            Some(tasks) => tasks.unparked.iter().filter_map(|id| view.pending_task(service_id, id)).collect(),
-            None => view.pending_tasks_of(service_id).collect(),
-        }
-    }
-
-    /// Moves the tasks that still wait for the reason in their message from a group to the parked tasks. `nodes` must not contain
-    /// decisions of this round, because the managers' log may refuse them.
-    pub(super) fn park(
-        &mut self,
-        view: &State,
-        mounters: &Mounters<'_>,
-        nodes: &mut Candidates,
-        group: &mut Group<'_>,
-    ) {
-        if group.bound.is_empty() && !group.has_data {
-            return;
-        }
-        let (mut bound, mut unbound) = (std::mem::take(&mut group.bound), std::mem::take(&mut group.unbound));
-        let mut try_park = |task: &Task| {
-            nodes.trigger(view, mounters, group, task).map(|trigger| self.insert(view, task, trigger)).is_some()
-        };
-        bound.retain(|(task, _)| !try_park(task));
-        unbound.retain(|task| !try_park(task));
-        (group.bound, group.unbound) = (bound, unbound);
-    }
-
-    /// Unparks the tasks that a difference concerns, and returns their services.
-    pub(super) fn wake(&mut self, view: &State, difference: &Difference) -> BTreeSet<OwnedServiceId> {
-        if self.services.is_empty() {
-            return BTreeSet::new();
-        }
-        let triggers = match versions(&difference.volumes).any(|volume| volume.moving.is_some()) {
-            true => self.by_trigger.keys().cloned().collect(),
-            false => triggers(view, difference),
-        };
-        let mut woken: Vec<_> = triggers.iter().filter_map(|it| self.by_trigger.remove(it)).flatten().collect();
-        for (id, tasks) in versions(&difference.services).filter_map(|it| self.services.get_key_value(it.id())) {
-            woken.extend(tasks.parked.keys().map(|task_id| (id.clone(), task_id.clone())));
-        }
-        for id in difference.services_of_pending().filter(|id| self.has(id)) {
-            let changed = difference.tasks_of(id).filter_map(|(old, new)| new.or(old));
-            woken.extend(changed.map(|task| (id.to_owned(), task.id().to_owned())));
-        }
-        woken.iter().for_each(|ids| self.unpark(view, ids));
-        woken.into_iter().map(|(service_id, _)| service_id).collect()
-    }
-
-    fn insert(&mut self, view: &State, task: &Task, trigger: Trigger) {
-        let service_id = task.service_id();
-        let tasks = self.services.entry(service_id.to_owned()).or_insert_with(|| PendingTasks {
-            parked: BTreeMap::new(),
-            unparked: view.pending_tasks_of(service_id).map(|task| task.id().to_owned()).collect(),
+    /// The due tasks by service and id.
+    pub(super) fn due_tasks<'a>(&mut self, view: &'a State) -> Vec<&'a Arc<Task>> {
+        let mut found = Vec::new();
+        self.due.retain(|service_id| {
+            let before = found.len();
+            match self.services.get(service_id) {
+                Some(tasks) => found.extend(tasks.due.iter().filter_map(|id| view.pending_task(service_id, id))),
+                None => found.extend(view.pending_tasks_of(service_id)),
+            }
+            found.len() > before
         });
-        let was_unparked = tasks.unparked.remove(task.id());
-        debug_assert!(was_unparked, "task {} is parked twice", task.id);
-        tasks.parked.insert(task.id().to_owned(), trigger.clone());
-        self.by_trigger.entry(trigger).or_default().insert((service_id.to_owned(), task.id().to_owned()));
+        found
+    }
+
+    pub(super) fn holds(&self) -> &Holds {
+        &self.holds
+    }
+
+    /// The triggers that no difference shows, each with its first task and the number of its tasks.
+    pub(super) fn polled(&self) -> Vec<(Trigger, Arc<Task>, usize)> {
+        let polled = self.by_trigger.range(..Trigger::NextRound);
+        polled
+            .filter_map(|(trigger, tasks)| Some((trigger.clone(), Arc::clone(&tasks.first()?.0), tasks.len())))
+            .collect()
+    }
+
+    pub(super) fn awaits(&self, trigger: &Trigger) -> bool {
+        self.by_trigger.contains_key(trigger)
+    }
+
+    /// The earliest time that is a trigger, from `now` on.
+    pub(super) fn next_time(&self, now: UnixTime) -> Option<UnixTime> {
+        let (first, _) = self.by_trigger.range(Trigger::Time(now)..).next()?;
+        if let Trigger::Time(at) = first { Some(*at) } else { None }
+    }
+
+    /// Parks a due task.
+    pub(super) fn park(&mut self, view: &State, task: &Arc<Task>, wait: Wait) {
+        let tasks = self.services.entry(task.service_id().to_owned()).or_insert_with(|| PendingTasks {
+            parked: BTreeMap::new(),
+            due: view.pending_tasks_of(task.service_id()).map(|task| task.id().to_owned()).collect(),
+        });
+        let was_due = tasks.due.remove(task.id());
+        debug_assert!(was_due, "task {} is parked twice", task.id);
+        for trigger in &wait.triggers {
+            self.by_trigger.entry(trigger.clone()).or_default().insert(TaskRef(Arc::clone(task)));
+        }
+        for (node_id, hold) in &wait.holds {
+            self.holds.insert((node_id.clone(), task.id().to_owned()), hold.clone());
+        }
+        // Most tasks of a service wait for the same.
+        let equal = tasks.parked.values().next_back().filter(|other| ***other == wait).cloned();
+        tasks.parked.insert(TaskRef(Arc::clone(task)), equal.unwrap_or_else(|| Arc::new(wait)));
+    }
+
+    /// Makes the tasks due that a difference concerns.
+    pub(super) fn wake_changed(&mut self, view: &State, difference: &Difference) {
+        for service_id in difference.services_of_pending() {
+            if self.services.contains_key(service_id) {
+                difference
+                    .tasks_of(service_id)
+                    .filter_map(|(old, new)| new.or(old))
+                    .for_each(|it| self.unpark(view, it));
+            }
+            // The messages of few tasks depend on their number.
+            if self.services.get(service_id).is_none_or(|tasks| tasks.parked.len() <= MAX_TASKS_WITH_COUNTS) {
+                self.wake_service(service_id);
+            }
+        }
+        for pair in &difference.services {
+            match pair {
+                (Some(old), Some(new)) if is_step_of_update(old, new) => {}
+                (old, new) => old.iter().chain(new).for_each(|service| self.wake_service(service.id())),
+            }
+        }
+        if self.by_trigger.keys().next_back().is_some_and(|last| matches!(last, Trigger::Node(_) | Trigger::Site(_))) {
+            changed_nodes(difference).into_iter().for_each(|id| self.wake(view, &Trigger::Node(id.to_owned())));
+            for (first, last) in changed_inputs(view, difference).into_iter().map(RangeInclusive::into_inner) {
+                self.wake_range(view, Trigger::Site(first)..=Trigger::Site(last));
+            }
+        }
+    }
+
+    pub(super) fn wake(&mut self, view: &State, trigger: &Trigger) {
+        self.wake_first(view, trigger, usize::MAX);
+    }
+
+    /// Makes at most `count` tasks with a trigger due.
+    pub(super) fn wake_first(&mut self, view: &State, trigger: &Trigger, count: usize) {
+        let tasks: Vec<_> = self.by_trigger.get(trigger).into_iter().flatten().take(count).cloned().collect();
+        tasks.iter().for_each(|task| self.unpark(view, &task.0));
+    }
+
+    pub(super) fn wake_range(&mut self, view: &State, triggers: RangeInclusive<Trigger>) {
+        let tasks: Vec<_> = self.by_trigger.range(triggers).flat_map(|(_, tasks)| tasks).cloned().collect();
+        tasks.iter().for_each(|task| self.unpark(view, &task.0));
+    }
+
+    pub(super) fn wake_service(&mut self, service_id: &ServiceId) {
+        self.due.insert(service_id.to_owned());
+        for (task, wait) in self.services.remove(service_id).into_iter().flat_map(|tasks| tasks.parked) {
+            self.end_wait(&task, &wait);
+        }
     }
 
     /// Also for a task that is new, or not pending any more.
-    fn unpark(&mut self, view: &State, ids: &(OwnedServiceId, OwnedTaskId)) {
-        let (service_id, task_id) = ids;
+    fn unpark(&mut self, view: &State, task: &Arc<Task>) {
+        let (service_id, key) = (task.service_id(), TaskRef(Arc::clone(task)));
+        self.due.insert(service_id.to_owned());
         let Some(tasks) = self.services.get_mut(service_id) else { return };
-        match view.pending_task(service_id, task_id) {
-            Some(_) => tasks.unparked.insert(task_id.clone()),
-            None => tasks.unparked.remove(task_id),
+        match view.pending_task(service_id, task.id()) {
+            Some(_) => tasks.due.insert(task.id().to_owned()),
+            None => tasks.due.remove(task.id()),
         };
-        let Some(trigger) = tasks.parked.remove(task_id) else { return };
+        let Some(wait) = tasks.parked.remove(&key) else { return };
         if tasks.parked.is_empty() {
             self.services.remove(service_id);
         }
-        if self.by_trigger.get_mut(&trigger).is_some_and(|all| all.remove(ids) && all.is_empty()) {
-            self.by_trigger.remove(&trigger);
-        }
+        self.end_wait(&key, &wait);
     }
-}
 
-impl Candidates {
-    /// What a task of the group waits for. `None`: it may start, needs another message, or depends on several nodes.
-    fn trigger(
-        &mut self,
-        view: &State,
-        mounters: &Mounters<'_>,
-        group: &mut Group<'_>,
-        task: &Task,
-    ) -> Option<Trigger> {
-        if !is_refused(task) {
-            return None;
-        }
-        let is_shown = |why: &str| task.status().message == explain::no_suitable_node(why);
-        let site = data::site(view, mounters, group, task);
-        if let Some(why) = data::obstacle(&site) {
-            return is_shown(&why).then_some(Trigger::Data);
-        }
-        let node = match (task.node_id(), site) {
-            (Some(node), _) => node.to_owned(),
-            (None, Site::Node(node, name)) => {
-                group.ties.insert(task.slot, name);
-                node
+    fn end_wait(&mut self, task: &TaskRef, wait: &Wait) {
+        for trigger in &wait.triggers {
+            if self.by_trigger.get_mut(trigger).is_some_and(|all| all.remove(task) && all.is_empty()) {
+                self.by_trigger.remove(trigger);
             }
-            (None, _) => return None,
-        };
-        self.table.select_service(view, group.service_id);
-        // A full network does not count as a reason, because any node can free an address.
-        if self.index_if_suitable(view, group, &[], task, &node).is_some() {
-            return None;
         }
-        let why = self.why_unsuitable(view, group, &[], task, &node);
-        let is_local = !group.has_data || volumes::depends_only_on(view, task, &node);
-        (is_local && is_shown(&why)).then_some(Trigger::Node(node))
+        for (node_id, _) in &wait.holds {
+            self.holds.remove(&(node_id.clone(), task.0.id().to_owned()));
+        }
     }
 }
 
-/// The triggers that have occurred.
-fn triggers(view: &State, difference: &Difference) -> Vec<Trigger> {
-    let mut nodes: BTreeSet<&NodeId> = versions(&difference.nodes).map(|node| node.id()).collect();
-    nodes.extend(versions(&difference.node_facts).map(|facts| NodeId::new(&facts.id)));
-    nodes.extend(versions(&difference.volumes).map(|volume| volume.node_id()));
-    nodes.extend(difference.tasks().filter_map(|(old, new)| new.or(old)?.node_id()));
-    // Tasks decide whether a volume without data is in use.
-    let of_data = difference.has_placement_objects() || (difference.has_tasks() && view.has_volume_without_data());
-    nodes.into_iter().map(|id| Trigger::Node(id.to_owned())).chain(of_data.then_some(Trigger::Data)).collect()
+impl Ord for TaskRef {
+    fn cmp(&self, other: &Self) -> Ordering {
+        (&self.0.service_id, &self.0.id).cmp(&(&other.0.service_id, &other.0.id))
+    }
 }
 
-fn versions<T>(pairs: &[(Option<T>, Option<T>)]) -> impl Iterator<Item = &T> {
-    pairs.iter().flat_map(|(old, new)| old.iter().chain(new))
+impl PartialOrd for TaskRef {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
+
+impl PartialEq for TaskRef {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for TaskRef {}

@@ -1,8 +1,9 @@
 //! Tells whether the scheduler would find a node for the next task of a slot. Updates ask this before they stop a task that works.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::id::NodeId;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Service, Task};
 use skep_state::State;
 
@@ -14,7 +15,7 @@ use super::{data, explain};
 use crate::allocate::host_ports;
 use crate::constraint::Class;
 use crate::round::slot_key::SlotKey;
-use crate::volumes::{Mounters, Site};
+use crate::volumes::{Mounters, Site, SiteInput};
 
 /// The nodes on which tasks with the current specification of a service could run.
 ///
@@ -29,6 +30,17 @@ pub(crate) struct Places<'v> {
     first_free: Option<Position>,
     /// Whether some node is about to have room. Computed once, because that looks at all tasks.
     opens_somewhere: Option<bool>,
+    inputs: &'v mut PlaceInputs,
+}
+
+/// What the answers of [`Places`] have depended on.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct PlaceInputs {
+    /// The capacity of these nodes.
+    pub(crate) nodes: BTreeSet<OwnedNodeId>,
+    /// The capacity of each node that suits the service.
+    pub(crate) any_node: bool,
+    pub(crate) sites: BTreeSet<SiteInput>,
 }
 
 impl<'v> Places<'v> {
@@ -37,8 +49,17 @@ impl<'v> Places<'v> {
         table.refresh(view);
         table.select_service(view, service.id());
         let class_nodes = candidates.classes.get(Class::of(service.spec().task().placement()));
-        let first_free = Some(Position::default());
-        Self { view, service, table, mounters: Mounters::new(view), class_nodes, first_free, opens_somewhere: None }
+        let (first_free, inputs) = (Some(Position::default()), &mut candidates.inputs);
+        Self {
+            view,
+            service,
+            table,
+            mounters: Mounters::new(view),
+            class_nodes,
+            first_free,
+            opens_somewhere: None,
+            inputs,
+        }
     }
 
     /// Whether a node has room for the next task of a slot.
@@ -66,12 +87,13 @@ impl<'v> Places<'v> {
     /// Whether the next task of a slot is about to have a node without an action of a user: one whose tasks are stopping, or
     /// that is expected to answer again.
     pub(crate) fn opens_soon(&mut self, slot: SlotKey<'_>, leaving: &[&Arc<Task>]) -> bool {
-        let (view, table, task) = (self.view, &*self.table, successor(self.service, slot));
+        let (view, task) = (self.view, successor(self.service, slot));
         let Some(group) = group_of(view, &task) else { return false };
+        let (site, table) = (self.site(&group, &task), &*self.table);
         let opens = |at: usize, leaving: &[&Arc<Task>]| {
             group.class.check(table.node(at)).is_ok() && table.opens_soon(at, view, leaving, &group)
         };
-        match self.site(&group, &task) {
+        match site {
             Site::Node(node, _) => table.index_of(&node).is_some_and(|at| opens(at, leaving)),
             Site::First(first) => {
                 first.nodes.iter().filter_map(|node| table.index_of(node)).any(|at| opens(at, leaving))
@@ -86,7 +108,7 @@ impl<'v> Places<'v> {
     }
 
     /// Why no node is suitable for the next task of a slot, in the words of the scheduler.
-    pub(crate) fn explain(&self, slot: SlotKey<'_>) -> String {
+    pub(crate) fn explain(&mut self, slot: SlotKey<'_>) -> String {
         let task = successor(self.service, slot);
         let why = group_of(self.view, &task).map(|group| match self.site(&group, &task) {
             Site::Node(node, name) => {
@@ -100,18 +122,24 @@ impl<'v> Places<'v> {
     }
 
     /// Where a task may run. That of a global service has its node from the start.
-    fn site(&self, group: &Group<'_>, task: &Task) -> Site {
-        match task.node_id() {
+    fn site(&mut self, group: &Group<'_>, task: &Task) -> Site {
+        let site = match task.node_id() {
             Some(node) => Site::Node(node.to_owned(), String::new()),
-            None => data::site(self.view, &self.mounters, group, task),
+            None => data::traced_site(self.view, &self.mounters, group, task, &mut self.inputs.sites),
+        };
+        match &site {
+            Site::Node(node, _) => _ = self.inputs.nodes.insert(node.clone()),
+            Site::Anywhere | Site::First(_) => self.inputs.any_node = true,
+            Site::Moving(_) | Site::Blocked(_) => {}
         }
+        site
     }
 
     fn find(&mut self, task: &Task, group: &Group<'_>, leaving: &[&Arc<Task>]) -> Option<usize> {
-        let (view, table) = (self.view, &*self.table);
+        let (site, view, table) = (self.site(group, task), self.view, &*self.table);
         let fits =
             |at: &usize| group.class.check(table.node(*at)).is_ok() && table.fits_after(*at, view, leaving, group);
-        match self.site(group, task) {
+        match site {
             Site::Node(node, _) => return table.index_of(&node).filter(fits),
             Site::First(first) => return first.nodes.iter().filter_map(|node| table.index_of(node)).find(fits),
             Site::Moving(_) | Site::Blocked(_) => return None,
@@ -124,11 +152,6 @@ impl<'v> Places<'v> {
         self.first_free = nodes.find(|position| fits(&position.at));
         self.first_free.map(|position| position.at)
     }
-}
-
-/// Whether volumes or directories decide where the next tasks of a service may run.
-pub(crate) fn depends_on_data(view: &State, service: &Service) -> bool {
-    group_of(view, &successor(service, SlotKey::Number(1))).is_none_or(|group| group.has_data)
 }
 
 /// Whether a node would suit a next task of a service if it were available, and the tasks had ended that `leaves` selects. Reads only this node.

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use imbl::OrdMap;
 use skep_proto::PublishedPort;
-use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, OwnedServiceId, ServiceId};
+use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, Node, NodeState, PortConfig, Resources, Task};
-use skep_state::{NodeBaseline, NodeCounts, State};
+use skep_state::{NodeBaseline, NodeCounts, State, changed_keys};
 
 use super::group::{Group, reservation};
 use crate::defaults::TASKS_PER_NODE;
@@ -52,6 +53,16 @@ struct Row {
     more_replicas: i32,
 }
 
+/// The resources and ports that a node keeps free for a task which can't start yet.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Hold {
+    reserved: Resources,
+    host_ports: Vec<PublishedPort>,
+}
+
+/// All holds, by node and task.
+pub(super) type Holds = OrdMap<(OwnedNodeId, OwnedTaskId), Hold>;
+
 /// The index of a node. Positions are ordered by the first bytes of the ids, so that a choice does not depend on the order of joins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
@@ -73,6 +84,7 @@ pub(super) struct Rank {
 pub(super) struct NodeTable {
     /// The nodes that the rows were read from.
     shown: NodeBaseline,
+    holds: Holds,
     rows: Vec<Row>,
     indexes: BTreeMap<OwnedNodeId, usize>,
     /// Nodes that can start tasks, and have a hindrance.
@@ -117,7 +129,7 @@ impl NodeTable {
         stale.sort();
         stale.dedup();
         for id in stale {
-            let row = view.node(&id).map(|node| Row::of(view, &node));
+            let row = view.node(&id).map(|node| self.read_row(view, &node));
             match row.as_ref().is_some_and(Row::is_impaired) {
                 true => self.impaired.insert(id.clone()),
                 false => self.impaired.remove(&id),
@@ -125,9 +137,32 @@ impl NodeTable {
             self.set_row(id, row);
         }
         debug_assert!(
-            self.indexes.values().map(|at| self.rows[*at].clone()).eq(view.nodes().map(|node| Row::of(view, node))),
+            self.indexes
+                .values()
+                .map(|at| self.rows[*at].clone())
+                .eq(view.nodes().map(|node| self.read_row(view, node))),
             "the table of nodes has missed a change"
         );
+    }
+
+    /// Replaces the holds of a table that shows `view`. Returns the nodes whose holds differ.
+    pub(super) fn set_holds(&mut self, view: &State, holds: &Holds) -> BTreeSet<OwnedNodeId> {
+        let old = std::mem::replace(&mut self.holds, holds.clone());
+        let changed: BTreeSet<_> = changed_keys(&old, holds).map(|(node_id, _)| node_id.clone()).collect();
+        for node in changed.iter().filter_map(|id| view.node(id)) {
+            self.set_row(node.id().to_owned(), Some(self.read_row(view, &node)));
+        }
+        changed
+    }
+
+    fn read_row(&self, view: &State, node: &Arc<Node>) -> Row {
+        let mut row = Row::of(view, node);
+        let holds = self.holds.range((row.id.clone(), OwnedTaskId::default())..);
+        for (_, hold) in holds.take_while(|((id, _), _)| *id == node.id()) {
+            row.reserve(hold.reserved);
+            row.host_ports.extend(&hold.host_ports);
+        }
+        row
     }
 
     fn set_row(&mut self, id: OwnedNodeId, row: Option<Row>) {
@@ -259,6 +294,12 @@ impl NodeTable {
         }
     }
 
+    /// Like [`Self::select_service`], but sufficient only for refusals. Reads no task.
+    pub(super) fn select_replicas(&mut self, view: &State, id: &ServiceId) {
+        self.forget_service();
+        self.counts = view.node_counts(id);
+    }
+
     /// The nodes that are chosen last, in ascending order: the service fails there repeatedly, or they report a fault that may make it fail.
     pub(super) fn failing(&self, view: &State, service_id: &ServiceId, now: UnixTime) -> Vec<usize> {
         let mut failures: BTreeMap<usize, usize> = BTreeMap::new();
@@ -328,13 +369,19 @@ impl NodeTable {
         }
     }
 
-    /// Keeps other tasks from the resources and ports that a task of the group needs on the node, until the next refresh.
-    pub(super) fn hold(&mut self, node_id: &NodeId, group: &Group<'_>) {
-        if let Some(at) = self.index_of(node_id) {
-            let row = self.touch(at);
-            row.reserve(group.reserved);
-            row.host_ports.extend(ports(group.host_ports));
-        }
+    /// How many more tasks of the group fit on a node that has no refusal for them.
+    pub(super) fn capacity(&self, at: usize, group: &Group<'_>) -> usize {
+        let row = &self.rows[at];
+        let share = |free: i64, wanted: i64| (wanted > 0).then(|| (free / wanted).unsigned_abs());
+        let limits = [
+            share(row.free.nano_cpus, group.reserved.nano_cpus),
+            share(row.free.memory_bytes, group.reserved.memory_bytes),
+            ports(group.host_ports).next().map(|_| 1),
+            (group.max_replicas != 0).then(|| group.max_replicas.saturating_sub(self.counts.present(&row.id).into())),
+        ];
+        let tasks = limits.into_iter().flatten().fold(TASKS_PER_NODE.saturating_sub(row.tasks).into(), u64::min);
+        debug_assert!(tasks > 0, "node {} has no refusal and no capacity", row.id);
+        usize::try_from(tasks).unwrap_or(usize::MAX)
     }
 
     /// Adds a task of the group to the node.
@@ -366,6 +413,14 @@ fn prefix(id: &NodeId) -> u64 {
     let mut bytes = [0; 8];
     bytes.iter_mut().zip(id.as_str().bytes()).for_each(|(byte, of_id)| *byte = of_id);
     u64::from_be_bytes(bytes)
+}
+
+impl Hold {
+    /// `None`: a task of the group needs nothing that other tasks could take.
+    pub(super) fn of(group: &Group<'_>) -> Option<Self> {
+        let hold = Self { reserved: group.reserved, host_ports: ports(group.host_ports).collect() };
+        (hold.reserved != Resources::default() || !hold.host_ports.is_empty()).then_some(hold)
+    }
 }
 
 impl Row {

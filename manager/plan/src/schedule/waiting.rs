@@ -1,129 +1,215 @@
-//! Remembers the services for whose tasks no node is suitable, so that these tasks cost nothing while they wait.
-//!
-//! This only saves time: a scheduler that tries all pending tasks in each round comes to the same result. Only a message may come
-//! one round later, if the tasks that a round places change the reason for which others wait.
+//! Decides which pending tasks wait, and for what. This happens before a round places any task, because the managers' log may refuse
+//! what the round decides.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use skep_proto::id::{NetworkId, OwnedServiceId, ServiceId};
-use skep_state::{Baseline, State};
+use skep_proto::id::{NetworkId, OwnedNodeId, VolumeId};
+use skep_proto::v1::Task;
+use skep_state::State;
 
-use super::explain::MAX_TASKS_WITH_COUNTS;
-use super::group::{Group, Needs};
-use super::parked::ParkedTasks;
-use crate::round::dirty::since;
+use super::candidates::MAX_INDEXES;
+use super::group::{Group, group_of, groups};
+use super::parked::{ParkedTasks, Queue, Trigger, Wait};
+use super::table::Hold;
+use super::{Candidates, data, explain, is_refused, set_reason};
+use crate::allocate::Pools;
+use crate::round::draft::Draft;
+use crate::volumes::{Mounters, Site};
 
-/// The services that have pending tasks.
-#[derive(Debug, Default)]
-pub(crate) struct WaitingServices {
-    pub(crate) last: Option<Baseline>,
-    services: BTreeMap<OwnedServiceId, Wait>,
-    /// The same services, so that a round reads only those that are due.
-    by_wait: BTreeMap<Wait, BTreeSet<OwnedServiceId>>,
-    /// A [`Wait`] is about the other tasks of its service.
-    pub(super) parked: ParkedTasks,
+/// Separates the tasks that a round has to try from those that wait.
+pub(super) struct Triage<'a, 'm> {
+    pub(super) view: &'a State,
+    pub(super) mounters: &'a Mounters<'m>,
+    pub(super) parked: &'a mut ParkedTasks,
+    pub(super) nodes: &'a mut Candidates,
+    pub(super) pools: &'a mut Pools,
 }
 
-/// What may change the result of the last attempt to place the tasks of a service. Each variant includes those before it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Wait {
-    /// A node meets the needs that all tasks of the service have, or their message changes. One service stands for all that wait so.
-    Node { needs: Box<Needs>, message: String, counts_nodes: bool },
-    /// Any object changes. The tasks may wait for different reasons.
-    Anything,
-    /// Nothing has to change: the attempt has decided something, or waits for a point in time.
-    NextRound,
-}
-
-/// Which pending tasks of a service the scheduler tries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Attempt {
-    /// The first one, and the others only if its result has changed.
-    First,
-    /// All that are not parked.
-    All,
-}
-
-impl WaitingServices {
-    /// The services to try in this round. The caller has to call [`WaitingServices::set`] for each that has unparked tasks.
-    /// `retry` returns what a service still waits for, if its last result holds.
-    pub(super) fn take(
-        &mut self,
-        view: &State,
-        mut retry: impl FnMut(&ServiceId) -> Option<Wait>,
-    ) -> BTreeMap<OwnedServiceId, Attempt> {
-        if view.pending_tasks().next().is_none() {
-            *self = Self::default();
-            return BTreeMap::new();
+impl Triage<'_, '_> {
+    /// Afterwards the table of nodes is current, and each due task may start or needs another message.
+    pub(super) fn run(mut self, draft: &mut Draft<'_>) {
+        let view = self.view;
+        let has_moves = view.moving_volumes().next().is_some();
+        let due = self.parked.due_tasks(view).into_iter();
+        for group in groups(view, due.filter(|task| has_moves || task.not_before() > draft.now)) {
+            group.tasks().for_each(|task| self.park_if_delayed(draft, &group, task));
         }
-        let mut due = BTreeMap::new();
-        let mut try_all = |id: &ServiceId| _ = due.insert(id.to_owned(), Attempt::All);
-        let Some(difference) = since(&mut self.last, view) else {
-            (self.services, self.by_wait, self.parked) = Default::default();
-            view.pending_tasks().for_each(|task| try_all(task.service_id()));
-            return due;
+        self.nodes.table.refresh(view);
+        for node_id in self.nodes.table.set_holds(view, self.parked.holds()) {
+            self.parked.wake(view, &Trigger::Node(node_id));
+        }
+        self.wake_polled();
+        for group in groups(view, self.parked.due_tasks(view).into_iter().filter(|task| is_refused(task))) {
+            self.park_refused(group);
+        }
+        self.serve_queues();
+    }
+
+    /// Parks a task that waits for its restart delay, or holds capacity during a move.
+    fn park_if_delayed(&mut self, draft: &mut Draft<'_>, group: &Group<'_>, task: &Arc<Task>) {
+        let (hold, mut inputs) = (Hold::of(group), BTreeSet::new());
+        let site = match hold {
+            Some(_) => data::traced_site(self.view, self.mounters, group, task, &mut inputs),
+            None => Site::Anywhere,
         };
-        self.parked.wake(view, &difference).iter().for_each(|id| try_all(id));
-        difference.services_of_pending().for_each(&mut try_all);
-        difference.services.iter().flat_map(|(old, new)| old.iter().chain(new)).for_each(|it| try_all(it.id()));
-        due.keys().for_each(|id| _ = self.remove(id));
-        let has_changes = difference.affects_placement();
-        let is_due = |wait: &Wait, ids: &mut BTreeSet<OwnedServiceId>| match wait {
-            Wait::Node { .. } => has_changes && ids.first().and_then(|id| retry(id)).as_ref() != Some(wait),
-            Wait::Anything => has_changes,
-            Wait::NextRound => true,
-        };
-        for (wait, ids) in self.by_wait.extract_if(.., is_due) {
-            for id in ids {
-                self.services.remove(&id);
-                // Two tasks in a slot count differently for the limits of a node.
-                let are_alike = wait < Wait::Anything && view.crowded_slots(&id).next().is_none();
-                due.insert(id, if are_alike { Attempt::First } else { Attempt::All });
+        let mut triggers: Vec<Trigger> = inputs.into_iter().map(Trigger::Site).collect();
+        if task.not_before() > draft.now {
+            triggers.push(Trigger::Time(task.not_before()));
+        } else if let (Site::Moving(_), Some(why)) = (&site, data::obstacle(&site)) {
+            triggers.extend((!shows(task, &why)).then_some(Trigger::NextRound));
+            set_reason(draft, task, &why);
+        } else {
+            return;
+        }
+        let holds = nodes_to_hold(self.view, site).into_iter().filter_map(|id| Some((id, hold.clone()?))).collect();
+        self.parked.park(self.view, task, Wait { triggers, holds });
+    }
+
+    fn wake_polled(&mut self) {
+        // Networks come first, because they change the needs of tasks.
+        for (trigger, ..) in self.parked.polled() {
+            if matches!(&trigger, Trigger::FreeAddress(id) if self.pools.has_free(self.view, id)) {
+                self.parked.wake(self.view, &trigger);
             }
         }
-        due
+        for (trigger, task, _) in self.parked.polled() {
+            if let Trigger::Refusals(_, revision) = trigger
+                && let Some((group, full)) = self.select(&task)
+                && self.nodes.refusals(&group, &full).revision() != revision
+            {
+                self.parked.wake(self.view, &trigger);
+            }
+        }
     }
 
-    /// Records the result for a group of tasks.
-    pub(super) fn set(&mut self, service_id: &ServiceId, mut wait: Wait) {
-        if let Some(of_other_group) = self.remove(service_id) {
-            wait = wait.max(of_other_group).max(Wait::Anything);
+    /// Parks the tasks of a group that still wait for the reason in their message. Those that may run anywhere join a queue unchecked.
+    fn park_refused(&mut self, mut group: Group<'_>) {
+        let (view, full) = (self.view, group.full_networks(self.view, self.pools));
+        self.nodes.table.select_replicas(view, group.service_id);
+        let mut last_queue: Option<Arc<Queue>> = None;
+        for task in group.tasks().collect::<Vec<_>>() {
+            let mut inputs = BTreeSet::new();
+            let site = data::traced_site(view, self.mounters, &group, task, &mut inputs);
+            let triggers = match (data::obstacle(&site), task.node_id(), site) {
+                (Some(why), ..) => shows(task, &why).then(Vec::new),
+                (None, Some(node_id), _) => self.await_node(&group, &full, task, node_id.to_owned()),
+                (None, None, Site::Node(node_id, name)) => {
+                    group.ties.insert(task.slot, name);
+                    self.await_node(&group, &full, task, node_id)
+                }
+                (None, None, Site::First(first)) => self.await_one_of(&group, &full, task, &first.nodes),
+                (None, None, _) => self.await_predecessors(&group, &full, task).map(|mut triggers| {
+                    last_queue.take_if(|queue| queue.message != task.status().message);
+                    let queue = last_queue.get_or_insert_with(|| Arc::new(queue_of(view, &group, &full, task)));
+                    triggers.push(Trigger::Queue(Arc::clone(queue)));
+                    triggers
+                }),
+            };
+            let Some(mut triggers) = triggers else { continue };
+            triggers.extend(inputs.into_iter().map(Trigger::Site));
+            triggers.extend(group.networks.iter().map(|&id| match full.contains(&id) {
+                true => Trigger::FreeAddress(id.to_owned()),
+                false => Trigger::FullNetwork(id.to_owned()),
+            }));
+            self.parked.park(view, task, Wait { triggers, holds: Vec::new() });
         }
-        if self.parked.has(service_id) {
-            wait = wait.max(Wait::Anything);
-        }
-        self.services.insert(service_id.to_owned(), wait.clone());
-        self.by_wait.entry(wait).or_default().insert(service_id.to_owned());
     }
 
-    /// The needs for which services wait.
-    pub(super) fn needs(&self) -> BTreeSet<&Needs> {
-        self.by_wait
-            .keys()
-            .filter_map(|wait| if let Wait::Node { needs, .. } = wait { Some(&**needs) } else { None })
-            .collect()
+    /// The triggers of a task that has to run on this node. `None`: it may start, or needs another message.
+    fn await_node(&self, group: &Group<'_>, full: &[&NetworkId], task: &Task, id: OwnedNodeId) -> Option<Vec<Trigger>> {
+        let waits = self.nodes.index_if_suitable(self.view, group, full, task, &id).is_none()
+            && shows(task, &self.nodes.why_unsuitable(self.view, group, full, task, &id));
+        waits.then(|| vec![Trigger::Node(id)])
     }
 
-    fn remove(&mut self, service_id: &ServiceId) -> Option<Wait> {
-        let wait = self.services.remove(service_id)?;
-        if self.by_wait.get_mut(&wait).is_some_and(|ids| ids.remove(service_id) && ids.is_empty()) {
-            self.by_wait.remove(&wait);
+    /// Like [`Self::await_node`], for a task that has the choice of these nodes.
+    fn await_one_of(
+        &mut self,
+        group: &Group<'_>,
+        full: &[&NetworkId],
+        task: &Task,
+        ids: &[OwnedNodeId],
+    ) -> Option<Vec<Trigger>> {
+        let table = &self.nodes.table;
+        let waits = ids.iter().filter_map(|id| table.index_of(id)).all(|at| table.refusal(at, group, full).is_some())
+            && shows(task, &explain::among(table, ids, group, full));
+        waits.then(|| vec![Trigger::Refusals(Arc::new(group.needs(full)), self.nodes.refusals(group, full).revision())])
+    }
+
+    /// The triggers for the nodes of the other tasks in a slot, which may have to stop for this one. `None`: one has to, or has no node.
+    fn await_predecessors(&self, group: &Group<'_>, full: &[&NetworkId], task: &Task) -> Option<Vec<Trigger>> {
+        if self.view.crowded_slots(group.service_id).next().is_none() {
+            return Some(Vec::new());
         }
-        Some(wait)
+        let is_other = |other: &&Arc<Task>| {
+            other.id != task.id && other.run == task.run && other.in_service() && !other.observed().is_terminal()
+        };
+        let trigger = |other: &Arc<Task>| {
+            let node_id = other.node_id().filter(|_| !self.nodes.table.is_in_the_way(self.view, other, group, full))?;
+            Some(Trigger::Node(node_id.to_owned()))
+        };
+        self.view.tasks_of_slot(group.service_id, task.slot).filter(is_other).map(trigger).collect()
+    }
+
+    /// Wakes as many tasks of each queue as the nodes can take, or all if they need another message.
+    fn serve_queues(&mut self) {
+        let polled = self.parked.polled();
+        let mut awaited = BTreeSet::new();
+        for (trigger, task, length) in &polled {
+            if let Trigger::Refusals(needs, _) = trigger {
+                awaited.insert(&**needs);
+            } else if let Trigger::Queue(queue) = trigger
+                && let Some((group, full)) = self.select(task)
+            {
+                debug_assert_eq!(
+                    **queue,
+                    queue_of(self.view, &group, &full, task),
+                    "task {} is in the wrong queue",
+                    task.id
+                );
+                awaited.insert(&queue.needs);
+                let table = &self.nodes.table;
+                let refusals =
+                    self.nodes.refusals.entry(queue.needs.clone()).or_default().refresh(table, &group, &full);
+                match refusals.capacity(table, &group, *length) {
+                    0 if shows(task, &refusals.message(queue.counts_nodes)) => {}
+                    0 => self.parked.wake(self.view, trigger),
+                    capacity => self.parked.wake_first(self.view, trigger, capacity),
+                }
+            }
+        }
+        if self.nodes.refusals.len() > awaited.len() + MAX_INDEXES {
+            self.nodes.refusals.retain(|needs, _| awaited.contains(needs));
+        }
+    }
+
+    /// Prepares the table for questions about a task. Returns its group and its full networks.
+    fn select<'t>(&mut self, task: &'t Task) -> Option<(Group<'t>, Vec<&'t NetworkId>)> {
+        let group = group_of(self.view, task)?;
+        self.nodes.table.select_replicas(self.view, group.service_id);
+        let full = group.full_networks(self.view, self.pools);
+        Some((group, full))
     }
 }
 
-impl Wait {
-    /// What a group waits for if an attempt decides nothing.
-    pub(super) fn of(view: &State, group: &Group<'_>, full: &[&NetworkId]) -> Self {
-        let is_plain = view.service(group.service_id).is_some_and(|service| service.preparation.is_none())
-            && view.crowded_slots(group.service_id).next().is_none()
-            && group.bound.is_empty()
-            && !group.has_data;
-        group.unbound.first().filter(|_| is_plain).map_or(Self::Anything, |task| Self::Node {
-            needs: Box::new(group.needs(full)),
-            message: task.status().message.clone(),
-            counts_nodes: view.pending_tasks_of(group.service_id).nth(MAX_TASKS_WITH_COUNTS).is_none(),
-        })
+fn queue_of(view: &State, group: &Group<'_>, full: &[&NetworkId], task: &Task) -> Queue {
+    let counts_nodes = explain::counts_nodes(view, group.service_id, 0);
+    Queue { needs: group.needs(full), message: task.status().message.clone(), counts_nodes }
+}
+
+/// A task that can only run on the node of its data keeps its capacity there. A move may fail, so it needs both nodes.
+fn nodes_to_hold(view: &State, site: Site) -> Vec<OwnedNodeId> {
+    match site {
+        Site::Node(node_id, _) => vec![node_id],
+        Site::Moving(name) => {
+            let record = view.volume(VolumeId::new(&name)).and_then(|volume| volume.moving.clone());
+            record.into_iter().flat_map(|it| [it.source_node_id.into(), it.target_node_id.into()]).collect()
+        }
+        Site::Anywhere | Site::First(_) | Site::Blocked(_) => Vec::new(),
     }
+}
+
+fn shows(task: &Task, why: &str) -> bool {
+    task.status().message == explain::no_suitable_node(why)
 }

@@ -17,8 +17,7 @@ pub(crate) fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Serv
     let added = spec.task().networks.iter().map(|it| it.target()).filter(|id| !is_attached(old.spec(), id));
     for id in added.filter(|id| ready_tasks_outside(state, old, id) > 0) {
         let Some((network, free)) = state.network(id).zip(shortage(state, id, u64::MAX)) else { continue };
-        let needed = demand(state, spec, old, id);
-        if needed > u64::from(free) {
+        if let Some(needed) = demand_above(state, spec, old, id, free.into()) {
             let why = format!(
                 "network {} has {free} free addresses, and the services that join it need {needed}: remove tasks, or use a \
                  larger subnet",
@@ -31,7 +30,8 @@ pub(crate) fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Serv
 }
 
 /// The number of addresses for a service and for all others that are joining the network, including the reserve for nodes.
-fn demand(state: &State, spec: &ServiceSpec, old: &Service, network: &NetworkId) -> u64 {
+/// `None`: they need at most `free`.
+fn demand_above(state: &State, spec: &ServiceSpec, old: &Service, network: &NetworkId, free: u64) -> Option<u64> {
     let has_endpoint = |service: &Service| service.endpoint().virtual_ips.iter().any(|it| it.network_id() == network);
     let is_joining = |other: &&Arc<Service>| {
         !other.removing && is_attached(other.spec(), network) && (!has_endpoint(other) || is_updating(other))
@@ -43,7 +43,11 @@ fn demand(state: &State, spec: &ServiceSpec, old: &Service, network: &NetworkId)
         virtual_ips += u64::from(!has_endpoint(service) && spec.endpoint().mode() != ResolutionMode::Dnsrr);
         classes.insert(Class::of(spec.task().placement()));
     }
-    tasks + virtual_ips + joining_nodes(state, &classes, network).min(tasks)
+    // Usually there is an address for a further node with each task, and no node has to be read.
+    if 2 * tasks + virtual_ips <= free {
+        return None;
+    }
+    Some(tasks + virtual_ips + joining_nodes(state, &classes, network).min(tasks)).filter(|needed| *needed > free)
 }
 
 /// The number of further tasks that a service gets on the network with `spec`.

@@ -7,7 +7,7 @@ use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
 use skep_proto::v1::{NodeFacts, NodeState, Stack, Volume, VolumeClaim, VolumeKind};
 use skep_state::{Difference, State};
 
-use super::mounters::{Mounters, fixed_start};
+use super::mounters::{Mounters, name_prefixes};
 use super::records::{changed_reports, changed_specs, reported_names};
 use super::{is_lost, read_report};
 use crate::nodes::node_state;
@@ -89,8 +89,7 @@ pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet
         let keepers = state.facts_with_kept_volumes().chain(changed_reports(difference).filter(keeps));
         nodes.extend(keepers.map(|facts| NodeId::new(&facts.id)));
     }
-    let mounts = changed_specs(difference).flat_map(|service| service.spec().task().container().exclusive_mounts());
-    for start in mounts.map(|mount| fixed_start(&mount.source)).collect::<BTreeSet<_>>() {
+    for start in &changed_specs(difference).flat_map(|service| name_prefixes(service)).collect::<BTreeSet<_>>() {
         nodes.extend(state.reported_volumes(start).map(|(_, node_id)| node_id));
     }
     nodes.into_iter().map(NodeId::to_owned).collect()

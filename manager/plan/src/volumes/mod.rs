@@ -14,6 +14,7 @@ mod explain;
 mod mounters;
 mod records;
 mod site;
+mod site_inputs;
 mod upkeep;
 mod views;
 
@@ -31,7 +32,8 @@ pub(crate) use claims::{affected_nodes, claims};
 pub(crate) use explain::{utc, way_out};
 pub(crate) use mounters::Mounters;
 pub(crate) use records::{DirtyVolumes, record_task, run};
-pub(crate) use site::{FirstPlacement, Site, awaits_reports, depends_only_on, is_tied};
+pub(crate) use site::{FirstPlacement, Site, awaits_reports, is_tied};
+pub(crate) use site_inputs::{SiteInput, changed_inputs};
 pub(crate) use views::divided;
 pub use views::{RemovalError, VolumeProblem, list, problems, removal};
 

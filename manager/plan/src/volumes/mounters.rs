@@ -1,11 +1,12 @@
 //! Finds the services that mount a volume or directory.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 
-use skep_proto::v1::{Mount, ServiceSpec, Volume};
-use skep_state::State;
+use skep_proto::v1::{Mount, Service, ServiceSpec, Volume};
+use skep_state::{State, source_prefix};
 
 use super::binding::{Binding, Consumer, Reach};
 
@@ -19,22 +20,15 @@ pub(crate) struct Mounter<'a> {
     pub(crate) mount: &'a Mount,
 }
 
-/// The mounts of all services. They are read on first use, so a round that asks nothing costs nothing.
+/// The mounts of all services. A question reads only those that the indexes of the state name, and those of deployments.
 #[derive(Debug)]
 pub(crate) struct Mounters<'a> {
     state: &'a State,
     /// Specifications that count instead of those in the state.
     planned: &'a [&'a ServiceSpec],
-    index: OnceCell<MountIndex<'a>>,
-}
-
-#[derive(Debug, Default)]
-struct MountIndex<'a> {
-    by_source: BTreeMap<String, Vec<Mounter<'a>>>,
-    /// Mounts with another name for each slot.
-    by_slot: Vec<Mounter<'a>>,
-    /// Read-only mounts of directories that another service has to fill.
-    readers: Vec<(Consumer<'a>, &'a Mount)>,
+    /// The names of the services in `planned`.
+    replaced: BTreeSet<&'a str>,
+    deployed: OnceCell<Vec<Consumer<'a>>>,
 }
 
 impl<'a> Mounters<'a> {
@@ -44,23 +38,19 @@ impl<'a> Mounters<'a> {
 
     /// The mounts after these services were created or updated.
     pub(crate) fn with(state: &'a State, planned: &'a [&'a ServiceSpec]) -> Self {
-        Self { state, planned, index: OnceCell::new() }
+        let replaced = planned.iter().map(|spec| spec.annotations().name.as_str()).collect();
+        Self { state, planned, replaced, deployed: OnceCell::new() }
     }
 
     /// The services that mount a name or path, also those without tasks, and those that a deployment has yet to create.
     pub(crate) fn of(&self, source: &str) -> Vec<Mounter<'a>> {
-        let index = self.index();
-        let mut found = index.by_source.get(source).cloned().unwrap_or_default();
-        for Mounter { consumer, mount, .. } in &index.by_slot {
-            if !source.starts_with(fixed_start(&mount.source)) {
-                continue;
-            }
-            // Each attempt expands the template, and the slot is usually the whole number.
-            found.extend(numbers(source).into_iter().rev().find_map(|slot| {
-                let binding = consumer.binding(mount, slot).filter(|binding| binding.source == source)?;
-                Some(Mounter { consumer: *consumer, slot, binding, mount })
-            }));
+        let mut found = Vec::new();
+        for consumer in self.consumers(self.state.services_with_source(source).into_iter()) {
+            found.extend(
+                consumer.container().exclusive_mounts().filter_map(|mount| mounter_of(consumer, mount, source)),
+            );
         }
+        found.sort_by_key(|mounter| mounter.binding.by_slot);
         // The specification of a service that exists comes before that of its stack.
         let mut names = BTreeSet::new();
         found.retain(|mounter| names.insert(mounter.consumer.name()));
@@ -76,15 +66,17 @@ impl<'a> Mounters<'a> {
 
     /// The other services of a stack that write to a path, to a directory above it, or to one below it.
     pub(super) fn writers(&self, consumer: Consumer<'_>, path: &str) -> Vec<Mounter<'a>> {
-        let related = self.index().by_source.iter().filter(|(source, _)| overlap(source, path));
-        let all = related.flat_map(|(_, mounters)| mounters);
-        all.filter(|other| are_neighbours(consumer, other.consumer)).cloned().collect()
+        let mut found: Vec<_> = self.neighbours(consumer).into_iter().flat_map(common_mounts).collect();
+        found.retain(|other| overlap(&other.binding.source, path));
+        found.sort_by(|a, b| a.binding.source.cmp(&b.binding.source));
+        found
     }
 
     /// The other services of a stack that read what a service writes to a path.
     pub(super) fn readers(&self, consumer: Consumer<'_>, path: &str) -> Vec<Consumer<'a>> {
-        let related = self.index().readers.iter().filter(|(_, mount)| overlap(&mount.source, path));
-        related.map(|(other, _)| *other).filter(|other| are_neighbours(consumer, *other)).collect()
+        let mut found = self.neighbours(consumer);
+        found.retain(|other| other.read_paths().any(|mount| mount.create_source && overlap(&mount.source, path)));
+        found
     }
 
     /// The services with one replica whose data a slot is meant to see, although its own mounts would not take it there: it is one of
@@ -110,9 +102,10 @@ impl<'a> Mounters<'a> {
         found
     }
 
-    /// The names and paths that are the same for all slots of a service.
-    pub(super) fn sources(&self) -> impl Iterator<Item = &str> {
-        self.index().by_source.keys().map(String::as_str)
+    /// The names and paths that are the same for all slots of a service. Reads all services.
+    pub(super) fn sources(&self) -> BTreeSet<String> {
+        let consumers = self.consumers(self.state.services().filter(|service| !service.removing));
+        consumers.flat_map(common_mounts).map(|mounter| mounter.binding.source).collect()
     }
 
     /// A planned specification, with the id of the service that it updates.
@@ -121,42 +114,50 @@ impl<'a> Mounters<'a> {
         Consumer { id: existing.map_or("", |service| service.id.as_str()), spec }
     }
 
-    fn index(&self) -> &MountIndex<'a> {
-        self.index.get_or_init(|| {
-            let replaced: BTreeSet<&str> = self.planned.iter().map(|spec| spec.annotations().name.as_str()).collect();
-            let existing =
-                self.state.services().filter(|service| !service.removing).map(|service| Consumer::of(service));
-            let of_stacks = deployed_specs(self.state).map(|spec| Consumer { id: "", spec });
-            let others = existing.chain(of_stacks).filter(|consumer| !replaced.contains(consumer.name()));
-            let mut index = MountIndex::default();
-            for consumer in self.planned.iter().map(|spec| self.consumer(spec)).chain(others) {
-                let filled = consumer.read_paths().filter(|mount| mount.create_source);
-                index.readers.extend(filled.map(|mount| (consumer, mount)));
-                for mount in consumer.container().exclusive_mounts() {
-                    let Some(binding) = consumer.binding(mount, 1) else { continue };
-                    let list = match binding.by_slot {
-                        true => &mut index.by_slot,
-                        false => index.by_source.entry(binding.source.clone()).or_default(),
-                    };
-                    list.push(Mounter { consumer, slot: 1, binding, mount });
-                }
-            }
-            index
-        })
+    /// The other services of a service's stack. Those without mounts may be left out.
+    fn neighbours(&self, consumer: Consumer<'_>) -> Vec<Consumer<'a>> {
+        let Some(stack) = consumer.stack() else { return Vec::new() };
+        let all = self.consumers(self.state.mounting_services_of(stack));
+        all.filter(|other| other.stack() == Some(stack) && other.name() != consumer.name()).collect()
     }
+
+    /// The planned specifications, then these services, then those of deployments.
+    fn consumers(&self, existing: impl Iterator<Item = &'a Arc<Service>>) -> impl Iterator<Item = Consumer<'a>> {
+        let deployed = self.deployed.get_or_init(|| deployed_services(self.state));
+        let others = existing.map(|service| Consumer::of(service)).chain(deployed.iter().copied());
+        let planned = self.planned.iter().map(|spec| self.consumer(spec));
+        planned.chain(others.filter(|other| !self.replaced.contains(other.name())))
+    }
+}
+
+/// Finds the slot in which a mount has this name or path.
+fn mounter_of<'a>(consumer: Consumer<'a>, mount: &'a Mount, source: &str) -> Option<Mounter<'a>> {
+    let may_expand =
+        || mount.source.contains("{{") && source.starts_with(&source_prefix(&mount.source, consumer.name()));
+    if mount.source != source && !may_expand() {
+        return None;
+    }
+    let slots = if consumer.binding(mount, 1)?.by_slot { numbers(source) } else { [1].into() };
+    // Each attempt expands the template, and the slot is usually the whole number.
+    slots.into_iter().rev().find_map(|slot| {
+        let binding = consumer.binding(mount, slot).filter(|binding| binding.source == source)?;
+        Some(Mounter { consumer, slot, binding, mount })
+    })
+}
+
+/// The mounts that have the same name or path in all slots.
+fn common_mounts(consumer: Consumer<'_>) -> impl Iterator<Item = Mounter<'_>> {
+    consumer.container().exclusive_mounts().filter_map(move |mount| {
+        let binding = consumer.binding(mount, 1).filter(|binding| !binding.by_slot)?;
+        Some(Mounter { consumer, slot: 1, binding, mount })
+    })
 }
 
 /// The services of the deployments in progress. A deployment creates them one after the other, and the volume of the first one
 /// must be on a node that suits the later ones.
-fn deployed_specs(state: &State) -> impl Iterator<Item = &ServiceSpec> {
-    let in_progress = state.stacks().filter_map(|stack| stack.deploying());
-    let parts: BTreeSet<&String> = in_progress.flat_map(|deployment| &deployment.parts).collect();
-    let revisions = state.stack_revisions().filter(move |revision| parts.contains(&revision.id));
-    revisions.flat_map(|revision| &revision.services).filter_map(|service| service.spec.as_ref())
-}
-
-fn are_neighbours(one: Consumer<'_>, other: Consumer<'_>) -> bool {
-    one.stack().is_some() && one.stack() == other.stack() && one.name() != other.name()
+fn deployed_services(state: &State) -> Vec<Consumer<'_>> {
+    let services = state.deploying_revisions().flat_map(|revision| &revision.services);
+    services.filter_map(|service| Some(Consumer { id: "", spec: service.spec.as_ref()? })).collect()
 }
 
 /// Whether one path contains the other.
@@ -164,9 +165,10 @@ fn overlap(one: &str, other: &str) -> bool {
     Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }
 
-/// The text before the first placeholder.
-pub(super) fn fixed_start(source: &str) -> &str {
-    source.split_once("{{").map_or(source, |(start, _)| start.trim_end())
+/// Each name and path that a service mounts begins with one of these texts. A name that depends on the node keeps its placeholders.
+pub(super) fn name_prefixes(service: &Service) -> impl Iterator<Item = String> {
+    let mounts = service.spec().task().container().exclusive_mounts();
+    mounts.flat_map(|mount| [mount.source.clone(), source_prefix(&mount.source, service.name())])
 }
 
 /// The slots that a name may contain. A slot may stand next to other digits, as in `pg16{{.Task.Slot}}`.

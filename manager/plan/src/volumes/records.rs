@@ -8,11 +8,11 @@ use skep_proto::v1::{Mount, MountType, NodeFacts, Service, Task, Volume, VolumeK
 use skep_state::{Difference, State};
 
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
-use super::mounters::{Mounters, fixed_start, numbers};
+use super::mounters::{Mounters, name_prefixes, numbers};
 use super::{copy_on, upkeep};
 use crate::cluster::wire_version::has_applications;
 use crate::retire::drain::stop;
-use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot};
+use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot, changed_in, nodes_of_tasks, versions};
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 
@@ -72,39 +72,28 @@ fn has_data(service: &Service) -> bool {
 
 /// Both versions of the services with data whose specifications have changed.
 pub(super) fn changed_specs(difference: &Difference) -> impl Iterator<Item = &Arc<Service>> {
-    fn relevant(service: &Arc<Service>) -> impl PartialEq {
-        (&service.spec, service.spec_ns, service.removing, &service.volume_nodes)
-    }
-    let changed =
-        difference.services.iter().filter(|(old, new)| old.as_ref().map(relevant) != new.as_ref().map(relevant));
-    changed.flat_map(|(old, new)| old.iter().chain(new)).filter(|service| has_data(service))
+    changed_in(&difference.services, |it| (&it.spec, it.spec_ns, it.removing, &it.volume_nodes))
+        .filter(|service| has_data(service))
 }
 
 /// Both versions of the facts of nodes that report other volumes.
 pub(super) fn changed_reports(difference: &Difference) -> impl Iterator<Item = &Arc<NodeFacts>> {
-    let changed = difference.node_facts.iter();
-    let changed =
-        changed.filter(|(old, new)| old.as_ref().map(|old| &old.volumes) != new.as_ref().map(|new| &new.volumes));
-    changed.flat_map(|(old, new)| old.iter().chain(new))
+    changed_in(&difference.node_facts, |facts| &facts.volumes)
 }
 
 fn changed_volumes(view: &State, difference: &Difference) -> BTreeSet<OwnedVolumeId> {
-    let renamed =
-        difference.nodes.iter().filter(|(old, new)| old.as_ref().map(|n| n.name()) != new.as_ref().map(|n| n.name()));
     let mut nodes: BTreeSet<&NodeId> =
-        renamed.flat_map(|(old, new)| old.iter().chain(new)).map(|node| node.id()).collect();
+        changed_in(&difference.nodes, |node| node.name()).map(|node| node.id()).collect();
     nodes.extend(changed_reports(difference).map(|facts| NodeId::new(&facts.id)));
     let mut dirty: Vec<&Arc<Volume>> = nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).collect();
 
     if difference.has_tasks() && view.has_volume_without_data() {
-        let tasks = difference.tasks().flat_map(|(old, new)| old.into_iter().chain(new));
-        let nodes: BTreeSet<&NodeId> = tasks.filter_map(|task| task.node_id()).collect();
+        let nodes = nodes_of_tasks(difference);
         dirty.extend(nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).filter(|volume| !volume.has_data));
     }
 
-    let mounts = changed_specs(difference).flat_map(|service| service.spec().task().container().exclusive_mounts());
-    let starts: BTreeSet<&str> = mounts.map(|mount| fixed_start(&mount.source)).collect();
-    dirty.extend(starts.into_iter().flat_map(|start| view.volumes_with_prefix(start)));
+    let starts: BTreeSet<String> = changed_specs(difference).flat_map(|service| name_prefixes(service)).collect();
+    dirty.extend(starts.iter().flat_map(|start| view.volumes_with_prefix(start)));
     for (old, new) in &difference.volumes {
         dirty.extend(new);
         // The copies of services end when the name gets an object.
@@ -128,8 +117,10 @@ fn add_changed_services(
 
     // A volume concerns the tasks on its node, and the slot whose number is in its id.
     let mut places = BTreeSet::new();
-    let mut add = |name: &str, volume_id: &str, node_id| {
-        for service_id in mounters.of(name).into_iter().map(|user| ServiceId::new(user.consumer.id)) {
+    let mut add = |name: &str, volume_id: &str, owner: Option<&str>, node_id| {
+        // During an update, only the old tasks of the owner may still mount the volume.
+        let owner = owner.and_then(|owner| view.service_named(owner)).map(|service| service.id());
+        for service_id in mounters.of(name).into_iter().map(|user| ServiceId::new(user.consumer.id)).chain(owner) {
             dirty.entry(service_id.to_owned()).or_insert(Dirty::NOTHING);
             numbers(volume_id).into_iter().for_each(|slot| add_slot(dirty, service_id, SlotKey::Number(slot)));
             if places.insert((service_id, node_id)) {
@@ -138,11 +129,11 @@ fn add_changed_services(
             }
         }
     };
-    for volume in difference.volumes.iter().flat_map(|(old, new)| old.iter().chain(new)) {
-        add(volume.name(), &volume.id, volume.node_id());
+    for volume in versions(&difference.volumes) {
+        add(volume.name(), &volume.id, volume.service(), volume.node_id());
     }
     for facts in changed_reports(difference) {
-        reported_names(facts).for_each(|name| add(name, name, NodeId::new(&facts.id)));
+        reported_names(facts).for_each(|name| add(name, name, None, NodeId::new(&facts.id)));
     }
 }
 

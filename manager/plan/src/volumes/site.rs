@@ -1,16 +1,17 @@
 //! Decides where a task has to run because of its data.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use skep_common::Hinted;
-use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
+use skep_proto::id::{OwnedNodeId, StackId, VolumeId};
 use skep_proto::v1::{Availability, ContainerSpec, Node, NodeState, Resources, Task, Volume, VolumeKind};
 use skep_state::State;
 
-use super::binding::{Binding, Consumer, Reach, own_id};
+use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::{copies, is_absent, is_lost, keepers};
+use super::{SiteInput, copies, is_absent, is_lost, keepers};
 use crate::cluster::wire_version::{APPLICATIONS, has_applications};
 use crate::constraint::Class;
 use crate::nodes::node_state;
@@ -42,12 +43,17 @@ pub(crate) struct FirstPlacement {
 }
 
 impl Site {
-    /// The site of a task that has no node yet, or is one of a global service.
-    pub(crate) fn of_task(state: &State, mounters: &Mounters<'_>, task: &Task) -> Self {
+    /// The site of a task that has no node yet, or is one of a global service. Adds to `inputs` what the result depends on.
+    pub(crate) fn of_task(
+        state: &State,
+        mounters: &Mounters<'_>,
+        task: &Task,
+        inputs: &mut BTreeSet<SiteInput>,
+    ) -> Self {
         let (Some(service), Some(spec)) = (state.service(task.service_id()), state.spec_of(task)) else {
             return Self::Anywhere;
         };
-        Self::of(state, mounters, Consumer::of(&service), spec.container(), task.slot)
+        Self::search(state, mounters, Consumer::of(&service), spec.container(), task.slot, inputs)
     }
 
     /// The site of a task in a slot. `container`: that of the task.
@@ -58,7 +64,19 @@ impl Site {
         container: &ContainerSpec,
         slot: u64,
     ) -> Self {
+        Self::search(state, mounters, consumer, container, slot, &mut BTreeSet::new())
+    }
+
+    fn search<'a>(
+        state: &'a State,
+        mounters: &'a Mounters<'_>,
+        consumer: Consumer<'a>,
+        container: &ContainerSpec,
+        slot: u64,
+        inputs: &'a mut BTreeSet<SiteInput>,
+    ) -> Self {
         let bindings = consumer.bindings(container, slot);
+        inputs.extend(bindings.iter().map(|binding| SiteInput::Volume(binding.source.clone())));
         let is_moving = |binding: &&Binding| {
             let volume = state.volume(VolumeId::new(&binding.source));
             // After the switch, the new node has yet to report the volume.
@@ -70,6 +88,7 @@ impl Site {
         let mut search = SiteSearch {
             state,
             mounters,
+            inputs,
             members: vec![(consumer, slot, bindings)],
             anchors: BTreeMap::new(),
             former: None,
@@ -79,6 +98,10 @@ impl Site {
             shared: None,
             first: None,
         };
+        // The companions of a slot follow from the current mounts of its service.
+        if container != consumer.container() {
+            consumer.bindings(consumer.container(), slot).iter().for_each(|it| drop(search.volume(consumer, it, slot)));
+        }
         for other in mounters.companions(state, consumer, slot) {
             search.join(&other);
         }
@@ -93,6 +116,8 @@ impl Site {
 struct SiteSearch<'a, 'm> {
     state: &'a State,
     mounters: &'a Mounters<'m>,
+    /// What the search has read.
+    inputs: &'a mut BTreeSet<SiteInput>,
     /// The services that have to run on one node, each with its slot and bindings. The first one is that of the task.
     members: Vec<(Consumer<'a>, u64, Vec<Binding>)>,
     /// The nodes that have data of the members, each with one name or path.
@@ -124,11 +149,31 @@ impl<'a> SiteSearch<'a, '_> {
         }
     }
 
+    /// Like [`Consumer::volume`], and records the inputs. Without an object, the mounts of other services matter.
+    fn volume(&mut self, consumer: Consumer<'_>, binding: &Binding, slot: u64) -> Option<Arc<Volume>> {
+        let (source, found) = (&binding.source, consumer.volume(self.state, binding, slot));
+        self.inputs.insert(SiteInput::Volume(source.clone()));
+        if binding.reach != Reach::Node && found.as_ref().is_none_or(|volume| volume.id != *source) {
+            self.inputs.extend(
+                [own_id(consumer.name(), source), slot_id(consumer.name(), slot, source)].map(SiteInput::Volume),
+            );
+            self.inputs.extend(found.is_none().then(|| SiteInput::Mounts(source.clone())));
+        }
+        found
+    }
+
+    fn depend_on_stack(&mut self, consumer: Consumer<'_>) {
+        self.inputs.extend(consumer.stack().map(|stack| SiteInput::Stack(stack.to_owned())));
+    }
+
     fn run(&mut self) -> Result<(), Hinted> {
         let mut next = 0;
         while let Some((consumer, slot, bindings)) = self.members.get(next).cloned() {
+            if consumer.read_paths().next().is_some() {
+                self.depend_on_stack(consumer);
+            }
             for binding in bindings {
-                match (consumer.volume(self.state, &binding, slot), binding.reach) {
+                match (self.volume(consumer, &binding, slot), binding.reach) {
                     (Some(volume), Reach::Slot) if next == 0 => {
                         self.former = Some((volume.node_id().to_owned(), volume.id.clone()));
                     }
@@ -155,10 +200,12 @@ impl<'a> SiteSearch<'a, '_> {
     }
 
     fn follow(&mut self, volume: &Volume) -> Result<(), Hinted> {
+        self.inputs.insert(SiteInput::Volume(volume.id.clone()));
         // No task has used the volume on its node. Another node may have reported the data only after the placement.
         let is_unused = || is_absent(self.state, volume) && super::users(self.state, volume).is_empty();
         let is_lost = is_lost(self.state, volume);
         if is_lost || is_unused() {
+            self.inputs.insert(SiteInput::Copies(volume.name().to_owned()));
             let others: Holders = reported(self.state, volume.name()).collect();
             if is_lost || volume.kind() == VolumeKind::Named && !others.is_empty() {
                 return Err(explain::missing(self.state, volume, &others));
@@ -171,6 +218,7 @@ impl<'a> SiteSearch<'a, '_> {
 
     /// Looks for a name that has no object.
     fn find_copies(&mut self, name: String) -> Result<(), Hinted> {
+        self.inputs.insert(SiteInput::Copies(name.clone()));
         let holders = holders(self.state, self.mounters, &name);
         if holders.is_empty() {
             for other in self.mounters.of(&name) {
@@ -196,8 +244,9 @@ impl<'a> SiteSearch<'a, '_> {
 
     /// The directory with this path that a former service of the stack has used, usually the same one under another name. `None`
     /// also if a present service of the stack has its directory with that path.
-    fn left_directory(&self, consumer: Consumer<'_>, path: &str) -> Option<&'a Volume> {
+    fn left_directory(&mut self, consumer: Consumer<'_>, path: &str) -> Option<&'a Volume> {
         let (state, stack) = (self.state, consumer.stack()?);
+        self.inputs.extend([SiteInput::Copies(path.to_owned()), SiteInput::Nodes]);
         let has_it = |other: &Mounter<'_>| {
             other.consumer.stack() == Some(stack) && other.consumer.volume(state, &other.binding, other.slot).is_some()
         };
@@ -206,7 +255,7 @@ impl<'a> SiteSearch<'a, '_> {
         }
         let suits =
             |left: &Volume| state.node(left.node_id()).is_some_and(|node| consumer.class().check(&node).is_ok());
-        let left = state.volumes().map(|volume| &**volume).filter(|volume| {
+        let left = state.volumes_with_prefix(path).map(|volume| &**volume).filter(|volume| {
             volume.kind() == VolumeKind::Directory && volume.has_data && volume.stack == stack && volume.name() == path
         });
         left.max_by_key(|left| (suits(left), left.meta().created_ns))
@@ -215,10 +264,11 @@ impl<'a> SiteSearch<'a, '_> {
     /// Looks for a directory that has no object. Services of a stack that write to the same path usually mean the same files. That is
     /// no rule, because two databases on two nodes may use the same path, too.
     fn find_directory(&mut self, consumer: Consumer<'_>, path: &str) {
+        self.depend_on_stack(consumer);
         let writers = self.mounters.writers(consumer, path);
         let others = writers.iter().map(|other| other.consumer).chain(self.mounters.readers(consumer, path));
         self.wishes.extend(others.map(Consumer::class));
-        let known = writers.iter().find_map(|other| other.consumer.volume(self.state, &other.binding, other.slot));
+        let known = writers.iter().find_map(|other| self.volume(other.consumer, &other.binding, other.slot));
         let known = known.map(|directory| directory.node_id().to_owned());
         self.preferred = known.or(self.preferred.take()).or_else(|| home(self.state, consumer));
     }
@@ -230,7 +280,13 @@ impl<'a> SiteSearch<'a, '_> {
         if let Some((node, source)) = self.anchors.pop_first().or(self.former) {
             return Site::Node(node, source);
         }
-        if self.first.is_none() && self.preferred.is_none() && self.wishes.is_empty() && self.keepers.is_empty() {
+        let is_free =
+            self.first.is_none() && self.preferred.is_none() && self.wishes.is_empty() && self.keepers.is_empty();
+        // A node that joins may be the home of a stack.
+        if !is_free || self.members.iter().any(|(member, ..)| member.read_paths().next().is_some()) {
+            self.inputs.insert(SiteInput::Nodes);
+        }
+        if is_free {
             return Site::Anywhere;
         }
         let classes: Vec<_> = self.members.iter().map(|(member, ..)| member.class()).collect();
@@ -314,27 +370,6 @@ pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
         return state.spec_of(task).is_some_and(|spec| spec.container().stays_on_node());
     }
     any_binding(state, task, |_, volume| volume.is_some_and(|volume| volume.node_id == task.node_id))
-}
-
-/// Whether the site of a task stays the same until its service changes, a volume moves, or the volumes or the report of this node change.
-pub(crate) fn depends_only_on(state: &State, task: &Task, node_id: &NodeId) -> bool {
-    let is_open = |binding: &Binding, volume: Option<&Volume>| {
-        let is_final = |volume: &Volume| {
-            // A new object for the name would replace a copy.
-            (binding.reach != Reach::Cluster || volume.kind() == VolumeKind::Named)
-                && volume.node_id() == node_id
-                && !is_absent(state, volume)
-        };
-        let is_moving = state.volume(VolumeId::new(&binding.source)).is_some_and(|volume| volume.moving.is_some());
-        is_moving || (binding.reach != Reach::Node && !volume.is_some_and(is_final))
-    };
-    // The companions of a slot follow from the current mounts of its service.
-    let has_no_companions = state.service(task.service_id()).zip(state.spec_of(task)).is_some_and(|(service, spec)| {
-        let consumer = Consumer::of(&service);
-        consumer.container().mounts == spec.container().mounts
-            && consumer.read_paths().all(|mount| !mount.create_source)
-    });
-    has_applications(state) && has_no_companions && !any_binding(state, task, is_open)
 }
 
 fn any_binding(state: &State, task: &Task, test: impl Fn(&Binding, Option<&Volume>) -> bool) -> bool {

@@ -154,8 +154,8 @@ fn ambiguous_names(state: &State, mounters: &Mounters<'_>) -> Vec<(String, Holde
         let volume = user.consumer.volume(state, &user.binding, user.slot);
         user.consumer.exists() && volume.is_none_or(|volume| volume.kind() == VolumeKind::Copy)
     };
-    let is_open = |name: &&str| mounters.followers(name).iter().any(needs_choice);
-    let open = mounters.sources().filter(is_open).map(|name| (name.to_owned(), site::holders(state, mounters, name)));
+    let names = mounters.sources().into_iter().filter(|name| mounters.followers(name).iter().any(needs_choice));
+    let open = names.map(|name| (name.clone(), site::holders(state, mounters, &name)));
     open.filter(|(_, holders)| holders.len() > 1 && !site::is_shared(holders)).collect()
 }
 

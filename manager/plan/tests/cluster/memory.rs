@@ -89,7 +89,7 @@ fn service(number: usize, (replicas, mode, needs, start_first): Shape) -> Servic
     ServiceSpec { update: (!matches!(mode, 1 | 2)).then_some(update), ..wanted }
 }
 
-fn join(w: &mut World, number: usize) {
+pub(super) fn join(w: &mut World, number: usize) {
     let id = format!("node{number}");
     w.add_node(&id);
     let mut node = w.state.node(NodeId::new(&id)).unwrap().as_ref().clone();
@@ -170,10 +170,9 @@ proptest! {
         replay(services, steps);
     }
 
-    /// No service has a second reason to wait: if a round changes the reason, a planner with memory writes the message in the next one.
     #[test]
     fn also_while_updates_wait_for_room(
-        services in proptest::collection::vec((1..8_u64, 0..9_u8, 1..3_u8, any::<bool>()), 2..5),
+        services in proptest::collection::vec((1..8_u64, 0..9_u8, 0..9_u8, any::<bool>()), 2..5),
         steps in proptest::collection::vec(prop_oneof![6 => step(), 1 => reservation()], 1..50),
     ) {
         replay(services, steps);

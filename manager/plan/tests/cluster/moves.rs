@@ -303,7 +303,7 @@ fn the_copy_from_before_a_move_is_needed_while_it_may_be_the_last_one() {
         let Some(assignment::Kind::Node(own)) = &set[&(AssignmentKind::Node, "node0".to_owned())].kind else {
             panic!()
         };
-        own.volumes.iter().filter(|claim| claim.needed && !claim.has_data).count()
+        own.volumes.iter().filter(|claim| claim.needed && claim.may_be_lost && !claim.has_data).count()
     };
     for (what, change) in table {
         let mut w = world();
@@ -315,6 +315,8 @@ fn the_copy_from_before_a_move_is_needed_while_it_may_be_the_last_one() {
         w.rest(10);
         assert_eq!(needed(&w), 2, "{what}");
         assert!(skep_plan::assignment::Delta::between(&before, &w.state).affects(NodeId::new("node0")), "{what}");
+        add_copy(&mut w, "node0", "data");
+        assert_eq!(needed(&w), 2, "{what}, beside a new volume");
     }
 }
 

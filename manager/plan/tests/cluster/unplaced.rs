@@ -259,3 +259,28 @@ fn a_global_service_without_any_node_has_a_result() {
     w.start("web", wanted);
     assert_eq!(unplaced(&w), ["web: no suitable node (scheduling constraints not satisfied on 2 nodes)"]);
 }
+
+#[test]
+fn waiting_tasks_of_several_services_fill_a_new_node_in_one_round() {
+    type Limit = fn(&mut ServiceSpec);
+    let table: [(&str, Limit, [usize; 2]); 4] = [
+        ("none", |_| {}, [3, 20]),
+        ("memory", |spec| reserve(spec, 1), [3, 5]),
+        ("replicas", |spec| task(spec).placement.get_or_insert_default().max_replicas = 2, [2, 2]),
+        ("port", |spec| spec.endpoint = published(8000, PublishMode::Host), [1, 0]),
+    ];
+    for (what, limit, expected) in table {
+        let mut w = World::new(0);
+        for (name, replicas) in [("a", 3), ("b", 20)] {
+            let mut wanted = spec(name, replicas);
+            limit(&mut wanted);
+            w.create(name, wanted).unwrap();
+        }
+        w.settle();
+        w.add_node("node0");
+        let plan = w.plan();
+        w.must(plan.actions);
+        let placed = ["a", "b"].map(|name| w.tasks(name).iter().filter(|task| task.occupies_node()).count());
+        assert_eq!(placed, expected, "{what}");
+    }
+}

@@ -9,12 +9,12 @@
 //! successor will have a node. Otherwise it is *kept*, and the update pauses after all other slots until a node is available.
 //! It is also only stopped when that node has the image: see `preparation`.
 
-mod paused;
 mod preparation;
 mod status;
 mod survey;
 mod target;
 mod unplaced;
+mod watched;
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -36,13 +36,13 @@ use crate::retire::drain::stop;
 use crate::round::draft::{Draft, PROVISIONAL};
 use crate::round::slot_key::SlotKey;
 use crate::schedule::{Candidates, Places, is_refused};
-pub(super) use paused::PausedUpdates;
 pub use status::waits_for_nodes;
 use survey::{Survey, current_task};
 use target::Target;
 pub(crate) use target::is_displaced;
 pub use target::{is_current, tasks_to_replace};
 pub(crate) use unplaced::unplaced_tasks;
+pub(super) use watched::WatchedUpdates;
 
 /// Why an update stops a task.
 const OUTDATED: &str = "its specification is outdated";
@@ -149,7 +149,7 @@ fn advance(
     {
         return None;
     }
-    let missing_images = preparation::take_failures(&view, service, &list, &mut survey.outdated, draft.now);
+    let missing_images = preparation::take_failures(draft, &view, service, &list, &mut survey.outdated);
     if let Some(cause) = &missing_images.of_image {
         status::fail(draft, service, &config, rollback, cause);
         return None;
@@ -173,10 +173,6 @@ fn advance(
         replace(draft, service, order, list[at], ids);
     }
     let blocked: Vec<&Slot<'_>> = step.kept.iter().chain(&step.unplaced).map(|at| &*list[*at]).collect();
-    if !waits && !blocked.is_empty() {
-        // Any change of a node or of another service may free capacity. The caller watches that for a paused update.
-        draft.look_again();
-    }
     let has_old_tasks = blocked.iter().any(|slot| slot.live.iter().any(|task| target.is_outdated(task)));
     // If no new task has a node, nothing has shown that the specification works.
     let is_unfinished = has_old_tasks || (!blocked.is_empty() && blocked.len() as u64 == survey.total);

@@ -35,11 +35,11 @@ pub(super) struct ImageFailures {
 
 /// Removes the slots from `outdated` whose successors can't get their images, and returns why.
 pub(super) fn take_failures(
+    draft: &mut Draft<'_>,
     view: &State,
     service: &Service,
     list: &[&mut Slot<'_>],
     outdated: &mut Vec<usize>,
-    now: UnixTime,
 ) -> ImageFailures {
     let (places, mut failures) = (stored_places(service), ImageFailures::default());
     let mut readiness = NodeImages::new(view, service);
@@ -53,7 +53,10 @@ pub(super) fn take_failures(
                 let cause = if answer.disk_full { &mut failures.of_node } else { &mut failures.of_image };
                 cause.get_or_insert_with(|| format!("{DUE_TO_MISSING_IMAGE} {name}: {}", answer.error));
             }
-            None if now < deadline(place) => return true,
+            None if draft.now < deadline(place) => {
+                draft.wake_at(deadline(place));
+                return true;
+            }
             None => {
                 let minutes = IMAGE_TIMEOUT.as_secs() / 60;
                 failures.of_node.get_or_insert_with(|| {
@@ -167,7 +170,6 @@ fn dry_run(draft: &mut Draft<'_>, service: &Service, slots: &[(&Slot<'_>, Update
         return vec![None; slots.len()];
     }
     let mut scratch = Draft::new(&draft.state, draft.now);
-    scratch.candidates = std::mem::take(&mut draft.dry_run_candidates);
     let successor = |at: usize| format!("successor{at:010}");
     for (at, (slot, order)) in slots.iter().enumerate() {
         for task in slot.live.iter().chain(&slot.stopping).filter(|_| *order == UpdateOrder::StopFirst) {
@@ -178,8 +180,7 @@ fn dry_run(draft: &mut Draft<'_>, service: &Service, slots: &[(&Slot<'_>, Update
     }
     let mut pools = Pools::default();
     allocate::tasks(&mut scratch, &mut pools);
-    schedule::run_for_update(&mut scratch, service.id(), &mut pools);
-    draft.dry_run_candidates = std::mem::take(&mut scratch.candidates);
+    schedule::run_for_update(&mut scratch, service.id(), &mut draft.dry_run_candidates, &mut pools);
     (0..slots.len()).map(|at| scratch.node_of(TaskId::new(&successor(at)))).collect()
 }
 

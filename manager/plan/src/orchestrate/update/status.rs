@@ -81,6 +81,8 @@ pub(super) fn end(draft: &mut Draft<'_>, service: &Service, survey: &Survey, con
     if survey.last_ready + period > draft.now {
         return draft.wake_at(survey.last_ready + period);
     }
+    // The rest depends on heartbeats, which are not in the state.
+    draft.look_again();
     // A node that has just been lost still counts as ready.
     let ready = || draft.state.tasks_of_service(service.id()).filter(|task| task.is_ready());
     let is_behind = |node| reported_until([&node].into_iter(), &draft.inputs, draft.now) < survey.last_ready + period;

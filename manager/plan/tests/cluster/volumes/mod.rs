@@ -1,6 +1,7 @@
 //! Tasks follow their data.
 
 mod random;
+mod waiting;
 
 use std::collections::BTreeMap;
 
