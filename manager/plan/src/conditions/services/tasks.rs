@@ -68,6 +68,9 @@ pub(super) fn derive(examined: &ExaminedService<'_>) -> Option<Finding> {
     if examined.is_flawless() {
         return None;
     }
+    if let Some(found) = examined.first_unplaced() {
+        return Some(found);
+    }
     let ExaminedService { state, service, .. } = examined;
     let mut by_slot: BTreeMap<SlotKey<'_>, Vec<&Task>> = BTreeMap::new();
     for task in state.tasks_of_service(service.id()).filter(|task| !task.job || service.is_in_run(task)) {
@@ -133,8 +136,22 @@ impl ExaminedService<'_> {
         Some(found.since(task.status().at()).hint(self.command(verb)).caused_by(self.cause_on_node(task)))
     }
 
+    /// The finding for the first task without a node, if no slot can have been given up. The tasks that wait behind it are not read.
+    fn first_unplaced(&self) -> Option<Finding> {
+        let (id, policy) = (self.service.id(), self.service.spec().task().restart());
+        let always_restarts = policy.condition() == RestartCondition::Any && policy.max_attempts == 0;
+        if self.service.is_global()
+            || self.service.is_job()
+            || !(always_restarts || self.state.task_totals(id).ended == 0)
+        {
+            return None;
+        }
+        let first = self.state.tasks_of_service(id).find(|task| is_unplaced(task))?;
+        self.unplaced(&SlotHistory::new(self.state.tasks_of_slot(id, first.slot).map(AsRef::as_ref).collect()))
+    }
+
     fn unplaced(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
-        let task = slot.live.filter(|task| task.observed() < TaskState::Assigned && !task.status().error.is_empty())?;
+        let task = slot.live.filter(|task| is_unplaced(task))?;
         let is_missed = self.counts.running < self.counts.desired && !self.is_updating();
         if !is_missed && self.now.since(task.meta().created_at()) < PLACEMENT_GRACE {
             return None;
@@ -238,6 +255,10 @@ impl ExaminedService<'_> {
         let separator = if progress.is_empty() { "" } else { "; " };
         self.finding(ConditionKind::Starting, &format!("is starting: {}{separator}{progress}", self.count()))
     }
+}
+
+fn is_unplaced(task: &Task) -> bool {
+    task.observed() < TaskState::Assigned && !task.status().error.is_empty()
 }
 
 /// When a task was allowed to start.
