@@ -89,6 +89,8 @@ pub(crate) fn run(lab: &Lab, size: &Size) -> Result<Results> {
         (0..SERVICE_LISTS).try_for_each(|_| run.managers.download("/services?status=1").map(drop))
     })?;
     run.phase("tasks", "list of tasks", |run| run.managers.download("/tasks").map(drop))?;
+    run.phase("conditions", "conditions of the cluster", |run| run.managers.download("/conditions").map(drop))?;
+    run.phase("metrics", "metrics of a manager", |run| run.managers.download("/metrics").map(drop))?;
     run.phase("lists", "all lists in a loop", |run| {
         let begun = Instant::now();
         let mut paths = ["/nodes", "/services?status=1", "/conditions", "/metrics", "/tasks"].into_iter().cycle();

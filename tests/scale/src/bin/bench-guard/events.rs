@@ -1,22 +1,15 @@
 //! Events whose cost must not grow with the cluster. Each is counted with the plans, the changes of the state and the assignments that
 //! follow from it. Its service grows with the cluster, too.
 
-use std::collections::VecDeque;
-use std::hint::black_box;
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
-use skep_plan::assignment::Delta;
 use skep_plan::orchestrate::update::waits_for_nodes;
-use skep_plan::{Heartbeat, Inputs, Planner, validate};
-use skep_proto::formats::WIRE;
+use skep_plan::{Heartbeat, validate};
 use skep_proto::id::{NetworkId, NodeFactsId, NodeId, ServiceId, VolumeId};
-use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
-use skep_state::{State, Value};
 
-use crate::{id, node};
+use crate::id;
+use crate::swarm::{GIB, SERVICE, Swarm, report};
 
 /// The numbers of nodes that are compared.
 pub(crate) const SIZES: [u64; 2] = [300, 3000];
@@ -24,17 +17,16 @@ pub(crate) const SIZES: [u64; 2] = [300, 3000];
 pub(crate) const REPETITIONS: u64 = 20;
 /// The events before these. They may build indexes.
 const FIRST_EVENTS: u64 = 5;
-const SERVICE: &ServiceId = ServiceId::new("service");
 const OTHER_SERVICE: &ServiceId = ServiceId::new("other");
 const VOLUME_OF_SLOT: &str = "data-{{.Task.Slot}}";
-const GIB: i64 = 1 << 30;
+const HOUR_NS: i64 = 3_600_000_000_000;
 
 /// Creates the services.
 type Setup = fn(&mut Swarm) -> Result<()>;
 /// Gets another number each time.
 type Event = fn(&mut Swarm, u64) -> Result<()>;
 
-pub(crate) const EVENTS: [(&str, Setup, Event); 25] = [
+pub(crate) const EVENTS: [(&str, Setup, Event); 36] = [
     ("a task fails", |it| it.start(|_| {}), fail),
     (
         "a task with preferences fails",
@@ -43,7 +35,11 @@ pub(crate) const EVENTS: [(&str, Setup, Event); 25] = [
     ),
     ("a task with a limit for each node fails", |it| it.start(|spec| placement(spec).max_replicas = 2), fail),
     ("a task fails while others wait for memory", waiting, fail),
-    ("a task fails while an update waits for memory", paused_update, fail),
+    (
+        "a task fails while an update waits for memory",
+        |it| beside_other(it).and_then(|()| block_update(it, true)),
+        fail,
+    ),
     ("a task fails while most nodes are full", mostly_full, fail_any),
     ("a task fails while global tasks wait for memory", waiting_global, fail),
     ("a task on a small network fails", small_network, fail_any),
@@ -68,27 +64,31 @@ pub(crate) const EVENTS: [(&str, Setup, Event); 25] = [
     ("a task fails while others wait for their data", stranded, fail),
     ("a task fails while the volumes of others are missing", missing_volumes, fail),
     ("a new service gets a new volume", |it| with_volume(it, VOLUME_OF_SLOT), add_database),
+    ("a new service gets a new volume beside many with volumes", databases, add_database),
+    ("a node reports volumes while those of others are missing", missing_volumes, report_volumes),
+    ("a task fails while most of its service wait for memory", |it| it.start(oversized), fail),
+    ("a task fails while others with new volumes wait for memory", waiting_with_volumes, fail),
+    ("a node joins while tasks with new volumes wait", waiting_with_volumes, join),
+    ("a task fails while the readers of a directory wait", waiting_readers, fail),
+    ("a task fails while others with volumes wait to restart", delayed, fail),
+    (
+        "a task fails while an update with volumes waits for memory",
+        |it| beside_volumes(it, |_| {}).and_then(|()| block_update(it, true)),
+        fail,
+    ),
+    (
+        "a task fails while an update without memory has yet to pause",
+        |it| beside_other(it).and_then(|()| block_update(it, false)),
+        fail,
+    ),
+    ("a task fails while others take long to stop", stopping, fail),
+    ("a task fails while jobs wait for their schedules", scheduled, fail),
 ];
-
-/// A leader, with nodes that do what they are told.
-#[derive(Default)]
-pub(crate) struct Swarm {
-    nodes: u64,
-    state: State,
-    planner: Planner,
-    inputs: Inputs,
-    index: u64,
-    ids: u64,
-    /// What the nodes have not reported yet.
-    reports: VecDeque<Action>,
-}
 
 /// Returns the events to count.
 pub(crate) fn prepare(name: &str, nodes: u64) -> Result<impl FnOnce() -> Result<()>> {
     let (_, setup, event) = EVENTS.into_iter().find(|(known, ..)| *known == name).context("no such event")?;
-    let mut swarm = Swarm { nodes, ..Swarm::default() };
-    swarm.commit(vec![Action::put(v1::Cluster { id: id(0), wire_version: WIRE, ..Default::default() })]);
-    swarm.add_nodes(0..nodes);
+    let mut swarm = Swarm::new(nodes);
     setup(&mut swarm)?;
     (0..FIRST_EVENTS).try_for_each(|number| event(&mut swarm, number))?;
     Ok(move || {
@@ -96,132 +96,6 @@ pub(crate) fn prepare(name: &str, nodes: u64) -> Result<impl FnOnce() -> Result<
         std::mem::forget(swarm);
         Ok(())
     })
-}
-
-impl Swarm {
-    fn now(&self) -> UnixTime {
-        UnixTime::EPOCH + Duration::from_micros(self.index)
-    }
-
-    fn commit(&mut self, actions: Vec<Action>) {
-        self.index += 1;
-        let command = v1::Command { at_ns: self.now().as_ns(), actions, best_effort: true, ..Default::default() };
-        let before = self.state.clone();
-        for change in self.state.apply(self.index, &command).1 {
-            if let Some(Value::Task(task)) = change.new
-                && task.occupies_node()
-                && task.observed() < task.desired_state()
-            {
-                self.reports.push_back(report(&task, task.desired_state()));
-            }
-        }
-        black_box(Delta::between(&before, &self.state));
-    }
-
-    /// Plans until only the nodes have something to do.
-    fn plan(&mut self) {
-        loop {
-            let now = self.now();
-            let mut next_id = || {
-                self.ids += 1;
-                id(self.ids).into()
-            };
-            match self.planner.plan(&self.state, now, &self.inputs, &mut next_id).actions {
-                actions if actions.is_empty() => return,
-                actions => self.commit(actions),
-            }
-        }
-    }
-
-    /// Plans and reports until nothing is left to do.
-    fn settle(&mut self) {
-        self.plan();
-        while !self.reports.is_empty() {
-            let reports = self.reports.drain(..).collect();
-            self.commit(reports);
-            self.plan();
-        }
-    }
-
-    fn add_nodes(&mut self, numbers: std::ops::Range<u64>) {
-        let resources = Some(v1::Resources { memory_bytes: GIB, ..Default::default() });
-        let description = Some(v1::NodeDescription { resources, ..Default::default() });
-        let add = |number| {
-            self.inputs.heartbeats.insert(id(number).into(), Heartbeat::default());
-            let labels = [("zone".to_owned(), (number % 3).to_string())].into();
-            let spec = v1::NodeSpec {
-                annotations: Some(v1::Annotations { labels, ..Default::default() }),
-                ..Default::default()
-            };
-            Action::put(v1::Node { spec: Some(spec), description: description.clone(), ..node(number) })
-        };
-        let actions = numbers.map(add).collect();
-        self.commit(actions);
-    }
-
-    fn create(&mut self, id: &ServiceId, replicas: u64, change: impl FnOnce(&mut ServiceSpec)) -> Result<()> {
-        let container = Some(v1::ContainerSpec { image: "application".into(), ..Default::default() });
-        let restart = Some(v1::RestartPolicy { delay_ns: Some(0), ..Default::default() });
-        let mut spec = ServiceSpec {
-            annotations: Some(v1::Annotations::named(id.as_str())),
-            task: Some(v1::TaskSpec { container, restart, ..Default::default() }),
-            mode: Some(Mode::Replicated(v1::Replicated { replicas })),
-            ..Default::default()
-        };
-        change(&mut spec);
-        self.commit(vec![Action::put(validate::service(&self.state, spec, None)?.into_service(id, ""))]);
-        Ok(())
-    }
-
-    /// Starts [`SERVICE`], with more tasks than nodes.
-    fn start(&mut self, change: impl FnOnce(&mut ServiceSpec)) -> Result<()> {
-        self.create(SERVICE, self.nodes * 11 / 10, change)?;
-        self.settle();
-        ensure!(self.ready() > 0, "no task runs");
-        Ok(())
-    }
-
-    fn update(&mut self) -> Result<()> {
-        self.change(SERVICE, |spec| spec.task.get_or_insert_default().force_update += 1)
-    }
-
-    fn change(&mut self, id: &ServiceId, change: impl FnOnce(&mut ServiceSpec)) -> Result<()> {
-        let service = self.state.service(id).context("no service")?;
-        let mut spec = service.spec().clone();
-        change(&mut spec);
-        self.commit(vec![Action::put(validate::service(&self.state, spec, Some(&service))?.update(&service, ""))]);
-        self.plan();
-        Ok(())
-    }
-
-    fn ready(&self) -> u64 {
-        self.state.task_totals(SERVICE).ready
-    }
-
-    /// Ends a task of a node.
-    fn end_task(&mut self, node: u64, state: TaskState) -> Result<()> {
-        let task = self
-            .state
-            .tasks_of_node(NodeId::new(&id(node)))
-            .find(|task| task.is_ready() && task.service_id() == SERVICE)
-            .cloned();
-        self.commit(vec![report(&*task.context("the node has no task")?, state)]);
-        Ok(())
-    }
-
-    /// Settles after `change`, which has to make the leader replace a task.
-    fn replacing(&mut self, change: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        let (ready, ids) = (self.ready(), self.ids);
-        change(self)?;
-        self.settle();
-        ensure!(self.ready() == ready && self.ids > ids, "no task was replaced");
-        Ok(())
-    }
-}
-
-fn report(task: &v1::Task, state: TaskState) -> Action {
-    let status = Some(v1::TaskStatus { state: state.into(), ..Default::default() });
-    Action::new(v1::TaskChange { id: task.id.clone(), status, ..Default::default() })
 }
 
 fn placement(spec: &mut ServiceSpec) -> &mut v1::Placement {
@@ -242,16 +116,22 @@ fn reserve(spec: &mut ServiceSpec, memory_bytes: i64) {
     resources.reservations.get_or_insert_default().memory_bytes = memory_bytes;
 }
 
-fn paused_update(swarm: &mut Swarm) -> Result<()> {
+fn beside_other(swarm: &mut Swarm) -> Result<()> {
     swarm.create(OTHER_SERVICE, swarm.nodes, |_| {})?;
-    swarm.start(|_| {})?;
+    swarm.start(|_| {})
+}
+
+/// No node has the memory for a new task of [`OTHER_SERVICE`].
+fn block_update(swarm: &mut Swarm, pauses: bool) -> Result<()> {
     swarm.change(OTHER_SERVICE, |spec| {
         reserve(spec, 2 * GIB);
-        // This policy has no monitoring period, which would not end here.
-        spec.update.get_or_insert_default().set_failure_action(v1::FailureAction::Continue);
+        // Only the second action has a monitoring period, which does not end here.
+        let action = if pauses { v1::FailureAction::Continue } else { v1::FailureAction::Pause };
+        spec.update =
+            Some(v1::UpdateConfig { failure_action: action.into(), monitor_ns: HOUR_NS, ..Default::default() });
     })?;
     let service = swarm.state.service(OTHER_SERVICE).context("no service")?;
-    ensure!(waits_for_nodes(service.update_status()), "the update is not paused");
+    ensure!(waits_for_nodes(service.update_status()) == pauses, "the update is in another state");
     Ok(())
 }
 
@@ -280,7 +160,7 @@ fn waiting_global(swarm: &mut Swarm) -> Result<()> {
         reserve(spec, 2 * GIB);
     })?;
     swarm.start(|_| {})?;
-    swarm.state.pending_tasks().next().map(drop).context("no task waits")
+    swarm.ensure_pending()
 }
 
 /// Starts a service on a new network.
@@ -338,8 +218,6 @@ fn mount(spec: &mut ServiceSpec, volume: &str) {
 }
 
 fn with_volume(swarm: &mut Swarm, name: &str) -> Result<()> {
-    let report_all =
-        |swarm: &mut Swarm| swarm.commit((0..swarm.nodes).map(|node| volume_report(swarm, node)).collect());
     report_all(swarm);
     swarm.start(|spec| mount(spec, name))?;
     report_all(swarm);
@@ -357,7 +235,7 @@ fn stranded(swarm: &mut Swarm) -> Result<()> {
     let drain = |number| Action::new(v1::NodeChange { id: id(number), drain: true, ..Default::default() });
     swarm.commit((swarm.nodes * 9 / 10..swarm.nodes).map(drain).collect());
     swarm.settle();
-    swarm.state.pending_tasks().next().map(drop).context("no task waits")
+    swarm.ensure_pending()
 }
 
 /// The drained nodes have lost their volumes.
@@ -377,6 +255,84 @@ fn missing_volumes(swarm: &mut Swarm) -> Result<()> {
         .context("no task waits")
 }
 
+/// A tenth of the tasks fit.
+fn oversized(spec: &mut ServiceSpec) {
+    if let Some(Mode::Replicated(replicated)) = &mut spec.mode {
+        replicated.replicas *= 9;
+    }
+    reserve(spec, GIB);
+}
+
+/// Starts a service with one replica for every tenth node.
+fn many_services(swarm: &mut Swarm, change: impl Fn(&mut ServiceSpec)) -> Result<()> {
+    (0..swarm.nodes / 10).try_for_each(|number| swarm.create(ServiceId::new(&format!("small{number}")), 1, &change))?;
+    swarm.start(|_| {})
+}
+
+fn databases(swarm: &mut Swarm) -> Result<()> {
+    report_all(swarm);
+    many_services(swarm, |spec| mount(spec, "{{.Service.Name}}-data"))
+}
+
+fn scheduled(swarm: &mut Swarm) -> Result<()> {
+    many_services(swarm, |spec| {
+        spec.mode = Some(Mode::ReplicatedJob(v1::ReplicatedJob { max_concurrent: 1, total_completions: 1 }));
+        spec.annotations.get_or_insert_default().labels.insert("skep.schedule".into(), "0 3 * * *".into());
+    })?;
+    swarm.state.services().find(|service| service.runs.is_some()).map(drop).context("no job waits")
+}
+
+/// Starts [`SERVICE`], and [`OTHER_SERVICE`] with a volume for each slot.
+fn beside_volumes(swarm: &mut Swarm, change: impl FnOnce(&mut ServiceSpec)) -> Result<()> {
+    report_all(swarm);
+    swarm.create(OTHER_SERVICE, swarm.nodes, |spec| {
+        mount(spec, VOLUME_OF_SLOT);
+        change(spec);
+    })?;
+    swarm.start(|_| {})?;
+    report_all(swarm);
+    swarm.settle();
+    Ok(())
+}
+
+fn waiting_with_volumes(swarm: &mut Swarm) -> Result<()> {
+    beside_volumes(swarm, |spec| reserve(spec, 2 * GIB))?;
+    swarm.ensure_pending()
+}
+
+/// The writer of the directory waits too, so it has no node yet.
+fn waiting_readers(swarm: &mut Swarm) -> Result<()> {
+    for (id, replicas, read_only) in [(ServiceId::new("writer"), 1, false), (OTHER_SERVICE, 5, true)] {
+        swarm.create(id, replicas, |spec| {
+            let (r#type, source, target) = (v1::MountType::Bind.into(), "/srv/shop".into(), "/data".into());
+            let bind = v1::Mount { r#type, source, target, read_only, create_source: true, ..Default::default() };
+            spec.task.get_or_insert_default().container.get_or_insert_default().mounts.push(bind);
+            spec.annotations.get_or_insert_default().set_stack("shop");
+            reserve(spec, 2 * GIB);
+        })?;
+    }
+    swarm.start(|_| {})?;
+    swarm.ensure_pending()
+}
+
+/// Each of the tasks holds memory on its node.
+fn delayed(swarm: &mut Swarm) -> Result<()> {
+    beside_volumes(swarm, |spec| {
+        reserve(spec, GIB / 2);
+        spec.task.get_or_insert_default().restart.get_or_insert_default().delay_ns = Some(HOUR_NS);
+    })?;
+    swarm.commit(swarm.state.tasks_of_service(OTHER_SERVICE).map(|task| report(task, TaskState::Failed)).collect());
+    swarm.settle();
+    swarm.ensure_pending()
+}
+
+/// The nodes do not report the end of these tasks.
+fn stopping(swarm: &mut Swarm) -> Result<()> {
+    beside_other(swarm)?;
+    swarm.change(OTHER_SERVICE, |spec| spec.mode = Some(Mode::Replicated(v1::Replicated { replicas: 0 })))?;
+    std::mem::take(&mut swarm.reports).pop_front().map(drop).context("no task stops")
+}
+
 /// The volumes have grown since the last one.
 fn volume_report(swarm: &Swarm, node: u64) -> Action {
     let (id, facts) = (id(node), v1::VolumeFacts { size_bytes: Some(swarm.index), ..Default::default() });
@@ -389,6 +345,10 @@ fn volume_report(swarm: &Swarm, node: u64) -> Action {
         volumes: Some(v1::NodeVolumes { present, ..Default::default() }),
         ..Default::default()
     })
+}
+
+fn report_all(swarm: &mut Swarm) {
+    swarm.commit((0..swarm.nodes).map(|node| volume_report(swarm, node)).collect());
 }
 
 fn report_volumes(swarm: &mut Swarm, number: u64) -> Result<()> {

@@ -6,6 +6,7 @@
 #![allow(clippy::print_stdout, reason = "a program that prints what it measures")]
 
 mod events;
+mod swarm;
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
