@@ -56,7 +56,8 @@ pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
             }
             StackState::HalfDeployed { revision, cause, since } => {
                 let predicate = explained(&format!("is half deployed, because revision {revision} has failed"), cause);
-                let hint = format!("deploy it again, or: skep stack rollback {name}");
+                let way_back = if stack.deployments.iter().any(|it| it.is_good()) { "rollback" } else { "rm" };
+                let hint = format!("deploy it again, or: skep stack {way_back} {name}");
                 finding(ConditionKind::HalfDeployed, &predicate).since(since).hint(hint).caused_by(obstacle)
             }
             StackState::Removing => finding(ConditionKind::Removing, "is being removed").notice(),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskChange, TaskState};
 use skep_state::State;
 
@@ -16,6 +17,7 @@ use crate::retire::drain::{self, stop};
 use crate::round::dirty::Dirty;
 use crate::round::draft::Draft;
 use crate::round::slot_key::{OwnedSlotKey, SlotKey};
+use crate::schedule::is_refused;
 
 /// Groups tasks by slot, stops those that have to, and determines the state of each slot.
 pub(crate) fn read_slots<'a>(
@@ -87,6 +89,9 @@ fn leave_unsuitable_nodes<'a>(
                 slot.stopping.push(task);
                 frees_addresses = true;
             }
+        } else if let Some(reason) = outdated_wait(service, task, draft.now) {
+            stop(draft, task, reason);
+            slot.stopping.push(task);
         } else if frees_addresses && task.observed() == TaskState::New {
             // Only a task that is created after the end of its predecessor gets that task's addresses.
             stop(draft, task, "it needs the addresses of its predecessor");
@@ -95,6 +100,19 @@ fn leave_unsuitable_nodes<'a>(
         }
     }
     slot.live = kept;
+}
+
+/// Why a task that has not started is replaced after a change of its service, although no update does that.
+fn outdated_wait(service: &Service, task: &Task, now: UnixTime) -> Option<&'static str> {
+    if task.spec_version == service.spec_version || task.observed() >= TaskState::Assigned {
+        None
+    } else if task.job && is_refused(task) {
+        // Otherwise its run might never end, and no run would get the new specification.
+        Some("its job has changed while it had no node")
+    } else {
+        (task.not_before() > now + restart::max_delay(service.spec().task().restart()))
+            .then_some("its restart delay was shortened")
+    }
 }
 
 fn drains_start_first(node: &Node) -> bool {

@@ -41,6 +41,11 @@ pub(crate) fn delay_with_back_off(policy: &RestartPolicy, ended: &Task) -> Durat
     defaults::restart_delay(policy).max(back_off(short_runs(ended)))
 }
 
+/// The longest result of [`delay_with_back_off`].
+pub(crate) fn max_delay(policy: &RestartPolicy) -> Duration {
+    defaults::restart_delay(policy).max(BACK_OFF_MAX)
+}
+
 /// The history of the task that replaces `last` in its slot. `None` if that is no restart.
 pub(crate) fn history(service: &Service, last: &Task, now: UnixTime) -> Option<RestartHistory> {
     if !last.observed().is_terminal() || last.drain_version != 0 || last.spec_version != service.spec_version {

@@ -14,6 +14,7 @@ use crate::round::dirty::Straggler;
 use crate::round::draft::{Draft, Reason};
 use crate::round::inputs::Inputs;
 use crate::routing::runs_router;
+use crate::volumes::follows_data;
 
 /// How long to wait for acknowledgements of the balancers.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,6 +44,8 @@ pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
         // The task has no node that could report its end.
         change.desired_state = Some(TaskState::Shutdown.into());
         change.status = Some(draft.status(TaskState::Shutdown, "stopped before it was assigned to a node"));
+        let service = draft.state.service(task.service_id());
+        draft.postpones_placement |= service.is_some_and(|service| !service.removing && follows_data(service.spec()));
     }
     draft.change_task(change);
 }

@@ -59,6 +59,8 @@ pub(crate) struct Draft<'a> {
     pub(crate) candidates: Candidates,
     /// The same for the dry runs of updates.
     pub(crate) dry_run_candidates: Candidates,
+    /// This round places no task. It has stopped one that may have held capacity, and the next round creates the successor.
+    pub(crate) postpones_placement: bool,
     changes_cluster: bool,
     networks: BTreeSet<OwnedNetworkId>,
     services: BTreeSet<OwnedServiceId>,
@@ -116,6 +118,7 @@ impl<'a> Draft<'a> {
             inputs: Inputs::default(),
             candidates: Candidates::default(),
             dry_run_candidates: Candidates::default(),
+            postpones_placement: false,
             changes_cluster: false,
             networks: BTreeSet::new(),
             services: BTreeSet::new(),

@@ -55,6 +55,9 @@ impl Scheduler {
             (self.last, self.parked) = Default::default();
             return;
         }
+        if draft.postpones_placement {
+            return;
+        }
         if self.wake(&draft.state, draft.now, pools) {
             place_due(draft, &mut self.parked, &mut self.nodes, pools);
         }

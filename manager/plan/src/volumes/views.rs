@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use skep_common::Hinted;
 use skep_proto::id::{OwnedNodeId, ServiceId, VolumeId};
-use skep_proto::v1::{Action, Volume, VolumeFacts, VolumeKind, VolumeState, VolumeView};
+use skep_proto::v1::{Action, Task, Volume, VolumeFacts, VolumeKind, VolumeState, VolumeView};
 use skep_state::State;
 
 use super::binding::Reach;
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::{copy_on, is_absent, read_report, site, state_of, users};
+use super::{Site, copy_on, is_absent, read_report, site, state_of, users};
 
 /// A volume about which the user has to decide.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -127,7 +127,8 @@ pub fn problems(state: &State) -> Vec<VolumeProblem> {
     missing.chain(ambiguous).collect()
 }
 
-/// The volumes that a service with one replica shares with a service whose replicas have other volumes with that name.
+/// The volumes that a service with one replica shares with a service whose replicas have other volumes with that name, and
+/// the directories whose readers run on another node.
 pub(crate) fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
     let mounters = Mounters::new(state);
     let problem = |volume: &Volume| {
@@ -145,7 +146,28 @@ pub(crate) fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
         ))
     };
     let shared = state.volumes().filter(|volume| volume.kind() == VolumeKind::Named && volume.services.len() > 1);
-    shared.filter_map(|volume| Some((volume, problem(volume)?))).collect()
+    let directories = state.volumes().filter(|volume| volume.kind() == VolumeKind::Directory);
+    let with_stray_readers = directories.filter_map(|it| Some((it, stray_reader(state, &mounters, it)?)));
+    shared.filter_map(|volume| Some((volume, problem(volume)?))).chain(with_stray_readers).collect()
+}
+
+/// Finds a task that reads a directory on another node than its writer, and whose successor would run beside the writer.
+fn stray_reader(state: &State, mounters: &Mounters<'_>, directory: &Volume) -> Option<Hinted> {
+    let (path, writer) = (directory.name(), mounters.of_volume(directory).first()?.consumer);
+    let is_stray = |task: &&Arc<Task>| {
+        let site = || Site::of_task(state, mounters, task, &mut Default::default());
+        task.is_ready()
+            && task.node_id != directory.node_id
+            && matches!(site(), Site::Node(id, _) if id == directory.node_id())
+    };
+    mounters.readers(writer, path).into_iter().find_map(|reader| {
+        let task = state.tasks_of_service(ServiceId::new(reader.id)).find(is_stray)?;
+        let (reader, writer, node) = (reader.name(), writer.name(), explain::node_name(state, task.node_id()?));
+        Some(Hinted::new(
+            format!("{reader} reads directory {path} on {node}, but {writer} writes to it on {}", directory.hostname),
+            format!("skep service update --force {reader}"),
+        ))
+    })
 }
 
 fn ambiguous_names(state: &State, mounters: &Mounters<'_>) -> Vec<(String, Holders)> {

@@ -36,6 +36,12 @@ fn web(replicas: u64) -> ServiceSpec {
     spec
 }
 
+/// Whether the message of some condition contains this text.
+fn reports(w: &World, text: &str) -> bool {
+    let observed = skep_plan::conditions::Observations { now: UnixTime::from_ns(w.now), ..Default::default() };
+    skep_plan::conditions::of_swarm(&w.state, &observed).conditions.iter().any(|it| it.message.contains(text))
+}
+
 fn world(nodes: usize) -> World {
     let mut world = World::new(nodes);
     world.create_network("net-id", "net", "");

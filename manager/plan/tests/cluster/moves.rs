@@ -261,13 +261,19 @@ fn a_waiting_task_does_not_take_the_memory_of_a_task_that_moves_or_restarts() {
         constrain(&mut rival, &format!("node.id=={node}"));
         w.create("another", rival).unwrap();
         w.settle();
+        w.update("db", |db| task(db).force_update += 1);
+        w.settle();
         if cancelled_in.is_some() {
             w.must(moves::cancel(&w.state, "data").unwrap().0);
         }
         assert_on(&mut w, node, &format!("cancelled in {cancelled_in:?}"));
-        w.fail(&w.ready("db")[0].id);
-        (0..10).for_each(|_| w.turn(1000, 5));
-        assert_on(&mut w, node, "restarted");
+        for updates in [0, 1] {
+            w.fail(&w.ready("db")[0].id);
+            w.settle();
+            w.update("db", |db| task(db).force_update += updates);
+            (0..10).for_each(|_| w.turn(1000, 5));
+            assert_on(&mut w, node, &format!("restarted, with {updates} updates"));
+        }
     }
 }
 

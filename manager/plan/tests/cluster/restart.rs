@@ -23,6 +23,20 @@ fn a_failed_task_is_replaced_in_its_slot_after_the_delay() {
 }
 
 #[test]
+fn a_long_restart_delay_is_reported_and_ends_when_it_is_shortened() {
+    let (mut w, mut wanted) = (world(1), web(1));
+    task(&mut wanted).restart.get_or_insert_default().delay_ns = Some(3600 * SECOND);
+    w.start("web", wanted);
+    w.fail("t000001");
+    w.settle();
+    for (seconds, waits) in [(7200, true), (1, false)] {
+        w.update("web", |spec| task(spec).restart.get_or_insert_default().delay_ns = Some(seconds * SECOND));
+        w.rest(3);
+        assert_eq!((w.ready("web").is_empty(), reports(&w, "its restart delay ends at")), (waits, waits));
+    }
+}
+
+#[test]
 fn restart_policies_end_where_they_say_and_history_is_bounded() {
     use RestartCondition::{Any, None as Never, OnFailure};
     // Tasks that were started, if the policy ends at all, and those that are kept.

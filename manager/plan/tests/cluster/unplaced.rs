@@ -284,3 +284,28 @@ fn waiting_tasks_of_several_services_fill_a_new_node_in_one_round() {
         assert_eq!(placed, expected, "{what}");
     }
 }
+
+#[test]
+fn an_unrelated_label_does_not_stop_the_task_that_an_update_keeps() {
+    let mut w = World::new(1);
+    w.start("web", spec("web", 1));
+    w.update("web", |spec| constrain(spec, "node.labels.typo==1"));
+    w.rest(10);
+    w.node("node0", |node| node.annotations = labelled(&[("unrelated", "1")]));
+    w.rest(10);
+    assert_eq!(w.ready("web").len(), 1);
+}
+
+#[test]
+fn a_run_without_a_node_takes_the_corrected_reservation_of_its_job() {
+    let (mut w, mut job) = (World::new(1), spec("job", 1));
+    job.mode = Some(service_spec::Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 }));
+    job.annotations.get_or_insert_default().labels = world::map(&[("skep.schedule", "* * * * *")]);
+    reserve(&mut job, 50);
+    w.create("job", job).unwrap();
+    (0..65).for_each(|_| w.turn(1000, 5));
+    assert_eq!(w.state.pending_tasks().count(), 1);
+    w.update("job", |job| reserve(job, 1));
+    w.rest(3);
+    assert_eq!(w.ready("job").len(), 1);
+}

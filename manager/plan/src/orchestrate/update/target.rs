@@ -98,9 +98,11 @@ pub(crate) fn is_displaced(state: &State, service: &Service, class: &Class, task
     if task.spec_version == service.spec_version || task.slot == 0 || task.job || !task.occupies_node() {
         return false;
     }
+    // The state does not show which label of a node has changed. An unrelated one must not stop what an update keeps running.
+    let has_open_update = super::is_updating(service) || super::is_paused(service);
     state.node_of(task).is_some_and(|node| {
         class.check(&node).is_err()
-            && node.meta().client_version() < service.spec_version
+            && (has_open_update || node.meta().client_version() < service.spec_version)
             && state.spec_of(task).is_some_and(|own| Class::of(own.placement()).check(&node).is_ok())
     })
 }
