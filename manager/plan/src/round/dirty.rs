@@ -166,7 +166,7 @@ fn watches_starts(service: &Service) -> bool {
     has_update || service.is_job() || service.is_global()
 }
 
-/// Whether a task with the current specification has only come closer to running. If its slot waits for that, it is read in each round.
+/// Whether a task with the current specification has only come closer to running. A slot that waits for that does not rest.
 fn is_step_of_start(service: &Service, old: &Task, new: &Task) -> bool {
     let is_wanted =
         |task: &Task| task.in_service() && task.occupies_node() && task.desired_state() == TaskState::Running;

@@ -51,7 +51,7 @@ pub(super) struct Wait {
 pub(super) enum Trigger {
     /// A node has capacity for the task and for those before it in the queue, or their message changes.
     Queue(Arc<Queue>),
-    /// Any node has another reason to refuse these needs than in this revision, or has none.
+    /// The refusals for these needs get another revision: the result for some node has changed.
     Refusals(Arc<Needs>, u64),
     /// This network, which is full, gets a free address.
     FreeAddress(OwnedNetworkId),
@@ -64,7 +64,7 @@ pub(super) enum Trigger {
     Site(SiteInput),
 }
 
-/// What the tasks have in common that wait for the same capacity on any node. They get it in the order of their services and ids.
+/// The key of a queue. Its tasks need the same capacity on any node, and get it in the order of their services and ids.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Queue {
     pub(super) needs: Needs,
@@ -133,7 +133,7 @@ impl ParkedTasks {
         for (node_id, hold) in &wait.holds {
             self.holds.insert((node_id.clone(), task.id().to_owned()), hold.clone());
         }
-        // Most tasks of a service wait for the same.
+        // Most tasks of a service have equal triggers, so sharing them saves memory.
         let equal = tasks.parked.values().next_back().filter(|other| ***other == wait).cloned();
         tasks.parked.insert(TaskRef(Arc::clone(task)), equal.unwrap_or_else(|| Arc::new(wait)));
     }
@@ -147,7 +147,7 @@ impl ParkedTasks {
                     .filter_map(|(old, new)| new.or(old))
                     .for_each(|it| self.unpark(view, it));
             }
-            // The messages of few tasks depend on their number.
+            // The service may have crossed the limit up to which its messages count nodes.
             if self.services.get(service_id).is_none_or(|tasks| tasks.parked.len() <= MAX_TASKS_WITH_COUNTS) {
                 self.wake_service(service_id);
             }

@@ -20,7 +20,7 @@ pub(crate) struct Mounter<'a> {
     pub(crate) mount: &'a Mount,
 }
 
-/// The mounts of all services. A question reads only those that the indexes of the state name, and those of deployments.
+/// The mounts of all services. A lookup uses the indexes of the state, and also reads the deployments in progress.
 #[derive(Debug)]
 pub(crate) struct Mounters<'a> {
     state: &'a State,
