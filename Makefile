@@ -35,6 +35,9 @@ setup-build: ## install missing build dependencies
 setup-test: setup-build ## install missing test dependencies
 	@$(SETUP) test
 
+setup-long: setup-test ## install missing dependencies of the long tests
+	@$(SETUP) long
+
 build: setup-build ## build quickly: target/skep, and the demo image target/whoami.tar
 	@$(SCRIPT)/build.sh dev
 
@@ -48,8 +51,14 @@ release: setup-build ## make packages and archives in target/dist; PROFILE=dev t
 demo: build ## demonstrate a cluster of three nodes on this machine; KEEP=1 leaves one with its page (root)
 	./target/skep lab demo $(if $(KEEP),--keep)
 
-test: setup-test compile-tests ## run every test (root)
+test: setup-test compile-tests ## run every test but the long ones (root)
 	@$(SCRIPT)/test.sh
+
+test-long: setup-long compile-tests ## run the long tests: exhausted machines, and other web servers (root)
+	@$(SCRIPT)/test.sh long
+
+test-full: setup-long ## run `make test`, then `make test-long` (root)
+	$(MAKE) --jobs=1 --keep-going test test-long
 
 untested: ## after `make test`: fail if it left out more than .ci/untested.txt lists
 	"$(CARGO)" xtask untested "$(OUT)/untested.txt"

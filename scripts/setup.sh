@@ -4,6 +4,7 @@
 #
 #   setup.sh build              a C compiler, two C libraries, the libraries of the web page, and Rust; RUSTUP=no leaves Rust to you
 #   setup.sh test               packages, target/test-kernel and target/test-clients
+#   setup.sh long               what only `make test-long` needs
 #   setup.sh programs           the larger clients of `make test-programs`
 #   setup.sh bench              load generators, and the proxies that the router is compared with
 #   setup.sh release            tools for packages, and a compiler for the other architecture
@@ -65,6 +66,15 @@ setup_test() {
     # The reference for the meaning of Compose files.
     current_compose=5.5.1
     client compose "$current_compose" from_conda docker-compose "$current_compose" .
+}
+
+# The servers are only unpacked: their packages would start them.
+setup_long() {
+    has java || packages default-jre-headless
+    packages libapr1 libaprutil1 python3-packaging python3-pkg-resources
+    client tomcat debian from_debian libtomcat10-java
+    client apache debian from_debian apache2-bin
+    client gunicorn debian from_debian python3-gunicorn
 }
 
 setup_programs() {
@@ -255,7 +265,7 @@ unpack() {
 }
 
 case ${1:-} in
-    build | test | programs | bench | release) "setup_$1" ;;
+    build | test | long | programs | bench | release) "setup_$1" ;;
     packages | run) "$@" ;;
-    *) fail "usage: scripts/setup.sh build | test | programs | bench | release | packages NAME... | run TOOL ARG..." ;;
+    *) fail "usage: scripts/setup.sh build | test | long | programs | bench | release | packages NAME... | run TOOL ARG..." ;;
 esac

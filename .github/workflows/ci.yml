@@ -62,11 +62,11 @@ jobs:
   test:
     name: Tests
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
       # Root, because the tests make namespaces and containers.
-      - run: sudo env "PATH=$PATH" "HOME=$HOME" make test
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" make test-full
 
   packages:
     name: Packages and scripts
