@@ -13,7 +13,9 @@
 /// Version 4 adds host names with their certificates, tokens, and the audit log.
 ///
 /// Version 5 adds notifications and autoscaling.
-pub const WIRE: u32 = 5;
+///
+/// Version 6 adds quotas, and the confinement of the stacks of tokens.
+pub const WIRE: u32 = 6;
 
 /// Version of the files in a node's data directory. A program refuses a directory with a newer version.
 pub const DISK: u32 = 1;

@@ -1,6 +1,9 @@
 //! Stacks: the label of their objects, and their revisions.
 
-use crate::v1::{Annotations, DeploymentResult, Stack, StackDeployment, StackObject, StackObjectKind, StackService};
+use crate::v1::{
+    Annotations, DeploymentResult, QuotaKind, Stack, StackDeployment, StackGrants, StackObject, StackObjectKind,
+    StackService,
+};
 
 /// The label of all objects of a stack, with the stack's name. `docker stack` uses the same one.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
@@ -31,6 +34,13 @@ impl Stack {
     /// The deployment in progress.
     pub fn deploying(&self) -> Option<&StackDeployment> {
         self.newest().filter(|newest| newest.result() == DeploymentResult::Deploying)
+    }
+}
+
+impl StackGrants {
+    /// The quota that an administrator has set. `u64::MAX`: no limit.
+    pub fn quota(&self, kind: QuotaKind) -> Option<u64> {
+        self.quotas.iter().find(|quota| quota.kind() == kind).map(|quota| quota.limit)
     }
 }
 

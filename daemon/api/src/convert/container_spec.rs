@@ -156,6 +156,7 @@ fn volume_in(model: models::MountVolumeOptions) -> v1::VolumeOptions {
     let driver = model.driver_config.unwrap_or_default();
     let driver = v1::Driver { name: driver.name.unwrap_or_default(), options: map_in(driver.options) };
     v1::VolumeOptions {
+        only_of_stack: String::new(),
         no_copy: model.no_copy.unwrap_or(false),
         subpath: model.subpath.unwrap_or_default(),
         labels: map_in(model.labels),

@@ -189,7 +189,9 @@ fn mount(mount: &Mount, stack: &str) -> Result<(), Denial> {
             format_args!("the tmpfs option {option}"),
         )?;
     }
-    let Some(VolumeOptions { no_copy: _, subpath: _, labels, driver }) = volume else { return Ok(()) };
+    let Some(VolumeOptions { no_copy: _, subpath: _, only_of_stack: _, labels, driver }) = volume else {
+        return Ok(());
+    };
     if let Some(Driver { name, options }) = driver {
         allow(["", "local"].contains(&name.as_str()) && options.is_empty(), "a driver or driver option for a volume")?;
     }

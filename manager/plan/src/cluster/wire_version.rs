@@ -47,6 +47,14 @@ pub fn has_notifications(state: &State) -> bool {
     state.cluster().is_some_and(|cluster| cluster.wire_version >= NOTIFICATIONS_AND_SCALING)
 }
 
+/// The version that adds quotas, and the confinement of the stacks of tokens.
+pub const ISOLATION: u32 = 6;
+
+/// Whether all managers know the fields of [`ISOLATION`].
+pub fn has_isolation(state: &State) -> bool {
+    state.cluster().is_some_and(|cluster| cluster.wire_version >= ISOLATION)
+}
+
 /// The host names of the nodes that do not know a version. Empty if only the version of the cluster has not risen yet. `None`: the
 /// fields of this version may be used.
 pub(crate) fn older_nodes(state: &State, version: u32) -> Option<Vec<String>> {
