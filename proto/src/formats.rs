@@ -18,4 +18,6 @@
 pub const WIRE: u32 = 6;
 
 /// Version of the files in a node's data directory. A program refuses a directory with a newer version.
-pub const DISK: u32 = 1;
+///
+/// Version 2 keeps a manager's log and snapshot in one allocated file.
+pub const DISK: u32 = 2;
