@@ -17,7 +17,6 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::Node;
 use tonic::transport::Channel;
 use tonic::{Extensions, Request, Status};
 
@@ -138,8 +137,6 @@ impl raft::Authorizer for MemberAuthorizer {
         }
         match caller.get::<Proof>() {
             Some(Proof(proof)) if self.is_proven(&peer.node_id, id, proof) => Ok(()),
-            // Versions of Skep before the proofs, during a rolling upgrade.
-            None if owner.is_some_and(|owner| !proves_membership(owner)) => Ok(()),
             // Not `permission_denied`, which tells the caller that it was removed. It may only have no state yet.
             _ => Err(Status::unauthenticated(format!(
                 "node {} did not prove that it has the Raft id {id:x} in this cluster",
@@ -149,17 +146,13 @@ impl raft::Authorizer for MemberAuthorizer {
     }
 }
 
-fn proves_membership(node: &Node) -> bool {
-    node.description.as_ref().is_some_and(|description| description.proves_membership)
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::time::SystemTime;
 
     use prost::Message as _;
-    use skep_proto::v1::{Action, Cluster, Command, ManagerInfo, NodeDescription, Role, RootRotation};
+    use skep_proto::v1::{Action, Cluster, Command, ManagerInfo, Node, NodeDescription, Role, RootRotation};
     use tonic::Code;
 
     use super::*;
@@ -243,8 +236,8 @@ mod tests {
             ("new", Role::Manager, 9, own("a", 9), UNPROVEN),
             ("new", Role::Manager, 9, own("new", 8), UNPROVEN),
             ("new", Role::Manager, 9, None, UNPROVEN),
-            // An earlier version without proofs.
-            ("old", Role::Manager, 3, None, Ok(())),
+            // A node that reports that it makes no proofs.
+            ("old", Role::Manager, 3, None, UNPROVEN),
             ("old", Role::Manager, 9, None, UNPROVEN),
             ("old", Role::Manager, 3, Some((&other, "old", 3)), UNPROVEN),
         ];
