@@ -116,6 +116,8 @@ pub enum ConditionKind {
     RolledBack,
     JobFailed,
     RunMissed,
+    OutOfMemory,
+    OutOfProcesses,
     Deploying,
     HalfDeployed,
     Removing,

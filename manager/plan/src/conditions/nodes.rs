@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use skep_common::phrases::NodeProblem;
-use skep_proto::id::{NodeId, OwnedNodeId, VolumeId};
+use skep_proto::id::{NodeId, OwnedNodeId, ServiceId, TaskId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
 use skep_proto::v1::{
-    Availability, ConditionKind, DiskFault, DiskState, Node, NodeFault, NodeState, OverlayFault, Severity,
+    Availability, ConditionKind, DiskFault, DiskState, LimitFault, Node, NodeFault, NodeState, OverlayFault, Severity,
 };
 use skep_state::State;
 
@@ -293,6 +293,10 @@ fn add_fault(
             let predicate = format!("is short of memory: {available} of {total} are available{effect}");
             (finding(node, ConditionKind::MemoryLow, &predicate).hint("skep top"), Some(Danger::Memory))
         }
+        Fault::Limit(fault) => {
+            let Some(found) = limit(state, node, fault) else { return };
+            (found, None)
+        }
         Fault::Clock(clock) => {
             let offset = SignedDuration::from_secs(SignedDuration::from_nanos(clock.ahead_ns).as_secs().abs());
             let direction = if clock.ahead_ns < 0 { "behind" } else { "ahead of" };
@@ -349,6 +353,22 @@ fn add_fault(
     if !isolated.contains(node.id()) {
         peers.iter().for_each(|peer| causes.of(peer.id()).dangers.push((id, Danger::Network)));
     }
+}
+
+/// `None`: the task or its service was removed.
+fn limit(state: &State, node: &Node, fault: &LimitFault) -> Option<Finding> {
+    let (kind, predicate) = match fault.processes {
+        true => (ConditionKind::OutOfProcesses, "has started too many processes or threads: further ones were refused"),
+        false => (ConditionKind::OutOfMemory, "has run out of memory: a process of it was killed"),
+    };
+    let (subject, name) = if fault.task_id.is_empty() {
+        (subjects::node(node), format!("container {:.12}", fault.container_id))
+    } else {
+        let task = state.task(TaskId::new(&fault.task_id))?;
+        let service = state.service(ServiceId::new(&task.service_id))?;
+        (subjects::service(&service), format!("task {}", subjects::task_name(state, &service, &task)))
+    };
+    Some(Finding::new(&subject, kind, format!("{name} on {} {predicate}", node.name())).hint("skep top"))
 }
 
 fn disk(state: &State, node: &Node, disk: &DiskFault, effect: &str) -> (Finding, Option<Danger>) {

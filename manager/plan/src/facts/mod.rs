@@ -65,7 +65,7 @@ pub fn outdated_by(state: &State, registration: &NodeChange) -> Option<Action> {
     Some(Action::remove(stored.id(), 0))
 }
 
-/// The kind of a fault and its volume. A node has at most one fault for each subject.
+/// The kind of a fault and its volume or container. A node has at most one fault for each subject.
 pub(crate) fn subject(fault: &NodeFault) -> Option<(u8, &str)> {
     Some(match fault.kind.as_ref()? {
         Kind::Disk(disk) => (0, disk.volume.as_str()),
@@ -76,5 +76,9 @@ pub(crate) fn subject(fault: &NodeFault) -> Option<(u8, &str)> {
         Kind::Overlay(_) => (5, ""),
         Kind::Backup(backup) => (6, backup.volume.as_str()),
         Kind::Router(_) => (7, ""),
+        Kind::Limit(limit) => (
+            10 + u8::from(limit.processes),
+            if limit.task_id.is_empty() { &limit.container_id } else { &limit.task_id },
+        ),
     })
 }

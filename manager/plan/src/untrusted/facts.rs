@@ -1,15 +1,15 @@
 //! Validates the facts of a node. What is wrong is left out or cut, and never refused: facts travel with heartbeats.
 
 use skep_common::text;
-use skep_proto::id::{NodeId, TaskId};
+use skep_proto::id::{NodeId, TaskId, is_container_id};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
-    BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, ImageAnswer, MemoryFault, MoveFacts, MoveReport,
-    NetworkFault, NodeFacts, NodeFault, OverlayFault, RouterFault,
+    BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, ImageAnswer, LimitFault, MemoryFault, MoveFacts,
+    MoveReport, NetworkFault, NodeFacts, NodeFault, OverlayFault, RouterFault,
 };
 
 use super::{MAX_NAME_CHARS, Reporter};
-use crate::cluster::wire_version::has_routes_and_tokens;
+use crate::cluster::wire_version::{has_isolation, has_routes_and_tokens};
 use crate::facts::subject;
 use crate::moves::{MAX_MOVES, MAX_VOLUMES};
 
@@ -98,6 +98,14 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
         Kind::Network(NetworkFault { error }) => Kind::Network(NetworkFault { error: message(error) }),
         Kind::Router(RouterFault { error }) => {
             has_routes_and_tokens(source.state).then(|| Kind::Router(RouterFault { error: message(error) }))?
+        }
+        Kind::Limit(LimitFault { task_id, container_id, processes }) => {
+            let is_own = match source.state.task(TaskId::new(&task_id)) {
+                Some(task) => task.node_id() == Some(source.node_id) && container_id.is_empty(),
+                None => task_id.is_empty() && is_container_id(&container_id),
+            };
+            let fault = LimitFault { task_id, container_id, processes };
+            (is_own && has_isolation(source.state)).then_some(Kind::Limit(fault))?
         }
         Kind::Overlay(OverlayFault { node_ids, encrypted_node_ids, isolated }) => {
             let (node_ids, encrypted_node_ids) =

@@ -29,6 +29,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
     scene.impostor.report_facts(facts(vec![
         Kind::Disk(v1::DiskFault { state: DiskState::Failed.into(), error: error(), ..Default::default() }),
         Kind::Disk(v1::DiskFault { volume: "a".into(), free: u64::MAX, ..Default::default() }),
+        Kind::Limit(v1::LimitFault { container_id: "\x1b[2J".into(), ..Default::default() }),
         Kind::Memory(v1::MemoryFault { available_bytes: u64::MAX, total_bytes: 0 }),
         Kind::Clock(v1::ClockFault { ahead_ns: i64::MIN }),
         Kind::Certificate(v1::CertificateFault { expires_ns: i64::MAX }),
