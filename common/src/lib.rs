@@ -13,6 +13,7 @@ pub mod log_driver;
 mod mac;
 pub mod names;
 pub mod phrases;
+pub mod reach;
 pub mod record;
 mod subnet;
 pub mod template;

@@ -2,7 +2,7 @@
 
 use crate::v1::{
     Annotations, DeploymentResult, QuotaKind, Stack, StackDeployment, StackGrants, StackObject, StackObjectKind,
-    StackService,
+    StackPolicy, StackService,
 };
 
 /// The label of all objects of a stack, with the stack's name. `docker stack` uses the same one.
@@ -38,6 +38,13 @@ impl Stack {
 }
 
 impl StackGrants {
+    /// The quota that an administrator has set. `u64::MAX`: no limit.
+    pub fn quota(&self, kind: QuotaKind) -> Option<u64> {
+        self.quotas.iter().find(|quota| quota.kind() == kind).map(|quota| quota.limit)
+    }
+}
+
+impl StackPolicy {
     /// The quota that an administrator has set. `u64::MAX`: no limit.
     pub fn quota(&self, kind: QuotaKind) -> Option<u64> {
         self.quotas.iter().find(|quota| quota.kind() == kind).map(|quota| quota.limit)

@@ -306,6 +306,7 @@ fn key(item: &Assignment) -> Option<Key> {
         Kind::Endpoint(endpoint) => Key::new(AssignmentKind::Endpoint, &endpoint.task_id),
         Kind::Site(site) => Key::new(AssignmentKind::Site, &site.service_id),
         Kind::Host(host) => Key::new(AssignmentKind::Host, &host.host),
+        Kind::Machine(machine) => Key::new(AssignmentKind::Machine, &machine.node_id),
     })
 }
 

@@ -1,4 +1,4 @@
-//! Chooses the addresses on which a node listens and which it advertises. Pure except [`interfaces`] and [`subnets`].
+//! Chooses the addresses on which a node listens and which it advertises. Pure except [`interfaces`] and its callers.
 
 mod origins;
 
@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use skep_common::Hinted;
+use skep_common::reach::{MAX_NODE_ADDRESSES, is_node_only};
 use skep_net_plan::Ipv4Net;
 
 pub(crate) use origins::{AddressSettings, Origins};
@@ -108,6 +109,13 @@ pub(crate) fn choose(
     let needs_ipv6 = advertise.is_ipv6() && listen.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     let listen = if needs_ipv6 { SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), listen.port()) } else { listen };
     Ok(Addresses { listen, advertise, data_path })
+}
+
+/// The addresses from which other nodes keep the containers of tokens away. Skep's own links are not reachable.
+pub(crate) fn reported() -> Vec<String> {
+    let all = interfaces().into_iter().flatten().filter(|it| !it.name.starts_with("skep") && !is_node_only(it.address));
+    let sorted: BTreeSet<_> = all.map(|it| it.address).collect();
+    sorted.iter().take(MAX_NODE_ADDRESSES).map(IpAddr::to_string).collect()
 }
 
 /// The warning for an advertised address that this machine does not have, as behind NAT. `None`: it has the address.

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use skep_proto::id::NodeId;
 use skep_proto::v1::NodeDescription;
 
-use crate::addresses::subnets;
+use crate::addresses::{reported, subnets};
 use crate::identity::{Dialer, Identity};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,6 +44,7 @@ impl skep_worker::Connector for WorkerConnector {
         identity.root_pem().clone_into(&mut description.root_ca_pem);
         description.certificate_issuer = Some(identity.issuer.clone());
         description.networks = subnets();
+        description.addresses = reported();
     }
 
     fn overdue_certificate(&self) -> Option<SystemTime> {
@@ -59,17 +60,18 @@ impl skep_worker::Connector for WorkerConnector {
             };
             tokio::select! {
                 _ = identity.wait_for(is_other) => {}
-                () = subnets_changed(&sent.networks) => {}
+                () = interfaces_changed(sent) => {}
             }
         })
     }
 }
 
 /// A VPN may come up after the daemon. Managers must not give its subnet to a network, or containers could not reach the VPN.
-async fn subnets_changed(sent: &[String]) {
+async fn interfaces_changed(sent: &NodeDescription) {
     loop {
         tokio::time::sleep(SUBNET_CHECK_INTERVAL).await;
-        if tokio::task::spawn_blocking(subnets).await.is_ok_and(|now| now != sent) {
+        let now = tokio::task::spawn_blocking(|| (subnets(), reported())).await;
+        if now.is_ok_and(|(subnets, addresses)| subnets != sent.networks || addresses != sent.addresses) {
             return;
         }
     }

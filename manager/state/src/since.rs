@@ -8,7 +8,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, ServiceId};
 use skep_proto::v1::{
-    ImageName, Network, Node, NodeFacts, Service, ServiceFailures, Stack, StackRevision, Task, Volume,
+    ImageName, Network, Node, NodeFacts, Service, ServiceFailures, Stack, StackGrants, StackRevision, Task, Volume,
 };
 
 use crate::change::without_allocation;
@@ -39,6 +39,8 @@ pub struct Difference {
     pub stacks: Vec<Pair<Stack>>,
     /// Revisions of stacks by key.
     pub stack_revisions: Vec<Pair<StackRevision>>,
+    /// The grants of stacks by name.
+    pub stack_grants: Vec<Pair<StackGrants>>,
     /// Volumes by name.
     pub volumes: Vec<Pair<Volume>>,
     /// Names of images, in their order.
@@ -180,6 +182,7 @@ impl State {
             networks: pairs(&old.networks, &self.networks).into_iter().filter(|pair| !is_allocation(pair)).collect(),
             stacks: pairs(&old.records.stacks, &self.records.stacks),
             stack_revisions: pairs(&old.records.stack_revisions, &self.records.stack_revisions),
+            stack_grants: pairs(&old.records.all_stack_grants, &self.records.all_stack_grants),
             volumes: pairs(&old.records.volumes, &self.records.volumes),
             image_names: pairs(&old.records.image_names, &self.records.image_names),
             node_facts: pairs(&old.records.all_node_facts, &self.records.all_node_facts),

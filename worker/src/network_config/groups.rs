@@ -122,7 +122,15 @@ impl Groups {
                 }
                 changed.services.insert(endpoint.service_id().to_owned());
             }
-            Some(Kind::Node(_) | Kind::Task(_) | Kind::Secret(_) | Kind::Config(_) | Kind::Site(_) | Kind::Host(_))
+            Some(
+                Kind::Node(_)
+                | Kind::Task(_)
+                | Kind::Secret(_)
+                | Kind::Config(_)
+                | Kind::Site(_)
+                | Kind::Host(_)
+                | Kind::Machine(_),
+            )
             | None => {}
         }
     }

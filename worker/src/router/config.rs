@@ -41,6 +41,7 @@ pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: 
             | Kind::Service(_)
             | Kind::Secret(_)
             | Kind::Config(_)
+            | Kind::Machine(_)
             | Kind::Peer(_) => {}
         }
     }

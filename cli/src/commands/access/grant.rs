@@ -45,11 +45,14 @@ pub(crate) struct GrantFlags {
     /// Volume of another stack, of none, or with driver options
     #[arg(long = "volume", value_name = "VOLUME", group = "grants")]
     volumes: Vec<String>,
+    /// What its containers and builds may connect to: "metadata" of the cloud, or "nodes:PORT"
+    #[arg(long, value_name = "DESTINATION", group = "grants")]
+    reach: Vec<String>,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
-    let split = |GrantFlags { stack, networks, ports, hosts, images, volumes }| {
-        (stack, GrantSet { networks, ports, hosts, images, volumes })
+    let split = |GrantFlags { stack, networks, ports, hosts, images, volumes, reach }| {
+        (stack, GrantSet { networks, ports, hosts, images, volumes, reach })
     };
     let stack;
     let mut change = GrantChange::default();
@@ -59,7 +62,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Ls { format } => return ls(client, format.as_deref()).await,
     }
     client.access().change_grants(&stack, &change).await?;
-    if change.remove != GrantSet::default() {
+    if (GrantSet { reach: Vec::new(), ..change.remove }) != GrantSet::default() {
         warning(&format!("the services of stack {stack} keep what they have now, until they are changed or removed"));
     }
     line(stack)
@@ -67,11 +70,16 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 
 async fn ls(client: &Client, format: Option<&str>) -> Result<()> {
     let mut rows = Vec::new();
-    for (stack, GrantSet { networks, ports, hosts, images, volumes }) in client.access().grants().await? {
+    for (stack, GrantSet { networks, ports, hosts, images, volumes, reach }) in client.access().grants().await? {
         let ports = ports.iter().map(u16::to_string).collect();
-        for (kind, values) in
-            [("network", networks), ("port", ports), ("host", hosts), ("image", images), ("volume", volumes)]
-        {
+        for (kind, values) in [
+            ("network", networks),
+            ("port", ports),
+            ("host", hosts),
+            ("image", images),
+            ("volume", volumes),
+            ("reach", reach),
+        ] {
             rows.extend(values.into_iter().map(|value| (stack.clone(), kind, value)));
         }
     }

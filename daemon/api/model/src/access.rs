@@ -116,6 +116,8 @@ pub struct GrantSet {
     pub images: Vec<String>,
     /// Names of volumes.
     pub volumes: Vec<String>,
+    /// What containers and build steps may connect to: `metadata` or `nodes:PORT`.
+    pub reach: Vec<String>,
 }
 
 /// The body of `POST /grants/{name}`.

@@ -207,7 +207,7 @@ fn rights_out(rights: &v1::Rights) -> TokenRights {
     }
 }
 
-fn grants_in(GrantSet { networks, ports, hosts, images, volumes }: GrantSet) -> Vec<v1::Grant> {
+fn grants_in(GrantSet { networks, ports, hosts, images, volumes, reach }: GrantSet) -> Vec<v1::Grant> {
     let ports = ports.iter().map(u16::to_string).collect();
     let kinds = [
         (GrantKind::Network, networks),
@@ -215,6 +215,7 @@ fn grants_in(GrantSet { networks, ports, hosts, images, volumes }: GrantSet) -> 
         (GrantKind::Host, hosts),
         (GrantKind::Image, images),
         (GrantKind::Volume, volumes),
+        (GrantKind::Reach, reach),
     ];
     kinds
         .into_iter()
@@ -231,6 +232,7 @@ fn grants_out(grants: Vec<v1::Grant>) -> GrantSet {
             GrantKind::Host => set.hosts.push(grant.value),
             GrantKind::Image => set.images.push(grant.value),
             GrantKind::Volume => set.volumes.push(grant.value),
+            GrantKind::Reach => set.reach.push(grant.value),
         }
     }
     set

@@ -6,6 +6,7 @@
 use std::fmt::Display;
 
 use skep_common::labels::{self, Labels};
+use skep_common::reach::is_node_only;
 use skep_proto::v1::{
     ContainerSpec, DnsConfig, Driver, EndpointSpec, Ipam, Mount, MountType, NetworkAttachmentConfig, NetworkSpec,
     PortConfig, Privileges, ResourceRequirements, ServiceSpec, TaskSpec, VolumeOptions,
@@ -13,7 +14,6 @@ use skep_proto::v1::{
 use skep_proto::{HOST_NETWORK, STACK_LABEL, network};
 
 use super::denial::Denial;
-use super::images::is_node_only;
 
 const LABELS: &[&str] = &[
     labels::SCHEDULE.name,

@@ -4,6 +4,7 @@ use std::num::NonZeroU16;
 
 use skep_common::Hinted;
 use skep_common::labels::{HostName, Value as _};
+use skep_common::reach::Destination;
 use skep_proto::id::StackGrantsId;
 use skep_proto::image::tagged_name;
 use skep_proto::v1::{Action, ChangeGrantsRequest, Grant, GrantKind, ServiceSpec, StackGrants};
@@ -12,6 +13,7 @@ use skep_state::State;
 use super::denial::Denial;
 use super::owners::{has_deploy_tokens, is_granted, possible_specs};
 use super::tokens::{AccessError, check_name, check_upgraded, invalid};
+use crate::cluster::wire_version::has_isolation;
 
 /// With these limits, the grants of a stack fit into a log entry.
 const MAX_GRANTS: usize = 500;
@@ -33,6 +35,9 @@ pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action
         );
     }
     for grant in &request.add {
+        if grant.kind() == GrantKind::Reach && !has_isolation(state) {
+            return Err(invalid("not all managers know grants with --reach", "complete their upgrade first"));
+        }
         if grant.kind() == GrantKind::Network && !state.networks().any(|network| network.name() == grant.value) {
             return Err(invalid(
                 format!("the swarm has no network {}", grant.value),
@@ -58,7 +63,7 @@ fn check_present_users(state: &State, stack: &str, grant: &Grant) -> Result<(), 
     let uses = |spec: &&ServiceSpec| match kind {
         GrantKind::Host => spec.http().is_some_and(|http| http.addresses().any(|it| it.host.as_str() == value)),
         GrantKind::Port => spec.endpoint().ports.iter().any(|port| port.published_port.to_string() == value),
-        GrantKind::Network | GrantKind::Image | GrantKind::Volume => false,
+        GrantKind::Network | GrantKind::Image | GrantKind::Volume | GrantKind::Reach => false,
     };
     let mut users =
         state.services().flat_map(|it| possible_specs(it)).filter(uses).filter_map(|spec| spec.annotations().stack());
@@ -88,6 +93,7 @@ fn normalised(grant: &Grant) -> Result<Grant, AccessError> {
             (tagged_name(text).strip_suffix(":latest").map(str::to_owned), "use a name without a tag; it may end in *")
         }
         GrantKind::Network | GrantKind::Volume => (Some(text.to_owned()), "use its full name"),
+        GrantKind::Reach => (Destination::parse(text).map(|it| it.to_string()), "use metadata or nodes:PORT"),
     };
     let value =
         value.filter(|value| (1..=MAX_VALUE).contains(&value.len()) && value.chars().all(|c| c.is_ascii_graphic()));
@@ -104,6 +110,7 @@ pub fn missing(stack: &str, kind: GrantKind, value: &str) -> Denial {
         GrantKind::Image => format!("name your builds {stack}-NAME"),
         GrantKind::Port => "publish a free port from 1024 on in the routing mesh".to_owned(),
         GrantKind::Host => "use a free host name".to_owned(),
+        GrantKind::Reach => "use another server".to_owned(),
     };
     let kind = word(kind);
     Denial::Forbidden(Hinted::new(
@@ -119,5 +126,6 @@ fn word(kind: GrantKind) -> &'static str {
         GrantKind::Host => "host",
         GrantKind::Image => "image",
         GrantKind::Volume => "volume",
+        GrantKind::Reach => "reach",
     }
 }

@@ -3,8 +3,9 @@
 //! Nodes share their images, and find them by name, id or digest without credentials. So each of these ways is checked.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
+use skep_common::reach::is_node_only;
 use skep_proto::image::{self, tagged_name};
 use skep_proto::v1::{ContainerSpec, GrantKind, NamedImage, ServiceSpec};
 use skep_state::State;
@@ -20,14 +21,6 @@ const SEPARATORS: &str = "-_";
 /// names, and with a forgotten one it would forget who has built the image.
 const MAX_BUILD_NAMES: usize = 20;
 const MAX_REPOSITORIES: usize = 100;
-/// The metadata services of clouds outside of the link-local range: Azure, Alibaba, Oracle, and AWS and Google with IPv6.
-const METADATA: [IpAddr; 5] = [
-    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
-    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
-    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
-    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
-    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
-];
 
 /// What remains to be checked about an image outside of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -197,21 +190,9 @@ pub(super) fn is_image_granted(state: &State, stack: &str, name: &str) -> bool {
     is_granted(state, stack, GrantKind::Image, |pattern| matches(pattern, name))
 }
 
-/// Whether only the node itself reaches what has this address: its own services, and the metadata service of its cloud.
-pub fn is_node_only(address: IpAddr) -> bool {
-    let address = address.to_canonical();
-    address.is_loopback()
-        || address.is_unspecified()
-        || METADATA.contains(&address)
-        || match address {
-            IpAddr::V4(address) => address.is_link_local() || address.octets()[0] == 0,
-            IpAddr::V6(address) => address.is_unicast_link_local(),
-        }
-}
-
 fn is_of_nodes(state: &State, address: IpAddr) -> bool {
-    let mut known = state.nodes().flat_map(|node| [&node.description().data_path_address, &node.status().address]);
-    is_node_only(address) || known.any(|text| text.parse() == Ok(address.to_canonical()))
+    is_node_only(address)
+        || state.nodes().any(|node| crate::assignment::addresses(node).contains(&address.to_canonical()))
 }
 
 fn has_registry_on_nodes(state: &State, image: &str) -> bool {

@@ -19,7 +19,7 @@ pub mod tokens;
 mod visible;
 
 pub use denial::{Denial, Right};
-pub use images::{ImageSource, is_node_only, registry_host, repository};
+pub use images::{ImageSource, registry_host, repository};
 pub use lookup::Resolved;
 pub use permit::{Permit, is_unlimited};
 pub use visible::{HIDDEN, Visible, hide_variable};

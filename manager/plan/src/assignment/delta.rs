@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
-use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId, OwnedTaskId};
+use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId, OwnedTaskId, ServiceId};
 use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, Task, assignment::Kind};
 use skep_state::{Difference, State};
 
 use super::network::{self, Scope};
-use super::{AssignmentSet, all_routes, is_assigned, is_small, labels_for_nodes};
+use super::{AssignmentSet, all_routes, confinement, is_assigned, is_small, labels_for_nodes};
 use crate::images::{copies, requests};
 use crate::nodes::is_unreachable;
 use crate::routing;
@@ -30,6 +30,8 @@ pub struct Delta {
     all_nodes: bool,
     /// The assignments of routers, if they may have changed, or which nodes get them.
     pub(super) routes: Option<Arc<AssignmentSet>>,
+    /// The machines that have changed. `None`: the node is removed.
+    pub(super) machines: BTreeMap<OwnedNodeId, Option<Assignment>>,
     audience: Option<BTreeSet<OwnedNodeId>>,
     is_awaited: bool,
 }
@@ -46,9 +48,16 @@ impl Delta {
     /// Like [`Delta::between`], and only valid for the nodes that are wanted. The leader of a large cluster serves few nodes.
     pub fn for_nodes(old: &State, new: &State, is_wanted: &dyn Fn(&NodeId) -> bool) -> Self {
         let difference = new.since(old);
-        let mut changes =
-            Changes { old, new, networks: BTreeMap::new(), tasks: BTreeMap::new(), nodes: BTreeSet::new() };
+        let mut changes = Changes {
+            old,
+            new,
+            networks: BTreeMap::new(),
+            tasks: BTreeMap::new(),
+            nodes: BTreeSet::new(),
+            publishers: BTreeSet::new(),
+        };
         changes.collect(&difference, is_wanted);
+        let machines = changes.machines(&difference);
         let networks = changes.networks.into_iter().filter(|((id, _), _)| new.network(id).is_some());
         let runs_router =
             |state, node: &Option<Arc<Node>>| node.as_ref().is_some_and(|it| routing::runs_router(state, it));
@@ -65,6 +74,7 @@ impl Delta {
                 || difference.networks.iter().any(|(_, new)| new.is_none())
                 || is_small(old) != is_small(new)
                 || routing::settings::stored(old) != routing::settings::stored(new),
+            machines,
             audience: None,
             is_awaited: difference.affects_placement() || difference.routing,
         };
@@ -110,11 +120,16 @@ impl Delta {
             true => *scope == Scope::Entry,
             false => state.ingress().is_some_and(|ingress| *id == ingress.id()),
         };
-        if self.all_nodes || self.networks().any(is_on_all_nodes) {
+        if self.all_nodes
+            || self.networks().any(is_on_all_nodes)
+            || !self.machines.is_empty() && confinement::is_in_use(state)
+        {
             return None;
         }
-        let hosts = self.networks().flat_map(|(id, _)| state.hosts(id)).map(NodeId::to_owned);
-        Some(self.nodes.iter().chain(&self.keepers).chain(self.tasks.keys()).cloned().chain(hosts).collect())
+        let hosts = self.networks().flat_map(|(id, _)| state.hosts(id));
+        let managers = state.managers().filter(|_| !self.machines.is_empty()).map(|node| node.id());
+        let others = hosts.chain(managers).map(NodeId::to_owned);
+        Some(self.nodes.iter().chain(&self.keepers).chain(self.tasks.keys()).cloned().chain(others).collect())
     }
 }
 
@@ -168,6 +183,8 @@ struct Changes<'a> {
     networks: BTreeMap<(OwnedNetworkId, Scope), Items>,
     tasks: BTreeMap<OwnedNodeId, TaskChanges>,
     nodes: BTreeSet<OwnedNodeId>,
+    /// The nodes on which a task with host-mode ports has changed.
+    publishers: BTreeSet<OwnedNodeId>,
 }
 
 impl Changes<'_> {
@@ -181,6 +198,10 @@ impl Changes<'_> {
         }
         for (old, new) in &difference.services {
             self.service(old.as_deref(), new.as_deref());
+        }
+        for grants in difference.stack_grants.iter().filter_map(|(old, new)| new.as_ref().or(old.as_ref())) {
+            let services = self.new.services().filter(|it| it.spec().annotations().stack() == Some(grants.id.as_str()));
+            services.for_each(|service| self.send_tasks_again(service.id()));
         }
         for (old, new) in &difference.nodes {
             self.node(old.as_deref(), new.as_deref());
@@ -203,6 +224,23 @@ impl Changes<'_> {
         }
     }
 
+    /// The machines that differ. Call after [`Self::collect`].
+    fn machines(&self, difference: &Difference) -> BTreeMap<OwnedNodeId, Option<Assignment>> {
+        let mut ids: BTreeSet<&NodeId> = self.publishers.iter().map(|id| &**id).collect();
+        ids.extend(difference.nodes.iter().flat_map(|(old, new)| old.iter().chain(new)).map(|node| node.id()));
+        let facts = difference.node_facts.iter().flat_map(|(old, new)| old.iter().chain(new));
+        ids.extend(facts.map(|facts| NodeId::new(&facts.id)));
+        if routing::settings::stored(self.old) != routing::settings::stored(self.new) {
+            ids.extend(self.new.nodes().map(|node| node.id()));
+        }
+        let changed = |id: &NodeId| {
+            let [old, new] =
+                [self.old, self.new].map(|state| state.node(id).map(|node| confinement::machine(state, &node)));
+            (old != new).then(|| (id.to_owned(), new))
+        };
+        ids.into_iter().filter_map(changed).collect()
+    }
+
     /// Adds an assignment that all scopes have.
     fn item<T>(&mut self, network: &NetworkId, kind: AssignmentKind, id: &Id<T>, old: Option<Kind>, new: Option<Kind>) {
         if old != new {
@@ -223,6 +261,9 @@ impl Changes<'_> {
         let Some(node_id) = task.node_id() else { return };
         if old.zip(new).is_none_or(|(old, new)| must_be_sent(old, new)) {
             self.tasks.entry(node_id.to_owned()).or_default().insert(task.id().to_owned(), new.cloned());
+            if confinement::is_confined(if new.is_some() { self.new } else { self.old }, task) {
+                self.nodes.insert(node_id.to_owned());
+            }
         }
         let has_files = || {
             let spec = self.new.spec_of(task).or_else(|| self.old.spec_of(task));
@@ -235,6 +276,9 @@ impl Changes<'_> {
 
     fn task(&mut self, old: Option<&Task>, new: Option<&Task>) {
         let Some(id) = new.or(old).map(|t| t.id()) else { return };
+        for task in [old, new].into_iter().flatten().filter(|task| !task.host_ports.is_empty()) {
+            self.publishers.extend(task.node_id().map(NodeId::to_owned));
+        }
         let attached = [old, new].into_iter().flatten().flat_map(|t| &t.networks);
         for network in attached.map(|n| n.network_id()).collect::<BTreeSet<_>>() {
             let before = old.and_then(|t| network::endpoint(self.old, t, network));
@@ -254,9 +298,16 @@ impl Changes<'_> {
         // Assignments of tasks include the name and the labels of the service.
         let shown = |service: &Service| (service.name().to_owned(), labels_for_nodes(service));
         if old.map(shown) != new.map(shown) {
-            for task in self.new.tasks_of_service(id).filter(|task| is_assigned(task)) {
-                let Some(node_id) = task.node_id() else { continue };
-                self.tasks.entry(node_id.to_owned()).or_default().insert(task.id().to_owned(), Some(Arc::clone(task)));
+            self.send_tasks_again(id);
+        }
+    }
+
+    fn send_tasks_again(&mut self, id: &ServiceId) {
+        for task in self.new.tasks_of_service(id).filter(|task| is_assigned(task)) {
+            let Some(node_id) = task.node_id() else { continue };
+            self.tasks.entry(node_id.to_owned()).or_default().insert(task.id().to_owned(), Some(Arc::clone(task)));
+            if confinement::is_confined(self.old, task) != confinement::is_confined(self.new, task) {
+                self.nodes.insert(node_id.to_owned());
             }
         }
     }

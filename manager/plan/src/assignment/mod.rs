@@ -1,5 +1,6 @@
 //! Computes what managers send to each node: its tasks with their secrets and configs, their networks and the ingress network,
-//! and the services on these networks. A node with a router also receives all routes with their keys. It receives nothing else.
+//! and the services on these networks. A node with a router also receives all routes with their keys.
+//! One that may run the containers of tokens also receives the addresses of all nodes. It receives nothing else.
 //!
 //! [`NodeAssignments`] has the assignments that only one node receives. The content of a network (nodes, services and
 //! endpoints) is the same for all nodes on it, so a [`Delta`] encodes its changes once for all sessions. Called by the
@@ -7,6 +8,7 @@
 //!
 //! In a large cluster, a node without a task on the ingress network gets only a part of it: see [`Scope`].
 
+mod confinement;
 mod delta;
 mod network;
 mod node;
@@ -26,6 +28,7 @@ use crate::cluster::rotation;
 use crate::images::{copies, requests};
 use crate::{defaults, routing};
 
+pub(crate) use confinement::addresses;
 pub use delta::Delta;
 pub use network::{Scope, encoded as encoded_network, items as network_items};
 pub use node::NodeAssignments;
@@ -39,6 +42,10 @@ pub fn for_node(state: &State, node_id: &NodeId) -> AssignmentSet {
     let mut set = own(state, &node, copies::of_node(state, node_id), !for_router(state, node_id, None).is_empty()).1;
     for task in assigned_tasks(state, node_id) {
         set.insert((AssignmentKind::Task, task.id.clone()), Arc::new(task_assignment(state, task)));
+    }
+    if confinement::needs_machines(state, node_id) {
+        let keys = state.nodes().map(|node| (AssignmentKind::Machine, node.id.clone()));
+        set.extend(keys.zip(confinement::machines(state).map(Arc::new)));
     }
     set
 }
@@ -74,6 +81,8 @@ fn own(
         image_requests: requests::of_node(state, node.id()),
         image_copies,
         router: has_routes.then(|| routing::settings::stored(state).settings().router().clone()),
+        stranger_to_routers: confinement::needs_machines(state, node.id())
+            && confinement::is_stranger_to_routers(state, node),
     };
     put(&mut set, AssignmentKind::Node, &node.id, Kind::Node(itself));
     let mut wanted: BTreeSet<OwnedNetworkId> = state.ingress().iter().map(|n| n.id().to_owned()).collect();
@@ -140,6 +149,7 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
     let assigned = TaskAssignment {
         task: Some(Task { host_ports, ..task.clone() }),
         bound_ports,
+        policy: confinement::policy(state, task),
         spec: state.spec_of(task).map(Arc::unwrap_or_clone),
         service_name: service.as_ref().map(|service| service.name().to_owned()).unwrap_or_default(),
         service_labels: service.as_ref().map(|service| labels_for_nodes(service)).unwrap_or_default(),

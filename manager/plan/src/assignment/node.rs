@@ -10,7 +10,7 @@ use skep_proto::v1::{Assignment, AssignmentChange, AssignmentKey, AssignmentKind
 use skep_state::State;
 
 use super::network::{self, Scope};
-use super::{AssignmentSet, Delta, assigned_tasks, diff, for_router, own, task_assignment};
+use super::{AssignmentSet, Delta, assigned_tasks, confinement, diff, for_router, own, task_assignment};
 use crate::images::copies;
 
 /// The assignments that a node has when it has processed all messages of its session. Its tasks are not kept: they would need more
@@ -25,6 +25,8 @@ pub struct NodeAssignments {
     image_copies: Vec<String>,
     /// The assignments of its router. Sessions share them.
     routes: Arc<AssignmentSet>,
+    /// Whether it has the addresses of all nodes.
+    has_machines: bool,
 }
 
 /// How a node receives a network.
@@ -44,6 +46,7 @@ impl NodeAssignments {
             set: AssignmentSet::new(),
             image_copies: Vec::new(),
             routes: Arc::default(),
+            has_machines: false,
         }
     }
 
@@ -58,9 +61,12 @@ impl NodeAssignments {
         self.routes = for_router(state, &self.node_id, None);
         (self.networks, self.set) = self.own(state);
         let tasks = assigned_tasks(state, &self.node_id).map(|task| task_assignment(state, task));
+        self.has_machines = confinement::needs_machines(state, &self.node_id);
+        let machines = self.has_machines.then(|| confinement::machines(state)).into_iter().flatten();
+        let kept = self.set.values().chain(self.routes.values()).map(|item| item.as_ref().clone());
         AssignmentChange {
             complete: true,
-            put: self.set.values().chain(self.routes.values()).map(|item| item.as_ref().clone()).chain(tasks).collect(),
+            put: kept.chain(tasks).chain(machines).collect(),
             networks: self.networks.iter().flat_map(|(id, how)| how.complete(id, &mut encoded)).collect(),
             ..AssignmentChange::default()
         }
@@ -85,8 +91,12 @@ impl NodeAssignments {
             (change.put, change.remove) = (put.into_iter().map(Arc::unwrap_or_clone).collect(), remove);
             self.routes = routes;
         }
+        self.update_machines(state, delta, &mut change);
         let mut earlier = None;
-        if delta.affects(&self.node_id) || had_no_routes != self.routes.is_empty() {
+        if delta.affects(&self.node_id)
+            || self.has_machines && delta.routes.is_some()
+            || had_no_routes != self.routes.is_empty()
+        {
             let (networks, set) = self.own(state);
             let (put, remove) = diff(&self.set, &set);
             change.put.extend(put.into_iter().map(Arc::unwrap_or_clone));
@@ -115,6 +125,23 @@ impl NodeAssignments {
             self.node_id
         );
         (!empty).then_some(change)
+    }
+
+    fn update_machines(&mut self, state: &State, delta: &Delta, change: &mut AssignmentChange) {
+        let had_machines = self.has_machines;
+        if delta.affects(&self.node_id) {
+            self.has_machines = confinement::needs_machines(state, &self.node_id);
+        }
+        let key = |id: &NodeId| AssignmentKey { kind: AssignmentKind::Machine.into(), id: id.to_string() };
+        if had_machines {
+            change.remove.extend(delta.machines.iter().filter(|(_, new)| new.is_none()).map(|(id, _)| key(id)));
+        }
+        match (had_machines, self.has_machines) {
+            (true, true) => change.put.extend(delta.machines.values().flatten().cloned()),
+            (false, true) => change.put.extend(confinement::machines(state)),
+            (true, false) => change.remove.extend(state.nodes().map(|node| key(node.id()))),
+            (false, false) => {}
+        }
     }
 
     fn own(&self, state: &State) -> (BTreeMap<OwnedNetworkId, Subscription>, AssignmentSet) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use prost::Message;
+use skep_common::reach::MAX_NODE_ADDRESSES;
 use skep_common::text;
 use skep_proto::v1::{Node, NodeDescription, NodeState, Platform, Resources, Role, SessionRequest};
 
@@ -75,6 +76,7 @@ impl Untrusted for SessionRequest {
             gateway_subnet,
             mut tunnel_key,
             networks,
+            addresses,
             // These two count only for managers.
             proves_membership,
             wire_version,
@@ -119,6 +121,11 @@ impl Untrusted for SessionRequest {
             gateway_subnet: claimant.subnet(&gateway_subnet).unwrap_or_default(),
             tunnel_key,
             networks: networks.iter().filter_map(|subnet| claimant.subnet(subnet)).take(MAX_SUBNETS).collect(),
+            addresses: addresses
+                .into_iter()
+                .filter(|it| it.parse::<IpAddr>().is_ok())
+                .take(MAX_NODE_ADDRESSES)
+                .collect(),
             proves_membership,
             wire_version,
             path_mtu: if path_mtu == 0 { 0 } else { path_mtu.clamp(*PATH_MTUS.start(), *PATH_MTUS.end()) },

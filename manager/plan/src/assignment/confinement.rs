@@ -1,0 +1,100 @@
+//! What a node needs to keep the containers of tokens away from all nodes: the policy of each task's stack, and the
+//! addresses of the nodes. Only managers, which run builds, and nodes with such a task receive the addresses.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use skep_proto::id::{NodeFactsId, NodeId, StackGrantsId};
+use skep_proto::v1::assignment::Kind;
+use skep_proto::v1::{
+    Assignment, GrantKind, MachineAssignment, Node, PortConfig, StackGrants, StackPolicy, Task, node_fault,
+};
+use skep_state::State;
+
+use crate::cluster::wire_version::ISOLATION;
+use crate::routing;
+
+fn grants(state: &State, task: &Task) -> Option<Arc<StackGrants>> {
+    let Some(service) = state.service(task.service_id()) else {
+        // The task may still run, and its stack is not known any more.
+        return Some(Arc::new(StackGrants { of_tokens: true, ..StackGrants::default() }));
+    };
+    state.stack_grants(StackGrantsId::new(service.spec().annotations().stack()?))
+}
+
+/// `None`: the task's stack has no grants, quotas or tokens.
+pub(super) fn policy(state: &State, task: &Task) -> Option<StackPolicy> {
+    let grants = grants(state, task)?;
+    let reach = grants.grants.iter().filter(|grant| grant.kind() == GrantKind::Reach);
+    Some(StackPolicy {
+        stack: grants.id.clone(),
+        of_tokens: grants.of_tokens,
+        quotas: grants.quotas.clone(),
+        reach: reach.map(|grant| grant.value.clone()).collect(),
+    })
+}
+
+pub(super) fn is_confined(state: &State, task: &Task) -> bool {
+    is_in_use(state) && grants(state, task).is_some_and(|grants| grants.of_tokens)
+}
+
+/// Whether any task may be confined.
+pub(super) fn is_in_use(state: &State) -> bool {
+    state.all_stack_grants().any(|grants| grants.of_tokens)
+}
+
+/// Whether a node receives the [`machine`] of each node.
+pub(super) fn needs_machines(state: &State, node_id: &NodeId) -> bool {
+    let has_task = || is_in_use(state) && super::assigned_tasks(state, node_id).any(|task| is_confined(state, task));
+    state
+        .node(node_id)
+        .is_some_and(|node| node.description().wire_version >= ISOLATION && (node.manager.is_some() || has_task()))
+}
+
+/// All known addresses of a node.
+pub(crate) fn addresses(node: &Node) -> BTreeSet<IpAddr> {
+    let description = node.description();
+    let texts = description.addresses.iter().chain([&description.data_path_address, &node.status().address]);
+    let advertised = node.manager.as_ref().and_then(|manager| manager.address.parse::<SocketAddr>().ok());
+    texts
+        .filter_map(|text| text.parse().ok())
+        .chain(advertised.map(|it| it.ip()))
+        .map(|it: IpAddr| it.to_canonical())
+        .collect()
+}
+
+pub(super) fn machines(state: &State) -> impl Iterator<Item = Assignment> {
+    state.nodes().map(|node| machine(state, node))
+}
+
+pub(super) fn machine(state: &State, node: &Node) -> Assignment {
+    let ports = state.tasks_of_node(node.id()).filter(|task| task.occupies_node()).flat_map(|task| &task.host_ports);
+    let (open, limited): (Vec<_>, Vec<_>) = ports.partition(|port| port.sources.is_empty() && !port.is_bound());
+    let open = open.into_iter().filter(|port| limited.iter().all(|other| other.published() != port.published()));
+    let open: BTreeSet<_> = open.map(|port| (port.protocol, port.published_port)).collect();
+    let port = |(protocol, published_port)| PortConfig { protocol, published_port, ..PortConfig::default() };
+    // Another program may have the router's ports.
+    let has_fault = state
+        .node_facts(NodeFactsId::new(&node.id))
+        .is_some_and(|facts| facts.faults.iter().any(|fault| matches!(fault.kind, Some(node_fault::Kind::Router(_)))));
+    let machine = MachineAssignment {
+        node_id: node.id.clone(),
+        addresses: addresses(node).iter().map(IpAddr::to_string).collect(),
+        open_ports: open.into_iter().map(port).collect(),
+        router: routing::runs_router(state, node) && !has_fault,
+    };
+    Assignment { kind: Some(Kind::Machine(machine)) }
+}
+
+/// Whether there are routers, and none gives the addresses of a node more than it gives a stranger.
+pub(super) fn is_stranger_to_routers(state: &State, node: &Node) -> bool {
+    let routed: Vec<_> = state.services().filter(|it| !it.removing).filter_map(|it| it.spec().http()).collect();
+    let settings = routing::settings::stored(state);
+    let proxies = settings.settings().router().trusted_proxies.iter().filter_map(|range| range.parse::<IpNet>().ok());
+    let mut trusted = routed.iter().flat_map(|http| &http.allow_from).flatten().copied().chain(proxies);
+    let own = addresses(node);
+    routed.iter().any(|http| http.addresses().next().is_some())
+        && !trusted.any(|range| own.iter().any(|address| range.contains(address)))
+}
