@@ -173,6 +173,12 @@ impl Dispatcher for TestDispatcher {
     async fn report_image(&self, _: Request<ReportImageRequest>) -> Result<Response<ReportImageResponse>, Status> {
         Err(Status::unimplemented(""))
     }
+    async fn get_image_trust(
+        &self,
+        _: Request<skep_proto::v1::GetImageTrustRequest>,
+    ) -> Result<Response<skep_proto::v1::ImageTrust>, Status> {
+        Err(Status::unimplemented(""))
+    }
     async fn find_used_images(
         &self,
         _: Request<skep_proto::v1::ImageReferences>,

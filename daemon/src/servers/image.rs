@@ -173,7 +173,7 @@ impl Images for ImageServer {
     }
 
     async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<Response<Self::GetBlobStream>, Status> {
-        let GetBlobRequest { image_digest, digest, offset } = request.get_ref().clone();
+        let GetBlobRequest { image_digest, digest, offset, .. } = request.get_ref().clone();
         self.authorize(&request, &image_digest).await?;
         let (image, blob) = (parse(&image_digest)?, parse(&digest)?);
         let transfer = self.begin_transfer(require_node(&request)?.node_id)?;

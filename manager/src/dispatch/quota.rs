@@ -20,6 +20,8 @@ pub(super) const KNOWN_STATUS: Duration = Duration::from_micros(100);
 pub(super) const KNOWN_REGISTRATION: Duration = Duration::from_millis(50);
 /// What it costs to ask which images are in use: the manager looks at all services.
 pub(super) const USED_IMAGES: Duration = Duration::from_millis(100);
+/// What it costs to ask who has chosen an image. A new node asks for all of its images at once.
+pub(super) const IMAGE_TRUST: Duration = Duration::from_millis(10);
 /// The cost of the changes that a node can make at once: 10,000 statuses.
 const BURST: Duration = Duration::from_secs(20);
 

@@ -9,10 +9,10 @@ use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{
     AttachContainerRequest, AttachContainerResponse, AuthorizeImageRequest, AuthorizeImageResponse,
-    DetachContainerRequest, DetachContainerResponse, ImageReferences, LocateImageRequest, LocateImageResponse, Node,
-    NodeBeat, NodeChange, NodeState, NodeStatus, PublishLogsRequest, PublishLogsResponse, ReportImageRequest,
-    ReportImageResponse, ReportRequest, ReportResponse, SessionMessage, SessionRequest, TaskStatus, TaskStatusReport,
-    dispatcher_server, session_message,
+    DetachContainerRequest, DetachContainerResponse, GetImageTrustRequest, ImageReferences, ImageTrust,
+    LocateImageRequest, LocateImageResponse, Node, NodeBeat, NodeChange, NodeState, NodeStatus, PublishLogsRequest,
+    PublishLogsResponse, ReportImageRequest, ReportImageResponse, ReportRequest, ReportResponse, SessionMessage,
+    SessionRequest, TaskStatus, TaskStatusReport, dispatcher_server, session_message,
 };
 use skep_state::State;
 use tokio::sync::mpsc;
@@ -166,6 +166,12 @@ impl dispatcher_server::Dispatcher for DispatcherService {
     ) -> Result<Response<AuthorizeImageResponse>, Status> {
         let (_, request) = self.dispatcher.receive(request)?;
         self.images.authorize(&request).await.map(|()| Response::new(AuthorizeImageResponse {}))
+    }
+
+    async fn get_image_trust(&self, request: Request<GetImageTrustRequest>) -> Result<Response<ImageTrust>, Status> {
+        let (node_id, request) = self.dispatcher.receive(request)?;
+        self.dispatcher.quotas.spend(&node_id, quota::IMAGE_TRUST, Instant::now())?;
+        Ok(Response::new(skep_plan::access::image_trust(&self.control.store.view().state, &request.name)))
     }
 
     async fn find_used_images(&self, request: Request<ImageReferences>) -> Result<Response<ImageReferences>, Status> {

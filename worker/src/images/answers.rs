@@ -60,7 +60,7 @@ impl Message for BoundedDocuments {
 pub(super) async fn documents(channel: Channel, digest: &Digest, name: Reference) -> Result<Fetched, Status> {
     let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_DOCUMENT_BYTES);
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let request = Request::new(GetImageRequest { digest: digest.to_string() });
+    let request = Request::new(GetImageRequest { digest: digest.to_string(), repository: String::new() });
     let codec = tonic_prost::ProstCodec::<GetImageRequest, BoundedDocuments>::default();
     let answer = client.unary(request, PathAndQuery::from_static("/skep.v1.Images/GetImage"), codec).await?;
     let GetImageResponse { indexes, manifest, config, in_registry } = answer.into_inner().0;

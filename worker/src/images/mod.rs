@@ -422,7 +422,12 @@ impl Origin for Holder {
 
     fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Chunks), Error>> {
         Box::pin(async move {
-            let request = GetBlobRequest { image_digest: self.image.clone(), digest: digest.to_string(), offset: from };
+            let request = GetBlobRequest {
+                image_digest: self.image.clone(),
+                digest: digest.to_string(),
+                offset: from,
+                repository: String::new(),
+            };
             let node = self.address.clone();
             let lost = move |status: Status| Error::Unreachable {
                 registry: node.clone(),

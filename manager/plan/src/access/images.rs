@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use skep_common::reach::is_node_only;
+use skep_proto::id::StackGrantsId;
 use skep_proto::image::{self, tagged_name};
-use skep_proto::v1::{ContainerSpec, GrantKind, NamedImage, ServiceSpec};
+use skep_proto::v1::{ContainerSpec, GrantKind, ImageTrust, NamedImage, ServiceSpec};
 use skep_state::State;
 
 use super::denial::{Denial, Right};
 use super::grants::missing;
-use super::owners::{Owners, has_prefix, is_granted};
+use super::owners::{Owners, has_deploy_tokens, has_prefix, is_granted};
 use super::permit::Permit;
 
 /// What follows the name of a stack in the names of its images. Not `/`: `grafana/loki` is not the image of a stack `grafana`.
@@ -198,6 +199,32 @@ fn is_of_nodes(state: &State, address: IpAddr) -> bool {
 fn has_registry_on_nodes(state: &State, image: &str) -> bool {
     registry_host(image)
         .is_some_and(|host| host == "localhost" || host.parse().is_ok_and(|address| is_of_nodes(state, address)))
+}
+
+/// What a node may assume about the image `NAME@DIGEST`. An image that the state does not have gets no trust.
+pub fn image_trust(state: &State, pinned: &str) -> ImageTrust {
+    let (name, digest) = (repository(pinned), pinned.split_once('@').map_or("", |(_, digest)| digest));
+    let services = state.services().filter(|service| !service.of_token);
+    let revisions = state.stack_revisions().filter(|part| {
+        !has_deploy_tokens(state, &part.stack)
+            && !state.stack_grants(StackGrantsId::new(&part.stack)).is_some_and(|it| it.of_tokens)
+    });
+    let is_of_administrator = services
+        .flat_map(|service| service.spec.iter().chain(&service.previous_spec))
+        .chain(revisions.flat_map(|part| &part.services).map(|it| it.spec()))
+        .flat_map(images)
+        .any(|used| image::digest(&used) == Some(digest) && repository(&used.image) == name);
+    let is_built = images_named(state, &name).any(|it| !it.in_registry && (it.digest == digest || it.id == digest));
+    let may_lead_to_nodes = is_of_administrator
+        || has_registry_on_nodes(state, &name)
+        || state.all_stack_grants().any(|stack| is_image_granted(state, &stack.id, &name));
+    let nodes = state.nodes().take_while(|_| !may_lead_to_nodes);
+    let addresses: BTreeSet<_> = nodes.flat_map(|node| crate::assignment::addresses(node)).collect();
+    ImageTrust {
+        digest_suffices: is_of_administrator || is_built,
+        may_lead_to_nodes,
+        node_addresses: addresses.iter().map(IpAddr::to_string).collect(),
+    }
 }
 
 /// The port of an image's registry, if that is on the nodes. A service that publishes the port decides what the image is.

@@ -19,7 +19,7 @@ pub mod tokens;
 mod visible;
 
 pub use denial::{Denial, Right};
-pub use images::{ImageSource, registry_host, repository};
+pub use images::{ImageSource, image_trust, registry_host, repository};
 pub use lookup::Resolved;
 pub use permit::{Permit, is_unlimited};
 pub use visible::{HIDDEN, Visible, hide_variable};

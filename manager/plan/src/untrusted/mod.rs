@@ -22,9 +22,9 @@ use skep_proto::id;
 use skep_proto::id::{NodeId, OwnedNodeId, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, ImageReferences,
-    IssueCertificateRequest, LocateImageRequest, ReportImageRequest, ReportRequest, Task, TaskState, TaskStatus,
-    TaskStatusReport,
+    AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, GetImageTrustRequest,
+    ImageReferences, IssueCertificateRequest, LocateImageRequest, ReportImageRequest, ReportRequest, Task, TaskState,
+    TaskStatus, TaskStatusReport,
 };
 use skep_state::{FindError, State};
 
@@ -250,6 +250,16 @@ impl Untrusted for ImageReferences {
         let Self { references } = self;
         at_most(references.len(), MAX_IMAGE_REFERENCES, "digests and names of images")?;
         Ok(Checked(Self { references }))
+    }
+}
+
+impl Untrusted for GetImageTrustRequest {
+    type Content = Self;
+
+    /// The name is only compared with those in the state.
+    fn check(self, _: &Reporter<'_>) -> Result<Checked<Self>, Error> {
+        let Self { name } = self;
+        Ok(Checked(Self { name }))
     }
 }
 

@@ -469,9 +469,14 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
             client.authorize_image(v1::AuthorizeImageRequest { digest: foreign(), node_id: huge() }).await.is_ok(),
             client.find_used_images(v1::ImageReferences { references: vec![String::new(); 500_000] }).await.is_ok(),
             client.publish_logs(futures::stream::iter([logs])).await.is_ok(),
-            images.get_image(v1::GetImageRequest { digest: huge() }).await.is_ok(),
+            images.get_image(v1::GetImageRequest { digest: huge(), repository: huge() }).await.is_ok(),
             images
-                .get_blob(v1::GetBlobRequest { image_digest: foreign(), digest: huge(), offset: u64::MAX })
+                .get_blob(v1::GetBlobRequest {
+                    image_digest: foreign(),
+                    digest: huge(),
+                    offset: u64::MAX,
+                    repository: huge(),
+                })
                 .await
                 .is_ok(),
             images.find_image(v1::FindImageRequest { name: "whoami".into() }).await.is_ok(),
