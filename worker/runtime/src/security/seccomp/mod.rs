@@ -56,7 +56,7 @@ const ALWAYS: &[&str] = &[
     "setresgid32", "setresuid", "setresuid32", "setreuid", "setreuid32", "setrlimit", "set_robust_list", "setsid",
     "setsockopt", "set_thread_area", "set_tid_address", "setuid", "setuid32", "setxattr", "setxattrat", "shmat",
     "shmctl", "shmdt", "shmget", "shutdown", "sigaltstack", "signalfd", "signalfd4", "sigprocmask", "sigreturn",
-    "socketcall", "socketpair", "splice", "stat", "stat64", "statfs", "statfs64", "statmount", "statx", "symlink",
+    "socketcall", "splice", "stat", "stat64", "statfs", "statfs64", "statmount", "statx", "symlink",
     "symlinkat", "sync", "sync_file_range", "syncfs", "sysinfo", "tee", "tgkill", "time", "timer_create",
     "timer_delete", "timer_getoverrun", "timer_gettime", "timer_gettime64", "timer_settime", "timer_settime64",
     "timerfd_create", "timerfd_gettime", "timerfd_gettime64", "timerfd_settime", "timerfd_settime64", "times",
@@ -87,7 +87,7 @@ const ARCHITECTURES: &[ScmpArch] = &[ScmpArch::Native];
 const TABLES: &[(ScmpArch, u32, u32, u32)] = &[
     (ScmpArch::X8664, 0xc000_003e, 0, 0x3fff_ffff),
     (ScmpArch::X32, 0xc000_003e, 0x4000_0000, 0x7fff_ffff),
-    (ScmpArch::X86, 0x4000_0003, 0, 0x7fff_ffff),
+    (ScmpArch::X86, X86, 0, 0x7fff_ffff),
 ];
 #[cfg(target_arch = "aarch64")]
 const TABLES: &[(ScmpArch, u32, u32, u32)] = &[
@@ -154,8 +154,21 @@ const BY_CAPABILITY: &[(&str, &[&str])] = &[
 const PERSONALITIES: [u64; 5] = [0x0, 0x0008, 0x2_0000, 0x2_0008, 0xffff_ffff];
 /// Flags of clone(2) that create a namespace: user, mount, PID, network, IPC, UTS and cgroup.
 const CLONE_NAMESPACES: u64 = 0x7e02_0000;
-/// Sockets to the hypervisor, which no network namespace isolates.
-const AF_VSOCK: u64 = 40;
+/// The socket families that programs in containers use. Others bypass the network namespace (`AF_VSOCK`) or its rules
+/// (`AF_XDP`), or load rarely used code into the kernel.
+const FAMILIES: &[i32] = &[libc::AF_UNIX, libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK, libc::AF_PACKET];
+/// Further families with `CAP_NET_ADMIN`, for VPN servers and programs that control devices.
+const ADMIN_FAMILIES: &[i32] = &[libc::AF_KEY, libc::AF_PPPOX, libc::AF_CAN, libc::AF_BLUETOOTH];
+
+/// Codes of BPF instructions, and the result that makes a system call fail.
+const LOAD: u16 = 0x20;
+const IF_EQUAL: u16 = 0x15;
+const IF_GREATER: u16 = 0x25;
+const RETURN: u16 = 0x06;
+const ERRNO: u32 = 0x0005_0000;
+/// The token of 32-bit x86 in `seccomp_data`, and its number of socketcall(2).
+const X86: u32 = 0x4000_0003;
+const SOCKETCALL: u32 = 102;
 
 /// Why a filter can't be compiled.
 #[derive(Debug, thiserror::Error)]
@@ -191,7 +204,10 @@ fn rules(caps: &[&str]) -> Vec<SyscallRule> {
         }
     }
     rules.extend(PERSONALITIES.map(|value| allow_if("personality", ScmpCompareOp::Equal, value)));
-    rules.push(allow_if("socket", ScmpCompareOp::NotEqual, AF_VSOCK));
+    for family in FAMILIES.iter().chain(ADMIN_FAMILIES.iter().filter(|_| caps.contains(&"CAP_NET_ADMIN"))) {
+        let family = family.unsigned_abs().into();
+        rules.extend(["socket", "socketpair"].map(|name| allow_if(name, ScmpCompareOp::Equal, family)));
+    }
     if !caps.contains(&"CAP_SYS_ADMIN") {
         rules.push(allow_if("clone", ScmpCompareOp::MaskedEqual(CLONE_NAMESPACES), 0));
         // Its flags are behind a pointer, which a filter can't read. Libraries fall back to clone(2) only after ENOSYS.
@@ -225,6 +241,7 @@ pub(crate) fn compile(caps: &[&str]) -> Result<Vec<u64>, Error> {
         };
     }
     let mut program = refuse_newer_calls();
+    program.extend(refuse_hidden_families());
     program.extend(export(&context)?);
     Ok(program)
 }
@@ -243,16 +260,6 @@ fn export(context: &ScmpFilterContext) -> Result<Vec<u64>, Error> {
 /// The first instructions of the program: system calls that are newer than the library fail with ENOSYS, as on an older
 /// kernel. C libraries then use an older call; after EPERM they would fail.
 fn refuse_newer_calls() -> Vec<u64> {
-    const LOAD: u16 = 0x20;
-    const IF_EQUAL: u16 = 0x15;
-    const IF_GREATER: u16 = 0x25;
-    const RETURN: u16 = 0x06;
-    const ERRNO: u32 = 0x0005_0000;
-    // The format of linux/filter.h: code, instructions to skip if true and if false, operand.
-    let instruction = |code: u16, yes: u8, no: u8, operand: u32| {
-        let ([a, b], [c, d, e, f]) = (code.to_ne_bytes(), operand.to_ne_bytes());
-        u64::from_ne_bytes([a, b, yes, no, c, d, e, f])
-    };
     let mut program = Vec::new();
     for (arch, token, first, last) in TABLES {
         let Some(newest) = newest_known(*arch, *first) else { continue };
@@ -266,6 +273,29 @@ fn refuse_newer_calls() -> Vec<u64> {
         ]);
     }
     program
+}
+
+/// Instructions that refuse to create sockets through socketcall(2), where the family is behind a pointer. Each program
+/// on x86-64 can make that call, and the library would allow it for all families.
+fn refuse_hidden_families() -> [u64; 8] {
+    const SOCKET: u32 = 1;
+    const SOCKETPAIR: u32 = 8;
+    [
+        instruction(LOAD, 0, 0, 4),
+        instruction(IF_EQUAL, 0, 6, X86),
+        instruction(LOAD, 0, 0, 0),
+        instruction(IF_EQUAL, 0, 4, SOCKETCALL),
+        instruction(LOAD, 0, 0, 16),
+        instruction(IF_EQUAL, 1, 0, SOCKET),
+        instruction(IF_EQUAL, 0, 1, SOCKETPAIR),
+        instruction(RETURN, 0, 0, ERRNO | libc::ENOSYS.unsigned_abs()),
+    ]
+}
+
+/// The format of linux/filter.h: code, instructions to skip if true and if false, operand.
+fn instruction(code: u16, yes: u8, no: u8, operand: u32) -> u64 {
+    let ([a, b], [c, d, e, f]) = (code.to_ne_bytes(), operand.to_ne_bytes());
+    u64::from_ne_bytes([a, b, yes, no, c, d, e, f])
 }
 
 /// The highest system call number that the library knows.
@@ -322,6 +352,51 @@ mod tests {
         }
         for name in ["keyctl", "kexec_load", "swapon", "userfaultfd"] {
             assert!(!allows(&admin, name), "{name} is allowed");
+        }
+    }
+
+    /// Runs a filter like the kernel, for a call with this first argument.
+    #[cfg(target_arch = "x86_64")]
+    fn passes(program: &[u64], arch: u32, call: u32, [low, high]: [u32; 2]) -> bool {
+        let (data, mut loaded, mut next) = ([call, arch, 0, 0, low, high], 0, 0);
+        loop {
+            let [code, _, yes, no, operand @ ..] = program[next].to_le_bytes();
+            let operand = u32::from_le_bytes(operand);
+            let skip = |holds| usize::from(if holds { yes } else { no });
+            next += 1;
+            match code.into() {
+                LOAD => loaded = data[operand as usize / 4],
+                IF_EQUAL => next += skip(loaded == operand),
+                IF_GREATER => next += skip(loaded > operand),
+                // "If greater or equal", and "always".
+                0x35 => next += skip(loaded >= operand),
+                0x05 => next += operand as usize,
+                RETURN => return operand == libc::SECCOMP_RET_ALLOW,
+                other => panic!("instruction {other:#x}"),
+            }
+        }
+    }
+
+    #[test]
+    #[cfg(target_arch = "x86_64")]
+    fn no_call_creates_a_socket_of_an_unusual_family() {
+        let (native, x32) = (0xc000_003e, 0x4000_0000);
+        let admin = [1, 2, 10, 15, 16, 17, 24, 29, 31];
+        for (caps, expected) in [(&caps::DEFAULT[..], &[1, 2, 10, 16, 17][..]), (&CAPABILITIES[..], &admin[..])] {
+            let program = compile(caps).unwrap();
+            let allowed =
+                |arch, call, high| (0..64).filter(|low| passes(&program, arch, call, [*low, high])).collect::<Vec<_>>();
+            // socket(2) and socketpair(2). The kernel ignores the upper half of the argument.
+            for (arch, calls) in [(native, [41, 53]), (native, [x32 + 41, x32 + 53]), (X86, [359, 360])] {
+                for call in calls {
+                    assert_eq!(allowed(arch, call, 0), expected, "call {call}");
+                    assert!(allowed(arch, call, 1).iter().all(|family| expected.contains(family)), "call {call}");
+                }
+            }
+            for high in [0, 1] {
+                assert_eq!(allowed(X86, SOCKETCALL, high)[..8], [0, 2, 3, 4, 5, 6, 7, 9]);
+            }
+            assert!(allowed(native, 425, 0).is_empty(), "io_uring creates sockets, too");
         }
     }
 
