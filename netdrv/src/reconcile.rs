@@ -75,8 +75,6 @@ struct KernelFacts {
     underlay: Option<UnderlayLink>,
     /// Whether bridged packets pass the node's IP hooks: see `Facts::bridged`.
     bridged: bool,
-    /// Whether the kernel supports nftables for bridges; `None`: not tested yet.
-    filters_frames: Option<bool>,
     /// Whether the node forwarded packets before Skep enabled it; `None`: not read yet.
     router: Option<bool>,
     /// Paths to other nodes whose MTU is smaller than the underlay's.
@@ -215,7 +213,7 @@ impl Reconciler {
         // Read this setting before the first plan too: isolating ports of a bridge for a short time would interrupt
         // connections.
         if resync == Resync::Scheduled || !self.cached.contains_key(&NamespaceId::Host) {
-            self.kernel.bridged = self.is_bridged(observed.get(&NamespaceId::Host)).await?;
+            self.kernel.bridged = self.is_bridged().await?;
         }
         let desired = self.desired.clone();
         let (sandboxes, complete) = self.lease(&observed, &mut failures);

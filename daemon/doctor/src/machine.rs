@@ -65,6 +65,8 @@ pub enum Feature {
     Egress,
     /// The ingress hook of netdev tables.
     Ingress,
+    /// nftables filters the frames of containers at their bridge.
+    BridgeFilter,
     /// The kernel encrypts networks with WireGuard.
     WireGuard,
     /// A program can send and receive packets through a TUN device.

@@ -334,6 +334,8 @@ pub enum Expr {
 
 /// Bits of `ct state`, in host byte order.
 pub mod ct_state {
+    /// Fits no connection, and can't start one.
+    pub const INVALID: u32 = 1;
     /// Belongs to a connection with packets in both directions.
     pub const ESTABLISHED: u32 = 2;
     /// Starts a connection.

@@ -117,6 +117,12 @@ impl Rule {
             .compare(CmpOp::Eq, &ADDRESS_LOCAL.to_ne_bytes())
     }
 
+    /// Matches packets from an address of this namespace.
+    pub fn source_is_local(self) -> Self {
+        self.expr(Expr::FibType { address: FibAddress::Source, to: SCRATCH })
+            .compare(CmpOp::Eq, &ADDRESS_LOCAL.to_ne_bytes())
+    }
+
     /// Matches if one of these bits is set in a 4-byte key of the tracked connection.
     pub fn ct_bits(self, key: CtKey, bits: u32) -> Self {
         self.load_ct(key).mask(&bits.to_ne_bytes()).compare(CmpOp::Ne, &[0; 4])

@@ -61,6 +61,10 @@ pub enum Type {
     Port,
     /// A mark, or a result of `numgen`; 4 bytes in host byte order.
     Mark,
+    /// The name of a link, 16 bytes.
+    LinkName,
+    /// An Ethernet address, 6 bytes.
+    Mac,
 }
 
 impl Type {
@@ -99,6 +103,10 @@ pub enum Field {
     Port(u16),
     /// A mark or a slot.
     Mark(u32),
+    /// A result of [`link_name`](crate::link_name).
+    LinkName([u8; 16]),
+    /// An Ethernet address.
+    Mac([u8; 6]),
 }
 
 /// The bytes of a key or value. If there are several fields, each one is padded to four bytes.
@@ -118,6 +126,8 @@ pub fn concatenate(fields: &[Field]) -> Vec<u8> {
             Field::Proto(protocol) => bytes.push(*protocol),
             Field::Port(port) => bytes.extend_from_slice(&port.to_be_bytes()),
             Field::Mark(mark) => bytes.extend_from_slice(&mark.to_ne_bytes()),
+            Field::LinkName(name) => bytes.extend_from_slice(name),
+            Field::Mac(mac) => bytes.extend_from_slice(mac),
         }
         if fields.len() > 1 {
             bytes.resize(bytes.len().next_multiple_of(4), 0);

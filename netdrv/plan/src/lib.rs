@@ -19,7 +19,8 @@ mod owners;
 mod slots;
 
 pub use build::{
-    Balancing, Config, DNS_ADDRESS, DNS_PORT, Facts, NodePlan, PlannedNamespace, Planner, outer_size, plan, tunnel_mtu,
+    Balancing, Config, DNS_ADDRESS, DNS_PORT, Facts, NodePlan, PlannedNamespace, Planner, allocated_at, outer_size,
+    plan, tunnel_mtu,
 };
 pub use desired::{
     Attachment, BoundPort, Bridge, BridgeLink, Callers, Desired, Direct, Endpoint, HostPort, Ipv6, IpvlanMode,

@@ -1,15 +1,15 @@
 //! Decides which sandboxes a round plans, and assigns their gateway addresses.
 //!
-//! The addresses that an earlier daemon assigned are only known from the sandboxes themselves. Until all of them were
+//! The addresses that an earlier daemon assigned may be known only from the sandboxes themselves. Until all were
 //! read, no new address is assigned, and the node's namespace is not changed, because that could disconnect a sandbox.
 //! A sandbox that can't be read before the deadline loses its link to the gateway bridge, and its address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_net_plan::{NamespaceId, ObservedState};
+use skep_net_plan::{NamespaceId, ObservedState, allocated_at};
 use tokio::time::Instant;
 
 use super::Reconciler;
@@ -54,6 +54,24 @@ impl UnreadSandboxes {
 }
 
 impl Reconciler {
+    /// Takes over the gateway addresses that an earlier daemon assigned. A container can give itself the address of
+    /// another one, so its own addresses count only if the node's table has none for it.
+    pub(super) fn adopt_leases(&mut self, observed: &BTreeMap<NamespaceId, Arc<ObservedState>>) {
+        let (node, mut claimed) = (observed.get(&NamespaceId::Host), Vec::new());
+        for (namespace, found) in observed.iter().filter(|(namespace, _)| !self.cached.contains_key(namespace)) {
+            let NamespaceId::Sandbox(id) = namespace else { continue };
+            match node.and_then(|node| allocated_at(node, &self.planner.config().gateway_link(id))) {
+                Some(address) => self.addresses.leases.adopt(id, address),
+                None => claimed.extend(found.addresses.iter().map(|(_, address)| (id, address.addr()))),
+            }
+        }
+        for (id, address) in claimed {
+            if let IpAddr::V4(address) = address {
+                self.addresses.leases.adopt(id, address);
+            }
+        }
+    }
+
     /// The open sandboxes with their gateway addresses, and whether the node's namespace may be changed.
     pub(super) fn lease(
         &mut self,

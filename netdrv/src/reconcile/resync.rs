@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_net_kernel::link::TABLE_MAIN;
-use skep_net_kernel::nft::{Batch, Chain, ChainType, Hook, TableId};
 use skep_net_plan::{
     Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, drops_between_other_links, slots_of,
 };
@@ -15,7 +14,6 @@ use tokio::task::spawn_blocking;
 use super::Reconciler;
 use crate::apply::Failure;
 use crate::error::{Error, Result};
-use crate::gateway::Leases;
 use crate::observe::observe;
 use crate::tables;
 
@@ -110,8 +108,8 @@ impl Reconciler {
             match observe(namespace, netns, cached.map(Arc::as_ref)).await {
                 Ok(found) => {
                     self.verification.read += size(&found);
-                    if cached.is_none() {
-                        adopt(namespace, &found, &mut self.addresses.slots, &mut self.addresses.leases);
+                    if let (None, NamespaceId::Balancer(network)) = (cached, namespace) {
+                        adopt_slots(network, &found, &mut self.addresses.slots);
                     }
                     if let NamespaceId::Sandbox(id) = namespace {
                         self.addresses.unread_sandboxes.forget(id);
@@ -121,6 +119,7 @@ impl Reconciler {
                 Err(error) => failures.push(Failure::of(namespace.clone(), error)),
             }
         }
+        self.adopt_leases(&observed);
         observed
     }
 
@@ -197,28 +196,13 @@ impl Reconciler {
         Ok(router)
     }
 
-    /// Whether bridged packets pass the node's IP hooks, and the kernel can filter frames on bridges.
-    pub(super) async fn is_bridged(&mut self, observed: Option<&Arc<ObservedState>>) -> Result<bool> {
-        let Some(node) = self.open_namespaces.get_mut(&NamespaceId::Host) else { return Err(Error::Stopped) };
+    /// Whether bridged packets pass the node's IP hooks.
+    pub(super) async fn is_bridged(&self) -> Result<bool> {
+        let Some(node) = self.open_namespaces.get(&NamespaceId::Host) else { return Err(Error::Stopped) };
         let namespace = node.namespace.clone();
         // Without br_netfilter, this sysctl doesn't exist.
         let setting = spawn_blocking(move || namespace.sysctl("net/bridge/bridge-nf-call-iptables")).await?;
-        if !setting.is_ok_and(|value| value == "1") {
-            return Ok(false);
-        }
-        // The table of an earlier daemon proves that the kernel can filter frames.
-        let shown = || observed.filter(|s| s.tables.keys().any(|id| id.family == Family::Bridge)).map(|_| true);
-        self.kernel.filters_frames = self.kernel.filters_frames.or_else(shown);
-        if let Some(known) = self.kernel.filters_frames {
-            return Ok(known);
-        }
-        let probed = node.commit(probe_bridge_filter()).await;
-        if let Err(error) = &probed {
-            tracing::warn!(%error, "containers can't reach ports of this node that lead to containers of this node; \
-                set net.bridge.bridge-nf-call-iptables to 0, or load nf_tables_bridge");
-        }
-        self.kernel.filters_frames = Some(probed.is_ok());
-        Ok(probed.is_ok())
+        Ok(setting.is_ok_and(|value| value == "1"))
     }
 }
 
@@ -228,31 +212,10 @@ fn size(observed: &ObservedState) -> usize {
     observed.neighbours.len() + observed.fdb.len() + elements.sum::<usize>()
 }
 
-/// Takes over the state of an earlier daemon: the slots of its maps, and the gateway addresses of its sandboxes.
-fn adopt(namespace: &NamespaceId, found: &ObservedState, slots: &mut Slots, leases: &mut Leases) {
-    match namespace {
-        NamespaceId::Balancer(network) => {
-            let tables = found.tables.iter().filter(|(id, _)| id.family == Family::Ip);
-            for (frontend, held) in tables.flat_map(|(_, table)| slots_of(table)) {
-                slots.entry(FrontendKey { network: network.clone(), frontend }).or_insert(held);
-            }
-        }
-        NamespaceId::Sandbox(id) => {
-            for (_, address) in &found.addresses {
-                if let IpAddr::V4(address) = address.addr() {
-                    leases.adopt(id, address);
-                }
-            }
-        }
-        NamespaceId::Host | NamespaceId::Tunnel => {}
+/// Takes over the slots of an earlier daemon's maps.
+fn adopt_slots(network: &str, found: &ObservedState, slots: &mut Slots) {
+    let tables = found.tables.iter().filter(|(id, _)| id.family == Family::Ip);
+    for (frontend, held) in tables.flat_map(|(_, table)| slots_of(table)) {
+        slots.entry(FrontendKey { network: network.to_owned(), frontend }).or_insert(held);
     }
-}
-
-/// A transaction without effect. It only succeeds if the kernel can filter frames on bridges.
-fn probe_bridge_filter() -> Batch {
-    let table = TableId::new(Family::Bridge, format!("skep-probe-{}", std::process::id()));
-    let chain = Chain::base(ChainType::Filter, Hook::Prerouting, 0, Vec::new());
-    let mut batch = Batch::new();
-    batch.create_table(&table).add_chain(&table, "probe", &chain).delete_table(&table);
-    batch
 }

@@ -7,6 +7,7 @@ mod bridge;
 mod clients;
 mod common;
 mod drift;
+mod forged;
 mod ipv6;
 mod machine;
 mod matrix;

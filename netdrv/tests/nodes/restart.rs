@@ -27,8 +27,8 @@ async fn frames_filtered(c: &Cluster) -> Result<()> {
         return Ok(());
     }
     eventually("frames filtered", || async {
-        let tables = nft::Socket::open(node)?.tables()?;
-        ensure!(tables.iter().any(|t| t.table == nft::TableId::new(nft::Family::Bridge, "skep")), "{tables:?}");
+        let chains = nft::Socket::open(node)?.chains(&nft::TableId::new(nft::Family::Bridge, "skep"))?;
+        ensure!(chains.iter().any(|chain| chain.name == "isolation"), "{chains:?}");
         Ok(())
     })
     .await

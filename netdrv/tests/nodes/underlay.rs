@@ -70,6 +70,8 @@ async fn only_nodes_can_send_into_an_overlay() -> Result<()> {
     // A container can use any source address.
     let loopback = Handle::open(&t1)?;
     loopback.add_address(loopback.index("lo").await?, IpNet::new_assert(h2.into(), 32)).await?;
+    let (node, second) = (&c.machines[0].node.link, Ipv4Addr::from(u32::from(h1) + 50));
+    node.add_address(node.index("eth0").await?, IpNet::new_assert(second.into(), 32)).await?;
     for port in [4789, 5789] {
         c.vxlan_port = port;
         c.apply().await?;
@@ -82,6 +84,7 @@ async fn only_nodes_can_send_into_an_overlay() -> Result<()> {
             ("a container of the node, to its gateway", &t1, any, c.gateway.host()),
             ("a container of the node with another node's address", &t1, h2, h1),
             ("a container of another node", &t2, any, h1),
+            ("a container of another node, to a second address", &t2, any, second),
         ];
         for repaired in [false, true] {
             if repaired {

@@ -36,6 +36,7 @@ fn feature(feature: Feature) -> (&'static str, Severity, &'static str, &'static 
         Feature::ConnectionTracking => needed("connection tracking with nftables"),
         Feature::Numgen => needed("load balancing with nftables (numgen)"),
         Feature::Ingress => needed("ingress hook of nftables"),
+        Feature::BridgeFilter => needed("nftables for bridges"),
         Feature::Egress => {
             let advice = "Install Linux 5.16 or newer, with CONFIG_NETFILTER_EGRESS.";
             ("egress hook of nftables", Error, "Skep needs it", advice)

@@ -79,6 +79,7 @@ fn filters(namespace: &Namespace) -> Missing {
     let new_connections = Rule::new().ct_bits(CtKey::State, ct_state::NEW).verdict(Verdict::Accept);
     let balance = Expr::Numgen { to: Reg(0), kind: Numgen::Incremental, modulus: 2, offset: 0 };
     let egress = base(ChainType::Filter, Hook::Egress("lo".to_owned()));
+    let frames = base(ChainType::Filter, Hook::Prerouting);
     let ingress = base(ChainType::Filter, Hook::Ingress("lo".to_owned()));
     let mut missing = Missing::new();
     for (feature, family, chain, rule) in [
@@ -87,6 +88,7 @@ fn filters(namespace: &Namespace) -> Missing {
         (Feature::ConnectionTracking, Family::Ip, base(ChainType::Filter, Hook::Forward), new_connections),
         (Feature::Numgen, Family::Ip, base(ChainType::Filter, Hook::Output), Rule::new().expr(balance)),
         (Feature::Ingress, Family::Netdev, ingress, Rule::new().verdict(Verdict::Accept)),
+        (Feature::BridgeFilter, Family::Bridge, frames, Rule::new().verdict(Verdict::Accept)),
         (Feature::Egress, Family::Netdev, egress, Rule::new().verdict(Verdict::Accept)),
     ] {
         let table = TableId::new(family, format!("{feature:?}"));

@@ -19,6 +19,8 @@ pub(super) fn layout(types: &[Type]) -> (u32, u32) {
             Type::Proto => (1, 12),
             Type::Port => (2, 13),
             Type::Mark => (4, 19),
+            Type::LinkName => (16, 41),
+            Type::Mac => (6, 9),
         }
     };
     match types {
@@ -70,8 +72,12 @@ mod tests {
 
     #[test]
     fn layouts_match_the_length_of_values() {
-        for types in [&[Type::Port][..], &[Type::Ipv4, Type::Proto, Type::Port, Type::Mark], &[Type::Ipv6, Type::Port]]
-        {
+        for types in [
+            &[Type::Port][..],
+            &[Type::Ipv4, Type::Proto, Type::Port, Type::Mark],
+            &[Type::Ipv6, Type::Port],
+            &[Type::LinkName, Type::Mac],
+        ] {
             let fields: Vec<Field> = types
                 .iter()
                 .map(|t| match t {
@@ -80,6 +86,8 @@ mod tests {
                     Type::Proto => Field::Proto(6),
                     Type::Port => Field::Port(1),
                     Type::Mark => Field::Mark(1),
+                    Type::LinkName => Field::LinkName([1; 16]),
+                    Type::Mac => Field::Mac([1; 6]),
                 })
                 .collect();
             assert_eq!(layout(types).0 as usize, concatenate(&fields).len(), "{types:?}");

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Type, Value, Verdict};
 
-use super::{Balancing, Config, Topology, ipv6_on, ipvs, set_element, set_or_remove, substitute};
+use super::{Balancing, Config, Topology, ingress, ipv6_on, ipvs, ports, set_element, set_or_remove, substitute};
 use skep_common::Mac;
 
 use crate::desired::{Attachment, Overlay, Protocol, addresses, interfaces};
@@ -28,6 +28,8 @@ pub(super) const BRIDGE: &str = "br0";
 pub(super) const VXLAN: &str = "vx0";
 /// Name of the link to the node's namespace; ingress networks only.
 pub(super) const UPLINK: &str = "gw0";
+/// Prefix of the names of the containers' ports.
+pub(super) const PORT_PREFIX: &str = "p";
 
 /// The balancer of a network without containers.
 pub(super) fn namespace(topology: &Topology, network: &Overlay) -> NamespaceState {
@@ -38,6 +40,11 @@ pub(super) fn namespace(topology: &Topology, network: &Overlay) -> NamespaceStat
     for family in families(network) {
         namespace.tables.insert(table_id(family), table(topology.config.balancing, network, family));
     }
+    let mut frames = ports::table(PORT_PREFIX, true);
+    if network.ingress {
+        ingress::isolate(&mut frames);
+    }
+    namespace.tables.insert(table_id(Family::Bridge), frames);
     if network.ingress && topology.underlay.address.is_ipv4() {
         namespace.tables.insert(table_id(Family::Netdev), uplink_table(topology));
     }
@@ -111,18 +118,26 @@ fn links(topology: &Topology, network: &Overlay, namespace: &mut NamespaceState)
     }
 }
 
-/// Connects a container; `link` is the name of the link in its namespace.
-pub(super) fn attach(namespace: &mut NamespaceState, id: &str, link: String, attachment: &Attachment, mtu: u32) {
-    let peer = PeerEnd { namespace: NamespaceId::Sandbox(id.to_owned()), name: link, mac: Mac::of(attachment.address) };
+/// Connects a container.
+pub(super) fn attach(
+    topology: &Topology,
+    namespace: &mut NamespaceState,
+    id: &str,
+    network: &Overlay,
+    attachment: &Attachment,
+) {
+    let name = super::sandbox::link_name(attachment);
+    let peer = PeerEnd { namespace: NamespaceId::Sandbox(id.to_owned()), name, mac: Mac::of(attachment.address) };
     let link = Link {
         kind: LinkKind::Veth { peer },
         mac: None,
-        mtu,
+        mtu: topology.container_mtu(network),
         master: Some(BRIDGE.into()),
         // The forwarding entry is static. With learning, a container could claim the address of another one.
         port: PortFlags { no_learning: true, ..PortFlags::default() },
     };
     let key = FdbKey { dev: Config::port_link(id), mac: Mac::of(attachment.address), vtep: false };
+    ports::open(namespace, &key.dev, attachment.address, addresses(attachment.address, network.ipv6.as_ref()));
     namespace.links.insert(key.dev.clone(), link);
     namespace.fdb.insert(key, None);
 }
@@ -130,6 +145,7 @@ pub(super) fn attach(namespace: &mut NamespaceState, id: &str, link: String, att
 /// Disconnects a container.
 pub(super) fn detach(namespace: &mut NamespaceState, id: &str, attachment: &Attachment) {
     let key = FdbKey { dev: Config::port_link(id), mac: Mac::of(attachment.address), vtep: false };
+    ports::close(namespace, &key.dev);
     namespace.links.remove(&key.dev);
     namespace.fdb.remove(&key);
 }
@@ -151,6 +167,10 @@ pub(super) fn update_address(
     let key = |vtep| FdbKey { dev: VXLAN.into(), mac: Mac::of(address), vtep };
     set_or_remove(&mut namespace.fdb, key(true), far.map(Some));
     set_or_remove(&mut namespace.fdb, key(false), far.map(|_| None));
+    if network.ingress {
+        let of_peer = vteps.values(&address).any(|(owner, _)| matches!(owner, OwnerId::Peer(_)));
+        ingress::update_balancer(namespace, address, of_peer);
+    }
     let here = vteps.values(&address).any(|(source, _)| matches!(source, OwnerId::Sandbox(_)));
     for shown in addresses(address, network.ipv6.as_ref()) {
         set_element(namespace, Family::of(shown), HAIRPIN, key::addr_addr(shown, shown), here.then_some(Value::None));
@@ -315,10 +335,17 @@ fn base_chains(balancing: Balancing, network: &Overlay, family: Family) -> Chain
     let gateways = network.more.iter().filter(|_| family == Family::Ip);
     sources
         .extend(gateways.map(|gateway| rules::replace_source(BRIDGE, gateway.addr().into(), network.balancer.into())));
-    let mut chains = Chains::from_iter([("post", Chain::base(ChainType::Nat, Hook::Postrouting, 100, sources))]);
+    let mut chains = Chains::from_iter([
+        ("post", Chain::base(ChainType::Nat, Hook::Postrouting, 100, sources)),
+        ports::no_bypass(&[PORT_PREFIX]),
+    ]);
     if network.ingress {
         pre.push(if marks { rules::mark_port(UPLINK) } else { rules::port_front(UPLINK) });
-        let forward = vec![rules::accept_replies(BRIDGE, UPLINK), rules::drop_forward(BRIDGE, UPLINK)];
+        let forward = vec![
+            rules::accept_replies(BRIDGE, UPLINK),
+            rules::drop_forward(BRIDGE, UPLINK),
+            rules::drop_forward(BRIDGE, BRIDGE),
+        ];
         chains.insert("forward", Chain::base(ChainType::Filter, Hook::Forward, 0, forward));
         // Tasks trust what a balancer sends them, so it forwards no connection of a container.
         let guard = own.into_iter().flat_map(|own| rules::probes_only(BRIDGE, own)).collect();

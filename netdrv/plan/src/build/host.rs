@@ -4,13 +4,12 @@
 //! A chain of another program can still drop forwarded packets (for instance a FORWARD policy of DROP), because each
 //! base chain of a hook sees the packet. docs/guides/networks.md has the rules to add there.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use skep_common::{Mac, Subnet};
 use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Type, Value};
 
-use super::{Topology, bridge, ipv6_on, set_element, substitute};
+use super::{Topology, bridge, ipv6_on, ports, set_element, substitute};
 use crate::desired::{NodePort, Protocol, Sandbox, addresses};
 use crate::namespace::{FdbKey, Link, LinkKind, NamespaceId, NamespaceState, PeerEnd, PortFlags};
 use crate::nft::rules::host::{self as rules, BOUND_PORTS, HOST_PORTS, OPEN_PORTS, PEERS, PUBLISHED_PORTS};
@@ -35,22 +34,25 @@ pub(super) fn namespace(topology: &Topology) -> NamespaceState {
     for family in [Family::Ip].into_iter().chain(with_ipv6.then_some(Family::Ip6)) {
         namespace.tables.insert(table_id(family), table(topology, family));
     }
-    if topology.member && topology.bridged {
-        namespace.tables.insert(table_id(Family::Bridge), isolation(topology));
+    if topology.member {
+        let mut frames = ports::table(&topology.config.gateway_link_prefix(), false);
+        if topology.bridged {
+            isolate(topology, &mut frames.chains);
+        }
+        namespace.tables.insert(table_id(Family::Bridge), frames);
     }
     namespace
 }
 
 /// Separates containers on the gateway bridge where ports can't be isolated (see `Facts::bridged`). The priority is
 /// before that of destination NAT, so that frames still have their original addresses.
-fn isolation(topology: &Topology) -> Table {
+fn isolate(topology: &Topology, chains: &mut Chains) {
     let ports = topology.config.gateway_link_prefix();
     let rule = rules::gateway_only(&ports, Mac::of(topology.gateway.host()));
     let chain = |hook, priority, rule| Chain::base(ChainType::Filter, hook, priority, vec![rule]);
+    chains.insert("isolation", chain(Hook::Prerouting, -350, rule));
     // ARP between containers and the node is not forwarded, so this chain does not see it.
-    let arp = rules::arp_to_gateway_only(&ports);
-    let chains = [("isolation", chain(Hook::Prerouting, -350, rule)), ("arp", chain(Hook::Forward, 0, arp))];
-    Table { sets: BTreeMap::new(), chains: Chains::from_iter(chains) }
+    chains.insert("no-arp", chain(Hook::Forward, 0, rules::arp_to_gateway_only(&ports)));
 }
 
 /// Sysctls of a link that Skep created. IPv6 only if a network has it; packets from 127/8 may leave through the link.
@@ -110,6 +112,7 @@ pub(super) fn attach(
     for neighbour in neighbour_keys(topology, lease) {
         namespace.neighbours.insert(neighbour, Mac::of(lease));
     }
+    ports::open(namespace, &name, lease, super::sandbox::gateway_sources(topology, sandbox, lease).into_iter());
     namespace.fdb.insert(fdb_key(&name, lease), None);
     namespace.sysctls.insert(disable_ipv6(&name), "1".into());
     namespace.links.insert(name, link);
@@ -131,6 +134,7 @@ pub(super) fn detach(topology: &Topology, namespace: &mut NamespaceState, id: &s
     for neighbour in neighbour_keys(topology, lease) {
         namespace.neighbours.remove(&neighbour);
     }
+    ports::close(namespace, &name);
     namespace.fdb.remove(&fdb_key(&name, lease));
     namespace.sysctls.remove(&disable_ipv6(&name));
     namespace.links.remove(&name);
@@ -267,15 +271,14 @@ impl MemberRules {
         let ingress = topology.ingress.iter().map(|(id, _)| topology.config.ingress_link(id));
         let links: Vec<_> = ingress.chain([bridge.clone()]).collect();
         // The kernel accepts a VXLAN packet from any sender that knows the VNI.
-        let networks = || topology.bridges.values().map(|network| bridge::link_name(topology, network));
-        let to_peers = networks().chain([bridge.clone()]).map(|link| rules::vxlan_to_peers(family, &link, port));
-        let from_containers = links.iter().cloned().chain(networks()).map(|link| rules::vxlan_from(&link, port));
-        let input = from_containers.chain([rules::vxlan_from_strangers(family, port)]).collect();
+        let networks = topology.bridges.values().map(|network| bridge::link_name(topology, network));
+        let from_containers = links.iter().cloned().chain(networks).map(|link| rules::vxlan_from(&link, port));
+        let input = from_containers.clone().chain([rules::vxlan_from_strangers(family, port)]).collect();
         // Another machine can route the gateway subnet or the address of a balancer through this node. It may reach published
         // ports only, at the node's addresses: there they are limited to some addresses and sources.
         let published_only =
             |link: &String| [rules::accept_answers(link), rules::accept_translated(link), rules::drop_out(link)];
-        let forward = to_peers.chain(links.iter().flat_map(published_only)).collect();
+        let forward = from_containers.chain(links.iter().flat_map(published_only)).collect();
         Self { post, forward, input, links }
     }
 }
@@ -328,6 +331,7 @@ fn table(topology: &Topology, family: Family) -> Table {
     let mut table = Table {
         sets: sets.into_iter().chain(open_ports).collect(),
         chains: Chains::from_iter([
+            ports::no_bypass(&[&topology.config.gateway_link_prefix(), &topology.config.bridge_port_prefix()]),
             ("guard", Chain::base(ChainType::Filter, Hook::Prerouting, -300, guard)),
             ("forward", Chain::base(ChainType::Filter, Hook::Forward, 0, forward)),
             ("input", Chain::base(ChainType::Filter, Hook::Input, 0, input)),

@@ -10,6 +10,7 @@ mod host;
 mod ingress;
 mod ipvs;
 mod planner;
+mod ports;
 mod router;
 mod sandbox;
 mod substitute;
@@ -33,6 +34,7 @@ use skep_common::{Ipv6Range, Subnet};
 
 pub use ipvs::Balancing;
 pub use planner::Planner;
+pub use ports::allocated_at;
 
 /// Address of the DNS resolver in every sandbox.
 pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -132,7 +134,7 @@ impl Config {
     /// Name of the veth device to a sandbox, in a balancer's namespace.
     #[must_use]
     pub fn port_link(sandbox: &str) -> String {
-        format!("p{}", id_hash(sandbox))
+        format!("{}{}", balancer::PORT_PREFIX, id_hash(sandbox))
     }
 
     /// Name of the Linux bridge of a bridge network.
@@ -144,7 +146,12 @@ impl Config {
     /// Name of the veth device between a sandbox and a bridge network, in the node's namespace.
     #[must_use]
     pub fn bridge_port(&self, sandbox: &str, network: &str) -> String {
-        format!("{}c{}", self.prefix, id_hash(&format!("{sandbox} {network}")))
+        format!("{}{}", self.bridge_port_prefix(), id_hash(&format!("{sandbox} {network}")))
+    }
+
+    /// Common prefix of these names.
+    fn bridge_port_prefix(&self) -> String {
+        format!("{}c", self.prefix)
     }
 
     /// Whether Skep created this link of the node's namespace: the gateway bridge, or prefix, type letter and ten hex
@@ -175,8 +182,8 @@ pub struct Facts {
     pub sandboxes: BTreeMap<String, Option<Ipv4Addr>>,
     /// The slots of the last plan.
     pub slots: Slots,
-    /// Bridged packets pass the node's IP hooks (`bridge-nf-call-iptables`, set for instance by Docker), and bridges
-    /// can filter frames. Packets to a published port are then translated inside the bridge and forwarded from port to
+    /// Bridged packets pass the node's IP hooks (`bridge-nf-call-iptables`, set for instance by Docker).
+    /// Packets to a published port are then translated inside the bridge and forwarded from port to
     /// port, or back through the same port. Isolated ports prevent that, so rules separate the containers instead, and
     /// ports have hairpin mode.
     pub bridged: bool,

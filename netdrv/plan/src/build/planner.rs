@@ -15,12 +15,11 @@ use imbl::ordmap::DiffItem;
 use skep_nftables::Family;
 
 use super::{
-    Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ingress, ipvs, router,
-    sandbox, substitute,
+    Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ipvs, router, sandbox,
+    substitute,
 };
 use crate::desired::{
-    Attachment, BoundPort, Bridge, Callers, Desired, Network, NodePort, Overlay, Protocol, PublishedPort, Sandbox,
-    Service,
+    BoundPort, Bridge, Callers, Desired, Network, NodePort, Overlay, Protocol, PublishedPort, Sandbox, Service,
 };
 use crate::names::NameTable;
 use crate::namespace::{NamespaceId, NamespaceState};
@@ -79,16 +78,12 @@ struct AttachedSandbox {
     lease: Option<Ipv4Addr>,
     bound_ports: Vec<BoundPort>,
     callers: Option<Callers>,
-    /// `None`: it is not on the ingress network.
-    balancers: Option<ingress::Balancers>,
 }
 
 impl AttachedSandbox {
     fn is_same(&self, other: &Self) -> bool {
         let sandbox = Arc::ptr_eq(&self.sandbox, &other.sandbox) || self.sandbox == other.sandbox;
-        sandbox
-            && self.balancers == other.balancers
-            && (self.lease, &self.bound_ports, &self.callers) == (other.lease, &other.bound_ports, &other.callers)
+        sandbox && (self.lease, &self.bound_ports, &self.callers) == (other.lease, &other.bound_ports, &other.callers)
     }
 
     /// The node's ports that are forwarded to this sandbox, each with the port in the container.
@@ -127,7 +122,6 @@ struct State {
     open_ports: OwnerMap<host::OpenPort, ()>,
     /// Tasks of services with published UDP or SCTP ports. They must reply from their ingress address.
     reply_from_ingress: OwnerMap<String, ()>,
-    balancers: ingress::Balancers,
     slots: Slots,
     names: NameTable,
     namespaces: Namespaces,
@@ -182,7 +176,6 @@ impl State {
             unbound_ports: OwnerMap::default(),
             open_ports: OwnerMap::default(),
             reply_from_ingress: OwnerMap::default(),
-            balancers: Arc::default(),
             slots: Slots::new(),
             namespaces: Namespaces { planned: BTreeMap::new(), edited },
         }
@@ -336,12 +329,10 @@ impl State {
 
     /// Detaches and attaches sandboxes that changed. Returns those whose own namespace must be planned again.
     fn change_sandboxes(&mut self, desired: &Desired, facts: &Facts) -> BTreeSet<String> {
-        self.balancers = ingress::balancers(desired, &self.balancers);
         let attached = |id: &String, lease: Option<Ipv4Addr>| {
             let sandbox = desired.attachments.get(id)?.clone();
             let bound_ports = desired.bound_ports.get(id).cloned().unwrap_or_default();
-            let balancers = ingress::has(desired, &sandbox).then(|| Arc::clone(&self.balancers));
-            Some(AttachedSandbox { sandbox, lease, bound_ports, balancers, callers: desired.callers.get(id).cloned() })
+            Some(AttachedSandbox { sandbox, lease, bound_ports, callers: desired.callers.get(id).cloned() })
         };
         let open: BTreeMap<_, _> =
             facts.sandboxes.iter().map(|(id, lease)| (id.clone(), attached(id, *lease))).collect();
@@ -375,12 +366,6 @@ impl State {
             self.edit(&NamespaceId::Host, |host| host::set_forwarding(&topology, host, needed));
         }
         changed
-    }
-
-    /// The planned overlay networks of a sandbox: network id, name of the link, attachment.
-    fn overlays_of(&self, sandbox: &Sandbox) -> Vec<(String, String, Attachment)> {
-        let overlays = sandbox::overlays(&self.topology, sandbox);
-        overlays.map(|(network, at)| (network.id.clone(), sandbox::link_name(at), at.clone())).collect()
     }
 
     /// The container's addresses that published ports of the node are forwarded to: those on the gateway bridge, or
@@ -419,12 +404,11 @@ impl State {
 
     fn attach(&mut self, id: &str, attached: &AttachedSandbox) {
         let (owner, topology) = (OwnerId::Sandbox(id.to_owned()), self.topology.clone());
-        for (network, link, attachment) in self.overlays_of(&attached.sandbox) {
+        for (network, attachment) in sandbox::overlays(&topology, &attached.sandbox) {
             let own = topology.underlay.address;
-            self.vteps.get_mut(&network).into_iter().for_each(|vteps| vteps.insert(attachment.address, &owner, own));
-            let mtu = topology.networks.get(&network).map_or(topology.mtu, |network| topology.container_mtu(network));
-            self.edit(&NamespaceId::Balancer(network), |balancer| {
-                balancer::attach(balancer, id, link, &attachment, mtu);
+            self.vteps.get_mut(&network.id).into_iter().for_each(|vteps| vteps.insert(attachment.address, &owner, own));
+            self.edit(&NamespaceId::Balancer(network.id.clone()), |balancer| {
+                balancer::attach(&topology, balancer, id, network, attachment);
             });
         }
         for (network, attachment) in sandbox::bridges(&topology, &attached.sandbox) {
@@ -445,9 +429,9 @@ impl State {
 
     fn detach(&mut self, id: &str, attached: &AttachedSandbox) {
         let (owner, topology) = (OwnerId::Sandbox(id.to_owned()), self.topology.clone());
-        for (network, _, attachment) in self.overlays_of(&attached.sandbox) {
-            self.vteps.get_mut(&network).into_iter().for_each(|vteps| vteps.remove(&attachment.address, &owner));
-            self.edit(&NamespaceId::Balancer(network), |balancer| balancer::detach(balancer, id, &attachment));
+        for (Overlay { id: network, .. }, attachment) in sandbox::overlays(&topology, &attached.sandbox) {
+            self.vteps.get_mut(network).into_iter().for_each(|vteps| vteps.remove(&attachment.address, &owner));
+            self.edit(&NamespaceId::Balancer(network.clone()), |balancer| balancer::detach(balancer, id, attachment));
         }
         for (network, _) in sandbox::bridges(&topology, &attached.sandbox) {
             self.edit(&NamespaceId::Host, |host| bridge::detach(&topology, host, id, network));
@@ -545,13 +529,10 @@ impl State {
             let reply_from_ingress = self.reply_from_ingress.has(&id);
             let attached = self.sandboxes.get(&id).and_then(Option::as_ref);
             let namespace = attached.map(|attached| {
-                let AttachedSandbox { sandbox, lease, callers, balancers, .. } = attached;
+                let AttachedSandbox { sandbox, lease, callers, .. } = attached;
                 let mut namespace = sandbox::namespace(&self.topology, sandbox, *lease, reply_from_ingress);
                 let host_ports = attached.published_ports().next().is_some();
                 substitute::in_sandbox(&self.topology, sandbox, host_ports, &mut namespace);
-                if let Some(balancers) = balancers {
-                    ingress::shield(&self.topology, sandbox, &mut namespace, balancers);
-                }
                 if let Some(callers) = callers {
                     sandbox::limit_callers(&self.topology, sandbox, &mut namespace, callers);
                 }

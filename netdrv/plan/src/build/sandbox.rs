@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, TableId, Type, Value};
+use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Set, Table, TableId, Type, Value};
 
 use super::{DNS_ADDRESS, DNS_PORT, Topology, bridge, ipv6_on};
 use skep_common::{Mac, Subnet};
@@ -79,7 +79,7 @@ pub(super) fn namespace(
     for (network, attachment) in overlays(topology, sandbox) {
         let dev = link_name(attachment);
         overlay_link(topology, &mut namespace, &dev, network, attachment);
-        links.push((dev, egress_rules(network, attachment)));
+        links.push(dev);
     }
     for (network, attachment) in bridges(topology, sandbox) {
         bridge_link(&mut namespace, &bridge::container_link(network, attachment), network, attachment);
@@ -110,7 +110,7 @@ pub(super) fn namespace(
 }
 
 /// Gives a container without a default route one through the ingress network, for replies only. The kernel needs a route to the
-/// client before a rule can mark the reply.
+/// client before a rule can mark the reply. The balancer drops other connections; the rules here make them fail at once.
 fn route_replies_only(namespace: &mut NamespaceState, network: &Overlay, at: &Attachment) {
     let dev = link_name(at);
     for address in interfaces(network.range_of(at.address), at.address, network.ipv6.as_ref()) {
@@ -139,6 +139,17 @@ fn gateway_ipv6(topology: &Topology, sandbox: &Sandbox) -> Option<Ipv6> {
 /// The addresses of a container on the gateway bridge.
 pub(super) fn gateway_addresses(topology: &Topology, sandbox: &Sandbox, lease: Ipv4Addr) -> Vec<IpNet> {
     interfaces(topology.gateway, lease, gateway_ipv6(topology, sandbox).as_ref()).collect()
+}
+
+/// The addresses from which a container may send to the gateway bridge. Its default route also takes the replies from
+/// its addresses on the node's own networks there.
+pub(super) fn gateway_sources(topology: &Topology, sandbox: &Sandbox, lease: Ipv4Addr) -> Vec<IpAddr> {
+    let local = sandbox.networks.iter().filter_map(|(id, at)| {
+        let bridge = topology.bridges.get(id).filter(|network| !network.internal).map(|network| &network.ipv6);
+        let direct = topology.directs.get(id).filter(|network| !network.internal).map(|network| &network.ipv6);
+        Some(addresses(at.address, bridge.or(direct)?.as_ref()))
+    });
+    addresses(lease, gateway_ipv6(topology, sandbox).as_ref()).chain(local.flatten()).collect()
 }
 
 /// The source addresses for replies of UDP and SCTP servers with published ports.
@@ -270,35 +281,22 @@ fn gateway_link(
                 Chain::base(ChainType::Nat, Hook::Prerouting, -100, vec![rules::served_at(dev, gateway.trunc(), to)]);
             chains.extend([(Family::of(to), "source", source), (Family::of(to), "served", served)]);
         }
+        // The bridge drops neighbour solicitations for this address, and ARP requests from addresses of other links.
+        namespace.neighbours.insert((dev.into(), via), Mac::of(topology.gateway.host()));
         if via.is_ipv6() {
-            // Rules that separate containers drop the neighbour solicitations for this address.
-            namespace.neighbours.insert((dev.into(), via), Mac::of(topology.gateway.host()));
             ipv6_on(namespace, dev);
         }
     }
     chains
 }
 
-/// Egress rules of a link to an overlay network: the container can only send from its own addresses. [`limit_callers`]
-/// depends on that.
-fn egress_rules(network: &Overlay, at: &Attachment) -> Vec<Rule> {
-    let own = addresses(at.address, network.ipv6.as_ref()).flat_map(|address| {
-        let neighbour = match address {
-            IpAddr::V6(address) => Some(rules::other_neighbour(address)),
-            IpAddr::V4(_) => None,
-        };
-        [rules::other_source(address)].into_iter().chain(neighbour)
-    });
-    let link = [rules::other_frame(), rules::other_mac(Mac::of(at.address)), rules::other_arp(at.address)];
-    link.into_iter().chain(own).chain([rules::mac_from_mark()]).collect()
-}
-
-fn tables(namespace: &mut NamespaceState, links: &[(String, Vec<Rule>)], sources: &[SourceChain], ipv6: bool) {
+fn tables(namespace: &mut NamespaceState, links: &[String], sources: &[SourceChain], ipv6: bool) {
     for family in [Family::Ip].into_iter().chain(ipv6.then_some(Family::Ip6)) {
         namespace.tables.insert(table_id(family), reply_table(links, sources, family));
     }
-    let egress = links.iter().map(|(link, rules)| {
-        (format!("egress-{link}"), Chain::base(ChainType::Filter, Hook::Egress(link.clone()), 0, rules.clone()))
+    let egress = links.iter().map(|link| {
+        let rules = vec![rules::mac_from_mark()];
+        (format!("egress-{link}"), Chain::base(ChainType::Filter, Hook::Egress(link.clone()), 0, rules))
     });
     if !links.is_empty() {
         let chains = egress.collect();
@@ -308,6 +306,9 @@ fn tables(namespace: &mut NamespaceState, links: &[(String, Vec<Rule>)], sources
 
 /// Drops connections from other containers that may not call this one. Ingress networks are excluded: clients of
 /// published ports have any address, and other rules limit them.
+///
+/// The rule is out of the callers' reach, and [`super::ports`] has checked their addresses. It is not at the port
+/// itself, because it needs connection tracking, which not all kernels have for bridges.
 pub(super) fn limit_callers(topology: &Topology, sandbox: &Sandbox, namespace: &mut NamespaceState, callers: &Callers) {
     let networks: Vec<_> = overlays(topology, sandbox).filter(|(network, _)| !network.ingress).collect();
     for (TableId { family, .. }, table) in namespace.tables.iter_mut().filter(|(id, _)| id.family != Family::Netdev) {
@@ -328,9 +329,9 @@ pub(super) fn limit_callers(topology: &Topology, sandbox: &Sandbox, namespace: &
 }
 
 /// The table that returns replies to the balancer that sent the request, and redirects DNS queries to the resolver.
-fn reply_table(links: &[(String, Vec<Rule>)], sources: &[SourceChain], family: Family) -> Table {
-    let zones = links.iter().map(|(link, _)| rules::zone_from_mac(link)).collect();
-    let marks = links.iter().map(|(link, _)| rules::mark_from_mac(link)).collect();
+fn reply_table(links: &[String], sources: &[SourceChain], family: Family) -> Table {
+    let zones = links.iter().map(|link| rules::zone_from_mac(link)).collect();
+    let marks = links.iter().map(|link| rules::mark_from_mac(link)).collect();
     let resolver = vec![rules::resolver(DNS_ADDRESS, DNS_PORT)];
     let mut chains = Chains::from_iter([
         ("zones", Chain::base(ChainType::Filter, Hook::Prerouting, -300, zones)),

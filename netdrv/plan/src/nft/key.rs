@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use skep_common::Mac;
-use skep_nftables::Field::{Address, Mark, Port, Proto};
-use skep_nftables::concatenate;
+use skep_nftables::Field::{self, Address, LinkName, Mark, Port, Proto};
+use skep_nftables::{concatenate, link_name};
 
 use crate::desired::Protocol;
 
@@ -54,6 +54,18 @@ pub fn addr_slot(addr: IpAddr, slot: u32) -> Vec<u8> {
 #[must_use]
 pub fn addr_port(addr: IpAddr, port: u16) -> Vec<u8> {
     concatenate(&[Address(addr), Port(port)])
+}
+
+/// `link . addr`.
+#[must_use]
+pub fn link_addr(link: &str, addr: IpAddr) -> Vec<u8> {
+    concatenate(&[LinkName(link_name(link)), Address(addr)])
+}
+
+/// `link . mac`.
+#[must_use]
+pub fn link_mac(link: &str, mac: Mac) -> Vec<u8> {
+    concatenate(&[LinkName(link_name(link)), Field::Mac(mac.0)])
 }
 
 /// The packet mark for a MAC address: its last four bytes in network order.

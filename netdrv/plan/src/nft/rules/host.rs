@@ -200,7 +200,8 @@ pub(crate) fn allow_fragments(port: u16) -> Rule {
         .expr(Expr::PayloadSet { base, offset, len, from: Reg(0), checksum })
 }
 
-/// From `link`, UDP to the VXLAN `port`: drop. A container must not send VXLAN packets to its node.
+/// From `link`, UDP to the VXLAN `port`: drop. A container must not send VXLAN packets to a node. Other nodes would
+/// accept them at each of their addresses, because the source is translated to this node's.
 pub(crate) fn vxlan_from(link: &str, port: u16) -> Rule {
     udp_to(Rule::tagged(format!("vxlan-from {link} {port}")).iif_name(link), port).verdict(Verdict::Drop)
 }
@@ -210,15 +211,6 @@ pub(crate) fn vxlan_from_strangers(family: Family, port: u16) -> Rule {
     udp_to(Rule::tagged(format!("vxlan-from-strangers {port}")), port)
         .load_source(family, Reg(0))
         .not_in_set(PEERS, Reg(0))
-        .verdict(Verdict::Drop)
-}
-
-/// From `link`, UDP to the VXLAN `port` of an address in set `peers`: drop. The other node would accept such a packet,
-/// because its source address is translated to this node's.
-pub(crate) fn vxlan_to_peers(family: Family, link: &str, port: u16) -> Rule {
-    udp_to(Rule::tagged(format!("vxlan-to-peers {link} {port}")).iif_name(link), port)
-        .load_destination(family, Reg(0))
-        .in_set(PEERS, Reg(0))
         .verdict(Verdict::Drop)
 }
 

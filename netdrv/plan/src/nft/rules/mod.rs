@@ -8,6 +8,7 @@
 
 pub(crate) mod balancer;
 pub(crate) mod host;
+pub(crate) mod ports;
 pub(crate) mod router;
 pub(crate) mod sandbox;
 pub(crate) mod substitute;
@@ -19,6 +20,8 @@ const IPV4: [u8; 2] = [0x08, 0x00];
 const ARP: [u8; 2] = [0x08, 0x06];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 const ETHERTYPE: u32 = 12;
+/// Offset of the source address in the Ethernet header.
+const SOURCE_MAC: u32 = 6;
 
 /// Register `n` after an address that starts at register 0.
 fn after_address(family: Family, n: u8) -> Reg {

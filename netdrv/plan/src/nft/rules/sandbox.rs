@@ -1,46 +1,30 @@
-//! Rules in the namespace of a container: the path of replies, allowed callers, source addresses, and DNS.
+//! Rules in the namespace of a container: the path of replies, allowed callers, and DNS. The container can skip or
+//! remove them, so none of them protects others from it: see [`super::ports`].
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
-use skep_common::Mac;
 use skep_nftables::{Base, CmpOp, CtDirection, CtKey, Expr, Family, Meta, Reg, Reject, Rule, Verdict, ct_state};
 
-use super::{ARP, ETHERTYPE, IPV4, IPV6};
+use super::SOURCE_MAC;
 use crate::desired::Protocol;
 
 /// Name of the set of addresses that may call the container, or may not.
 pub(crate) const CALLERS: &str = "callers";
-/// Name of the set of the IPv4 addresses of all ingress balancers, also in the IPv6 table.
-pub(crate) const BALANCERS: &str = "balancers";
 
 const DNS: u16 = 53;
-/// Protocol number of ICMPv6, and the type of neighbour advertisements.
-const ICMPV6: u8 = 58;
-const ADVERTISEMENT: u8 = 136;
-/// Every IPv6 link has addresses in this range.
-const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 /// The first two bytes of every endpoint's MAC address.
 const OUI: [u8; 2] = [0x02, 0x42];
-/// Offset of the source address in the Ethernet header.
-const SOURCE_MAC: u32 = 6;
 
-/// New connection from `link`, with a source address that may not connect according to set `callers`: drop.
+/// New connection or invalid packet from `link`, with a source that may not connect according to set `callers`: drop.
 ///
 /// `only`: whether only the addresses in the set may connect, or all others.
 pub(crate) fn callers(family: Family, link: &str, only: bool) -> Rule {
-    new_connection(Rule::tagged(format!("callers {link} {only}")).iif_name(link))
+    Rule::tagged(format!("callers {link} {only}"))
+        .iif_name(link)
+        .ct_bits(CtKey::State, ct_state::NEW | ct_state::INVALID)
         .load_source(family, Reg(0))
         .expr(Expr::Lookup { set: CALLERS.into(), key: Reg(0), invert: only })
-        .verdict(Verdict::Drop)
-}
-
-/// New connection from `link`, with a source MAC whose last four bytes are not in set `balancers`: drop. The source address can't
-/// decide that, because a client of a published port may have any.
-pub(crate) fn balancers_only(link: &str) -> Rule {
-    new_connection(Rule::tagged(format!("from-balancers {link}")).iif_name(link))
-        .load_payload(Base::Link, SOURCE_MAC + 2, 4)
-        .not_in_set(BALANCERS, Reg(0))
         .verdict(Verdict::Drop)
 }
 
@@ -77,51 +61,6 @@ pub(crate) fn mac_from_mark() -> Rule {
     Rule::tagged("mac-from-mark").meta(Meta::Mark, CmpOp::Ne, &[0; 4]).expr(write)
 }
 
-/// A frame whose source MAC is not the link's `mac`: drop.
-pub(crate) fn other_mac(mac: Mac) -> Rule {
-    Rule::tagged(format!("other-mac {mac}")).payload(Base::Link, SOURCE_MAC, CmpOp::Ne, &mac.0).verdict(Verdict::Drop)
-}
-
-/// An IP packet of this address family whose source is not the link's `address`: drop. Unspecified and link-local IPv6
-/// addresses are allowed.
-pub(crate) fn other_source(address: IpAddr) -> Rule {
-    let rule = Rule::tagged(format!("other-source {address}"));
-    let others = match address {
-        IpAddr::V4(_) => of_type(rule, IPV4).source_not_in(address.into()),
-        IpAddr::V6(_) => of_type(rule, IPV6)
-            .source_not_in(address.into())
-            .source_not_in(LINK_LOCAL)
-            .source_not_in(IpAddr::from(Ipv6Addr::UNSPECIFIED).into()),
-    };
-    others.verdict(Verdict::Drop)
-}
-
-/// A frame that is neither IP nor ARP: drop. The other rules do not match frames with a VLAN tag.
-pub(crate) fn other_frame() -> Rule {
-    Rule::tagged("other-frame")
-        .payload(Base::Link, ETHERTYPE, CmpOp::Ne, &IPV4)
-        .compare(CmpOp::Ne, &ARP)
-        .compare(CmpOp::Ne, &IPV6)
-        .verdict(Verdict::Drop)
-}
-
-/// An IPv6 neighbour advertisement whose target is not the link's `address`: drop. Link-local addresses are allowed.
-pub(crate) fn other_neighbour(address: Ipv6Addr) -> Rule {
-    of_type(Rule::tagged(format!("other-neighbour {address}")), IPV6)
-        .l4proto(ICMPV6)
-        .payload(Base::Transport, 0, CmpOp::Eq, &[ADVERTISEMENT])
-        .payload(Base::Transport, 8, CmpOp::Ne, &address.octets())
-        .payload(Base::Transport, 8, CmpOp::Ne, &[0xfe, 0x80])
-        .verdict(Verdict::Drop)
-}
-
-/// An ARP message whose sender is not the link's `address`: drop.
-pub(crate) fn other_arp(address: Ipv4Addr) -> Rule {
-    of_type(Rule::tagged(format!("other-arp {address}")), ARP)
-        .payload(Base::Network, 14, CmpOp::Ne, &address.octets())
-        .verdict(Verdict::Drop)
-}
-
 /// To port 53 of the resolver `to`, TCP and UDP: DNAT to `port` of `to`. So the container can use port 53 itself.
 pub(crate) fn resolver(to: Ipv4Addr, port: u16) -> Rule {
     Rule::tagged(format!("resolver {to} {port}"))
@@ -143,9 +82,14 @@ pub(crate) fn served_at(link: &str, subnet: IpNet, to: IpAddr) -> Rule {
         .dnat_to(to)
 }
 
-/// Leaving through `link` with another source than the link's own address `keep`: masquerade.
+/// Leaving through `link` from another address of the container than the link's own, `keep`: masquerade. Not for
+/// forwarded packets: a neighbour could call out with this container's address.
 pub(crate) fn source_of(link: &str, keep: IpAddr) -> Rule {
-    Rule::tagged(format!("source-of {link} {keep}")).oif_name(link).source_not_in(keep.into()).masquerade()
+    Rule::tagged(format!("source-of {link} {keep}"))
+        .oif_name(link)
+        .source_not_in(keep.into())
+        .source_is_local()
+        .masquerade()
 }
 
 /// New connection through `link`, to an address outside of its `subnet`: reset TCP, and drop the other protocols.
@@ -161,8 +105,4 @@ pub(crate) fn replies_only(link: &str, subnet: IpNet) -> [Rule; 3] {
 /// Matches the first packet of a connection.
 pub(super) fn new_connection(rule: Rule) -> Rule {
     rule.ct_direction(false).ct_bits(CtKey::State, ct_state::NEW)
-}
-
-fn of_type(rule: Rule, ethertype: [u8; 2]) -> Rule {
-    rule.payload(Base::Link, ETHERTYPE, CmpOp::Eq, &ethertype)
 }
