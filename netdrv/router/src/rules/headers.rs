@@ -125,13 +125,16 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Whether a task could take this header of a client for one of the router.
 fn is_forged(name: &str, is_relayed: bool) -> bool {
-    let is_forwarding = name.get(..12).is_some_and(|start| are_twins(start, "x-forwarded-")) || name == "forwarded";
+    let is_forwarding = name.get(..12).is_some_and(|start| are_twins(start, "x-forwarded-"))
+        || ["forwarded", "x-original-uri", "x-script-name"].iter().any(|known| are_twins(name, known));
     if is_forwarding {
         return !is_relayed || name.bytes().any(|byte| byte != b'-' && !byte.is_ascii_alphanumeric());
     }
-    // CGI turns `Proxy` into `HTTP_PROXY`, and some frameworks prefer the two URLs to the path.
-    let reserved = ["x-real-ip", "proxy", "x-original-url", "x-rewrite-url", "transfer-encoding", "content-length"];
-    name != "content-length" && reserved.iter().any(|known| are_twins(name, known))
+    // CGI turns `Proxy` into `HTTP_PROXY`.
+    let reserved = ["x-real-ip", "proxy", "transfer-encoding", "content-length"];
+    // Some frameworks prefer these to the path, and gunicorn removes `SCRIPT_NAME` from it.
+    let paths = ["x-original-url", "x-rewrite-url", "script-name", "path-info"];
+    name != "content-length" && reserved.iter().chain(&paths).any(|known| are_twins(name, known))
 }
 
 /// Turns the headers of a client into those for a task. `port` is that in `host`.

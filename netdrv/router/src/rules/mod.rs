@@ -1,5 +1,6 @@
 //! All decisions about a request, as pure functions: is it valid, where does it go, and what does the task receive?
 
+mod certain;
 pub(crate) mod decide;
 pub(crate) mod framing;
 pub(crate) mod headers;

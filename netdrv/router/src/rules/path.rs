@@ -2,8 +2,6 @@
 
 use std::borrow::Cow;
 
-use percent_encoding::percent_decode;
-
 /// Decodes unreserved characters, and removes the segments `.` and `..` (RFC 3986, 6.2.2). All else stays, also `%2F`.
 /// `None`: the path is not absolute, or has an invalid escape or a null byte.
 pub(super) fn normalise(path: &str) -> Option<Cow<'_, str>> {
@@ -46,19 +44,6 @@ pub(super) fn after<'a>(prefix: &str, path: &'a str) -> Option<&'a str> {
     prefix.split('/').skip(1).try_fold(path, |path, segment| {
         path.trim_start_matches('/').strip_prefix(segment).filter(|rest| rest.is_empty() || rest.starts_with('/'))
     })
-}
-
-/// Whether some server could read the normalised `path` as one below `prefix`. Servers decode twice, accept backslashes,
-/// and ignore case, parameters after a semicolon, and dots and spaces at the end of a segment.
-pub(super) fn may_mean(prefix: &str, path: &str) -> bool {
-    let once: Cow<'_, [u8]> = percent_decode(path.as_bytes()).into();
-    let twice = percent_decode(&once).decode_utf8_lossy();
-    let segments =
-        twice.split(['/', '\\']).filter_map(|segment| segment.split([';', '?', '#', '\0']).next()).map(str::trim);
-    let mut names = segments.clone().map(|segment| segment.trim_end_matches('.')).filter(|name| !name.is_empty());
-    let is_next =
-        |wanted: &str| names.next().is_some_and(|name| name.eq_ignore_ascii_case(wanted.trim_end_matches('.')));
-    segments.clone().any(|segment| segment == "..") || (!prefix.is_empty() && prefix.split('/').skip(1).all(is_next))
 }
 
 #[cfg(test)]

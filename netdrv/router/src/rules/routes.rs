@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
+use super::certain::DescendingPath;
 use super::path;
 use super::rejection::Rejection;
 use crate::config::{Challenge, RouterConfig, Site};
@@ -58,8 +59,8 @@ impl Routes {
         by_host(&self.hosts, host)
     }
 
-    /// The longest of `prefixes` that the normalised `path` has. Refuses a path that its service could read as one of
-    /// another, protected route: both are often the same application.
+    /// The longest of `prefixes` that the normalised `path` has. Refuses a path unless it is certain to be outside of
+    /// the protected routes of other services: they are often the same application.
     pub(super) fn longest<'a>(
         &self,
         prefixes: &'a [(String, usize)],
@@ -67,14 +68,21 @@ impl Routes {
     ) -> Result<(&'a str, usize), Rejection> {
         let (prefix, index) =
             prefixes.iter().find(|(prefix, _)| path::after(prefix, path).is_some()).ok_or(Rejection::NoRoute)?;
-        let is_bypassed = |(other_prefix, other): &(String, usize)| {
-            let site = &self.sites[*other].1;
-            let is_protected = site.allow_from.is_some() || site.basic_auth.is_some() || site.forward_auth.is_some();
-            // Only `..` leads from a route to one that contains it.
-            let own_part = || if path::after(other_prefix, prefix).is_some() { "" } else { other_prefix };
-            other != index && is_protected && path::may_mean(own_part(), path)
+        let is_protected = |Site { allow_from, basic_auth, forward_auth, .. }: &Site| {
+            allow_from.is_some() || basic_auth.is_some() || forward_auth.is_some()
         };
-        if prefixes.iter().any(is_bypassed) { Err(Rejection::Path) } else { Ok((prefix, *index)) }
+        let mut protected =
+            prefixes.iter().filter(|(_, other)| other != index && is_protected(&self.sites[*other].1)).peekable();
+        // A service that authenticates may have its own rules for paths.
+        if protected.peek().is_none() && self.sites[*index].1.forward_auth.is_none() {
+            return Ok((prefix, *index));
+        }
+        let descending = DescendingPath::new(path).ok_or(Rejection::Path)?;
+        let is_avoided = |(other, _): &(String, usize)| {
+            let is_exception = path::after(other, prefix).is_some();
+            if is_exception { path.starts_with(prefix) } else { descending.is_outside(other) }
+        };
+        if protected.all(is_avoided) { Ok((prefix, *index)) } else { Err(Rejection::Path) }
     }
 }
 

@@ -22,17 +22,25 @@ async fn no_spelling_of_a_protected_path_reaches_the_open_route() -> Result<()> 
     let task = [mirror("web").await?.0];
     let closed = Site { allow_from: Some(vec!["10.0.0.0/8".parse()?]), ..site("a/admin", &task) };
     let allowed = Site { allow_from: Some(vec!["127.0.0.0/8".parse()?]), ..site("a/near", &task) };
-    let rig = Rig::new(config([site("a", &task), closed, allowed, site("a/admin/public", &task)]))?;
+    let rig =
+        Rig::new(config([site("a", &task), closed, allowed, site("a/admin/public", &task), site("open", &task)]))?;
     for (paths, status) in [
-        ("admin admin/ /admin ./admin public/../admin x/%2e%2e/admin %61dmin admin/public/.. admin#x", "403"),
+        ("admin admin/ ./admin public/../admin x/%2e%2e/admin %61dmin admin/public/.. admin#x", "403"),
         (r"ADMIN admin;x admin%2Fx %2Fadmin \admin x/..;/admin x/..%2Fadmin x\..\admin %2561dmin", "400"),
-        ("admin. admin%20 ;/admin admin%3F admin%2Fpublic admin/public/..%2Fx admin%2F..%2Fx", "400"),
+        ("/admin admin. admin%20 ;/admin admin%3F admin%2Fpublic admin/public/..%2Fx admin%2F..%2Fx", "400"),
         ("administrator x/admin a%2Fb admin/public/a%2Fb near", "200"),
+        (";%2fa/admin/x ;%5ca/admin ;%252fa/admin /host/admin ad%09min adm%C4%B1n %EF%BD%81dmin", "400"),
+        ("x/.%09./admin x/%c0%ae%c0%ae/admin x/%25u002e./admin x%25252f..%25252fadmin admin//public", "400"),
+        ("admin;jsessionid=1 ;jsessionid=1/admin admin/public/..;jsessionid=1", "400"),
+        (";jsessionid=1.n1 a;jsessionid=1 cart;a=b/x @scope%2fname api/v4/projects/a%2Fadmin x/v1...v2", "200"),
+        (" .well-known/x admin.css a%20b %C3%BCber %E6%97%A5 100%25 x//y x/%5B...slug%5D.js x/wait...", "200"),
     ] {
         for path in paths.split(' ') {
             assert_eq!(&rig.ask(get(&format!("a/{path}"), "")).await?[9..12], status, "{path}");
         }
     }
+    has(&rig.ask(get("a/x/admin", "SCRIPT_NAME: /evil\r\nX-Original-URI: /evil\r\n")).await?, "web: |!evil");
+    has(&rig.ask(get("open/;%2fa/..;//b", "")).await?, "web: GET /;%2fa/..;//b ");
     Ok(())
 }
 
@@ -82,6 +90,7 @@ async fn another_service_admits_requests_and_only_it_names_the_user() -> Result<
         asked.send(format!("HTTP/1.1 {verdict}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")).await?;
         has(&client.message().await?, expected);
     }
+    has(&rig.ask(get("a/app/public/..;/y", "")).await?, "1.1 400");
     rig.server.configure(config([guarded]), &[]);
     has(&rig.ask(&request).await?, "1.1 503");
     Ok(())

@@ -3,6 +3,7 @@
 mod access;
 mod failures;
 mod http2;
+mod long;
 mod requests;
 mod rig;
 mod streams;
