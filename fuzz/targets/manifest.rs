@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use skep_image::{Digest, Fetched, Index, Limits, Platform, choose, platforms};
+use skep_image::{Digest, Fetched, Index, Limits, Platform, Proven, choose, platforms};
 
 fuzz_target!(|bytes: &[u8]| {
     let image = Fetched {
@@ -13,6 +13,7 @@ fuzz_target!(|bytes: &[u8]| {
         references: Vec::new(),
         pinned: Vec::new(),
         for_task: false,
+        proven: Proven::default(),
         in_registry: true,
     };
     let _ = image.layers(&Limits::default());

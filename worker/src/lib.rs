@@ -153,7 +153,8 @@ impl Worker {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (applied_sender, applied) = watch::channel(0);
         let connected = watch::Sender::new(None);
-        let images = Arc::new(Images::new(config.registries, Arc::clone(&connector), connected.subscribe()));
+        let images =
+            Arc::new(Images::new(engine.clone(), config.registries, Arc::clone(&connector), connected.subscribe()));
         let moves = Moves::new(engine.clone(), Arc::clone(&connector), Arc::clone(&images), facts.clone());
         let agent = TaskAgent {
             images: Arc::clone(&images),
@@ -351,9 +352,9 @@ impl Worker {
         &self.0.link.instance_id
     }
 
-    /// The image with this digest, if this node is receiving it. Waits for its documents.
-    pub async fn arriving_image(&self, digest: &skep_image::Digest) -> Option<images::ArrivingImage> {
-        self.0.images.arriving(digest).await
+    /// The image with this [`images::store_key`], if this node is receiving it. Waits for its documents.
+    pub async fn arriving_image(&self, key: &str) -> Option<images::ArrivingImage> {
+        self.0.images.arriving(key).await
     }
 
     /// Asks a manager whether another node may get an image from this one.

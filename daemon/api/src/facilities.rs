@@ -423,6 +423,9 @@ pub trait TaskLogs: Send + Sync + 'static {
 
 /// Resolves the image names of services.
 pub trait ImageResolver: Send + Sync + 'static {
+    /// The resolver for a caller. Registries can't lead one with limited rights to a node.
+    fn for_caller(self: Arc<Self>, permit: Option<&skep_plan::access::Permit>) -> Arc<dyn ImageResolver>;
+
     /// The digest of an image name. `auth`: the client's header `X-Registry-Auth`; may be empty.
     fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>>;
 

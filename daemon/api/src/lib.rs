@@ -39,6 +39,7 @@ pub use protocol::negotiate::{ApiVersion, MAX_VERSION, MIN_VERSION};
 pub use serve::{Api, serve, serve_metrics};
 pub use skep_model::history::{History, HistoryQuery, Series};
 pub use skep_model::program::{ManagerFacts, ProgramFacts, ProgramVersion};
+pub use skep_plan::access::Permit;
 pub use swarm::state::Swarm;
 pub use system::figures::Figures;
 pub use system::program::Program;

@@ -21,7 +21,7 @@ use skep_proto::v1::{
     BlobPiece, FindImageRequest, FindImageResponse, GetBlobRequest, GetImageRequest, GetImageResponse, ImageDocument,
 };
 use skep_worker::Worker;
-use skep_worker::images::{ArrivingImage, PORT};
+use skep_worker::images::{ArrivingImage, PORT, store_key};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -143,10 +143,10 @@ impl Images for ImageServer {
     async fn get_image(&self, request: Request<GetImageRequest>) -> Result<Response<GetImageResponse>, Status> {
         let digest = request.get_ref().digest.clone();
         self.authorize(&request, &digest).await?;
-        let digest = parse(&digest)?;
-        let image = match self.worker.arriving_image(&digest).await {
+        let key = store_key(&request.get_ref().repository, &parse(&digest)?);
+        let image = match self.worker.arriving_image(&key).await {
             Some(arriving) => Arc::unwrap_or_clone(arriving.documents),
-            None => self.blocking(move |store| store.documents(&digest)).await?,
+            None => self.blocking(move |store| store.documents(&key)).await?,
         };
         let document = |(content, media_type): (Vec<u8>, String)| ImageDocument { content: content.into(), media_type };
         Ok(Response::new(GetImageResponse {
@@ -173,9 +173,9 @@ impl Images for ImageServer {
     }
 
     async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<Response<Self::GetBlobStream>, Status> {
-        let GetBlobRequest { image_digest, digest, offset, .. } = request.get_ref().clone();
+        let GetBlobRequest { image_digest, digest, offset, repository } = request.get_ref().clone();
         self.authorize(&request, &image_digest).await?;
-        let (image, blob) = (parse(&image_digest)?, parse(&digest)?);
+        let (image, blob) = (store_key(&repository, &parse(&image_digest)?), parse(&digest)?);
         let transfer = self.begin_transfer(require_node(&request)?.node_id)?;
         let arriving = self.worker.arriving_image(&image).await;
         let (reader, transfer) =
@@ -207,7 +207,7 @@ impl ImageServer {
 /// Reads a blob if it is a layer of the image, which is all that the other node may get.
 fn open_layer(
     store: &Store,
-    image: &Digest,
+    image: &str,
     arriving: Option<ArrivingImage>,
     blob: &Digest,
 ) -> skep_image::Result<Box<dyn Read + Send>> {
@@ -218,7 +218,9 @@ fn open_layer(
     };
     match (layers.iter().find(|layer| layer.digest == *blob), arriving) {
         (None, _) => Err(skep_image::Error::NotFound(blob.to_string())),
-        (Some(layer), Some(arriving)) => store.open_arriving(blob, layer.size, move || arriving.is_expected()),
+        (Some(layer), Some(arriving)) => {
+            store.open_arriving(&Arc::clone(&arriving.documents), blob, layer.size, move || arriving.is_expected())
+        }
         (Some(_), None) => store.open_blob(blob),
     }
 }

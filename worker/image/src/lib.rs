@@ -66,4 +66,5 @@ pub use store::{Image, Loaded, Store};
 pub use transfer::download::Download;
 pub use transfer::fetched::Fetched;
 pub use transfer::portable::Portable;
+pub use transfer::proof::{LayerDigests, Proven};
 pub use unpack::Owners;

@@ -11,6 +11,7 @@ mod challenge;
 mod credentials;
 mod endpoint;
 mod error;
+mod filter;
 mod locks;
 mod progress;
 mod pull;
@@ -50,19 +51,20 @@ pub struct Settings {
 }
 
 /// Access to all registries, for one image store.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Registries {
     store: Arc<Store>,
     settings: Settings,
-    /// Locks that ensure that a blob is fetched only once, although several pulls need it.
-    blobs: KeyedLocks<Digest>,
+    /// Locks that ensure that a blob is fetched only once from a source, although several pulls need it.
+    blobs: Arc<KeyedLocks<(String, Digest)>>,
+    filter: Option<filter::AddressFilter>,
 }
 
 impl Registries {
     /// Pulls into and pushes from `store`.
     #[must_use]
     pub fn new(store: Arc<Store>, settings: Settings) -> Self {
-        Self { store, settings, blobs: KeyedLocks::default() }
+        Self { store, settings, blobs: Arc::default(), filter: None }
     }
 
     /// The image store.

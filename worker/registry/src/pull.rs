@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use http::{Method, header};
 use serde::Deserialize;
-use skep_image::{Descriptor, Digest, Fetched, ImageConfig, Index, Limits, Platform, Reference, Source};
+use skep_image::{Descriptor, Digest, Fetched, ImageConfig, Index, Limits, Platform, Proven, Reference, Source};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
@@ -52,12 +52,6 @@ impl RemoteImage {
     #[must_use]
     pub fn elsewhere(origin: Arc<dyn Origin>, image: Fetched, digest: Digest) -> Self {
         Self { origin, image, digest }
-    }
-
-    /// Returns the indexes, the manifest and the config of the image.
-    #[must_use]
-    pub fn documents(&self) -> &Fetched {
-        &self.image
     }
 
     /// The default configuration of its containers. `None`: the document is invalid.
@@ -142,6 +136,7 @@ impl Registries {
             pinned,
             in_registry: true,
             for_task: false,
+            proven: Proven::default(),
         };
         Ok(RemoteImage { origin: session, image, digest })
     }
@@ -172,7 +167,7 @@ impl Registries {
         for endpoint in endpoint::endpoints(name.domain(), &self.settings, true) {
             let mirror = endpoint.mirror;
             let answer = async {
-                let session = Session::open(endpoint, name.path(), Access::Pull, credentials, &self.settings).await?;
+                let session = Session::open(endpoint, name.path(), Access::Pull, credentials, self).await?;
                 let document = session.manifest(name, wanted).await?;
                 Ok((Arc::new(session), document))
             };
@@ -189,7 +184,20 @@ impl Registries {
 
     /// Fetches the layers of an image and adds it to the store.
     pub async fn pull(&self, found: RemoteImage, progress: &Progress) -> Result<Pulled> {
-        let RemoteImage { origin, image, .. } = found;
+        self.pull_announced(found, progress, drop).await
+    }
+
+    /// Like [`Self::pull`]. `announce` gets the documents when it is known which layers of the store count for them.
+    pub async fn pull_announced(
+        &self,
+        found: RemoteImage,
+        progress: &Progress,
+        announce: impl FnOnce(Arc<Fetched>),
+    ) -> Result<Pulled> {
+        let RemoteImage { origin, mut image, .. } = found;
+        image.proven = self.proven(origin.as_ref(), &image).await?;
+        let (source, image) = (image.source(), Arc::new(image));
+        announce(Arc::clone(&image));
         let error = match self.pull_once(origin.as_ref(), image.clone(), progress).await {
             // The digest of a download is that of the bytes that arrived. The disk may have others.
             Err(error @ Error::Image(_)) => error,
@@ -197,7 +205,10 @@ impl Registries {
         };
         let (store, layers) = (Arc::clone(&self.store), image.layers(&Limits::default())?);
         let remove = move || {
-            layers.iter().filter(|layer| store.remove_damaged_download(&layer.digest).unwrap_or_default()).count()
+            layers
+                .iter()
+                .filter(|layer| store.remove_damaged_download(&source, &layer.digest).unwrap_or_default())
+                .count()
         };
         match spawn_blocking(remove).await? {
             0 => Err(error),
@@ -205,7 +216,24 @@ impl Registries {
         }
     }
 
-    async fn pull_once(&self, origin: &dyn Origin, image: Fetched, progress: &Progress) -> Result<Pulled> {
+    /// The layers that the image's repository has sent before. Those that its registry has sent for another repository
+    /// count if it offers them in this one: it has proven to possess them, so it decides who reads them.
+    async fn proven(&self, origin: &dyn Origin, image: &Fetched) -> Result<Proven> {
+        let (Proven::Layers(_), Some(name)) = (&image.proven, image.pinned.first()) else {
+            return Ok(image.proven.clone());
+        };
+        let (store, sources) = (Arc::clone(&self.store), [name.repository(), name.domain().to_owned()]);
+        let [own, of_registry] = spawn_blocking(move || sources.map(|source| store.layers_from(&source))).await?;
+        let (mut proven, of_registry) = (own?, of_registry?);
+        for layer in image.layer_digests(&Limits::default())? {
+            if !proven.contains(&layer) && of_registry.contains(&layer) && origin.offers(&layer.0).await {
+                proven.insert(layer);
+            }
+        }
+        Ok(Proven::Layers(proven))
+    }
+
+    async fn pull_once(&self, origin: &dyn Origin, image: Arc<Fetched>, progress: &Progress) -> Result<Pulled> {
         let limits = Limits::default();
         let store = Arc::clone(&self.store);
         let (present, before, image) = spawn_blocking(move || {
@@ -228,10 +256,10 @@ impl Registries {
                 missing.push((layer, sender));
             }
         }
-        let store = Arc::clone(&self.store);
+        let (store, documents) = (Arc::clone(&self.store), Arc::clone(&image));
         let mut source = ExpectedLayers { layers: expected, unpacking: None, progress: progress.clone() };
-        let install = spawn_blocking(move || store.install_fetched(&image, &mut source, &limits));
-        let fetched = self.fetch_all(origin, missing, progress).await;
+        let install = spawn_blocking(move || store.install_fetched(&documents, &mut source, &limits));
+        let fetched = self.fetch_all(origin, &image, missing, progress).await;
         // If a layer failed, its sender was dropped, so the installation ends with an error.
         let loaded = install.await;
         fetched?;
@@ -242,13 +270,14 @@ impl Registries {
     async fn fetch_all(
         &self,
         origin: &dyn Origin,
+        image: &Arc<Fetched>,
         missing: Vec<(Descriptor, oneshot::Sender<()>)>,
         progress: &Progress,
     ) -> Result<()> {
         let permits = Semaphore::new(PARALLEL);
         let fetches = missing.into_iter().map(async |(layer, arrived)| {
             let _permit = permits.acquire().await;
-            self.fetch(origin, &layer, progress).await?;
+            self.fetch(origin, image, &layer, progress).await?;
             // Fails if the installation ended with an error, which the caller gets.
             let _ = arrived.send(());
             Ok(())

@@ -22,6 +22,12 @@ pub enum Error {
     /// A redirect would end the encryption.
     #[error("it redirects from https to http")]
     Downgrade,
+    /// The server names one that the caller may not reach.
+    #[error("it leads to {0}, which is a node or a metadata service; a token needs a grant for such an image")]
+    Closed(String),
+    /// The client for an address can't be created.
+    #[error(transparent)]
+    Client(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// Sends the requests for one server.
@@ -44,8 +50,19 @@ impl Redirects<'_> {
     pub async fn send(
         self,
         method: &Method,
+        url: Url,
+        prepare: impl Fn(RequestBuilder, bool) -> RequestBuilder,
+    ) -> Result<Response, Error> {
+        self.send_with(method, url, prepare, |_| std::future::ready(Ok(None))).await
+    }
+
+    /// Like [`Self::send`]. `other_client` can refuse each address, or replace the client for it.
+    pub(crate) async fn send_with<F: Future<Output = Result<Option<Client>, Error>>>(
+        self,
+        method: &Method,
         mut url: Url,
         prepare: impl Fn(RequestBuilder, bool) -> RequestBuilder,
+        other_client: impl Fn(Url) -> F,
     ) -> Result<Response, Error> {
         for _ in 0..=MAX_REDIRECTS {
             let is_own = is_same_server(self.server, &url);
@@ -53,7 +70,8 @@ impl Redirects<'_> {
                 // Fails only for addresses without a host, which the client refuses.
                 let _ = (url.set_username(self.server.username()), url.set_password(self.server.password()));
             }
-            let response = prepare(self.client.request(method.clone(), url), is_own).send().await?;
+            let client = other_client(url.clone()).await?.unwrap_or_else(|| self.client.clone());
+            let response = prepare(client.request(method.clone(), url), is_own).send().await?;
             let Some(next) = location(method, &response) else { return Ok(response) };
             if response.url().scheme() == "https" && next.scheme() != "https" && !self.allow_downgrade {
                 return Err(Error::Downgrade);

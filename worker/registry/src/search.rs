@@ -59,7 +59,7 @@ impl Registries {
         credentials: &Credentials,
     ) -> Result<Vec<Hit>> {
         let base = endpoint.url.clone();
-        let session = Session::new(endpoint, "", Access::Login, credentials, &self.settings)?;
+        let session = Session::new(endpoint, "", Access::Login, credentials, self)?;
         let url = reqwest::Url::parse_with_params(
             &format!("{base}/v1/search"),
             [("q", words), ("n", &limit.clamp(1, 100).to_string())],

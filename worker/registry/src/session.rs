@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use crate::challenge::Challenge;
 use crate::endpoint::{self, Endpoint};
 use crate::error::{self, Error, Result};
+use crate::filter::AddressFilter;
 use crate::redirect::{self, Redirects, is_same_server};
 use crate::{Credentials, Registries, Settings, retry, tls};
 
@@ -32,6 +33,8 @@ pub(crate) enum Access {
 #[derive(Debug)]
 pub(crate) struct Session {
     http: Client,
+    settings: Settings,
+    filter: Option<AddressFilter>,
     pub(crate) endpoint: Endpoint,
     repository: String,
     access: Access,
@@ -73,7 +76,7 @@ impl Registries {
     ) -> Result<Session> {
         let mut failure = None;
         for endpoint in endpoint::endpoints(registry, &self.settings, access == Access::Pull) {
-            match Session::open(endpoint, repository, access, credentials, &self.settings).await {
+            match Session::open(endpoint, repository, access, credentials, self).await {
                 Ok(session) => return Ok(session),
                 Err(error) => failure = Some(error),
             }
@@ -90,9 +93,9 @@ impl Session {
         repository: &str,
         access: Access,
         credentials: &Credentials,
-        settings: &Settings,
+        registries: &Registries,
     ) -> Result<Self> {
-        let mut session = Self::new(endpoint, repository, access, credentials, settings)?;
+        let mut session = Self::new(endpoint, repository, access, credentials, registries)?;
         let response = session.send_once(&Method::GET, session.url("")?, &|request| request, None).await?;
         // After a redirect, another host must not choose the token service that gets the password.
         if is_same_server(&session.url("")?, response.url()) {
@@ -108,10 +111,13 @@ impl Session {
         repository: &str,
         access: Access,
         credentials: &Credentials,
-        settings: &Settings,
+        registries: &Registries,
     ) -> Result<Self> {
+        let name = format!("{}/{repository}", endpoint.host);
         Ok(Self {
-            http: tls::client(&endpoint, settings)?,
+            http: tls::client(Client::builder(), &endpoint, &registries.settings)?,
+            settings: registries.settings.clone(),
+            filter: registries.filter.clone().filter(|filter| !endpoint.mirror && !(filter.is_exempt)(&name)),
             repository: repository.to_owned(),
             access,
             credentials: if endpoint.mirror { Credentials::default() } else { credentials.clone() },
@@ -224,12 +230,27 @@ impl Session {
         prepare: impl Fn(RequestBuilder, bool) -> RequestBuilder + Send + Sync,
     ) -> Result<Response> {
         let redirects = Redirects { client: &self.http, server, allow_downgrade: false };
-        redirects.send(method, url, prepare).await.map_err(|error| match error {
+        redirects.send_with(method, url, prepare, |url| self.filtered_client(url)).await.map_err(|error| match error {
             redirect::Error::Request(error) => self.broken(&error),
-            redirect::Error::TooMany | redirect::Error::Downgrade => {
+            redirect::Error::TooMany
+            | redirect::Error::Downgrade
+            | redirect::Error::Closed(_)
+            | redirect::Error::Client(_) => {
                 Error::Unreachable { registry: self.endpoint.host.clone(), why: error.to_string(), refused: true }
             }
         })
+    }
+
+    /// A client for the checked addresses of another server. The registry itself needs no check: wherever its name
+    /// leads, the server there must have its certificate, unless an administrator has listed it as insecure.
+    async fn filtered_client(&self, url: Url) -> Result<Option<Client>, redirect::Error> {
+        let is_registry = self.url("").is_ok_and(|own| is_same_server(&own, &url));
+        let Some(filter) = self.filter.as_ref().filter(|_| !is_registry) else { return Ok(None) };
+        let addresses = filter.addresses(&url).await?;
+        let builder = Client::builder().resolve_to_addrs(url.host_str().unwrap_or_default(), &addresses);
+        tls::client(builder, &self.endpoint, &self.settings)
+            .map(Some)
+            .map_err(|error| redirect::Error::Client(error.into()))
     }
 
     async fn authenticate(&self, challenge: &Challenge) -> Result<HeaderValue> {

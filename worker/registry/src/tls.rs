@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use reqwest::redirect::Policy;
-use reqwest::{Certificate, Client, Identity};
+use reqwest::{Certificate, Client, ClientBuilder, Identity};
 
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Result};
@@ -20,12 +20,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_FILE: u64 = 1 << 20;
 
 /// Creates the client.
-pub(crate) fn client(endpoint: &Endpoint, settings: &Settings) -> Result<Client> {
+pub(crate) fn client(builder: ClientBuilder, endpoint: &Endpoint, settings: &Settings) -> Result<Client> {
     // Fails if another part of the process already installed a provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let wrong = |why: String| Error::Certificates { registry: endpoint.host.clone(), why };
     let unreadable = |error: io::Error| wrong(error.to_string());
-    let mut client = Client::builder()
+    let mut client = builder
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)

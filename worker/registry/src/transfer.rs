@@ -10,7 +10,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use http::{Method, StatusCode, header};
-use skep_image::{Descriptor, Digest, Download, Limits};
+use skep_image::{Descriptor, Digest, Download, Fetched, Limits};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
@@ -36,11 +36,22 @@ pub trait Origin: fmt::Debug + Send + Sync {
     /// The content of a blob from an offset. Also returns the actual offset, which is 0 if the source does not support
     /// ranges.
     fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Chunks)>>;
+    /// Whether the source says that the caller may read a blob. That does not prove that it has the blob.
+    fn offers<'a>(&'a self, _digest: &'a Digest) -> BoxFuture<'a, bool> {
+        Box::pin(async { false })
+    }
 }
 
 impl Origin for Session {
     fn name(&self) -> &str {
         &self.endpoint.host
+    }
+
+    fn offers<'a>(&'a self, digest: &'a Digest) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let Ok(url) = self.of_repository(&format!("blobs/{digest}")) else { return false };
+            self.authorized(&Method::HEAD, &url, &|request| request).await.is_ok()
+        })
     }
 
     fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Chunks)>> {
@@ -59,16 +70,23 @@ impl Origin for Session {
 }
 
 impl Registries {
-    /// Fetches a blob if the store does not have it. Concurrent callers wait for the first one.
-    pub(crate) async fn fetch(&self, origin: &dyn Origin, blob: &Descriptor, progress: &Progress) -> Result<()> {
-        let _turn = self.blobs.wait(&blob.digest).await;
+    /// Fetches a blob unless the store has it from this source. Concurrent callers wait for the first one.
+    pub(crate) async fn fetch(
+        &self,
+        origin: &dyn Origin,
+        image: &Arc<Fetched>,
+        blob: &Descriptor,
+        progress: &Progress,
+    ) -> Result<()> {
+        let _turn = self.blobs.wait(&(image.source(), blob.digest.clone())).await;
         let id = short(&blob.digest);
-        if self.store.has_blob(&blob.digest) {
+        let (store, documents, digest) = (Arc::clone(&self.store), Arc::clone(image), blob.digest.clone());
+        if spawn_blocking(move || store.has_blob(&documents, &digest)).await? {
             return Ok(());
         }
         let (mut failed, mut reached) = (0, 0);
         loop {
-            let download = self.start_download(blob).await?;
+            let download = self.start_download(image.source(), blob).await?;
             let from = download.written();
             let Err(error) = transfer(origin, blob, download, progress).await else { return Ok(()) };
             if from >= reached + PROGRESS_BYTES {
@@ -82,9 +100,9 @@ impl Registries {
         }
     }
 
-    async fn start_download(&self, blob: &Descriptor) -> Result<Download> {
+    async fn start_download(&self, source: String, blob: &Descriptor) -> Result<Download> {
         let (store, blob) = (Arc::clone(&self.store), blob.clone());
-        spawn_blocking(move || Ok(store.download(&blob.digest, blob.size, &Limits::default())?)).await?
+        spawn_blocking(move || Ok(store.download(&source, &blob.digest, blob.size, &Limits::default())?)).await?
     }
 }
 

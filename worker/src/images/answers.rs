@@ -8,12 +8,14 @@ use prost::bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{DecodeContext, WireType};
 use prost::{DecodeError, Message};
 use skep_common::text;
-use skep_image::{Digest, Fetched, Reference};
+use skep_image::{Fetched, Proven};
 use skep_proto::v1::{BlobPiece, GetImageRequest, GetImageResponse, ImageDocument};
 use tokio::time::Instant;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
+
+use super::wanted::WantedImage;
 
 /// Size limit of the documents of an image in bytes. Each has up to 4 MiB.
 const MAX_DOCUMENT_BYTES: usize = 24 << 20;
@@ -57,10 +59,11 @@ impl Message for BoundedDocuments {
 }
 
 /// Calls `GetImage`. The caller compares the documents with the digest.
-pub(super) async fn documents(channel: Channel, digest: &Digest, name: Reference) -> Result<Fetched, Status> {
+pub(super) async fn documents(channel: Channel, wanted: &WantedImage) -> Result<Fetched, Status> {
     let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_DOCUMENT_BYTES);
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let request = Request::new(GetImageRequest { digest: digest.to_string(), repository: String::new() });
+    let request =
+        Request::new(GetImageRequest { digest: wanted.digest.to_string(), repository: wanted.repository.clone() });
     let codec = tonic_prost::ProstCodec::<GetImageRequest, BoundedDocuments>::default();
     let answer = client.unary(request, PathAndQuery::from_static("/skep.v1.Images/GetImage"), codec).await?;
     let GetImageResponse { indexes, manifest, config, in_registry } = answer.into_inner().0;
@@ -72,9 +75,10 @@ pub(super) async fn documents(channel: Channel, digest: &Digest, name: Reference
         manifest_type,
         config: config.to_vec(),
         references: Vec::new(),
-        pinned: vec![name],
+        pinned: vec![wanted.name.pinned(wanted.digest.clone())],
         in_registry,
         for_task: true,
+        proven: if wanted.repository.is_empty() && !in_registry { Proven::All } else { Proven::default() },
     })
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skep_image::{Digest, Fetched};
+use skep_image::Fetched;
 use tokio::sync::watch;
 
 /// How long another node waits for this one to get the documents of an image. Less than it waits for the answer.
@@ -14,9 +14,9 @@ const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(20);
 /// The documents of an image, once they are known. The transfer lasts as long as this exists.
 pub(super) type Transfer = watch::Sender<Option<Arc<Fetched>>>;
 
-/// The transfers by the digest of their image.
+/// The transfers by [`super::store_key`].
 #[derive(Default)]
-pub(super) struct Arrivals(Mutex<HashMap<Digest, Weak<Transfer>>>);
+pub(super) struct Arrivals(Mutex<HashMap<String, Weak<Transfer>>>);
 
 /// An image that this node is receiving.
 #[derive(Debug)]
@@ -27,18 +27,18 @@ pub struct ArrivingImage {
 }
 
 impl Arrivals {
-    /// Tasks with different names for an image share its transfer.
-    pub(super) fn begin(&self, digest: &Digest) -> Arc<Transfer> {
+    /// Tasks with different names for an image share its transfer if its digest suffices.
+    pub(super) fn begin(&self, key: &str) -> Arc<Transfer> {
         let mut transfers = self.0.lock();
         transfers.retain(|_, transfer| transfer.strong_count() > 0);
-        let transfer = transfers.get(digest).and_then(Weak::upgrade).unwrap_or_default();
-        transfers.insert(digest.clone(), Arc::downgrade(&transfer));
+        let transfer = transfers.get(key).and_then(Weak::upgrade).unwrap_or_default();
+        transfers.insert(key.to_owned(), Arc::downgrade(&transfer));
         transfer
     }
 
     /// `None`: there is no transfer, or it has ended.
-    pub(super) async fn find(&self, digest: &Digest) -> Option<ArrivingImage> {
-        let transfer = self.0.lock().get(digest)?.clone();
+    pub(super) async fn find(&self, key: &str) -> Option<ArrivingImage> {
+        let transfer = self.0.lock().get(key)?.clone();
         let mut documents = transfer.upgrade()?.subscribe();
         let known = tokio::time::timeout(DOCUMENTS_TIMEOUT, documents.wait_for(Option::is_some)).await.ok()?.ok()?;
         Some(ArrivingImage { documents: known.clone()?, transfer })

@@ -6,6 +6,7 @@ mod answers;
 mod arrivals;
 mod error;
 pub(crate) mod requests;
+mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,7 +16,8 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use skep_image::reference::by_content;
+use skep_engine::Engine;
+use skep_image::reference::by_source;
 use skep_image::{Digest, Reference};
 use skep_proto::id::NodeId;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
@@ -29,9 +31,11 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use self::arrivals::Arrivals;
 pub use self::arrivals::ArrivingImage;
+use self::arrivals::{Arrivals, Transfer};
 pub use self::error::FetchError;
+use self::wanted::WantedImage;
+pub use self::wanted::store_key;
 use crate::Connector;
 
 /// The port at which every node provides images to others.
@@ -57,6 +61,7 @@ const REFERENCES_PER_CALL: usize = 1000;
 
 /// Provides the images of this node's tasks.
 pub(crate) struct Images {
+    engine: Engine,
     registries: Arc<Registries>,
     connector: Arc<dyn Connector>,
     connected: watch::Receiver<Option<String>>,
@@ -69,17 +74,18 @@ pub(crate) struct Images {
 
 impl Images {
     pub(crate) fn new(
+        engine: Engine,
         registries: Arc<Registries>,
         connector: Arc<dyn Connector>,
         connected: watch::Receiver<Option<String>>,
     ) -> Self {
         let (turns, waits, arrivals) = Default::default();
-        Self { registries, connector, connected, turns, waits, arrivals }
+        Self { engine, registries, connector, connected, turns, waits, arrivals }
     }
 
-    /// The image with this digest, if this node is receiving it.
-    pub(crate) async fn arriving(&self, digest: &Digest) -> Option<ArrivingImage> {
-        self.arrivals.find(digest).await
+    /// The image with this [`store_key`], if this node is receiving it.
+    pub(crate) async fn arriving(&self, key: &str) -> Option<ArrivingImage> {
+        self.arrivals.find(key).await
     }
 
     /// Why an image is still missing that the registry doesn't provide.
@@ -96,9 +102,22 @@ impl Images {
         }
         let name = Reference::parse(&pinned)?;
         let credentials = Credentials::from_header(&spec.registry_auth)?;
-        let Some(digest) = name.digest().cloned() else { return self.fetch_from_registry(&name, &credentials).await };
+        let Some(digest) = name.digest().cloned() else {
+            return fetch_from_registry(&self.registries, &name, &credentials, &Transfer::default()).await;
+        };
+        let trust = self.trust(&pinned).await;
+        let (registries, has_digest) = (self.registries_for(&trust), self.has(digest.as_str()).await);
+        if has_digest && trust.digest_suffices {
+            return Ok(tokio::task::spawn_blocking(move || registries.store().pin(&name, &digest)).await??);
+        }
+        let repository = if trust.digest_suffices { String::new() } else { name.repository() };
+        let wanted = WantedImage { name: name.clone(), digest: digest.clone(), repository };
         // For all attempts, so that the next nodes of the chain keep their source.
-        let transfer = self.arrivals.begin(&digest);
+        let transfer = self.arrivals.begin(&wanted.key());
+        if has_digest {
+            // The managers count this node as a holder, so two such nodes would wait for each other.
+            return fetch_from_registry(&registries, &name, &credentials, &transfer).await;
+        }
         let (mut failed, mut unanswered) = (Vec::new(), 0);
         while unanswered < MAX_UNANSWERED {
             let Some(answer) = self.locate(&digest, &failed, false).await else {
@@ -108,20 +127,20 @@ impl Images {
             };
             if answer.fetch {
                 let fetched = tokio::select! {
-                    fetched = self.fetch_from_registry(&name, &credentials) => fetched,
+                    fetched = fetch_from_registry(&registries, &name, &credentials, &transfer) => fetched,
                     never = self.report_fetching(&digest, &failed) => match never {},
                 };
                 // Ends the waits of the next nodes after a failure.
                 drop(transfer);
                 self.report(&digest, fetched.is_ok()).await;
                 let Err(why) = fetched else { return Ok(()) };
-                return self.fetch_from_nodes(pinned, &name, &digest, why).await;
+                return self.fetch_from_nodes(pinned, &wanted, why).await;
             }
             if answer.holders.is_empty() {
                 tokio::time::sleep(MANAGER_RETRY_DELAY).await;
             }
             for holder in answer.holders {
-                let error = match self.copy(&holder, &name, &digest, &failed, false).await? {
+                let error = match self.copy(&holder, &wanted, &failed, false).await? {
                     CopyOutcome::Complete => return Ok(()),
                     CopyOutcome::Reassigned => break,
                     CopyOutcome::Failed(error) => error,
@@ -130,10 +149,11 @@ impl Images {
                 failed.push(holder.node_id);
             }
         }
+        let fetched = fetch_from_registry(&registries, &name, &credentials, &transfer).await;
         drop(transfer);
-        match self.fetch_from_registry(&name, &credentials).await {
+        match fetched {
             Ok(()) => Ok(()),
-            Err(why) => self.fetch_from_nodes(pinned, &name, &digest, why).await,
+            Err(why) => self.fetch_from_nodes(pinned, &wanted, why).await,
         }
     }
 
@@ -141,8 +161,9 @@ impl Images {
     async fn keep_copy(&self, pinned: &str) -> Result<(), FetchError> {
         let name = Reference::parse(pinned)?;
         match name.digest() {
-            Some(digest) if !self.has(pinned).await => {
-                self.fetch_from_nodes(pinned.to_owned(), &name, digest, FetchError::NotInRegistry).await
+            Some(digest) if !self.has(digest.as_str()).await => {
+                let wanted = WantedImage { name: name.clone(), digest: digest.clone(), repository: String::new() };
+                self.fetch_from_nodes(pinned.to_owned(), &wanted, FetchError::NotInRegistry).await
             }
             _ => Ok(()),
         }
@@ -165,25 +186,19 @@ impl Images {
 
     /// Copies an image from another node after the registry failed for the reason `why`. Waits as long as a node may
     /// have the image, because that node may be busy.
-    async fn fetch_from_nodes(
-        &self,
-        pinned: String,
-        name: &Reference,
-        digest: &Digest,
-        why: FetchError,
-    ) -> Result<(), FetchError> {
+    async fn fetch_from_nodes(&self, pinned: String, wanted: &WantedImage, why: FetchError) -> Result<(), FetchError> {
         if why.full_disk().is_some() {
             return Err(why);
         }
-        let (mut until, _transfer) = (Instant::now() + NODES_TIMEOUT, self.arrivals.begin(digest));
+        let (mut until, _transfer) = (Instant::now() + NODES_TIMEOUT, self.arrivals.begin(&wanted.key()));
         let shown = WaitGuard { images: self, pinned };
         let (mut failed, mut waits) = (Vec::new(), "the managers to report which node has the image".to_owned());
         'sources: while Instant::now() < until {
             self.waits.lock().insert(shown.pinned.clone(), format!("{waits} ({why})"));
-            let answer = self.locate(digest, &failed, true).await;
+            let answer = self.locate(&wanted.digest, &failed, true).await;
             for holder in answer.iter().flat_map(|answer| &answer.holders) {
                 self.waits.lock().insert(shown.pinned.clone(), "copying the image from another node".to_owned());
-                let error = match self.copy(holder, name, digest, &failed, true).await? {
+                let error = match self.copy(holder, wanted, &failed, true).await? {
                     CopyOutcome::Complete => return Ok(()),
                     CopyOutcome::Reassigned => {
                         until = Instant::now() + NODES_TIMEOUT;
@@ -247,7 +262,7 @@ impl Images {
         self.ensure(&wanted).await?;
         let (store, name, pinned) =
             (Arc::clone(self.registries.store()), name.to_owned(), skep_proto::image::pinned(&wanted));
-        let tagged = tokio::task::spawn_blocking(move || store.tag(by_content(&pinned), &name)).await;
+        let tagged = tokio::task::spawn_blocking(move || store.tag(by_source(&pinned), &name)).await;
         Ok(tagged??)
     }
 
@@ -263,7 +278,7 @@ impl Images {
     /// An image that has lost a layer counts as missing, so that a transfer repairs it before an update stops a task.
     async fn has(&self, name: &str) -> bool {
         let (store, name) = (Arc::clone(self.registries.store()), name.to_owned());
-        let is_complete = move || store.resolve(by_content(&name)).and_then(|image| store.layers(&image.id)).is_ok();
+        let is_complete = move || store.resolve(by_source(&name)).and_then(|image| store.layers(&image.id)).is_ok();
         tokio::task::spawn_blocking(is_complete).await.unwrap_or_default()
     }
 
@@ -310,31 +325,18 @@ impl Images {
         }
     }
 
-    async fn fetch_from_registry(&self, name: &Reference, credentials: &Credentials) -> Result<(), FetchError> {
-        tracing::info!(image = %name, "pulling the image from its registry");
-        let pulled = async {
-            let found = self.registries.find(name, None, credentials).await?.for_task();
-            self.pull(found).await
-        };
-        pulled.await.map_err(|error| match error {
-            Error::NoCredentials(_) => FetchError::NoLogin(name.domain().to_owned()),
-            other => other.into(),
-        })
-    }
-
     /// Copies an image from a node until the managers name another source. The only error is a full disk on this node.
     async fn copy(
         &self,
         holder: &ImageHolder,
-        name: &Reference,
-        digest: &Digest,
+        wanted: &WantedImage,
         failed: &[String],
         not_in_registry: bool,
     ) -> Result<CopyOutcome, FetchError> {
         let reassigned = async {
             loop {
                 tokio::time::sleep(SOURCE_CHECK_INTERVAL).await;
-                let answer = self.locate(digest, failed, not_in_registry).await.unwrap_or_default();
+                let answer = self.locate(&wanted.digest, failed, not_in_registry).await.unwrap_or_default();
                 if answer.fetch || answer.holders.first().is_some_and(|source| source.node_id != holder.node_id) {
                     return;
                 }
@@ -342,7 +344,7 @@ impl Images {
         };
         tokio::select! {
             () = reassigned => Ok(CopyOutcome::Reassigned),
-            copied = self.fetch_from_node(holder, name, digest) => match copied {
+            copied = self.fetch_from_node(holder, wanted) => match copied {
                 Ok(()) => Ok(CopyOutcome::Complete),
                 Err(error) if error.full_disk().is_some() => Err(error),
                 Err(error) => Ok(CopyOutcome::Failed(error)),
@@ -351,28 +353,47 @@ impl Images {
     }
 
     /// Copies an image from a node, and tells the managers that this node has it, too.
-    async fn fetch_from_node(&self, holder: &ImageHolder, name: &Reference, digest: &Digest) -> Result<(), FetchError> {
+    async fn fetch_from_node(&self, holder: &ImageHolder, wanted: &WantedImage) -> Result<(), FetchError> {
+        let WantedImage { digest, repository, .. } = wanted;
         tracing::info!(node.id = holder.node_id, %digest, "copying the image from another node");
         let (address, channel) = (address_of(holder)?, self.channel(holder)?);
-        let answer = answers::documents(channel.clone(), digest, name.pinned(digest.clone()));
+        let answer = answers::documents(channel.clone(), wanted);
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.map_err(|_| FetchError::Silent)?;
         let image = answer.map_err(|status| FetchError::Refused(answers::error_text(&status)))?;
         if !image.is_named_by(digest) {
             return Err(FetchError::OtherImage);
         }
-        let origin = Holder { address, client: ImagesClient::new(channel), image: digest.to_string() };
+        let origin = Holder {
+            address,
+            client: ImagesClient::new(channel),
+            image: digest.to_string(),
+            repository: repository.clone(),
+        };
         let found = RemoteImage::elsewhere(Arc::new(origin), image, digest.clone());
-        self.pull(found).await?;
+        pull(&self.registries, found, &self.arrivals.begin(&wanted.key())).await?;
         self.report(digest, true).await;
         Ok(())
     }
+}
 
-    /// Gets the layers of an image, and offers them to other nodes meanwhile.
-    async fn pull(&self, found: RemoteImage) -> Result<(), Error> {
-        let transfer = self.arrivals.begin(&found.digest);
-        transfer.send_replace(Some(Arc::new(found.documents().clone())));
-        self.registries.pull(found, &Progress::default()).await.map(drop)
-    }
+async fn fetch_from_registry(
+    registries: &Registries,
+    name: &Reference,
+    credentials: &Credentials,
+    transfer: &Transfer,
+) -> Result<(), FetchError> {
+    tracing::info!(image = %name, "pulling the image from its registry");
+    let pulled = async { pull(registries, registries.find(name, None, credentials).await?.for_task(), transfer).await };
+    Box::pin(pulled).await.map_err(|error| match error {
+        Error::NoCredentials(_) => FetchError::NoLogin(name.domain().to_owned()),
+        other => other.into(),
+    })
+}
+
+/// Gets the layers of an image, and offers them to other nodes meanwhile.
+async fn pull(registries: &Registries, found: RemoteImage, transfer: &Transfer) -> Result<(), Error> {
+    let announce = |documents| drop(transfer.send_replace(Some(documents)));
+    registries.pull_announced(found, &Progress::default(), announce).await.map(drop)
 }
 
 /// Removes the entry in [`Images::waits`] when it is dropped.
@@ -407,6 +428,7 @@ struct Holder {
     address: String,
     client: ImagesClient<Channel>,
     image: String,
+    repository: String,
 }
 
 impl fmt::Debug for Holder {
@@ -426,7 +448,7 @@ impl Origin for Holder {
                 image_digest: self.image.clone(),
                 digest: digest.to_string(),
                 offset: from,
-                repository: String::new(),
+                repository: self.repository.clone(),
             };
             let node = self.address.clone();
             let lost = move |status: Status| Error::Unreachable {

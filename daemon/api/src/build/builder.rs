@@ -114,7 +114,7 @@ impl Builder {
         client: Arc<dyn BuildClient>,
     ) -> Result<Built, skep_build::Error> {
         let BuildContext { workspace, directory, .. } = received;
-        let (images, limits) = (self.images.clone(), step_limits(&options.limits));
+        let (images, limits) = (self.images.limited_by(self.owner.permit.as_ref()), step_limits(&options.limits));
         let (owner, token_stack) = (self.owner.clone(), OnceLock::new());
         let sandbox =
             Arc::new(Sandbox { owner, token_stack, images, client, workspace: Arc::clone(&workspace), limits });
@@ -296,7 +296,10 @@ impl Facilities for Sandbox {
                 let found = found.map_err(io::Error::other)?;
                 let pulled = registries.pull(found, &Transfer::default()).await.map_err(io::Error::other)?;
                 let names = [name.to_owned()];
-                self.images.publish_names(&pulled.id, &names, ImageNaming::Registry).await.map_err(io::Error::other)
+                // Other stacks then need a login of their own.
+                let stack = if credentials.is_empty() { "" } else { &self.owner.stack };
+                let published = self.images.publish_names_for(stack, "", &pulled.id, &names, ImageNaming::Registry);
+                published.await.map_err(io::Error::other)
             };
             match pulled.await {
                 // The user has requested the registry's version of the image.

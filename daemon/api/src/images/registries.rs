@@ -92,6 +92,7 @@ pub(crate) async fn distribution(
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
     let name = name.strip_suffix("/json").ok_or_else(|| ApiError::not_found("page not found"))?;
+    let images = images.limited_by(caller.permit());
     if let Some(permit) = caller.permit() {
         admission::image_of_any_stack(permit, &images, name, auth(&headers)).await?;
     }

@@ -2,6 +2,7 @@
 //! before the first update fails the whole request.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -9,6 +10,7 @@ use futures::{StreamExt, stream};
 use skep_common::Hinted;
 use skep_image::reference::by_content;
 use skep_image::{Digest, Platform, Reference};
+use skep_plan::access::Permit;
 use skep_proto::v1::ImageNaming;
 use skep_registry::{Credentials, Distribution, Progress, RemoteImage, Update};
 use tokio::sync::mpsc;
@@ -25,6 +27,17 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 type Updates = BoxStream<Result<Update, ApiError>>;
 
 impl Images {
+    /// The images for a caller. If its rights are limited, only the registries of granted images may lead to a node.
+    pub(crate) fn limited_by(&self, permit: Option<&Permit>) -> Self {
+        let Some(permit) = permit else { return self.clone() };
+        let (grants, nodes, engine) = (permit.clone(), permit.clone(), self.engine.clone());
+        let registries = self.registries.filtered(
+            move |name| grants.has_image_grant(name),
+            move |address| nodes.is_of_nodes(address) || engine.network().is_on_bridge(address),
+        );
+        Self { registries: Arc::new(registries), ..self.clone() }
+    }
+
     /// Pulls an image, from a registry or else from another manager that has it. A name without a tag or digest pulls all tags.
     /// `platform`: e.g. `linux/arm64`; empty: this node's.
     pub(crate) async fn pull(
@@ -221,6 +234,10 @@ impl Images {
 }
 
 impl ImageResolver for Images {
+    fn for_caller(self: Arc<Self>, permit: Option<&Permit>) -> Arc<dyn ImageResolver> {
+        Arc::new(self.limited_by(permit))
+    }
+
     fn confirm<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
             let credentials = Credentials::from_header(auth).map_err(ApiError::bad_request)?;

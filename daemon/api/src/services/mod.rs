@@ -116,6 +116,7 @@ pub(crate) async fn create(
     let control = swarm.control().await?;
     let (id, mut spec) = (skep_proto::id::new(), convert::service::spec_in(body)?);
     swarm.adopt(&mut spec.annotations);
+    let resolver = resolver.for_caller(swarm.caller.permit());
     admission::service(&swarm, &*resolver, &mut spec, &headers).await?;
     let port_warning = check_ports(&swarm, &spec, None).await?;
     // In a header, because the `docker` command has its own warning about the image.
@@ -247,6 +248,7 @@ pub(crate) async fn update(
     let (mut warning, mut port_warning) = (None, None);
     if let Some(spec) = &mut spec {
         let current = swarm.get_service(reference.clone()).await?;
+        let resolver = resolver.for_caller(swarm.caller.permit());
         admission::service(&swarm, &*resolver, spec, &headers).await?;
         port_warning = check_ports(&swarm, spec, current.spec.as_ref()).await?;
         let before = match params.text("registryAuthFrom") {

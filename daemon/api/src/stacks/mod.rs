@@ -64,6 +64,7 @@ pub(crate) async fn deploy(
     LargeJson(body): LargeJson<DeployRequest>,
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
     let DeployRequest { mut document, prune, confirmed, options } = body;
+    let resolver = resolver.for_caller(swarm.caller.permit());
     let existing = swarm.list_services().await?.into_iter().filter_map(|view| view.service?.spec);
     let existing: BTreeMap<String, v1::ServiceSpec> =
         existing.map(|spec| (spec.annotations().name.clone(), spec)).collect();

@@ -56,6 +56,10 @@ impl NodeInfo for Fake {
 }
 
 impl ImageResolver for Fake {
+    fn for_caller(self: std::sync::Arc<Self>, _: Option<&skep_api::Permit>) -> std::sync::Arc<dyn ImageResolver> {
+        self
+    }
+
     fn confirm<'a>(&'a self, _: &'a str, _: &'a str) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async { Ok(()) })
     }

@@ -47,6 +47,12 @@ impl Permit {
         is_image_granted(&self.state, stack, &repository(name))
     }
 
+    /// Whether one of the caller's stacks has a grant for an image.
+    pub fn has_image_grant(&self, name: &str) -> bool {
+        let mut stacks = self.state.all_stack_grants().map(|it| &it.id);
+        stacks.any(|stack| self.require(Right::Deploy, stack).is_ok() && self.is_image_granted(stack, name))
+    }
+
     /// Whether an address is that of a node, or reachable from nodes only.
     pub fn is_of_nodes(&self, address: IpAddr) -> bool {
         is_of_nodes(&self.state, address)
@@ -99,9 +105,11 @@ impl Owners<'_> {
         let is_built =
             self.images_named(&name).next().is_some() && self.images_named(&name).all(|image| !image.in_registry);
         let is_private = || {
-            self.foreign_specs()
-                .flat_map(images)
-                .any(|other| !other.registry_auth.is_empty() && repository(&other.image) == name)
+            self.images_named(&name).any(|it| it.in_registry && !it.stack.is_empty() && it.stack != self.stack)
+                || self
+                    .foreign_specs()
+                    .flat_map(images)
+                    .any(|other| !other.registry_auth.is_empty() && repository(&other.image) == name)
         };
         Ok(if digest.is_some() && !is_recorded {
             ImageSource::Unconfirmed
@@ -129,8 +137,8 @@ impl Owners<'_> {
 
     /// Whether the images of a name are those of another stack.
     fn is_foreign_image(&self, name: &str) -> bool {
-        let mut builders =
-            self.images_named(name).map(|image| &image.stack).filter(|stack| !stack.is_empty()).peekable();
+        let built = self.images_named(name).filter(|image| !image.in_registry);
+        let mut builders = built.map(|image| &image.stack).filter(|stack| !stack.is_empty()).peekable();
         if builders.peek().is_some() {
             return builders.any(|stack| stack != self.stack);
         }

@@ -236,7 +236,14 @@ fn images_are_pushed_to_a_registry_and_pulled() -> Result<()> {
     fs::write(&layer, content)?;
     // A power loss can damage a download that was verified. It is fetched again.
     let hex = layer.parent().and_then(Path::file_name).context("the layer has no directory")?;
-    fs::write(downloads(lab, "n2")?.join(hex), damaged)?;
+    fs::write(
+        downloads(lab, "n2")?.join(format!(
+            "{}-{}",
+            hex.display(),
+            sha256(large.trim_end_matches(":latest").as_bytes())
+        )),
+        damaged,
+    )?;
     docker(lab, "n2", config, &["pull", &large])?;
     drop(registry);
     cluster.down()

@@ -84,7 +84,7 @@ impl Containers {
         let mounts = container.spec.iter().flat_map(|spec| &spec.mounts);
         for mount in mounts.filter(|mount| mount.r#type() == MountType::Image) {
             let name = if mount.image_id.is_empty() { &mount.source } else { &mount.image_id };
-            let image = self.image(skep_image::reference::by_content(name)).await?;
+            let image = self.image(skep_image::reference::by_source(name)).await?;
             trees.push(spec::tree(mount, self.layers(&image).await?)?);
             ids.push(image.id);
         }

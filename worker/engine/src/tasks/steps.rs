@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_common::labels::HTTP_PORT;
 use skep_common::{Hinted, error_chain};
-use skep_image::reference::by_content;
+use skep_image::reference::by_source;
 use skep_image::{Image, ImageConfig};
 use skep_lifecycle::{Container, Desired, Exclusive, Facts, Sandbox};
 use skep_net_plan::NodePort;
@@ -208,10 +208,10 @@ impl Containers {
     /// Returns an image, and fetches it if this node lacks it. Each error rejects the task.
     async fn fetch_image(&self, task: &AssignedTask, spec: &ContainerSpec) -> Result<Image> {
         let name = skep_proto::image::pinned(spec);
-        let mut found = self.image(by_content(&name)).await;
+        let mut found = self.image(by_source(&name)).await;
         if let Err(Error::NotFound { .. }) = found {
             task.agent().image(spec).await.map_err(|why| Error::Invalid(why.to_string()))?;
-            found = self.image(by_content(&name)).await;
+            found = self.image(by_source(&name)).await;
         }
         found.map_err(|error| match error {
             Error::NotFound { .. } => {

@@ -24,6 +24,7 @@ use crate::reference::Reference;
 use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
 use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Store, damaged, write_json};
+use crate::transfer::proof::Proven;
 use crate::unpack::{Budgets, unpack};
 
 mod bundle;
@@ -79,6 +80,9 @@ pub(crate) struct Origin {
     pub(crate) in_registry: bool,
     /// The node gets it for a task, and not for a user.
     pub(crate) for_task: bool,
+    pub(crate) proven: Proven,
+    /// See [`crate::Fetched::source`].
+    pub(crate) source: String,
 }
 
 impl Origin {
@@ -231,8 +235,10 @@ impl Installer<'_, '_> {
             }
             let blob = &image.candidate.layers[at];
             let there = self.store.layer_file(&layer.chain_id)?.is_some();
-            if !there || blob.staged.get().is_some() || !self.store.blobs.contains(&layer.blob.digest) {
-                let blob = self.wait(blob)?;
+            let origin = &image.candidate.origin;
+            let is_proven = origin.proven.has_layer(&layer.blob.digest, &layer.diff_id);
+            if !there || !is_proven || blob.staged.get().is_some() || !self.store.blobs.contains(&layer.blob.digest) {
+                let blob = self.wait(origin, blob)?;
                 if there {
                     self.verify(blob, &layer.diff_id)?;
                 } else {
@@ -248,7 +254,7 @@ impl Installer<'_, '_> {
     }
 
     /// Waits for the blob of a layer.
-    fn wait<'b>(&mut self, blob: &'b LayerBlob) -> Result<&'b Staged> {
+    fn wait<'b>(&mut self, origin: &Origin, blob: &'b LayerBlob) -> Result<&'b Staged> {
         if let Some(staged) = blob.staged.get() {
             return Ok(staged);
         }
@@ -256,7 +262,7 @@ impl Installer<'_, '_> {
         if let Some(source) = &mut self.source {
             source.wait(digest)?;
         }
-        match self.store.staged_blob(digest, *size, self.staging)? {
+        match self.store.staged_blob(&origin.source, digest, *size, self.staging)? {
             Some(staged) => Ok(blob.staged.get_or_init(|| staged)),
             None => Err(Error::Conflict {
                 name: digest.to_string(),
@@ -269,9 +275,6 @@ impl Installer<'_, '_> {
     fn verify(&mut self, blob: &Staged, diff_id: &Digest) -> Result<()> {
         if blob.compression == Compression::None {
             return same(diff_id, blob.digest.clone());
-        }
-        if self.store.blobs.contains(&blob.digest) {
-            return Ok(());
         }
         let stream = decompress(blob.open()?).map_err(Error::reading)?;
         let mut content = Hashing::new(Metered { inner: stream, budget: &mut self.raw });

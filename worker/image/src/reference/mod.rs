@@ -230,10 +230,18 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// The digest of a name, or the name if it has none. Services use an image with this digest whatever its name on a node is.
+/// The digest of a name, or the name if it has none.
 #[must_use]
 pub fn by_content(name: &str) -> &str {
     Parts::of(name).digest.unwrap_or(name)
+}
+
+/// What the store is asked for the image of a task. Anybody's registry can serve the manifest of a foreign image, so
+/// the repository counts too. A name without a slash is no such registry's, and earlier builds have lost theirs.
+#[must_use]
+pub fn by_source(name: &str) -> &str {
+    let is_short = Reference::parse(name).is_ok_and(|name| !name.familiar_repository().contains('/'));
+    if is_short { by_content(name) } else { name }
 }
 
 /// Splits text into registry and repository. The first component is a registry if it can't be part of a repository

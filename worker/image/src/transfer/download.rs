@@ -1,5 +1,6 @@
 //! Stores blobs while they are received from a registry or another node. After an interruption, the received part stays
 //! below `downloads/`, and the next transfer continues there. A file gets its final name after its digest was verified.
+//! Each source has its own files, so that none completes what another one has sent.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -12,6 +13,7 @@ use crate::limits::{LimitExceeded, Limits};
 use crate::store::Store;
 use crate::store::blob::Staged;
 use crate::store::staging::Staging;
+use crate::transfer::fetched::Fetched;
 
 const PARTIAL: &str = "part";
 /// Downloads that were not continued for this time are removed.
@@ -34,16 +36,23 @@ pub struct Download {
 }
 
 impl Store {
-    /// Whether a blob is in the store or was downloaded completely.
+    /// Whether the source of an image need not send a blob.
     #[must_use]
-    pub fn has_blob(&self, digest: &Digest) -> bool {
-        self.blobs.contains(digest) || self.downloaded(digest).exists()
+    pub fn has_blob(&self, image: &Fetched, digest: &Digest) -> bool {
+        self.downloaded(&image.source(), digest).exists() || self.has_proven_blob(image, digest)
+    }
+
+    fn has_proven_blob(&self, image: &Fetched, digest: &Digest) -> bool {
+        // A transfer from the same source may have ended since this one began.
+        let has_arrived =
+            || self.layers_from(&image.source()).is_ok_and(|all| all.iter().any(|(blob, _)| blob == digest));
+        self.blobs.contains(digest) && (image.proven.has_blob(digest) || has_arrived())
     }
 
     /// Opens the download of a blob of `size` bytes. Continues an interrupted one, after its [`Download`] is dropped.
-    pub fn download(&self, digest: &Digest, size: u64, limits: &Limits) -> Result<Download> {
+    pub fn download(&self, source: &str, digest: &Digest, size: u64, limits: &Limits) -> Result<Download> {
         LimitExceeded::check("bytes of a layer", size, limits.archive_bytes)?;
-        let complete = self.downloaded(digest);
+        let complete = self.downloaded(source, digest);
         let partial = complete.with_extension(PARTIAL);
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(&partial);
@@ -56,18 +65,19 @@ impl Store {
         Ok(download)
     }
 
-    /// Reads a blob of `size` bytes that this store has, or is receiving. Blocks for missing bytes while `is_expected` returns true. The
-    /// digest may not be verified yet.
+    /// Reads a blob of `size` bytes that is proven for an image, or is arriving for it. Blocks for missing bytes while
+    /// `is_expected` returns true. The digest may not be verified yet.
     pub fn open_arriving(
         &self,
+        image: &Fetched,
         digest: &Digest,
         size: u64,
         is_expected: impl Fn() -> bool + Send + 'static,
     ) -> Result<Box<dyn Read + Send>> {
-        let complete = self.downloaded(digest);
+        let complete = self.downloaded(&image.source(), digest);
         let open = || {
             let file = File::open(&complete).or_else(|_| File::open(complete.with_extension(PARTIAL))).ok();
-            Ok(if self.blobs.contains(digest) { Some(None) } else { file.map(Some) })
+            Ok(if self.has_proven_blob(image, digest) { Some(None) } else { file.map(Some) })
         };
         match wait_for(&is_expected, open).map_err(io_at("open", &complete))? {
             Some(file) => Ok(Box::new(GrowingFile { file, is_expected }.take(size))),
@@ -105,8 +115,8 @@ impl Store {
     }
 
     /// Removes the complete download of a blob if its file has another digest, as after a power loss. Returns whether it did.
-    pub fn remove_damaged_download(&self, digest: &Digest) -> Result<bool> {
-        let path = self.downloaded(digest);
+    pub fn remove_damaged_download(&self, source: &str, digest: &Digest) -> Result<bool> {
+        let path = self.downloaded(source, digest);
         let mut file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             opened => opened.map_err(io_at("open", &path))?,
@@ -119,12 +129,18 @@ impl Store {
         fs::remove_file(&path).map(|()| true).map_err(io_at("remove", &path))
     }
 
-    fn downloaded(&self, digest: &Digest) -> PathBuf {
-        self.downloads().join(digest.hex())
+    fn downloaded(&self, source: &str, digest: &Digest) -> PathBuf {
+        self.downloads().join(format!("{}-{}", digest.hex(), Digest::of(source.as_bytes()).hex()))
     }
 
     /// Links a blob from the downloads or from the store into a staging directory, so that it can't be removed.
-    pub(crate) fn staged_blob(&self, digest: &Digest, size: u64, staging: &mut Staging) -> Result<Option<Staged>> {
+    pub(crate) fn staged_blob(
+        &self,
+        source: &str,
+        digest: &Digest,
+        size: u64,
+        staging: &mut Staging,
+    ) -> Result<Option<Staged>> {
         let target = staging.fresh();
         let linked = |source: PathBuf| match fs::hard_link(&source, &target) {
             Ok(()) => Ok(true),
@@ -132,7 +148,7 @@ impl Store {
             Err(error) => Err(io_at("link", &source)(error)),
         };
         for (source, packed) in [
-            (self.downloaded(digest), false),
+            (self.downloaded(source, digest), false),
             (self.blobs.path(digest, false), false),
             (self.blobs.path(digest, true), true),
         ] {
@@ -144,8 +160,8 @@ impl Store {
     }
 
     /// Removes a complete download after the store has adopted the blob.
-    pub(crate) fn forget_download(&self, digest: &Digest) {
-        if let Err(error) = fs::remove_file(self.downloaded(digest))
+    pub(crate) fn forget_download(&self, source: &str, digest: &Digest) {
+        if let Err(error) = fs::remove_file(self.downloaded(source, digest))
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(%digest, %error, "download not removed");

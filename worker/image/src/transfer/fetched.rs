@@ -13,6 +13,7 @@ use crate::manifest::{Descriptor, Index, Manifest};
 use crate::reference::Reference;
 use crate::store::blob;
 use crate::store::{Loaded, Store};
+use crate::transfer::proof::{LayerDigests, Proven};
 
 /// The documents of an image, with its new names.
 #[derive(Clone, Debug)]
@@ -33,9 +34,28 @@ pub struct Fetched {
     pub in_registry: bool,
     /// The node gets it for a task, and not for a user. It may then remove the image when nothing uses it any more.
     pub for_task: bool,
+    /// The layers that the source need not send if the store has them.
+    pub proven: Proven,
 }
 
 impl Fetched {
+    /// The repository that has to prove the layers; empty: none. Only its transfers share their downloads.
+    #[must_use]
+    pub fn source(&self) -> String {
+        match self.proven {
+            Proven::All => String::new(),
+            Proven::Layers(_) => {
+                self.pinned.first().map_or_else(|| Digest::of(&self.manifest).to_string(), Reference::repository)
+            }
+        }
+    }
+
+    /// What the documents say about each layer, base first.
+    pub fn layer_digests(&self, limits: &Limits) -> Result<Vec<LayerDigests>> {
+        let config: ConfigFile = parse(&self.config, "config of an image")?;
+        Ok(self.layers(limits)?.into_iter().map(|layer| layer.digest).zip(config.rootfs.diff_ids).collect())
+    }
+
     /// Whether the first document has this digest, and each document contains the digest of the next one. Then the
     /// sender can't have replaced the image by another one.
     #[must_use]
@@ -69,15 +89,16 @@ impl Fetched {
 }
 
 impl Store {
-    /// For each layer: whether the store has both the unpacked layer and its blob.
+    /// For each layer: whether it is proven, and the store has both the unpacked layer and its blob.
     pub fn present(&self, image: &Fetched, limits: &Limits) -> Result<Vec<bool>> {
         let layers = image.layers(limits)?;
         let config: ConfigFile = parse(&image.config, "config of an image")?;
         let chain = chain_ids(&config.rootfs.diff_ids);
-        let present = layers
-            .iter()
-            .zip(chain)
-            .map(|(layer, chain_id)| Ok(self.blobs.contains(&layer.digest) && self.layer_file(&chain_id)?.is_some()));
+        let present = layers.iter().zip(&config.rootfs.diff_ids).zip(chain).map(|((layer, diff_id), chain_id)| {
+            Ok(image.proven.has_layer(&layer.digest, diff_id)
+                && self.blobs.contains(&layer.digest)
+                && self.layer_file(&chain_id)?.is_some())
+        });
         present.collect()
     }
 
@@ -92,7 +113,9 @@ impl Store {
             pinned: image.pinned.clone(),
             in_registry: image.in_registry,
             for_task: image.for_task,
-            ..Origin::default()
+            proven: image.proven.clone(),
+            source: image.source(),
+            indexes: Vec::new(),
         };
         for (index, media_type) in &image.indexes {
             origin.indexes.push((blob::stage(index.as_slice(), staging.fresh())?, media_type.clone()));
@@ -110,7 +133,7 @@ impl Store {
         };
         let mut loaded = self.install(vec![candidate], &mut staging, limits, HashMap::new(), Some(source))?;
         for layer in image.layers(limits)? {
-            self.forget_download(&layer.digest);
+            self.forget_download(&image.source(), &layer.digest);
         }
         loaded.pop().ok_or_else(|| Error::Invalid("the manifest made no image".to_owned()))
     }
@@ -139,6 +162,7 @@ mod tests {
             pinned: Vec::new(),
             in_registry: false,
             for_task: false,
+            proven: Proven::default(),
         }
     }
 

@@ -11,11 +11,12 @@ use crate::error::{Error, Result, io_at};
 use crate::load::stage_document;
 use crate::manifest::{Descriptor, Manifest, OCI_MANIFEST, layer_media_type};
 use crate::parallel::ParallelGzip;
-use crate::reference::Reference;
+use crate::reference::{Reference, by_content};
 use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
 use crate::store::{Compressed, Image, Record, Store, write_json};
 use crate::transfer::fetched::Fetched;
+use crate::transfer::proof::Proven;
 
 /// The manifest and the blobs to send.
 #[derive(Clone, Debug)]
@@ -53,9 +54,10 @@ impl Store {
         })
     }
 
-    /// The documents of the image with this digest, for another node.
-    pub fn documents(&self, digest: &Digest) -> Result<Fetched> {
-        let (id, _) = self.find(digest.as_str(), &self.references()?)?;
+    /// The documents of the image `DIGEST` or `NAME@DIGEST`, for another node.
+    pub fn documents(&self, name: &str) -> Result<Fetched> {
+        let digest = &Digest::parse(by_content(name)).map_err(|_| Error::NotFound(name.to_owned()))?;
+        let (id, _) = self.find(name, &self.references()?)?;
         let record = self.record(&id)?;
         let compressed = record.compressed.map(|other| other.manifest).filter(|manifest| manifest.digest == *digest);
         let manifest = compressed.unwrap_or(record.manifest);
@@ -68,6 +70,7 @@ impl Store {
             pinned: Vec::new(),
             in_registry: record.in_registry,
             for_task: false,
+            proven: Proven::default(),
         };
         // The requested index refers to the manifest directly, or through another index.
         for index in record.indexes.iter().skip_while(|index| index.digest != *digest) {
