@@ -5,8 +5,9 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 
-use skep_image::{Reference, Store};
-use skep_registry::{Credentials, Error, Registries, Settings};
+use serde_json::json;
+use skep_image::{Digest, Limits, Reference, Store};
+use skep_registry::{Credentials, Error, Progress, Registries, Settings};
 
 /// An HTTP server for the duration of the test. Returns its address and the received requests.
 fn server(answer: impl Fn(&str) -> String + Send + 'static) -> (String, Arc<Mutex<Vec<String>>>) {
@@ -102,4 +103,88 @@ async fn a_manifest_that_is_too_large_is_refused() {
     let name = Reference::parse(&format!("{registry}/web:1")).unwrap();
     let error = registries.find(&name, None, &Credentials::default()).await.unwrap_err();
     assert!(matches!(error, Error::Invalid { .. }), "{error}");
+}
+
+/// An empty tar. Its length makes it unique.
+fn layer(blocks: usize) -> String {
+    "\0".repeat(512 * blocks)
+}
+
+/// Serves an image with one layer. Its documents name `blob` and `unpacked`, and a download gets `sent`.
+fn image_answer(request: &str, blob: &str, unpacked: &str, sent: &str) -> String {
+    let digest = |content: &str| Digest::of(content.as_bytes()).to_string();
+    let describe = |content: &str| json!({"mediaType": "x", "digest": digest(content), "size": content.len()});
+    let config = json!({"os": "linux", "rootfs": {"type": "layers", "diff_ids": [digest(unpacked)]}}).to_string();
+    let manifest = json!({"schemaVersion": 2, "config": describe(&config), "layers": [describe(blob)]}).to_string();
+    let document = [("/manifests/", &manifest), (&digest(&config), &config)]
+        .into_iter()
+        .find(|(path, _)| request.contains(path))
+        .map(|(_, body)| body.as_str());
+    let body = document.unwrap_or(sent);
+    format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len())
+}
+
+async fn pull(registries: &Registries, name: String) -> Result<(), Error> {
+    let found = registries.find(&Reference::parse(&name).unwrap(), None, &Credentials::default()).await?;
+    registries.pull(found, &Progress::default()).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_layer_counts_only_for_a_source_that_has_sent_it() {
+    let (_dir, registries) = registries();
+    let (honest, received) = server(|request| image_answer(request, &layer(2), &layer(2), &layer(2)));
+    let (thief, _) = server(|request| match request {
+        _ if request.contains("/blob/") => image_answer(request, &layer(2), &layer(2), &"x".repeat(1024)),
+        _ if request.contains("/diff-id ") => image_answer(request, &layer(3), &layer(2), ""),
+        _ if request.contains("/own ") => image_answer(request, &layer(3), &layer(3), ""),
+        // The config of either tag, or their blob.
+        _ => [2, 3]
+            .map(|blocks| image_answer(request, &layer(3), &layer(blocks), &layer(3)))
+            .into_iter()
+            .min_by_key(String::len)
+            .unwrap(),
+    });
+    let (store, secret) = (registries.store(), Digest::of(layer(2).as_bytes()));
+    let steal = || pull(&registries, format!("{thief}/blob"));
+
+    // While the layer arrives for its owner, and afterwards.
+    let download = store.download(&format!("{honest}/bank"), &secret, 1024, &Limits::default());
+    download.unwrap().write(layer(2).as_bytes()).unwrap();
+    assert!(matches!(steal().await, Err(Error::Corrupt { .. })));
+    pull(&registries, format!("{honest}/bank")).await.unwrap();
+    assert!(matches!(steal().await, Err(Error::Corrupt { .. })));
+
+    pull(&registries, format!("{thief}/x:own")).await.unwrap();
+    let error = pull(&registries, format!("{thief}/x:diff-id")).await.unwrap_err();
+    assert!(matches!(error, Error::Image(skep_image::Error::DigestMismatch { .. })), "{error}");
+
+    // Another node, which copies the image while it arrives.
+    let name = Reference::parse(&format!("{thief}/blob")).unwrap();
+    let found = registries.find(&name, None, &Credentials::default()).await.unwrap();
+    let copy = |image: Arc<_>| assert!(store.open_arriving(&image, &secret, 1024, || false).is_err());
+    registries.pull_announced(found, &Progress::default(), copy).await.unwrap_err();
+
+    // The registry that has sent the layer only confirms it for its other repositories.
+    pull(&registries, format!("{honest}/shop")).await.unwrap();
+    let received = received.lock().unwrap();
+    let of_layer = received.iter().filter(|request| request.contains(secret.as_str()));
+    assert_eq!(of_layer.map(|request| &request[..13]).collect::<Vec<_>>(), ["head /v2/shop"]);
+}
+
+#[tokio::test]
+async fn a_filtered_registry_does_not_lead_to_this_machine() {
+    let (inner, received) = server(|_| UNAUTHORIZED.to_owned());
+    let (_dir, registries) = registries();
+    let registries = registries.filtered(|name| name.ends_with("/granted"), |_| false);
+    for host in ["127.0.0.1", "localhost", "0x7f.1", "[::ffff:127.0.0.1]"] {
+        let url = format!("http://{}/", inner.replace("127.0.0.1", host));
+        for answer in [moved(&url), UNAUTHORIZED.replace("Basic realm=\"x", &format!("Bearer realm=\"{url}"))] {
+            let (registry, _) = server(move |_| answer.clone());
+            pull(&registries, format!("{registry}/web")).await.unwrap_err();
+            assert!(received.lock().unwrap().is_empty(), "{host}");
+        }
+    }
+    let (registry, _) = server(move |_| moved(&format!("http://{inner}/")));
+    pull(&registries, format!("{registry}/granted")).await.unwrap_err();
+    assert!(!received.lock().unwrap().is_empty());
 }

@@ -235,15 +235,9 @@ fn images_are_pushed_to_a_registry_and_pulled() -> Result<()> {
     ensure!(fs::read_dir(downloads(lab, "n2")?)?.next().is_none(), "the corrupt layer was not removed");
     fs::write(&layer, content)?;
     // A power loss can damage a download that was verified. It is fetched again.
+    let source = skep_image::Digest::of(large.trim_end_matches(":latest").as_bytes());
     let hex = layer.parent().and_then(Path::file_name).context("the layer has no directory")?;
-    fs::write(
-        downloads(lab, "n2")?.join(format!(
-            "{}-{}",
-            hex.display(),
-            sha256(large.trim_end_matches(":latest").as_bytes())
-        )),
-        damaged,
-    )?;
+    fs::write(downloads(lab, "n2")?.join(format!("{}-{}", hex.display(), source.hex())), damaged)?;
     docker(lab, "n2", config, &["pull", &large])?;
     drop(registry);
     cluster.down()
@@ -325,6 +319,76 @@ fn nodes_share_images_and_download_each_layer_once() -> Result<()> {
     drop(registry);
     n1(&["service", "update", "-d", "--force", "--replicas", "6", "--update-parallelism", "0", "web"])?;
     cluster.wait_for_tasks("n1", "web", 6)?;
+    cluster.down()
+}
+
+/// The repository `thief` has the documents of an image of n1, but not its layer.
+#[test]
+fn the_registry_of_a_token_gets_nothing_from_the_nodes() -> Result<()> {
+    if !tools() {
+        return Ok(());
+    }
+    let cluster = Cluster::staged("thief", 2, 1, Stage::Swarm)?;
+    let (registry, files) = (Registry::start(&cluster.lab, false)?, tempfile::tempdir()?);
+    let run = |token: Option<&str>, line: &str| -> Result<String> {
+        let mut command = Command::new(program("skep")?);
+        command.args(line.replace("HOST", &registry.address).split(' ')).current_dir(&files);
+        command.env("SKEP_HOST", format!("unix://{}", cluster.lab.socket("n1").display()));
+        let output = command.envs(token.map(|token| ("SKEP_TOKEN", token))).output()?;
+        ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    cluster.load_shell("n1")?;
+    run(None, "image tag busybox HOST/bank")?;
+    run(None, "push HOST/bank:latest")?;
+    let data = registry.dir.path().join("data/docker/registry/v2");
+    fs::rename(data.join("repositories/bank"), data.join("repositories/thief"))?;
+    let (layer, hidden) = (largest(&data.join("blobs"))?, registry.dir.path().join("hidden"));
+    fs::rename(&layer, &hidden)?;
+
+    let token = run(None, "token create ci --role deploy --stack shop")?;
+    let thief = |line: &str| run(Some(token.trim()), line);
+    let tasks_say = |texts: &[&str]| {
+        eventually("the tasks get no image", || {
+            let tasks = run(None, "service ps --no-trunc shop_web")?;
+            ensure!(texts.iter().all(|text| tasks.contains(text)), "{tasks}");
+            Ok(())
+        })
+    };
+    fs::write(files.path().join("Dockerfile"), format!("FROM scratch\nCOPY --from={}/thief / /", registry.address))?;
+    assert_refused(thief("build -t shop-x ."), "blob unknown")?;
+    thief(
+        "service create -d --name shop_web --mode global --restart-delay 100ms --stop-signal KILL HOST/thief sleep 999",
+    )?;
+    tasks_say(&["blob unknown", "to provide the image"])?;
+
+    let settings = registry.dir.path().join("config.yml");
+    let plain = fs::read_to_string(&settings)?;
+    let restart = |more: &str| {
+        registry.stop()?;
+        fs::write(&settings, format!("{plain}{more}"))?;
+        registry.run()
+    };
+    restart(&format!("auth: {{silly: {{service: x, realm: 'http://{}:9/'}}}}", cluster.lab.address("n2")?))?;
+    for line in ["build -t shop-x .", "service create -d --name shop_other HOST/other"] {
+        assert_refused(thief(line), "which is a node")?;
+    }
+    tasks_say(&["which is a node"])?;
+
+    fs::rename(hidden, layer)?;
+    restart("")?;
+    thief("build -t shop-x .")?;
+    cluster.wait_for_tasks("n1", "shop_web", 2)?;
+
+    // An administrator's digest needs no proof.
+    let digests = run(None, "image inspect --format {{.RepoDigests}} HOST/thief")?;
+    let (_, digest) = digests.split_once("/thief@").context("no digest")?;
+    run(
+        None,
+        &format!("service create -d --name any --mode global --stop-signal KILL HOST/any@{digest:.71} sleep 999"),
+    )?;
+    cluster.wait_for_tasks("n1", "any", 2)?;
+    drop(registry);
     cluster.down()
 }
 

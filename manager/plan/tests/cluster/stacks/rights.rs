@@ -300,6 +300,15 @@ fn build(shop: &mut Shop, names: impl IntoIterator<Item = String>, digest: &str,
 }
 
 #[test]
+fn what_a_build_has_pulled_with_a_login_needs_one_in_other_stacks() {
+    let (mut shop, name) = (with_neighbour(), "registry.example/base");
+    let image = Some(NamedImage { digest: "sha256:7".into(), stack: "bank".into(), ..NamedImage::default() });
+    let naming = skep_proto::v1::ImageNaming::Registry.into();
+    shop.commit(names::change(&shop.w.state, &[ImageNameChange { name: name.into(), image, naming }]));
+    assert_eq!(Permit::new(&shop.w.state, &rights()).check_image("shop", name), Ok(ImageSource::Unconfirmed));
+}
+
+#[test]
 fn the_build_of_a_token_gets_no_more_rights_from_an_administrator() {
     let mut shop = with_neighbour();
     let deploy = |shop: &mut Shop, change: Change| {
