@@ -455,6 +455,4 @@ pub struct PortSurvey {
     pub owner: Option<(u32, String)>,
     /// An address of the ports that no answering node has.
     pub missing_address: Option<std::net::IpAddr>,
-    /// The name of a ready node that has not answered.
-    pub silent_node: Option<String>,
 }

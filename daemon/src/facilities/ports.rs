@@ -12,8 +12,8 @@ pub(crate) async fn survey(node: &Node, ports: Vec<PortConfig>) -> Option<PortSu
     let (member, manager) = (node.member()?, node.manager()?);
     let (worker, state, own) = (member.worker(), manager.store().view().state, member.node_id());
     let here = untrusted::port_facts(worker.port_owners(ports.clone()).await, &ports);
-    let others = || state.nodes().filter(|other| own != other.id() && other.status().state() == NodeState::Ready);
-    let asked = others()
+    let others = state.nodes().filter(|other| own != other.id() && other.status().state() == NodeState::Ready);
+    let asked = others
         .map(|other| ImageHolder { node_id: other.id.clone(), address: other.description().data_path_address.clone() });
     let answers = worker.port_owners_on(asked.collect(), &ports, untrusted::port_facts).await;
     let name = |id: &NodeId| state.node(id).map_or_else(|| id.to_string(), |node| node.description().hostname.clone());
@@ -22,7 +22,5 @@ pub(crate) async fn survey(node: &Node, ports: Vec<PortConfig>) -> Option<PortSu
         facts.owner.as_ref().map(|found| (found.port, format!("{} on {place}", found.owner)))
     });
     let is_missing = |address: &&_| answers.iter().all(|(_, facts)| facts.missing_addresses.contains(*address));
-    let has_answered = |node: &NodeId| answers.iter().any(|(id, _)| id.as_str() == node.as_str());
-    let silent_node = others().map(|other| other.id()).find(|id| !has_answered(id)).map(name);
-    Some(PortSurvey { owner, missing_address: here.missing_addresses.iter().find(is_missing).copied(), silent_node })
+    Some(PortSurvey { owner, missing_address: here.missing_addresses.iter().find(is_missing).copied() })
 }

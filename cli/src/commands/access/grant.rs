@@ -33,7 +33,7 @@ pub(crate) struct GrantFlags {
     /// Network of another stack, or of none
     #[arg(long = "network", value_name = "NETWORK", group = "grants")]
     networks: Vec<String>,
-    /// Published port; the tokens of other stacks then can't take it
+    /// Port to publish; it gets the requests for any program of a node with that port
     #[arg(long = "port", value_name = "PORT", group = "grants")]
     ports: Vec<u16>,
     /// Host name, or *.DOMAIN; the tokens of other stacks then can't take it

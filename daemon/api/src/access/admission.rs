@@ -1,4 +1,4 @@
-//! Checks what a limited caller names before this node contacts a registry, a server or other nodes for it.
+//! Checks what a limited caller names before this node contacts a registry or a server for it.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -7,19 +7,13 @@ use std::time::Duration;
 use http::HeaderMap;
 use skep_common::Hinted;
 use skep_plan::access::{Denial, ImageSource, Permit, grants, registry_host};
-use skep_proto::v1::{GrantKind, PortConfig, ServiceSpec};
+use skep_proto::v1::{GrantKind, ServiceSpec};
 
 use crate::facilities::ImageResolver;
 use crate::{ApiError, Swarm};
 
 /// How long the look-up of a name may take: two attempts of the system's resolver.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
-
-/// The loopback addresses that programs use: that of `localhost`, Debian's for the machine's name, and those of systemd's resolver.
-const LOOPBACK: [&str; 4] = ["127.0.0.1", "127.0.1.1", "127.0.0.53", "127.0.0.54"];
-/// How often the nodes are asked about a port. A busy one may miss the short deadline of a survey.
-const SURVEY_ATTEMPTS: usize = 10;
-const SURVEY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Completes and checks the specification in a request.
 pub(crate) async fn service(
@@ -81,32 +75,6 @@ pub(crate) async fn image(
         .into());
     }
     Ok(())
-}
-
-/// Refuses new ports of the routing mesh unless all ready nodes say that no program has them, not even on the loopback address. The
-/// service would get the requests to a node's own database or registry.
-pub(crate) async fn ports(swarm: &Swarm, stack: &str, new: &[PortConfig]) -> Result<(), ApiError> {
-    let Some(permit) = swarm.caller.permit() else { return Ok(()) };
-    let with_loopback = |port: &PortConfig| {
-        [Vec::new(), LOOPBACK.map(str::to_owned).into()].map(|host_ips| PortConfig { host_ips, ..port.clone() })
-    };
-    let asked: Vec<_> =
-        new.iter().filter(|port| !permit.is_port_granted(stack, port.published_port)).flat_map(with_loopback).collect();
-    let Some(first) = asked.first().map(|port| port.published_port) else { return Ok(()) };
-    let mut silent_node = String::new();
-    for _ in 0..SURVEY_ATTEMPTS {
-        let survey = swarm.cluster.survey_ports(asked.clone()).await;
-        if let Some((port, _)) = survey.owner {
-            return Err(grants::missing(stack, GrantKind::Port, &port.to_string()).into());
-        }
-        let Some(node) = survey.silent_node else { return Ok(()) };
-        silent_node = node;
-        tokio::time::sleep(SURVEY_PAUSE).await;
-    }
-    Err(ApiError::unavailable(Hinted::new(
-        format!("node {silent_node} does not say whether port {first} is free"),
-        format!("try again, or ask an administrator for: skep grant add {stack} --port {first}"),
-    )))
 }
 
 /// Checks an image for a request that names no stack.

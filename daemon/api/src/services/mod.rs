@@ -95,7 +95,6 @@ pub(crate) async fn check_ports(
     if new.is_empty() {
         return Ok(None);
     }
-    admission::ports(swarm, spec.annotations().stack().unwrap_or_default(), &new).await?;
     let survey = swarm.cluster.survey_ports(new).await;
     if let Some((port, owner)) = survey.owner {
         let owner = if swarm.caller.permit().is_some() { "a program of a node" } else { &owner };

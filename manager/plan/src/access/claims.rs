@@ -9,14 +9,8 @@ use skep_proto::v1::{Annotations, GrantKind, MountType, Network, PortConfig, Pub
 use super::denial::Denial;
 use super::fields;
 use super::grants::missing;
-use super::images::{images, registry_port};
 use super::owners::Owners;
 use super::permit::socket_rights;
-
-/// The ports below are those of a machine's own services, and of the routers.
-const FIRST_FREE_PORT: u32 = 1024;
-/// The ports of the API, of managers, of VXLAN, and of transfers and tunnels between nodes.
-const NODE_PORTS: [u32; 6] = [2375, 2376, 2377, 4789, 4790, 7946];
 
 impl Owners<'_> {
     /// Checks the objects whose content a task can read.
@@ -152,30 +146,20 @@ impl Owners<'_> {
             || self.foreign_specs().flat_map(|spec| &spec.task().networks).any(|used| used.target == network.id)
     }
 
+    /// A published port gets the requests for any program of a node that has its number, now or later. Only an
+    /// administrator knows which numbers are free.
     fn check_port(&self, port: &PortConfig) -> Result<(), Denial> {
-        let (number, text) = (port.published_port, port.published_port.to_string());
-        let is_of_nodes = number < FIRST_FREE_PORT
-            || NODE_PORTS.contains(&number)
-            || self.state.cluster().is_some_and(|it| [it.data_path_port, it.data_path_port + 1].contains(&number));
-        let is_taken = || {
-            let others = self.state.services().filter(|it| it.spec().annotations().stack() != Some(self.stack));
-            let allocated = others.flat_map(|it| &it.endpoint).flat_map(|endpoint| &endpoint.ports);
-            self.foreign_specs()
-                .flat_map(|spec| &spec.endpoint().ports)
-                .chain(allocated)
-                .any(|other| other.published_port == number)
-                || self.is_granted_to_other(GrantKind::Port, |granted| granted == text)
-                || self
-                    .foreign_specs()
-                    .flat_map(images)
-                    .any(|other| registry_port(self.state, &other.image) == Some(number))
-        };
-        // Only for the routing mesh are the nodes asked whether one of their programs has the port.
-        let is_free = number == 0 || port.mode() == PublishMode::Ingress && !is_of_nodes && !is_taken();
-        if is_free || self.is_granted(GrantKind::Port, |granted| granted == text) {
+        let (stack, number) = (self.stack, port.published_port.to_string());
+        if port.published_port == 0 {
+            return Err(Denial::reserved(
+                format_args!("a published port without a number, for port {} of the container,", port.target_port),
+                format!("choose a number, and ask an administrator for: skep grant add {stack} --port NUMBER"),
+            ));
+        }
+        if self.is_granted(GrantKind::Port, |granted| granted == number) {
             Ok(())
         } else {
-            Err(missing(self.stack, GrantKind::Port, &text))
+            Err(missing(stack, GrantKind::Port, &number))
         }
     }
 

@@ -57,13 +57,12 @@ pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action
     }
 }
 
-/// Refuses to reserve a host name or port that the tokens of another stack use. Their next deployment would be refused.
+/// Refuses to reserve a host name that the tokens of another stack use. Their next deployment would be refused.
 fn check_present_users(state: &State, stack: &str, grant: &Grant) -> Result<(), AccessError> {
     let (kind, value) = (grant.kind(), grant.value.as_str());
     let uses = |spec: &&ServiceSpec| match kind {
         GrantKind::Host => spec.http().is_some_and(|http| http.addresses().any(|it| it.host.as_str() == value)),
-        GrantKind::Port => spec.endpoint().ports.iter().any(|port| port.published_port.to_string() == value),
-        GrantKind::Network | GrantKind::Image | GrantKind::Volume | GrantKind::Reach => false,
+        GrantKind::Network | GrantKind::Port | GrantKind::Image | GrantKind::Volume | GrantKind::Reach => false,
     };
     let mut users =
         state.services().flat_map(|it| possible_specs(it)).filter(uses).filter_map(|spec| spec.annotations().stack());
@@ -108,7 +107,7 @@ pub fn missing(stack: &str, kind: GrantKind, value: &str) -> Denial {
     let alternative = match kind {
         GrantKind::Network | GrantKind::Volume => format!("use a free name that begins with {stack}_"),
         GrantKind::Image => format!("name your builds {stack}-NAME"),
-        GrantKind::Port => "publish a free port from 1024 on in the routing mesh".to_owned(),
+        GrantKind::Port => "use a host name with the label skep.http".to_owned(),
         GrantKind::Host => "use a free host name".to_owned(),
         GrantKind::Reach => "use another server".to_owned(),
     };

@@ -1,11 +1,12 @@
 //! Rights together with the state to which they are applied.
 
 use skep_common::labels::{Labels, SOCKET, SOCKET_STACKS, SocketRights};
+use skep_common::reach::{Destination, Reach};
+use skep_proto::id::StackGrantsId;
 use skep_proto::v1::{AccessRole, GrantKind, Rights};
 use skep_state::State;
 
 use super::denial::{Denial, Right};
-use super::owners::is_granted;
 
 /// What a caller may do in one state of the swarm.
 #[derive(Clone)]
@@ -63,9 +64,11 @@ impl Permit {
         }
     }
 
-    /// Whether an administrator has granted a port.
-    pub fn is_port_granted(&self, stack: &str, port: u32) -> bool {
-        is_granted(&self.state, stack, GrantKind::Port, |granted| granted == port.to_string())
+    /// What the containers of a stack may connect to because of its grants.
+    pub fn reach(&self, stack: &str) -> Reach {
+        let of_stack = self.state.stack_grants(StackGrantsId::new(stack)).unwrap_or_default();
+        let grants = of_stack.grants.iter().filter(|grant| grant.kind() == GrantKind::Reach);
+        grants.filter_map(|grant| Destination::parse(&grant.value)).collect()
     }
 
     /// Whether the caller has all of these rights.

@@ -92,6 +92,7 @@ fn assert_all_denied(cases: &[(&str, Change)]) {
         let put = Action::put(Service { id: "new".to_owned(), spec, ..Service::default() });
         assert!(Permit::new(&shop.w.state, &rights()).check_actions(&[put]).is_err(), "{reason}");
     }
+    grant(&mut shop, "shop", GrantKind::Port, "8080");
     shop.send(&limited(with_objects(
         web(|spec| {
             spec.endpoint = published(8080, PublishMode::Ingress);
@@ -142,6 +143,9 @@ fn a_deploy_token_gets_nothing_of_a_node() {
         ("port 22", |it| it.endpoint = published(22, PublishMode::Ingress)),
         ("port 2377", |it| it.endpoint = published(2377, PublishMode::Ingress)),
         ("port 4790", |it| it.endpoint = published(4790, PublishMode::Ingress)),
+        ("port 6379", |it| it.endpoint = published(6379, PublishMode::Ingress)),
+        ("without a number", |it| it.endpoint = published(0, PublishMode::Ingress)),
+        ("without a number", |it| it.endpoint = published(0, PublishMode::Host)),
         ("port 9100", |it| it.endpoint = published(9100, PublishMode::Host)),
         ("image", |it| container(it).image = "169.254.169.254/x".into()),
         ("image", |it| container(it).image = "[::ffff:7f00:1]:5000/x".into()),
@@ -351,7 +355,7 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
     task(waiting.services[0].spec.as_mut().unwrap()).networks[0].aliases.push("api.bank.test".into());
     label(waiting.services[0].spec.as_mut().unwrap(), "skep.http", "bank.test/pay");
     shop.w.set_wire_versions(skep_proto::formats::WIRE, skep_proto::formats::WIRE);
-    shop.send(&limited(waiting)).unwrap();
+    shop.send(&request(waiting)).unwrap();
     shop.until(100, |shop| shop.service("shop_web").is_some_and(|it| !it.endpoint().ports.is_empty()));
     let bank = document([with(service("bank_web", "web"), |it| label(it, "skep.http", "bank.test"))]);
     let named = shop.send(&DeployStackRequest { name: "bank".to_owned(), ..request(bank) });
@@ -368,10 +372,10 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
     shop.send(&infra("localhost:5001/agent")).unwrap();
     assert_denied(&mut shop, &limited(web(|it| it.endpoint = published(5001, PublishMode::Ingress))), "port 5001");
 
-    let add = vec![Grant { kind: GrantKind::Port.into(), value: "5000".to_owned() }];
+    let add = vec![Grant { kind: GrantKind::Host.into(), value: "bank.test".to_owned() }];
     let reserved =
         grants::change(&shop.w.state, &ChangeGrantsRequest { stack: "infra".to_owned(), add, remove: Vec::new() });
-    assert!(reserved.unwrap_err().to_string().contains("stack shop uses port 5000"));
+    assert!(reserved.unwrap_err().to_string().contains("stack shop uses host bank.test"));
 }
 
 #[test]

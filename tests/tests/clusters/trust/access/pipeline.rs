@@ -126,14 +126,10 @@ impl Pipeline<'_> {
 
     /// What a token could get over the network.
     fn attacks_on_ports(&self) -> Result<()> {
-        admin(self.cluster, "run --detach --network host busybox httpd -f -p 127.0.0.1:9999")?;
-        let is_listening = || {
-            admin(self.cluster, "run --rm --network host busybox wget -qO /dev/null http://127.0.0.1:9999/etc/hosts")
-        };
-        eventually("a program listens on n1", is_listening)?;
         refused(self.skep("service update -d --publish-add 9999:80 shop_web"), "a grant for port 9999")?;
 
         admin(self.cluster, "service create --name private --update-monitor 1ms --publish 127.0.0.1:5432:80 whoami")?;
+        admin(self.cluster, "grant add shop --port 8080")?;
         self.skep("service create --name shop_public --update-monitor 1ms --publish 8080:80 whoami")?;
         let get = |address: &str, timeout| {
             self.skep(&format!("exec shop_public /whoami get http://{address}/ --timeout {timeout}"))
