@@ -11,8 +11,8 @@ use skep_common::labels::TaskSettings;
 use skep_proto::id::{ConfigId, NetworkId, OwnedNetworkId, OwnedTaskId, SecretId, ServiceId, TaskId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
-    Assignment, AssignmentChange, AssignmentKind, Config, NetworkAssignment, NetworkChange, NodeAssignment,
-    RouterSettings, Secret, ServiceAssignment, Task, TaskAssignment,
+    Assignment, AssignmentChange, AssignmentKind, Config, MachineAssignment, NetworkAssignment, NetworkChange,
+    NodeAssignment, RouterSettings, Secret, ServiceAssignment, Task, TaskAssignment,
 };
 
 /// Identifies an item.
@@ -212,6 +212,14 @@ impl Assignments {
         let all = self.items.range(Key::new(AssignmentKind::Task, "")..);
         all.map_while(|(_, item)| match &item.kind {
             Some(Kind::Task(assigned)) => Some(&**assigned),
+            _ => None,
+        })
+    }
+
+    /// The nodes of the swarm. Empty on a worker without a task of a token's stack.
+    pub(crate) fn machines(&self) -> impl Iterator<Item = &MachineAssignment> {
+        self.items.range(Key::new(AssignmentKind::Machine, "")..).map_while(|(_, item)| match &item.kind {
+            Some(Kind::Machine(machine)) => Some(machine),
             _ => None,
         })
     }

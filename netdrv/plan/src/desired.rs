@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
+use skep_common::reach::Reach;
 use skep_common::{Ipv6Range, Mac, Subnet};
 
 /// The desired network configuration of one node.
@@ -44,6 +45,26 @@ pub struct Desired {
     pub callers: BTreeMap<String, Callers>,
     /// What the routers of host names may connect to; `None` = the swarm has no routes.
     pub router: Option<RouterAccess>,
+    /// The sandboxes that reach metadata services and the nodes' own ports only with these grants, by id.
+    pub confined: BTreeMap<String, Reach>,
+    /// The nodes of the swarm. Needed only for `confined`.
+    pub nodes: Arc<Nodes>,
+}
+
+/// The TCP ports of the routers of host names.
+pub const ROUTER_PORTS: [u16; 2] = [80, 443];
+
+/// The nodes of a swarm, as destinations of confined containers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Nodes {
+    /// The addresses of all nodes.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The ports that single nodes open to everybody.
+    pub open_ports: BTreeSet<(IpAddr, Protocol, u16)>,
+    /// The host-mode ports that the tasks of this node publish to everybody.
+    pub own_ports: BTreeSet<(Protocol, u16)>,
+    /// The addresses of the nodes with a router. Empty unless this node has one, which answers in their place.
+    pub routers: BTreeSet<IpAddr>,
 }
 
 /// The connections from the routers of host names to tasks.
@@ -104,6 +125,8 @@ impl Default for Desired {
             sources: Sources::new(),
             callers: BTreeMap::new(),
             router: None,
+            confined: BTreeMap::new(),
+            nodes: Arc::default(),
         }
     }
 }

@@ -19,13 +19,13 @@ mod owners;
 mod slots;
 
 pub use build::{
-    Balancing, Config, DNS_ADDRESS, DNS_PORT, Facts, NodePlan, PlannedNamespace, Planner, allocated_at, outer_size,
-    plan, tunnel_mtu,
+    Balancing, Config, DNS_ADDRESS, DNS_PORT, Facts, NodePlan, PlannedNamespace, Planner, allocated_at, may_ask,
+    outer_size, plan, tunnel_mtu,
 };
 pub use desired::{
     Attachment, BoundPort, Bridge, BridgeLink, Callers, Desired, Direct, Endpoint, HostPort, Ipv6, IpvlanMode,
-    MacvlanMode, Naming, Network, NodePort, Overlay, Peer, Protocol, PublishedPort, Reached, RouterAccess, Routing,
-    Sandbox, Service, ServiceNetwork, Sharing, SourceAddress, Sources, Underlay, Upstream,
+    MacvlanMode, Naming, Network, NodePort, Nodes, Overlay, Peer, Protocol, PublishedPort, ROUTER_PORTS, Reached,
+    RouterAccess, Routing, Sandbox, Service, ServiceNetwork, Sharing, SourceAddress, Sources, Underlay, Upstream,
 };
 pub use diff::{Op, Phase, Step, VirtualServiceChange, diff};
 pub use flush::{CalledAddress, Flush, flushes};

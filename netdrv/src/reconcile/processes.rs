@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_net_plan::{NameTable, NamespaceId, Scope};
+use skep_net_plan::{NameTable, NamespaceId, Scope, may_ask};
 
 use super::Reconciler;
 use crate::apply::Failure;
@@ -14,7 +14,9 @@ impl Reconciler {
     pub(super) async fn resolve(&mut self, names: NameTable) -> Vec<Failure> {
         let wanted = self.desired.attachments.iter().filter_map(|(id, sandbox)| {
             let netns = self.open_namespaces.get(&NamespaceId::Sandbox(id.clone()))?;
-            Some((id.clone(), netns.namespace.clone(), Scope::of(sandbox, &self.desired.resolvers)))
+            let mut scope = Scope::of(sandbox, &self.desired.resolvers);
+            scope.servers.retain(|server| may_ask(&self.desired, id, *server));
+            Some((id.clone(), netns.namespace.clone(), scope))
         });
         let wanted: Vec<_> = wanted.collect();
         let failure = |id: String, error| Failure::of(NamespaceId::Sandbox(id), error);

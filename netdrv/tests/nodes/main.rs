@@ -6,6 +6,7 @@
 mod bridge;
 mod clients;
 mod common;
+mod confinement;
 mod drift;
 mod forged;
 mod ipv6;

@@ -4,6 +4,7 @@
 //! Only networks, services and sandboxes with changed assignments are computed again. Successive results share the
 //! others, so the network driver can compare pointers.
 
+mod confinement;
 mod groups;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,6 +100,10 @@ impl ConfigBuilder {
             bound_ports: bound_ports(assignments, sandboxes),
             sources: self.sources(assignments, sandboxes),
             callers: self.callers(assignments, sandboxes),
+            confined: open_tasks(assignments, sandboxes)
+                .filter_map(|(id, assigned)| Some((id.to_string(), confinement::reach(assigned)?)))
+                .collect(),
+            nodes: Arc::new(confinement::nodes(assignments, &self.facts.node_id)),
             router: (assignments.router().is_some() || !self.groups.routed.is_empty()).then(|| RouterAccess {
                 user: skep_router::USER,
                 tasks: self.groups.routed.values().copied().collect(),

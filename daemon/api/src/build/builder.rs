@@ -253,7 +253,7 @@ impl Facilities for Sandbox {
     ) -> BoxFuture<'a, io::Result<i32>> {
         Box::pin(async move {
             let exit = self.images.engine.containers().run_step(
-                BuildStep { limits: self.limits.clone(), ..step(command) },
+                BuildStep { reach: self.owner.reach(), limits: self.limits.clone(), ..step(command) },
                 changes,
                 move |line| {
                     let output = if line.stream == Stream::Stderr { Output::Stderr } else { Output::Stdout };

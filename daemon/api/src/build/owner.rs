@@ -1,6 +1,7 @@
 //! For whom an image is built, and what a build may do for a client with limited rights.
 
 use skep_build::{CacheOptions, Limits, Options, StepNetwork};
+use skep_common::reach::Reach;
 use skep_image::Reference;
 use skep_plan::access::{Denial, Permit};
 
@@ -86,6 +87,11 @@ impl BuildOwner {
                 .map(drop)?)
         };
         admission::image(permit, &self.stack, name, confirm).await
+    }
+
+    /// The grants for the connections of `RUN` steps. `None`: they need none.
+    pub(super) fn reach(&self) -> Option<Reach> {
+        self.permit.as_ref().map(|permit| permit.reach(&self.stack))
     }
 
     /// The node would follow the submodules of a Git repository to any address.

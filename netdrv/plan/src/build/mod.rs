@@ -6,6 +6,7 @@
 
 mod balancer;
 mod bridge;
+mod confinement;
 mod host;
 mod ingress;
 mod ipvs;
@@ -32,6 +33,7 @@ use crate::slots::Slots;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::{Ipv6Range, Subnet};
 
+pub use confinement::may_ask;
 pub use ipvs::Balancing;
 pub use planner::Planner;
 pub use ports::allocated_at;

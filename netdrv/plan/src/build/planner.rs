@@ -14,6 +14,7 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use skep_nftables::Family;
 
+use super::confinement::Confinement;
 use super::{
     Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ipvs, router, sandbox,
     substitute,
@@ -124,6 +125,7 @@ struct State {
     reply_from_ingress: OwnerMap<String, ()>,
     slots: Slots,
     names: NameTable,
+    confinement: Confinement,
     namespaces: Namespaces,
 }
 
@@ -177,6 +179,7 @@ impl State {
             open_ports: OwnerMap::default(),
             reply_from_ingress: OwnerMap::default(),
             slots: Slots::new(),
+            confinement: Confinement::default(),
             namespaces: Namespaces { planned: BTreeMap::new(), edited },
         }
     }
@@ -204,6 +207,7 @@ impl State {
         self.write_networks();
         self.write_sandboxes(changed_sandboxes);
         self.write_host();
+        self.write_confinement(desired, facts);
         if last.router != desired.router {
             for network in Arc::clone(&self.topology).networks.values().filter(|network| network.ingress) {
                 let id = NamespaceId::Balancer(network.id.clone());
@@ -539,6 +543,15 @@ impl State {
                 namespace
             });
             self.namespaces.edited.insert(NamespaceId::Sandbox(id), namespace.unwrap_or_default());
+        }
+    }
+
+    fn write_confinement(&mut self, desired: &Desired, facts: &Facts) {
+        let topology = self.topology.clone();
+        let confinement = Confinement::of(&topology, desired, facts);
+        if confinement != self.confinement {
+            self.edit(&NamespaceId::Host, |host| confinement.write(&topology, host));
+            self.confinement = confinement;
         }
     }
 

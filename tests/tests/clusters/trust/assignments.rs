@@ -11,9 +11,9 @@ use std::net::Ipv4Addr;
 use proptest::prelude::*;
 use skep_net_plan::{Ipv4Net, Underlay};
 use skep_plan::assignment::{Delta, NodeAssignments, encoded_network};
-use skep_proto::id::{NetworkId, NodeId};
+use skep_proto::id::{Id, NetworkId, NodeId};
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{AssignmentChange, Task, TaskAssignment};
+use skep_proto::v1::{Action, AssignmentChange, PublishMode, StackGrants, Task, TaskAssignment};
 use skep_state::State;
 use skep_worker::assignments::Assignments;
 use skep_worker::network_config::{ConfigBuilder, LocalNode};
@@ -86,6 +86,12 @@ fn builder(node_id: &NodeId) -> ConfigBuilder {
     })
 }
 
+/// Makes `shop` a stack of tokens, or an ordinary one.
+fn confine(world: &mut World, of_tokens: bool) {
+    let meta = world.state.stack_grants(Id::new("shop")).and_then(|old| old.meta);
+    world.must(vec![Action::put(StackGrants { id: "shop".into(), meta, of_tokens, ..StackGrants::default() })]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, max_shrink_iters: 400, ..ProptestConfig::default() })]
 
@@ -101,7 +107,15 @@ proptest! {
         world.create_network("net-id", "net", "");
         world.failing_images.insert("image:3".into());
         let mut sessions = Sessions::default();
-        for op in ops {
+        world.set_wire_versions(skep_proto::formats::WIRE, skep_proto::formats::WIRE);
+        let mut confined = world::spec("shop_web", 2);
+        confined.annotations.get_or_insert_default().set_stack("shop");
+        confined.endpoint = world::published(9000, PublishMode::Host);
+        world.create("shop-id", confined).unwrap();
+        for (step, op) in ops.into_iter().enumerate() {
+            if step % 10 == 3 {
+                confine(&mut world, step != 23);
+            }
             run(&mut world, op);
             sessions.follow(&world);
         }

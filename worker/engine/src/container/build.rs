@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use skep_common::reach::Reach;
 use skep_proto::v1::{ContainerSpec, LocalAttachment, LocalContainer, LocalNetworkMode};
 use skep_runtime::{Exit, FileSystem, LogLine, Names, Namespaces, ProcessSpec, Tree};
 use tokio::task::spawn_blocking;
@@ -38,6 +39,8 @@ pub struct BuildStep {
     pub network: LocalNetworkMode,
     /// Name of the bridge network; empty: the default one.
     pub bridge: String,
+    /// For the step of a token: the grants of its stack. It gets the network of a task instead of `bridge`.
+    pub reach: Option<Reach>,
     /// `name` -> address, for `/etc/hosts`.
     pub hosts: Vec<(String, Vec<String>)>,
     /// Mounts of the container.
@@ -111,7 +114,7 @@ impl Containers {
         let id = new_id();
         let cleanup = Cleanup { containers: self.clone(), id: id.clone(), done: false };
         let netns = match step.network {
-            LocalNetworkMode::Bridge => Some(self.attach_step(&id, &step.bridge).await?),
+            LocalNetworkMode::Bridge => Some(self.attach_step(&id, &step).await?),
             LocalNetworkMode::Host => Some(PathBuf::from(HOST_NETWORK)),
             LocalNetworkMode::None | LocalNetworkMode::Container => None,
         };
@@ -142,6 +145,8 @@ impl Containers {
         let bridge = self.0.networks.local.find(if step.bridge.is_empty() { DEFAULT_NETWORK } else { &step.bridge });
         let bridge = bridge.ok().filter(|_| step.network == LocalNetworkMode::Bridge);
         let node = bridge.as_ref().and_then(|bridge| bridge.gateway.split('/').next()).unwrap_or("127.0.0.1");
+        let gateway = step.reach.as_ref().and(self.0.networks.node.gateway()).map(|address| address.to_string());
+        let node = gateway.as_deref().unwrap_or(node);
         for (address, _) in step.hosts.iter_mut().filter(|(address, _)| address == spec::HOST_GATEWAY) {
             node.clone_into(address);
         }
@@ -178,18 +183,22 @@ impl Containers {
         }
     }
 
-    /// Attaches a step to a bridge network. Returns the path of its network namespace.
-    async fn attach_step(&self, id: &str, bridge: &str) -> Result<PathBuf> {
-        let bridge = if bridge.is_empty() { DEFAULT_NETWORK } else { bridge };
-        let network_id = self.0.networks.local.find(bridge)?.id.clone();
-        let record = LocalContainer {
-            id: id.to_owned(),
-            name: format!("build-{}", &id[..12]),
-            networks: vec![LocalAttachment { network_id, ..LocalAttachment::default() }],
-            ..LocalContainer::default()
-        };
+    /// Attaches a step to its network. Returns the path of its network namespace.
+    async fn attach_step(&self, id: &str, step: &BuildStep) -> Result<PathBuf> {
         let network = &self.0.networks.node;
-        network.set_local(|local, publisher| attach::attach(local, publisher, &record, &self.0.networks.local))?;
+        if let Some(reach) = &step.reach {
+            network.attach_confined(id, reach.clone())?;
+        } else {
+            let bridge = if step.bridge.is_empty() { DEFAULT_NETWORK } else { &step.bridge };
+            let network_id = self.0.networks.local.find(bridge)?.id.clone();
+            let record = LocalContainer {
+                id: id.to_owned(),
+                name: format!("build-{}", &id[..12]),
+                networks: vec![LocalAttachment { network_id, ..LocalAttachment::default() }],
+                ..LocalContainer::default()
+            };
+            network.set_local(|local, publisher| attach::attach(local, publisher, &record, &self.0.networks.local))?;
+        }
         let path = network.driver().open_sandbox(id).await;
         let path = path.map_err(|e| Error::failed("the network namespace of a build step can't be created", &e))?;
         network.attached(id).await?;

@@ -230,6 +230,7 @@ pub(crate) fn detach(local: &mut Local, id: &str) {
     local.ipv6_addresses.remove(id);
     local.bound_ports.remove(id);
     local.sources.remove(id);
+    local.confined.remove(id);
     local.swarm_attachments.remove(id);
 }
 

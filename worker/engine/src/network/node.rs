@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_common::Subnet as _;
+use skep_common::reach::Reach;
 use skep_net_plan::{
     Attachment, Bridge, Desired, Direct, Network, Overlay, Protocol, PublishedPort, Sandbox, Service, Underlay,
     Upstream,
@@ -144,6 +145,7 @@ fn merge(parts: &Parts) -> Option<Desired> {
         }
     };
     desired.resolvers.clone_from(&parts.resolvers);
+    desired.confined.extend(local.confined.clone());
     yield_ports(&mut desired, local);
     desired.networks.extend(local.networks.clone());
     local.ipv6_addresses.values().flatten().for_each(|at| desired.choose_ipv6(&at.network_id, at.ipv4, at.ipv6));
@@ -389,6 +391,20 @@ impl NodeNetwork {
             let Parts { swarm, local, .. } = parts;
             let local = local.get_or_insert_default();
             change(local, &|protocol, port| swarm.publisher(protocol, port))
+        })
+    }
+
+    /// Attaches a confined container to the gateway bridge, whose containers do not reach each other.
+    pub(crate) fn attach_confined(&self, id: &str, reach: Reach) -> Result<()> {
+        self.change(|parts| {
+            if !matches!(&parts.swarm, SwarmPart::Known(desired) if !desired.nodes.addresses.is_empty()) {
+                let text = "a token's build step can't run before this node knows the addresses of all nodes";
+                return Err(Error::Unavailable(format!("{text}; try again, or complete the upgrade of the managers")));
+            }
+            let local = parts.local.get_or_insert_default();
+            local.sandboxes.insert(id.to_owned(), Arc::new(Sandbox { gateway: true, ..Sandbox::default() }));
+            local.confined.insert(id.to_owned(), reach);
+            Ok(())
         })
     }
 

@@ -7,6 +7,7 @@
 //! replaces it.
 
 pub(crate) mod balancer;
+pub(crate) mod confinement;
 pub(crate) mod host;
 pub(crate) mod ports;
 pub(crate) mod router;

@@ -15,9 +15,9 @@ pub(crate) const OWN_IPV6: &str = "own-ipv6";
 pub(crate) const BALANCERS: &str = "balancers";
 
 /// Protocol number of ICMPv6, and its types for neighbour discovery.
-const ICMPV6: u8 = 58;
-const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
+pub(super) const ICMPV6: u8 = 58;
+pub(super) const SOLICITATION: u8 = 135;
+pub(super) const ADVERTISEMENT: u8 = 136;
 /// Every IPv6 link has addresses in this range.
 const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 /// Prefix of the MAC addresses that IEEE 802.1D reserves for protocols between bridges.

@@ -14,7 +14,7 @@ pub(crate) const CALLERS: &str = "callers";
 
 const DNS: u16 = 53;
 /// The first two bytes of every endpoint's MAC address.
-const OUI: [u8; 2] = [0x02, 0x42];
+pub(super) const OUI: [u8; 2] = [0x02, 0x42];
 
 /// New connection or invalid packet from `link`, with a source that may not connect according to set `callers`: drop.
 ///

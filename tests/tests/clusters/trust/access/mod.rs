@@ -1,6 +1,7 @@
 //! Tokens and roles. The stack `shop` is that of the tokens, and `bank` is the foreign one.
 
 mod pipeline;
+mod reach;
 mod sockets;
 mod walk;
 

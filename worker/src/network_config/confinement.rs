@@ -1,0 +1,40 @@
+//! Which tasks belong to the stacks of tokens, and what they reach of the nodes. Pure.
+
+use std::net::IpAddr;
+
+use skep_common::reach::{Destination, Reach};
+use skep_net_plan::{Nodes, Protocol, ROUTER_PORTS};
+use skep_proto::id::NodeId;
+use skep_proto::v1::{MachineAssignment, PortConfig, TaskAssignment};
+
+use crate::assignments::Assignments;
+
+/// `None`: the task is not confined.
+pub(super) fn reach(assigned: &TaskAssignment) -> Option<Reach> {
+    let policy = assigned.policy.as_ref().filter(|policy| policy.of_tokens)?;
+    Some(policy.reach.iter().filter_map(|text| Destination::parse(text)).collect())
+}
+
+pub(super) fn nodes(assignments: &Assignments, own_id: &NodeId) -> Nodes {
+    let Some(own) = assignments.machines().find(|it| it.node_id == own_id.as_str()) else { return Nodes::default() };
+    let has_router = own.router && assignments.router().is_some();
+    let is_stranger = assignments.node().is_some_and(|node| node.stranger_to_routers);
+    let mut nodes = Nodes { own_ports: ports(own).collect(), ..Nodes::default() };
+    for machine in assignments.machines() {
+        for address in machine.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok()) {
+            nodes.addresses.insert(address);
+            nodes.open_ports.extend(ports(machine).map(|(protocol, port)| (address, protocol, port)));
+            if machine.router && has_router {
+                nodes.routers.insert(address);
+            } else if machine.router && is_stranger {
+                nodes.open_ports.extend(ROUTER_PORTS.map(|port| (address, Protocol::Tcp, port)));
+            }
+        }
+    }
+    nodes
+}
+
+fn ports(machine: &MachineAssignment) -> impl Iterator<Item = (Protocol, u16)> {
+    let port = |it: &PortConfig| Some((skep_engine::protocol(it.protocol()), u16::try_from(it.published_port).ok()?));
+    machine.open_ports.iter().filter_map(port)
+}
