@@ -1,8 +1,8 @@
 //! Gives managers access to this node's Engine API: to its containers, images and volumes.
 //!
 //! This is root access, so a manager's certificate is not enough: it stays valid after a demotion, and this node may have missed a
-//! removal. The caller proves that it has the cluster's state, or this node's manager confirms that the caller is a manager. Its
-//! connections end when it is demoted.
+//! removal. This node's manager confirms that the caller is a manager. Only while none answers, the proof that the
+//! caller has the cluster's state is enough. Its connections end when it is demoted.
 
 use std::io;
 use std::pin::Pin;
@@ -95,8 +95,10 @@ impl NodeApi for EngineService {
     ) -> Result<Response<Self::OpenConnectionStream>, Status> {
         let caller = require_manager(&request)?.node_id;
         let demoted = self.managers.demoted(caller.clone());
-        if !self.is_proven(&caller, &request) {
-            // Managers of earlier versions send no proof.
+        if self.is_proven(&caller, &request) {
+            // A proof does not expire, and each node that the caller has called knows it.
+            self.managers.require(&request).await?;
+        } else {
             self.worker.confirm_manager(&caller).await?;
         }
         self.engine.open(request.into_inner(), demoted)

@@ -14,6 +14,8 @@ use tonic::{Code, Request, Status};
 
 /// How often the caller of an open stream is checked while the list of managers stays the same.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a caller waits for this node's manager, which takes two seconds for a refusal.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks this node's manager about callers. Clones share the answers.
 #[derive(Clone)]
@@ -35,7 +37,7 @@ impl ManagerCheck {
     }
 
     /// Refuses callers without a manager's certificate, and those that are known to be demoted. While no manager answers, the
-    /// certificate is enough: use this only for calls that change nothing.
+    /// certificate is enough: use this only for calls that change nothing, or together with a proof.
     pub(crate) async fn require<T: Sync>(&self, request: &Request<T>) -> Result<(), Status> {
         let caller = require_manager(request)?.node_id;
         let list = {
@@ -49,9 +51,9 @@ impl ManagerCheck {
             }
             confirmed.list.clone()
         };
-        match self.worker.confirm_manager(&caller).await {
-            Err(status) if status.code() == Code::PermissionDenied => return Err(status),
-            Ok(()) if !list.has_changed().unwrap_or(true) => drop(self.confirmed.lock().ids.insert(caller)),
+        match tokio::time::timeout(ANSWER_TIMEOUT, self.worker.confirm_manager(&caller)).await {
+            Ok(Err(status)) if status.code() == Code::PermissionDenied => return Err(status),
+            Ok(Ok(())) if !list.has_changed().unwrap_or(true) => drop(self.confirmed.lock().ids.insert(caller)),
             _ => {}
         }
         Ok(())

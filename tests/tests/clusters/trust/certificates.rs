@@ -1,6 +1,6 @@
 //! Certificates that lose their rights, wrong clocks, and the first requests to a restarted manager.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
@@ -16,6 +16,7 @@ use skep_proto::v1::node_api_client::NodeApiClient;
 use skep_tests::{Cluster, DEADLINE, clock, eventually};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 
 fn skep(cluster: &Cluster, node: &str, line: &str) -> Result<String> {
@@ -54,6 +55,7 @@ struct CopiedKey {
     /// Its thread is in the network namespace of the machine outside.
     runtime: Runtime,
     manager: Channel,
+    worker: Channel,
     /// Each task ends with its stream.
     streams: [JoinHandle<()>; 2],
 }
@@ -73,15 +75,16 @@ impl CopiedKey {
             dialer.node_channel(&format!("{}:7946", lab.address("n3")?), NodeId::new(worker_id.trim()), DEADLINE)?;
         drop(entered);
         let mut control = ControlClient::new(manager.clone());
+        let mut api = NodeApiClient::new(worker.clone());
         let opened = runtime.spawn(async move {
             let events = control.watch_events(v1::WatchEventsRequest::default()).await?.into_inner();
             let request = v1::ApiData { data: "GET /events HTTP/1.1\r\nHost: skep\r\n\r\n".into() };
             let requests = stream::iter([request]).chain(stream::pending());
-            let api = NodeApiClient::new(worker).open_connection(requests).await?.into_inner();
+            let api = api.open_connection(requests).await?.into_inner();
             anyhow::Ok([tokio::spawn(read_to_end(events)), tokio::spawn(read_to_end(api))])
         });
         let streams = runtime.block_on(opened)??;
-        Ok(Self { runtime, manager, streams })
+        Ok(Self { runtime, manager, worker, streams })
     }
 
     fn open_streams(&self) -> [bool; 2] {
@@ -133,7 +136,27 @@ fn open_connections_lose_their_rights_with_a_demotion_and_with_a_rotation() -> R
     ensure!(!exec.status.success() && String::from_utf8_lossy(&exec.stderr).contains("was lost"), "{exec:?}");
     assert_eq!(of_n1.rights()?, [false; 2]);
     of_n1.wait_until_streams_end()?;
+    a_recorded_proof_opens_no_api_after_a_demotion(&cluster, dir.path())?;
     cluster.down()
+}
+
+/// Each worker that a manager calls can record its proof. This one is made with the CA's file `key` in `dir`.
+fn a_recorded_proof_opens_no_api_after_a_demotion(cluster: &Cluster, dir: &Path) -> Result<()> {
+    skep(cluster, "n1", "node promote n2")?;
+    wait_for_output(cluster, "n1", "node ls", &["Reachable"])?;
+    let copy = eventually("a connection as n2", || CopiedKey::connect(cluster, "n2"))?;
+    let (raft_id, node_id) = ([1; 8], skep(cluster, "n2", "info --format {{.Swarm.NodeID}}")?);
+    std::fs::write(dir.join("text"), [&b"skep raft member\0"[..], &raft_id, node_id.trim().as_bytes()].concat())?;
+    let signed = Command::new("openssl").args(["dgst", "-sha256", "-sign", "key", "text"]).current_dir(dir).output()?;
+    ensure!(signed.status.success(), "{signed:?}");
+    skep(cluster, "n1", "node demote n2")?;
+    copy.wait_until_streams_end()?;
+    let mut request = tonic::Request::new(stream::empty::<v1::ApiData>());
+    let proof = MetadataValue::from_bytes(&[&raft_id[..], &signed.stdout].concat());
+    request.metadata_mut().insert_bin("skep-proof-bin", proof);
+    let answer = copy.runtime.block_on(NodeApiClient::new(copy.worker.clone()).open_connection(request));
+    assert_eq!(answer.err().map(|status| status.code()), Some(tonic::Code::PermissionDenied));
+    Ok(())
 }
 
 #[test]
