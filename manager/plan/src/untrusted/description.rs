@@ -157,8 +157,10 @@ impl Claimant<'_> {
     /// Another node among those that have a value. A machine that joins again has the values of its former node, which does not count.
     fn rival<'n>(&self, mut holders: impl Iterator<Item = &'n Arc<Node>>) -> Option<&'n Arc<Node>> {
         let is_former = |other: &Node| {
-            let is_same_machine = self.source.address.is_some_and(|own| other.status().address.parse() == Ok(own));
-            is_same_machine || (self.is_new() && other.status().state() == NodeState::Down)
+            // The source address alone proves nothing: machines behind NAT share it.
+            let has_same_source = self.source.address.is_some_and(|own| other.status().address.parse() == Ok(own));
+            let is_down = other.status().state() == NodeState::Down;
+            if self.is_new() { has_same_source || is_down } else { has_same_source && is_down }
         };
         holders.find(|other| other.id != self.node.id && !is_former(other))
     }
@@ -193,12 +195,14 @@ impl Claimant<'_> {
             description.data_path_address.parse().is_ok_and(|known: IpAddr| known.to_canonical() == canonical)
         };
         let is_proven = self.source.address.is_some_and(|source| source.to_canonical() == canonical);
-        if is_proven || self.is_manager() || has_it(self.node.description()) {
+        if self.is_manager() || has_it(self.node.description()) {
             return Ok(address);
         }
-        match self.rival(self.source.state.nodes_at(reported)) {
+        // A node that connects from an address gets it from one that has only claimed it.
+        let connects_from_it = |other: &&Arc<Node>| other.status().address.parse() == Ok(canonical);
+        match self.rival(self.source.state.nodes_at(reported).filter(|other| !is_proven || connects_from_it(other))) {
             Some(owner) => Err(Error::AddressInUse { address, owner: owner.id().to_owned() }),
-            None if canonical.is_loopback() => Err(invalid()),
+            None if canonical.is_loopback() && !is_proven => Err(invalid()),
             None => Ok(address),
         }
     }

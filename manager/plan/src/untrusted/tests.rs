@@ -74,6 +74,10 @@ fn only_its_machine_gets_the_address_and_key_of_a_node() {
         (1, 1, 2, false, false),
         (1, 1, 3, false, false),
         (4, 4, 2, false, false),
+        // Both are behind the same NAT.
+        (1, 2, 2, false, false),
+        // The machine has got the address of one that is off.
+        (1, 3, 3, true, true),
         // The machine has joined again.
         (4, 2, 2, true, true),
         (4, 4, 3, true, true),
