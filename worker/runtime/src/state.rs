@@ -7,6 +7,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
@@ -172,6 +173,16 @@ impl Dirs {
     }
     pub(crate) fn exit(&self) -> PathBuf {
         self.state.join(EXIT)
+    }
+    /// Writes the [`Exit`]. If the disk is full, the run directory still has space, because it is in memory.
+    pub(crate) fn write_exit(&self, exit: &Exit) -> io::Result<()> {
+        write_atomic(&self.exit(), exit).or_else(|error| {
+            // A restart of the host has removed the run directory. That of a removed container must not return.
+            if error.kind() != io::ErrorKind::NotFound {
+                std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.run)?;
+            }
+            write_atomic(&self.run.join(EXIT), exit)
+        })
     }
     /// Exists once the container was asked to stop; then contains an [`AskedToStop`].
     pub(crate) fn stopped(&self) -> PathBuf {

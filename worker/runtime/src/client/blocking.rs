@@ -200,7 +200,7 @@ impl Inner {
     /// status.
     fn record_failed_start(&self, id: &str, dirs: &Dirs, why: &str) -> Result<()> {
         self.end(id, dirs)?;
-        write_atomic(&dirs.exit(), &Exit::unknown(why)).map_err(io_error("write", &dirs.exit()))
+        dirs.write_exit(&Exit::unknown(why)).map_err(io_error("write", &dirs.exit()))
     }
 
     /// The capabilities, seccomp filter and labels of the container's processes.
@@ -345,7 +345,7 @@ impl Inner {
             "the host was restarted, or the daemon stopped while the container was being created"
         };
         let exit = Exit { oom_killed, ..Exit::unknown(reason) };
-        write_atomic(&dirs.exit(), &exit).map_err(io_error("write", &dirs.exit()))?;
+        dirs.write_exit(&exit).map_err(io_error("write", &dirs.exit()))?;
         Ok(exit)
     }
 

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
 use crate::cgroup::Cgroups;
-use crate::state::{Dirs, Exit, write_atomic};
+use crate::state::{Dirs, Exit};
 
 /// Exit code, signal and error of the ended process.
 pub(super) fn status(pidfd: BorrowedFd<'_>) -> (i32, Option<i32>, Option<String>) {
@@ -45,9 +45,6 @@ pub(super) fn finish(
         error: exec_error.or(problem).or(killed.err().map(|error| error.to_string())),
     };
     let _ = cgroups.remove(cgroup);
-    // If the disk is full, the run directory still has space, because it is in memory.
-    if write_atomic(&dirs.exit(), &exit).is_err() {
-        let _ = write_atomic(&dirs.run.join(crate::state::EXIT), &exit);
-    }
+    let _ = dirs.write_exit(&exit);
     let _ = std::fs::remove_file(dirs.socket());
 }
