@@ -70,6 +70,7 @@ setup_test() {
 
 # The servers are only unpacked: their packages would start them.
 setup_long() {
+    packages xfsprogs btrfs-progs
     has java || packages default-jre-headless
     packages libapr1 libaprutil1 python3-packaging python3-pkg-resources
     client tomcat debian from_debian libtomcat10-java

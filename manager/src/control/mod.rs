@@ -20,6 +20,7 @@ mod route;
 mod routes;
 mod secrets;
 mod services;
+mod space;
 mod stacks;
 pub(crate) mod task_api;
 mod tasks;
@@ -249,6 +250,7 @@ impl Control {
 
     /// Proposes actions that succeed or fail together. The state stores the answer for later attempts of the call.
     async fn change<T: Message>(&self, call: &Call, mut actions: Vec<Action>, answer: T) -> Result<T, Status> {
+        self.require_space(call)?;
         let _checked = self.check_rights(call, &actions).await?;
         actions.extend(call.audit.clone().and_then(|entry| audit::put(&self.store.view().state, entry)));
         let api_call = ApiCall { id: call.id.clone(), answer: answer.encode_to_vec().into() };

@@ -45,6 +45,7 @@ pub(super) async fn deploy(
             }
             return Ok(answer);
         }
+        control.require_space(call)?;
         // The state keeps the answer for a repetition of the call, and has no room for the plan.
         let kept = DeployStackResponse { decision: answer.decision, revision: answer.revision, ..Default::default() };
         let stored = match store::propose_all(&control.raft, super::now(), staged, CALL_DEADLINE).await {

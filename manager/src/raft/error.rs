@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Leader;
 use super::types::TypeConfig;
-use crate::raft::log::disk::{DiskError, is_newer_format};
+use crate::raft::log::error::{DiskError, is_newer_format};
 
 /// Advice if there is no quorum. `skep` replaces the name of the command by its own.
 const NO_QUORUM_ADVICE: &str = "nothing can be changed until more managers run again; if they are lost, run \

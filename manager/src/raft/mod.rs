@@ -11,6 +11,7 @@ mod codec;
 mod config;
 mod error;
 mod failure_detector;
+mod full_disk;
 mod group_commit;
 mod log;
 mod membership;
@@ -54,8 +55,7 @@ pub use service::RaftService;
 pub(crate) use types::Runtime;
 
 use failure_detector::FailureDetector;
-use log::crypt::Cipher;
-use log::disk::REJOIN;
+use log::error::REJOIN;
 use log::store::{Closer, LogStore};
 use membership::status::MemberStatus;
 use monitor::{Leaderless, Transfer};
@@ -286,19 +286,10 @@ impl Raft {
         config.check()?;
         let engine = config.engine()?;
         let (dir, key) = (config.dir.clone(), config.key);
-        let opened = tokio::task::spawn_blocking(move || -> Result<_> {
-            let cipher = Arc::new(Cipher::new(key).map_err(Error::storage)?);
-            let (log, closer) = LogStore::open(&dir, Arc::clone(&cipher))?;
-            match SnapshotStore::open(dir.join("snapshots"), cipher) {
-                Ok(snapshots) => Ok((log, closer, Arc::new(snapshots))),
-                Err(error) => {
-                    closer.close().ok();
-                    Err(Error::snapshot(&error))
-                }
-            }
-        });
+        let opened = tokio::task::spawn_blocking(move || LogStore::open(&dir, key));
         let (log, closer, snapshots) = opened.await.map_err(Error::storage)??;
-        let parts = Parts { log, closer: Some(closer), snapshots, connect: network::connect_with(dialer) };
+        let parts =
+            Parts { log, closer: Some(closer), snapshots: Arc::new(snapshots), connect: network::connect_with(dialer) };
         Self::start(config, engine, machine, parts).await
     }
 
@@ -318,8 +309,8 @@ impl Raft {
         let core = match start_core(config.node, Arc::new(engine), network, parts.log.clone(), machine).await {
             Ok(core) => core,
             Err(fatal) => {
-                close(parts.closer).await.ok();
                 let damaged = parts.snapshots.check().err().map(|error| Error::snapshot(&error));
+                close(parts.closer).await.ok();
                 return Err(damaged.unwrap_or_else(|| Error::storage(fatal)));
             }
         };
@@ -523,6 +514,16 @@ impl Raft {
     /// Whether this node's log waits for free space.
     pub fn is_disk_full(&self) -> bool {
         self.inner.log.is_full()
+    }
+
+    /// Whether this node's disk is full, and little of the log's reserve is left.
+    pub fn is_space_scarce(&self) -> bool {
+        self.inner.log.room().is_scarce()
+    }
+
+    /// The index of the last entry in this node's snapshot.
+    pub fn snapshot_index(&self) -> Option<u64> {
+        self.inner.metrics().snapshot.map(|id| id.index)
     }
 
     /// Whether the entries that this node's log has now are committed and applied within a time. A leader confirms reads also

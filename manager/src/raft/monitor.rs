@@ -122,6 +122,7 @@ impl Inner {
             if leads && self.log.is_full() {
                 self.try_transfer(&now, &mut last_transfer).await;
             }
+            self.make_room(&now).await;
             appended += self.log.take_appended();
             if appended >= self.config.log.snapshot_bytes {
                 appended = 0;

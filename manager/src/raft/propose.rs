@@ -68,6 +68,7 @@ impl Inner {
         }
         let deadline = Deadline::after(within);
         self.wait_for_leader(&deadline).await?;
+        self.wait_for_room(Some(within)).await;
         let _permits = self.acquire_in_flight(command.len(), &deadline).await?;
         let (command, mut backoff) = (Blob(command.into()), Backoff::default());
         loop {

@@ -12,10 +12,8 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt as _;
 
 use super::error::{Error, Result};
-use super::snapshot::SnapshotStore;
 use super::types::{Entry, LeaderId, LogId, Membership, Node, Payload, TypeConfig, Vote};
 use super::{Config, Dialer, Raft, StateMachine, close};
-use crate::raft::log::crypt::Cipher;
 use crate::raft::log::store::LogStore;
 
 impl Raft {
@@ -33,15 +31,9 @@ impl Raft {
     ) -> Result<Self> {
         config.check()?;
         let (dir, key) = (config.dir.clone(), config.key);
-        let opened = tokio::task::spawn_blocking(move || {
-            let cipher = Arc::new(Cipher::new(key).map_err(Error::storage)?);
-            // The snapshots first, because an error must not leave the log open.
-            let snapshots = SnapshotStore::open(dir.join("snapshots"), Arc::clone(&cipher)).map_err(Error::storage)?;
-            let snapshot = snapshots.current().and_then(|file| file.meta.last_log_id);
-            let (log, closer) = LogStore::open(&dir, cipher).map_err(Error::storage)?;
-            Ok::<_, Error>((snapshot, log, closer))
-        });
-        let (snapshot, mut log, closer) = opened.await.map_err(Error::storage)??;
+        let opened = tokio::task::spawn_blocking(move || LogStore::open(&dir, key));
+        let (mut log, closer, snapshots) = opened.await.map_err(Error::storage)??;
+        let snapshot = snapshots.current().and_then(|file| file.meta.last_log_id);
         let rewritten = append_sole_membership(&mut log, snapshot, &config).await;
         close(Some(closer)).await?;
         rewritten?;

@@ -9,10 +9,8 @@ use std::sync::Arc;
 use openraft::storage::RaftLogStorage;
 
 use super::error::{Error, Result};
-use super::snapshot::SnapshotStore;
 use super::types::{LeaderId, LogId, Membership, Node, SnapshotMeta, StoredMembership, Vote};
 use super::{Config, Dialer, Raft, SOLE_LEADER_TIMEOUT, SnapshotFn, StateMachine, close};
-use crate::raft::log::crypt::Cipher;
 use crate::raft::log::store::{Closer, LogStore};
 
 /// The term of the snapshot. The first election has a higher one.
@@ -53,9 +51,7 @@ impl Raft {
 
 /// Writes the snapshot and opens the empty log. Returns also the position of the snapshot.
 fn write_snapshot(config: &Config, index: u64, state: SnapshotFn) -> Result<(LogStore, Closer, LogId)> {
-    let cipher = Arc::new(Cipher::new(config.key).map_err(Error::storage)?);
-    let snapshots = SnapshotStore::open(config.dir.join("snapshots"), Arc::clone(&cipher)).map_err(Error::storage)?;
-    let (log, closer) = LogStore::open(&config.dir, cipher)?;
+    let (log, closer, snapshots) = LogStore::open(&config.dir, config.key)?;
     let position = log.position();
     if position.last.is_some() || position.vote.is_some() || snapshots.current().is_some() {
         closer.close().map_err(Error::storage)?;

@@ -212,7 +212,12 @@ impl raft_server::Raft for RaftService {
                     }
                 };
                 match this.check_streamed(&caller, request) {
-                    Ok(request) => Some((request, requests)),
+                    Ok(request) => {
+                        if !request.entries.is_empty() {
+                            this.inner.wait_for_room(None).await;
+                        }
+                        Some((request, requests))
+                    }
                     Err(status) => {
                         tracing::debug!(error = status.message(), "append stream refused");
                         let _ = refused.set(status);
@@ -407,7 +412,6 @@ mod tests {
     use super::super::types::{Entry, LeaderId, Payload, Runtime};
     use super::super::{Config, Parts, Raft, SnapshotFn, StateMachine, network};
     use super::*;
-    use crate::raft::log::crypt::Cipher;
     use crate::testing::NoPeers;
 
     /// An empty state machine, and no authorization.
@@ -446,8 +450,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = Config::new(dir.path(), 1, "127.0.0.1:1", [5; 32]);
         let (log, closer, storage) = HangingStorage::open(dir.path(), config.key);
-        let cipher = Arc::new(Cipher::new(config.key).unwrap());
-        let snapshots = Arc::new(SnapshotStore::open(dir.path().join("snapshots"), cipher).unwrap());
+        let snapshots = Arc::new(SnapshotStore::open(Arc::clone(&storage.disk.file)).unwrap());
         let parts = Parts { log, closer: Some(closer), snapshots, connect: network::connect_with(Arc::new(NoPeers)) };
         let engine = config.engine().unwrap();
         let raft = Runtime::scope(1, Raft::start(config, engine, Arc::new(Nothing), parts)).await.unwrap();

@@ -1,14 +1,12 @@
-//! Snapshot files: the compressed state of the state machine, in encrypted frames.
+//! Snapshots: the compressed state of the state machine, in encrypted frames in the block file.
 //!
 //! Format: magic, a random file id, an encrypted header (last log id and membership), then a zstd stream in frames of at most
 //! 1 MiB. The associated data of a frame contains the file id, the frame's number, and whether it is the last one, so that a
-//! missing, moved or foreign frame is detected. A file is written under a temporary name, synced and renamed. Then the previous
-//! snapshot is removed; open readers of it can continue.
+//! missing, moved or foreign frame is detected. A snapshot is written to free blocks and synced, and then the root
+//! lists it. The blocks of the previous one are reused when its last reader has ended.
 
-use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -16,31 +14,25 @@ use prost::Message as _;
 use skep_proto::v1;
 
 use super::codec;
-use super::types::{LeaderId, LogId, Node, SnapshotMeta};
-use crate::raft::log::crypt::{self, Cipher};
+use super::types::{LeaderId, Node, SnapshotMeta};
+use crate::raft::log::blocks::{BlockFile, Chain, Part};
+use crate::raft::log::crypt;
 
 /// Size limit of a frame in bytes, in files and in messages.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 const MAGIC: &[u8; 8] = b"SKEPSNP1";
 const COMPRESSION_LEVEL: i32 = 1;
-const EXTENSION: &str = "snap";
 
 type FileId = [u8; 16];
 
-/// A complete snapshot file, open for reading. A file with a temporary name is removed when this is dropped.
+/// A complete snapshot, open for reading.
 pub(crate) struct SnapshotFile {
     pub(crate) meta: SnapshotMeta,
-    file: File,
+    file: Arc<BlockFile>,
+    chain: Chain,
     id: FileId,
-    cipher: Arc<Cipher>,
     /// Offset of the first frame.
     frames_at: u64,
-    name: Mutex<FileName>,
-}
-
-struct FileName {
-    path: PathBuf,
-    is_temporary: bool,
 }
 
 /// The content of a snapshot, for openraft.
@@ -52,38 +44,19 @@ pub(crate) type Snapshot = openraft::Snapshot<LeaderId, u64, Node, SnapshotData>
 
 /// The snapshots of one node: the current file, and files that are being written.
 pub(crate) struct SnapshotStore {
-    dir: PathBuf,
-    cipher: Arc<Cipher>,
+    file: Arc<BlockFile>,
     current: Mutex<Option<Arc<SnapshotFile>>>,
 }
 
 impl SnapshotStore {
-    /// Opens `dir`, finds the newest snapshot, and removes all other files.
+    /// Opens the snapshot in a block file.
     ///
     /// # Errors
-    /// The newest snapshot is damaged. An older one is of no use, because the log entries after it were removed.
-    pub(crate) fn open(dir: PathBuf, cipher: Arc<Cipher>) -> io::Result<Self> {
-        std::fs::create_dir_all(&dir)?;
-        let mut found: Vec<PathBuf> = Vec::new();
-        for entry in std::fs::read_dir(&dir)? {
-            let path = entry?.path();
-            match path.extension().and_then(|e| e.to_str()) {
-                Some(EXTENSION) => found.push(path),
-                Some("tmp") => std::fs::remove_file(&path)?,
-                _ => {}
-            }
-        }
-        // Names start with the zero-padded index, so this sorts by age.
-        found.sort();
-        let newest = found.pop();
-        let current = match newest {
-            Some(path) => Some(Arc::new(SnapshotFile::open(path, Arc::clone(&cipher))?)),
-            None => None,
-        };
-        for path in found {
-            std::fs::remove_file(path)?;
-        }
-        Ok(Self { dir, cipher, current: Mutex::new(current) })
+    /// Its header is damaged.
+    pub(crate) fn open(file: Arc<BlockFile>) -> io::Result<Self> {
+        let chain = Some(file.root().snapshot).filter(|chain| chain.size() > 0);
+        let current = chain.map(|chain| SnapshotFile::open(Arc::clone(&file), chain)).transpose()?;
+        Ok(Self { file, current: Mutex::new(current.map(Arc::new)) })
     }
 
     /// Reads the newest snapshot completely.
@@ -98,20 +71,23 @@ impl SnapshotStore {
         self.current.lock().clone()
     }
 
-    /// Creates a temporary file.
+    /// A snapshot without content, which is older than all others.
+    pub(crate) fn empty(&self) -> SnapshotFile {
+        let file = Arc::clone(&self.file);
+        SnapshotFile {
+            meta: SnapshotMeta::default(),
+            file,
+            chain: Chain::default(),
+            id: FileId::default(),
+            frames_at: 0,
+        }
+    }
+
+    /// Begins a snapshot in free blocks.
     pub(crate) fn writer(&self, meta: &SnapshotMeta) -> io::Result<FrameWriter> {
         let id: FileId = crypt::random().map_err(io::Error::other)?;
-        let path = self.dir.join(format!("{}.tmp", hex::encode(id)));
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         let mut writer = FrameWriter {
-            out: SnapshotFile {
-                meta: meta.clone(),
-                file,
-                id,
-                cipher: Arc::clone(&self.cipher),
-                frames_at: 0,
-                name: Mutex::new(FileName { path, is_temporary: true }),
-            },
+            out: SnapshotFile { meta: meta.clone(), id, ..self.empty() },
             at: 0,
             number: 0,
             pending: Vec::new(),
@@ -131,23 +107,18 @@ impl SnapshotStore {
         encoder.finish()?.finish()
     }
 
-    /// Makes a file the current snapshot, and removes the previous one. A file in another directory is copied. With
+    /// Makes a file the current snapshot, and removes the previous one. A file of another store is copied. With
     /// `only_newer`, a file that is not newer than the current snapshot is ignored.
     pub(crate) fn set_current(&self, file: Arc<SnapshotFile>, only_newer: bool) -> io::Result<Arc<SnapshotFile>> {
-        let file = if file.dir().as_deref() == Some(&self.dir) { file } else { self.copy(&file)? };
+        let file = if Arc::ptr_eq(&file.file, &self.file) { file } else { self.copy(&file)? };
         let mut current = self.current.lock();
         if let Some(old) = current.as_ref()
             && (Arc::ptr_eq(old, &file) || (only_newer && old.meta.last_log_id >= file.meta.last_log_id))
         {
             return Ok(Arc::clone(old));
         }
-        let index = file.meta.last_log_id.map_or(0, |id: LogId| id.index);
-        let path = self.dir.join(format!("{index:020}-{}.{EXTENSION}", hex::encode(&file.id[..4])));
-        file.rename(path)?;
-        File::open(&self.dir)?.sync_all()?;
-        if let Some(old) = current.replace(Arc::clone(&file)) {
-            old.remove()?;
-        }
+        self.file.commit(Part::Snapshot, |root| root.snapshot = file.chain.clone())?;
+        *current = Some(Arc::clone(&file));
         Ok(file)
     }
 
@@ -162,11 +133,11 @@ impl SnapshotStore {
 }
 
 impl SnapshotFile {
-    fn open(path: PathBuf, cipher: Arc<Cipher>) -> io::Result<Self> {
-        let damaged = |reason: &str| damaged(&path, reason);
-        let file = File::open(&path)?;
+    fn open(file: Arc<BlockFile>, chain: Chain) -> io::Result<Self> {
+        let (path, cipher) = (&file.path, &file.cipher);
+        let damaged = |reason: &str| damaged(path, reason);
         let mut head = [0; 8 + 16 + 4];
-        file.read_exact_at(&mut head, 0).map_err(|_| damaged("it is too short"))?;
+        file.read(&chain, 0, &mut head).map_err(|_| damaged("it is too short"))?;
         if &head[..8] != MAGIC {
             return Err(damaged("it is not a snapshot file"));
         }
@@ -177,15 +148,14 @@ impl SnapshotFile {
             return Err(damaged("the length of its header is invalid"));
         }
         let mut sealed = vec![0; len as usize];
-        file.read_exact_at(&mut sealed, head.len() as u64).map_err(|_| damaged("it is too short"))?;
+        file.read(&chain, head.len() as u64, &mut sealed).map_err(|_| damaged("it is too short"))?;
         let plain = cipher
-            .open(&header_aad(&id), &sealed, || format!("the snapshot {}", path.display()))
+            .open(&header_aad(&id), &sealed, || format!("the snapshot in {}", path.display()))
             .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
         let meta = v1::RaftSnapshotMeta::decode(&plain[..]).map_err(|e| damaged(&e.to_string()))?;
         let meta = codec::meta_of(meta).map_err(|e| damaged(&e.to_string()))?;
         let frames_at = head.len() as u64 + u64::from(len);
-        let name = Mutex::new(FileName { path, is_temporary: false });
-        Ok(Self { meta, file, id, cipher, frames_at, name })
+        Ok(Self { meta, file, chain, id, frames_at })
     }
 
     /// A reader of all frames.
@@ -202,40 +172,9 @@ impl SnapshotFile {
         Ok(result)
     }
 
-    /// Size of the file in bytes, or 0 if this is unknown.
+    /// Size in bytes, rounded up to blocks.
     pub(crate) fn size(&self) -> u64 {
-        self.file.metadata().map_or(0, |metadata| metadata.len())
-    }
-
-    fn dir(&self) -> Option<PathBuf> {
-        self.name().path.parent().map(Path::to_path_buf)
-    }
-
-    fn name(&self) -> parking_lot::MutexGuard<'_, FileName> {
-        self.name.lock()
-    }
-
-    fn rename(&self, path: PathBuf) -> io::Result<()> {
-        let mut name = self.name();
-        std::fs::rename(&name.path, &path)?;
-        *name = FileName { path, is_temporary: false };
-        Ok(())
-    }
-
-    fn remove(&self) -> io::Result<()> {
-        match std::fs::remove_file(&self.name().path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-            _ => Ok(()),
-        }
-    }
-}
-
-impl Drop for SnapshotFile {
-    fn drop(&mut self) {
-        if self.name().is_temporary {
-            // If this fails, the next start removes the file.
-            self.remove().ok();
-        }
+        self.chain.size()
     }
 }
 
@@ -250,10 +189,10 @@ pub(crate) struct FrameWriter {
 impl FrameWriter {
     fn write_header(&mut self) -> io::Result<()> {
         let meta = codec::meta_to(&self.out.meta).encode_to_vec();
-        let sealed = self.out.cipher.seal(&header_aad(&self.out.id), &meta).map_err(io::Error::other)?;
+        let sealed = self.out.file.cipher.seal(&header_aad(&self.out.id), &meta).map_err(io::Error::other)?;
         let len = u32::try_from(sealed.len()).map_err(io::Error::other)?.to_be_bytes();
         let header = [&MAGIC[..], &self.out.id, &len, &sealed].concat();
-        self.out.file.write_all_at(&header, 0)?;
+        self.out.file.write(Part::Snapshot, &mut self.out.chain, 0, &header)?;
         self.at = header.len() as u64;
         self.out.frames_at = self.at;
         Ok(())
@@ -261,20 +200,21 @@ impl FrameWriter {
 
     fn write_frame(&mut self, last: bool) -> io::Result<()> {
         let aad = frame_aad(&self.out.id, self.number, last);
-        let sealed = self.out.cipher.seal(&aad, &self.pending).map_err(io::Error::other)?;
+        let sealed = self.out.file.cipher.seal(&aad, &self.pending).map_err(io::Error::other)?;
         let len = u32::try_from(sealed.len()).map_err(io::Error::other)?.to_be_bytes();
         let frame = [&[u8::from(last)][..], &len, &sealed].concat();
-        self.out.file.write_all_at(&frame, self.at)?;
+        self.out.file.write(Part::Snapshot, &mut self.out.chain, self.at, &frame)?;
+        // After each frame, because a sync of the log waits for all unwritten data of the file.
+        self.out.file.sync(Part::Snapshot)?;
         self.at += frame.len() as u64;
         self.number += 1;
         self.pending.clear();
         Ok(())
     }
 
-    /// Writes the last frame and syncs the file.
+    /// Writes the last frame. The snapshot is durable then.
     pub(crate) fn finish(mut self) -> io::Result<Arc<SnapshotFile>> {
         self.write_frame(true)?;
-        self.out.file.sync_all()?;
         Ok(Arc::new(self.out))
     }
 }
@@ -310,20 +250,20 @@ impl FrameReader {
         if self.done {
             return Ok(None);
         }
-        let path = self.file.name().path.clone();
+        let SnapshotFile { file, chain, .. } = &*self.file;
+        let path = &file.path;
         let mut head = [0; 5];
-        self.file.file.read_exact_at(&mut head, self.at).map_err(|_| damaged(&path, "its end is missing"))?;
+        file.read(chain, self.at, &mut head).map_err(|_| damaged(path, "its end is missing"))?;
         let last = head[0] == 1;
         let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
         if len > CHUNK_BYTES + crypt::OVERHEAD {
-            return Err(damaged(&path, "the length of a frame is invalid"));
+            return Err(damaged(path, "the length of a frame is invalid"));
         }
         let mut sealed = vec![0; len];
-        self.file.file.read_exact_at(&mut sealed, self.at + 5).map_err(|_| damaged(&path, "its end is missing"))?;
+        file.read(chain, self.at + 5, &mut sealed).map_err(|_| damaged(path, "its end is missing"))?;
         let aad = frame_aad(&self.file.id, self.number, last);
-        let what = || format!("frame {} of the snapshot {}", self.number, path.display());
-        let plain =
-            self.file.cipher.open(&aad, &sealed, what).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+        let what = || format!("frame {} of the snapshot in {}", self.number, path.display());
+        let plain = file.cipher.open(&aad, &sealed, what).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
         self.at += 5 + len as u64;
         self.number += 1;
         self.done = last;
@@ -354,6 +294,7 @@ fn frame_aad(id: &FileId, number: u64, last: bool) -> Vec<u8> {
 }
 
 fn damaged(path: &Path, reason: &str) -> io::Error {
-    let message = format!("the snapshot {} is damaged: {reason}; {}", path.display(), crate::raft::log::disk::REJOIN);
+    let message =
+        format!("the snapshot in {} is damaged: {reason}; {}", path.display(), crate::raft::log::error::REJOIN);
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

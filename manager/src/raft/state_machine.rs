@@ -10,6 +10,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
+use super::log::storage::is_full;
 use super::offload::{offload, offload_low_priority};
 use super::snapshot::{Snapshot, SnapshotData, SnapshotStore};
 use super::types::{Blob, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig};
@@ -76,7 +77,14 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let encode = encode.ok_or_else(|| io::Error::other("a snapshot builder can be used only once"))?;
         let (meta, snapshots) = (self.meta.clone(), Arc::clone(&self.snapshots));
         let write = move || snapshots.write(&meta, encode).and_then(|file| snapshots.set_current(file, true));
-        let file = offload_low_priority("raft-snapshot", write).await??;
+        let file = match offload_low_priority("raft-snapshot", write).await? {
+            // An error would stop openraft. It ignores a snapshot that is not newer than its own.
+            Err(error) if is_full(&error) => {
+                tracing::warn!(%error, "the disk has no space for a snapshot; the raft log keeps its entries");
+                Arc::new(self.snapshots.empty())
+            }
+            written => written?,
+        };
         Ok(Snapshot { meta: file.meta.clone(), snapshot: SnapshotData(file) })
     }
 }

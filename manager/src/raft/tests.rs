@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::io::{self, Read};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex};
@@ -18,9 +19,10 @@ use super::snapshot::{CHUNK_BYTES, SnapshotStore};
 use super::state_machine::StateMachineAdapter;
 use super::types::{Blob, Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
 use super::{SnapshotFn, StateMachine};
+use crate::raft::log::blocks::BlockFile;
 use crate::raft::log::crypt::Cipher;
-use crate::raft::log::disk::Disk;
 use crate::raft::log::disk_storage::DiskStorage;
+use crate::raft::log::room::BLOCK;
 use crate::raft::log::storage::{Changes, Storage};
 use crate::raft::log::store::{Closer, LogStore};
 
@@ -52,7 +54,7 @@ fn cipher(key: [u8; 32]) -> Arc<Cipher> {
 
 /// A storage whose writes can hang.
 pub(super) struct HangingStorage {
-    disk: DiskStorage,
+    pub(super) disk: DiskStorage,
     hanging: Mutex<Option<Receiver<()>>>,
 }
 
@@ -101,8 +103,7 @@ struct Builder;
 impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, (TempDir, Closer)> for Builder {
     async fn build(&self) -> Result<((TempDir, Closer), LogStore, StateMachineAdapter), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let (log, closer) = LogStore::open(dir.path(), cipher(KEY)).unwrap();
-        let snapshots = SnapshotStore::open(dir.path().join("snapshots"), cipher(KEY)).unwrap();
+        let (log, closer, snapshots) = LogStore::open(dir.path(), KEY).unwrap();
         let machine = StateMachineAdapter::new(Arc::new(Recorder::default()), Arc::new(snapshots));
         Ok(((dir, closer), log, machine))
     }
@@ -133,7 +134,8 @@ async fn close(log: LogStore, closer: Closer) {
 }
 
 fn open(dir: &Path) -> (LogStore, Closer) {
-    LogStore::open(dir, cipher(KEY)).unwrap()
+    let (log, closer, _) = LogStore::open(dir, KEY).unwrap();
+    (log, closer)
 }
 
 fn create() -> (TempDir, LogStore, Closer) {
@@ -143,7 +145,7 @@ fn create() -> (TempDir, LogStore, Closer) {
 }
 
 fn refusal(dir: &Path, key: [u8; 32]) -> String {
-    match LogStore::open(dir, cipher(key)) {
+    match LogStore::open(dir, key) {
         Ok(_) => panic!("the log opened"),
         Err(e) => e.to_string(),
     }
@@ -174,36 +176,51 @@ async fn the_log_is_the_same_after_a_restart() {
 }
 
 #[tokio::test]
-async fn incompletely_created_tables_are_created_again_and_complete_ones_are_kept() {
-    let (dir, mut log, closer) = create();
+async fn an_incompletely_created_file_is_created_again() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("blocks.new"), b"half").unwrap();
+    let (mut log, closer) = open(dir.path());
     append(&mut log, vec![entry(1, 0, b"kept")]).await;
     close(log, closer).await;
-    assert!(!dir.path().join("log.making").exists());
     let (mut log, closer) = open(dir.path());
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), [entry(1, 0, b"kept")]);
     close(log, closer).await;
+}
 
-    // A crash may leave any one of the files.
-    let complete = tempfile::tempdir().unwrap();
-    drop(open(complete.path()));
-    let mut names: Vec<_> = std::fs::read_dir(complete.path().join("log")).unwrap().flatten().collect();
-    names.sort_by_key(std::fs::DirEntry::file_name);
-    assert!(names.len() > 1, "{names:?}");
-    for name in names {
-        let half = tempfile::tempdir().unwrap();
-        std::fs::create_dir(half.path().join("log")).unwrap();
-        if name.file_type().unwrap().is_dir() {
-            std::fs::create_dir(half.path().join("log").join(name.file_name())).unwrap();
-        } else {
-            std::fs::write(half.path().join("log").join(name.file_name()), b"").unwrap();
-        }
-        std::fs::write(half.path().join("log.making"), b"").unwrap();
-        let (mut log, closer) = open(half.path());
-        append(&mut log, vec![entry(1, 0, b"new")]).await;
-        assert!(!half.path().join("log.making").exists());
-        close(log, closer).await;
-        let (mut log, closer) = open(half.path());
-        assert_eq!(log.try_get_log_entries(..).await.unwrap(), [entry(1, 0, b"new")], "{name:?}");
+#[tokio::test]
+async fn the_log_and_the_snapshot_of_disk_version_1_are_copied() {
+    use super::codec;
+    use prost::Message as _;
+
+    let (dir, cipher) = (tempfile::tempdir().unwrap(), cipher(KEY));
+    let entries: Vec<_> = (3..12).map(|index| entry(1, index, &vec![7; 700_000])).collect();
+    {
+        let database = fjall::Database::builder(dir.path().join("log")).open().unwrap();
+        let put = |table: &str, key: &[u8], value: &[u8]| {
+            let sealed = cipher.seal(&[table.as_bytes(), b"/", key].concat(), value).unwrap();
+            database.keyspace(table, Default::default).unwrap().insert(key, sealed).unwrap();
+        };
+        put("meta", b"check", b"skep raft log");
+        put("meta", b"vote", &codec::vote_to(&Vote::new(2, 1)).encode_to_vec());
+        put("meta", b"purged", &codec::log_id_to(&id(1, 4)).encode_to_vec());
+        entries.iter().for_each(|entry| put("log", &entry.log_id.index.to_be_bytes(), &codec::encode_entry(entry)));
+    }
+    let path = dir.path().join("other");
+    SnapshotStore::open(Arc::new(BlockFile::create(&path, cipher, 0).unwrap()))
+        .unwrap()
+        .write(&meta(9), |out| out.write_all(b"state"))
+        .unwrap();
+    std::fs::create_dir(dir.path().join("snapshots")).unwrap();
+    std::fs::write(dir.path().join("snapshots/09-a.snap"), &std::fs::read(path).unwrap()[CONTENT..]).unwrap();
+    std::fs::write(dir.path().join("snapshots/05-b.snap"), b"older").unwrap();
+
+    assert!(refusal(dir.path(), [1; 32]).contains("another data-encryption key"));
+    for _ in 0..2 {
+        let (mut log, closer, snapshots) = LogStore::open(dir.path(), KEY).unwrap();
+        assert_eq!(log.try_get_log_entries(..).await.unwrap(), entries[2..]);
+        assert_eq!((log.purged(), log.position().vote), (Some(id(1, 4)), Some(Vote::new(2, 1))));
+        assert_eq!(snapshots.current().unwrap().read(|state| io::read_to_string(state)).unwrap(), "state");
+        assert!(!dir.path().join("log").exists() && !dir.path().join("snapshots").exists());
         close(log, closer).await;
     }
 }
@@ -292,21 +309,21 @@ async fn a_second_process_and_another_key_are_refused() {
     close(log, closer).await;
 }
 
-fn files(dir: &Path) -> Vec<std::path::PathBuf> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
-    }
-    found.sort();
-    found
+/// Offset of the first block after the root's slots.
+const CONTENT: usize = 2 * BLOCK as usize;
+
+/// The start of the block file. Tests that use this write no more.
+fn read_blocks(dir: &Path) -> Vec<u8> {
+    let mut bytes = vec![0; 4 << 20];
+    std::fs::File::open(dir.join("blocks")).unwrap().read_exact(&mut bytes).unwrap();
+    bytes
 }
 
-fn journal(dir: &Path) -> std::path::PathBuf {
-    files(dir).into_iter().filter(|f| f.extension().is_some_and(|e| e == "jnl")).max().expect("a journal file")
+fn write_blocks(dir: &Path, at: usize, bytes: &[u8]) {
+    std::fs::File::options().write(true).open(dir.join("blocks")).unwrap().write_all_at(bytes, at as u64).unwrap();
 }
 
-/// Writes a log of 50 entries, changes the journal with `damage`, and opens the log again. Returns the last entry.
+/// Writes a log of 50 entries, changes its records with `damage`, and opens the log again. Returns the last entry.
 async fn reopen_damaged(damage: impl Fn(&mut Vec<u8>)) -> Result<Option<LogId>, String> {
     let (dir, mut log, closer) = create();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
@@ -314,18 +331,13 @@ async fn reopen_damaged(damage: impl Fn(&mut Vec<u8>)) -> Result<Option<LogId>, 
         append(&mut log, vec![entry(1, i, &[i as u8; 300])]).await;
     }
     close(log, closer).await;
-    let path = journal(dir.path());
-    // The journal is preallocated; its unused part contains zeros.
-    let size = std::fs::metadata(&path).unwrap().len();
-    let mut bytes = Vec::new();
-    std::fs::File::open(&path).unwrap().take(1 << 20).read_to_end(&mut bytes).unwrap();
-    assert!(used(&bytes) < bytes.len(), "the journal is larger than the test expects");
+    let mut bytes = read_blocks(dir.path())[CONTENT..][..1 << 16].to_vec();
     bytes.truncate(used(&bytes));
     damage(&mut bytes);
-    std::fs::write(&path, bytes).unwrap();
-    std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(size).unwrap();
-    match LogStore::open(dir.path(), cipher(KEY)) {
-        Ok((log, closer)) => {
+    bytes.resize(1 << 16, 0);
+    write_blocks(dir.path(), CONTENT, &bytes);
+    match LogStore::open(dir.path(), KEY) {
+        Ok((log, closer, _)) => {
             let last = log.position().last;
             close(log, closer).await;
             Ok(last)
@@ -341,41 +353,64 @@ fn used(bytes: &[u8]) -> usize {
 #[tokio::test]
 async fn a_log_without_acknowledged_entries_is_refused() {
     assert_eq!(reopen_damaged(|_| {}).await, Ok(Some(id(1, 49))));
-    // A truncated journal. The storage engine itself would accept it.
+    // Without the anchor, this would look like a crash during a write.
     for part in [10, 30, 50, 70, 95] {
         let message = reopen_damaged(|bytes| bytes.truncate(bytes.len() * part / 100)).await.unwrap_err();
         assert!(message.contains("under a new id"), "{part} %: {message}");
     }
     let message = reopen_damaged(|bytes| bytes.truncate(bytes.len() - 1)).await.unwrap_err();
     assert!(message.contains("acknowledged"), "{message}");
-    // One changed bit. Some bits have no effect (the number of a batch): then the log must be complete.
-    let mut refused = 0;
+    // One changed bit.
     for part in 0..25 {
         let flipped = reopen_damaged(|bytes| {
             let at = bytes.len() * part / 25 + part;
             bytes[at] ^= 1;
         });
-        match flipped.await {
-            Ok(last) => assert_eq!(last, Some(id(1, 49)), "part {part}"),
-            Err(message) => {
-                refused += 1;
-                assert!(message.contains("under a new id"), "part {part}: {message}");
-            }
-        }
+        let message = flipped.await.unwrap_err();
+        assert!(message.contains("under a new id"), "part {part}: {message}");
     }
-    assert!(refused > 18, "only {refused} of 25 were refused");
 }
 
-#[tokio::test]
-async fn a_log_with_a_missing_entry_is_refused() {
-    let (dir, mut log, closer) = create();
-    append(&mut log, (0..10).map(|i| entry(1, i, b"x")).collect()).await;
-    close(log, closer).await;
-    let (disk, _) = Disk::open(dir.path(), cipher(KEY)).unwrap();
-    disk.truncate(5, 5).unwrap();
-    drop(disk);
-    let message = refusal(dir.path(), KEY);
-    assert!(message.contains("entry 5 is missing"), "{message}");
+/// Any sectors of an interrupted write reach the disk. Entries have one size, so new records begin where removed ones did.
+#[test]
+fn a_power_failure_loses_no_acknowledged_entry_and_brings_no_removed_one_back() {
+    const SECTOR: usize = 512;
+    let dir = tempfile::tempdir().unwrap();
+    let open = || DiskStorage::open(dir.path(), cipher(KEY)).unwrap();
+    let (mut storage, mut expected, mut next) = (open().0, Vec::<Entry>::new(), 0);
+    for (term, dice) in (1..).zip(noise(4 * 60).chunks(4)) {
+        if expected.len() > 12 {
+            storage.purge(&expected.drain(..10).next_back().unwrap().log_id, None).unwrap();
+        }
+        if dice[0] % 4 == 0 && expected.len() > 3 {
+            expected.truncate(expected.len() - 3);
+            next -= 3;
+            storage.truncate(next, next + 2, expected.last().map(|entry| entry.log_id)).unwrap();
+        }
+        let (before, anchor) = (read_blocks(dir.path()), std::fs::read(dir.path().join("position")).unwrap());
+        let new: Vec<_> =
+            (next..=next + u64::from(dice[1] % 5)).map(|index| entry(term, index, &[1; 40_000])).collect();
+        storage.write(&Changes { entries: vec![new.clone()], ..Changes::default() }).unwrap();
+        drop(storage);
+        let is_interrupted = dice[2] % 2 == 0;
+        let acknowledged = expected.len() + if is_interrupted { 0 } else { new.len() };
+        if is_interrupted {
+            let after = read_blocks(dir.path());
+            let changed: Vec<_> = (0..after.len())
+                .step_by(SECTOR)
+                .filter(|at| before[*at..][..SECTOR] != after[*at..][..SECTOR])
+                .collect();
+            // The first one is the root, if that has changed.
+            let lost = changed[changed.len() * usize::from(dice[3] % 4) / 4];
+            write_blocks(dir.path(), lost, &before[lost..][..SECTOR]);
+            std::fs::write(dir.path().join("position"), anchor).unwrap();
+        }
+        expected.extend(new);
+        let (reopened, loaded) = open();
+        let found = loaded.last.map_or(Vec::new(), |last| reopened.read(loaded.first, last.index, usize::MAX).unwrap());
+        assert!(found.len() >= acknowledged && expected.starts_with(&found), "term {term}: {found:?}");
+        (storage, next, expected) = (reopened, loaded.first + found.len() as u64, found);
+    }
 }
 
 #[tokio::test]
@@ -387,28 +422,23 @@ async fn an_incomplete_write_that_was_not_acknowledged_is_dropped() {
         bytes.extend_from_slice(&start);
     })
     .await;
-    match last {
-        Ok(last) => assert_eq!(last, Some(id(1, 49))),
-        Err(message) => assert!(message.contains("under a new id"), "{message}"),
-    }
+    assert_eq!(last, Ok(Some(id(1, 49))));
 }
 
 #[tokio::test]
 async fn all_files_are_encrypted() {
     const SECRET: &[u8] = b"correct horse battery staple";
-    let (dir, mut log, closer) = create();
+    let dir = tempfile::tempdir().unwrap();
+    let (mut log, closer, snapshots) = LogStore::open(dir.path(), KEY).unwrap();
     let command = [SECRET, b" ", SECRET].concat();
     append(&mut log, (0..200).map(|i| entry(1, i, &command)).collect()).await;
-    let snapshots = SnapshotStore::open(dir.path().join("snapshots"), cipher(KEY)).unwrap();
     let file = snapshots.write(&SnapshotMeta::default(), |out| out.write_all(SECRET)).unwrap();
     snapshots.set_current(file, false).unwrap();
     close(log, closer).await;
-    let all = files(dir.path());
-    assert!(all.len() >= 4, "{all:?}");
-    for path in all {
-        let bytes = std::fs::read(&path).unwrap();
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
+    for bytes in [read_blocks(dir.path()), std::fs::read(dir.path().join("position")).unwrap()] {
         for word in [SECRET, b"battery", b"correct horse"] {
-            assert!(!bytes.windows(word.len()).any(|w| w == word), "{} is readable", path.display());
+            assert!(!bytes.windows(word.len()).any(|w| w == word));
         }
     }
 }
@@ -434,43 +464,34 @@ fn noise(len: usize) -> Vec<u8> {
 fn a_snapshot_replaces_an_older_one_and_damage_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let content = noise(3 * CHUNK_BYTES + 17);
-    let store = SnapshotStore::open(dir.path().into(), cipher(KEY)).unwrap();
-    for index in [5, 9] {
-        let file = store.write(&meta(index), |out| out.write_all(&content)).unwrap();
-        store.set_current(file, true).unwrap();
-    }
-    // An older snapshot does not replace a newer one.
-    let older = store.write(&meta(7), |out| out.write_all(b"older")).unwrap();
-    assert_eq!(store.set_current(older, true).unwrap().meta, meta(9));
-    assert_eq!(files(dir.path()).len(), 1);
-    // An incomplete file, as after a crash.
-    std::fs::write(dir.path().join("ab.tmp"), b"half").unwrap();
-
-    let reopened = SnapshotStore::open(dir.path().into(), cipher(KEY)).unwrap();
-    assert_eq!(files(dir.path()).len(), 1);
-    let current = reopened.current().unwrap();
-    assert_eq!(current.meta, meta(9));
-    let mut read = Vec::new();
-    current.read(|snapshot| snapshot.read_to_end(&mut read)).unwrap();
-    assert!(read == content);
-    drop((current, reopened, store));
-
-    assert!(SnapshotStore::open(dir.path().into(), cipher([0; 32])).is_err());
-    let path = files(dir.path()).remove(0);
-    let good = std::fs::read(&path).unwrap();
-    let read_all = || -> std::io::Result<()> {
-        let store = SnapshotStore::open(dir.path().into(), cipher(KEY))?;
-        store.current().unwrap().read(|snapshot| std::io::copy(snapshot, &mut std::io::sink()))?;
-        Ok(())
+    let path = dir.path().join("blocks");
+    let store = SnapshotStore::open(Arc::new(BlockFile::create(&path, cipher(KEY), 0).unwrap())).unwrap();
+    let put = |index, content: &[u8]| {
+        store.set_current(store.write(&meta(index), |out| out.write_all(content)).unwrap(), true).unwrap()
     };
-    read_all().unwrap();
-    for at in [3, 12, 26, 40, 300, CHUNK_BYTES, 2 * CHUNK_BYTES, good.len() - 1] {
-        let mut bad = good.clone();
-        bad[at] ^= 4;
-        std::fs::write(&path, &bad).unwrap();
+    let first = put(1, b"first");
+    put(2, b"second");
+    put(3, b"third");
+    assert_eq!(first.read(|state| io::read_to_string(state)).unwrap(), "first", "a reader keeps its blocks");
+    drop(first);
+    put(9, &content);
+    assert_eq!(put(7, b"older").meta, meta(9));
+    drop(store);
+
+    let read_all = || -> anyhow::Result<Vec<u8>> {
+        let store = SnapshotStore::open(Arc::new(BlockFile::open(&path, cipher(KEY), 0)?))?;
+        let mut read = Vec::new();
+        store.current().unwrap().read(|snapshot| snapshot.read_to_end(&mut read))?;
+        Ok(read)
+    };
+    assert!(read_all().unwrap() == content);
+    let good = read_blocks(dir.path());
+    for at in [3, 12, 26, 40, 300, CHUNK_BYTES, 2 * CHUNK_BYTES, 3 * CHUNK_BYTES].map(|at| CONTENT + at) {
+        write_blocks(dir.path(), at, &[good[at] ^ 4]);
         assert!(read_all().is_err(), "byte {at}");
+        write_blocks(dir.path(), at, &[good[at]]);
     }
-    for len in [0, 20, 100, CHUNK_BYTES, good.len() - 1] {
+    for len in [0, 20, CONTENT, 3 * CHUNK_BYTES] {
         std::fs::write(&path, &good[..len]).unwrap();
         let message = read_all().unwrap_err().to_string();
         assert!(message.contains("damaged"), "{len}: {message}");

@@ -124,7 +124,7 @@ async fn a_manager_that_was_down_for_long_gets_a_snapshot() {
     for i in 0..300 {
         cluster.raft(leader).propose(put(&format!("k{i}"), &value), LONG).await.unwrap();
     }
-    until("the leader has a snapshot", || cluster.snapshots(leader) == 1).await;
+    until("the leader has a snapshot", || cluster.raft(leader).snapshot_index().is_some()).await;
     assert_eq!(cluster.restores(away), 0);
     cluster.restart(away).await;
     until("the manager caught up", || (0..300).all(|i| cluster.get(away, &format!("k{i}")).is_some())).await;
@@ -145,7 +145,7 @@ async fn few_large_entries_also_cause_a_snapshot() {
     for i in 0..20 {
         cluster.raft(1).propose(put(&format!("k{i}"), &value), LONG).await.unwrap();
     }
-    until("a snapshot", || cluster.snapshots(1) == 1).await;
+    until("a snapshot", || cluster.raft(1).snapshot_index().is_some()).await;
     cluster.stop().await;
 }
 

@@ -1,108 +1,116 @@
-//! A manager with a full disk: it continues when there is free space again, and no acknowledged write is lost.
+//! Managers on a full disk, while another program takes each block and inode that becomes free.
 //!
-//! The test runs itself again in a mount namespace with a small disk.
+//! Each test runs [`child`] in a mount namespace with a small disk as its temporary directory.
 
-use std::fs::OpenOptions;
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::fs::File;
 use std::process::Command;
-use std::sync::Arc;
-use std::time::Instant;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
 
-use skep_manager::raft::{Config, Raft};
+use rustix::fs::{FallocateFlags, fallocate};
+use skep_net_testkit::until;
 
-use crate::kill::NoPeers;
-use crate::support::{KEY, Map, SECOND, noise, put};
+use crate::support::{Cluster, SECOND, noise, put};
 
-const DIR: &str = "SKEP_RAFT_FULL_DIR";
+const ON_SMALL_DISK: &str = "SKEP_RAFT_ON_SMALL_DISK";
 
-/// Fills the disk to the last byte.
-fn fill(path: &Path) {
-    let mut file = OpenOptions::new().create(true).append(true).open(path).unwrap();
-    for size in [1 << 20, 1 << 12, 1] {
-        let bytes = vec![1; size];
-        while file.write_all(&bytes).is_ok() {}
-    }
+/// Keeps the disk full until the sender is dropped.
+fn fill() -> (Sender<()>, JoinHandle<()>) {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, mut names) = (File::create(dir.path().join("filler")).unwrap(), 0..5000);
+    let mut take_all = move || {
+        for size in [1 << 20, 1 << 12] {
+            while fallocate(&file, FallocateFlags::empty(), file.metadata().unwrap().len(), size).is_ok() {}
+        }
+        while names.next().is_some_and(|name| File::create(dir.path().join(name.to_string())).is_ok()) {}
+    };
+    take_all();
+    let (stop, stopped) = channel();
+    let thread = std::thread::spawn(move || {
+        while stopped.recv_timeout(SECOND / 50) == Err(RecvTimeoutError::Timeout) {
+            take_all();
+        }
+    });
+    (stop, thread)
 }
 
-async fn open(dir: PathBuf) -> (Raft, Arc<Map>) {
-    let mut config = Config::new(dir, 1, "127.0.0.1:1", KEY);
-    config.log.snapshot_every = 100;
-    config.log.keep_entries = 10;
-    let map = Arc::new(Map::default());
-    (Raft::open(config, Arc::clone(&map) as _, Arc::new(NoPeers)).await.unwrap(), map)
-}
-
-/// The manager on the small disk; does nothing when the suite runs it.
+/// Does nothing when the suite runs it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child() {
-    let Some(disk) = std::env::var_os(DIR).map(PathBuf::from) else { return };
-    let (raft, _) = open(disk.join("raft")).await;
-    raft.bootstrap().await.unwrap();
-    let mut acknowledged = Vec::new();
-    let value = noise(30_000);
-    let mut number = 0;
-    let mut write = async |within| {
-        number += 1;
-        let key = format!("k{number}");
-        let done = raft.propose(put(&key, &value), within).await;
-        done.map(|_| acknowledged.push(key))
-    };
-    for round in 0..3 {
-        for _ in 0..150 {
-            write(10 * SECOND).await.unwrap();
-        }
-        let filler = disk.join("filler");
-        // The log continues with its reserve file, until that space is full too.
-        let (mut written, mut slow) = (0, 0);
-        let stopped = loop {
-            fill(&filler);
-            match write(SECOND).await {
-                Ok(()) => written += 1,
-                Err(error) if error.to_string().contains("disk") => break error,
-                // On a busy machine a write may take longer than its deadline before the manager knows why.
-                Err(_) => slow += 1,
-            }
-            assert!(written < 3000 && slow < 60, "no write fails because the disk is full");
-        };
-        eprintln!("round {round}: {written} more writes on the full disk, then: {stopped}");
-        assert!(raft.failure().is_none(), "{:?}", raft.failure());
-        let freed = Instant::now();
-        std::fs::remove_file(&filler).unwrap();
-        write(10 * SECOND).await.unwrap();
-        eprintln!("round {round}: a write succeeded {:?} after the disk had free space", freed.elapsed());
+    if std::env::var_os(ON_SMALL_DISK).is_none() {
+        return;
     }
-    raft.shutdown().await;
-    let (raft, map) = open(disk.join("raft")).await;
-    raft.read_barrier(10 * SECOND).await.unwrap();
-    {
-        let entries = map.entries.lock().unwrap();
-        let lost = acknowledged.iter().filter(|key| !entries.contains_key(*key)).count();
-        assert_eq!(lost, 0, "of {} acknowledged writes", acknowledged.len());
+    let mut cluster = Cluster::start(3).await;
+    let (stop, filler) = fill();
+    let size = std::fs::metadata(cluster.dir(1).join("blocks")).unwrap().len();
+    let (value, writes) = (noise(200_000), size / 150_000);
+
+    // An election, and then more entries than the file has space for.
+    let away = cluster.leader().await;
+    cluster.kill(away).await;
+    for number in 0..writes {
+        cluster.propose_anywhere(put("large", &value), 60 * SECOND).await;
+        cluster.propose_anywhere(put(&number.to_string(), ""), 60 * SECOND).await;
     }
-    raft.shutdown().await;
-    println!("passed with {} writes", acknowledged.len());
+    let has_all = |cluster: &Cluster, id| (0..writes).all(|number| cluster.get(id, &number.to_string()).is_some());
+    cluster.restart(away).await;
+    until("the manager has received a snapshot", || has_all(&cluster, away) && cluster.restores(away) > 0).await;
+    for id in 1..=3 {
+        cluster.kill(id).await;
+    }
+    for id in 1..=3 {
+        cluster.restart(id).await;
+    }
+    cluster.propose_anywhere(put("restarted", ""), 60 * SECOND).await;
+    until("no write is lost", || (1..=3).all(|id| has_all(&cluster, id))).await;
+
+    // A state that grows uses up the reserve, which returns with free space.
+    let is_scarce = || (1..=3).any(|id| cluster.raft(id).is_space_scarce());
+    while !is_scarce() {
+        let unique: String = (0..500_000).map(|_| char::from(rand::random::<u8>() % 64 + b'?')).collect();
+        cluster.propose_anywhere(put(&unique[..9], &unique), 60 * SECOND).await;
+    }
+    cluster.propose_anywhere(put("large", ""), 60 * SECOND).await;
+    drop(stop);
+    filler.join().unwrap();
+    until("the reserve is back", || !is_scarce()).await;
+    cluster.stop().await;
+}
+
+/// `mount`: a script that mounts a disk at `$TMPDIR`, and may use the file `$IMAGE` for it.
+fn run_on(name: &str, mount: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    // The mount is visible only in the namespace, and is removed with the process.
+    let output = Command::new("unshare")
+        .args(["--mount", "sh", "-c", &format!("{mount} && echo is mounted && exec \"$0\" \"$@\"")])
+        .arg(std::env::current_exe().unwrap())
+        .args(["--exact", "full::child", "--nocapture", "--test-threads", "1"])
+        .env(ON_SMALL_DISK, "1")
+        .env("TMPDIR", dir.path())
+        .env("IMAGE", dir.path().join("image"))
+        .output();
+    let said = output.map_or_else(
+        |error| error.to_string(),
+        |output| String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+    );
+    if !said.contains("is mounted") {
+        return println!("UNTESTED: a full disk with {name}: {}", said.trim());
+    }
+    assert!(said.contains("1 passed"), "{name}: {said}");
 }
 
 #[test]
-fn a_manager_continues_when_its_full_disk_has_free_space_again() {
-    let dir = tempfile::tempdir().unwrap();
-    // The mount is visible only in the namespace, and is removed with the process.
-    let script = "mount -t tmpfs -o size=400m tmpfs \"$SKEP_RAFT_FULL_DIR\" && exec \"$0\" \"$@\"";
-    let child = Command::new("unshare")
-        .args(["--mount", "sh", "-c", script])
-        .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "full::child", "--nocapture", "--test-threads", "1"])
-        .env(DIR, dir.path())
-        .output();
-    let output = match child {
-        Ok(output) => output,
-        Err(error) => return println!("UNTESTED: a full disk: unshare can't be run: {error}"),
-    };
-    let said = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    if said.contains("unshare failed") || said.contains("permission denied") || said.contains("must be superuser") {
-        return println!("UNTESTED: a full disk: {}", said.trim());
+fn managers_elect_compact_and_restart_on_a_full_disk() {
+    run_on("tmpfs", "mount -t tmpfs -o size=64m,nr_inodes=100 tmpfs $TMPDIR");
+}
+
+mod long {
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn managers_work_on_full_disks_with_ext4_xfs_and_btrfs() {
+        for (name, options) in [("ext4", "-m 0 -N 1000 -b 4096"), ("xfs", ""), ("btrfs", "")] {
+            let format = format!("truncate -s 320M $IMAGE && mkfs.{name} -q {options} $IMAGE");
+            super::run_on(name, &format!("{format} && mount -o loop $IMAGE $TMPDIR"));
+        }
     }
-    eprintln!("{said}");
-    assert!(output.status.success() && said.contains("passed with"), "{}", output.status);
 }

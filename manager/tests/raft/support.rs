@@ -259,7 +259,7 @@ impl Cluster {
     pub async fn restart(&mut self, id: u64) {
         let map = Arc::new(Map::default());
         self.managers.get_mut(&id).unwrap().map = Arc::clone(&map);
-        let has_log = self.dir(id).join("log").exists();
+        let has_log = self.dir(id).join("blocks").exists();
         let raft = Raft::open(self.config(id), map, self.dialer(id)).await.unwrap();
         if has_log {
             // As in the product, before other managers can send missing entries.
@@ -344,11 +344,6 @@ impl Cluster {
 
     pub fn restores(&self, id: u64) -> u64 {
         self.managers[&id].map.restores.load(Ordering::SeqCst)
-    }
-
-    pub fn snapshots(&self, id: u64) -> usize {
-        let files = std::fs::read_dir(self.dir(id).join("snapshots")).unwrap();
-        files.filter(|f| f.as_ref().unwrap().path().extension().is_some_and(|e| e == "snap")).count()
     }
 
     pub fn leads(&self, id: u64) -> bool {

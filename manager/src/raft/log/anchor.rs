@@ -1,13 +1,13 @@
 //! A small file that stores the last durable position of the log, to detect a log that has lost entries.
 //!
-//! The storage engine drops everything after the first unreadable record of its journal. This is correct after a crash during
+//! The log ends before its first unreadable record. This is correct after a crash during
 //! a write, but not if a disk has lost acknowledged entries: the node would forget its votes and acknowledgements. So a log
 //! or vote that is older than this file is refused.
 //!
 //! The file has two slots, which are written alternately after each sync of the log. This write is not synced: after a power
 //! failure the file may be older than the log, but never newer. Before the log is truncated, the file is synced.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -16,12 +16,15 @@ use std::sync::Arc;
 use prost::Message as _;
 use skep_proto::v1;
 
+use super::blocks::{allocate, open_in_place};
 use super::crypt::Cipher;
 use crate::raft::codec;
 use crate::raft::types::{LogId, Vote};
 
 /// Size of a slot in bytes.
 const SLOT: u64 = 256;
+/// btrfs stores a smaller file in its metadata, which it never writes in place.
+const FILE_BYTES: u64 = 4096;
 const AAD: &[u8] = b"anchor";
 
 /// The last entry and the vote of a log.
@@ -29,6 +32,34 @@ const AAD: &[u8] = b"anchor";
 pub(crate) struct LogPosition {
     pub(crate) last: Option<LogId>,
     pub(crate) vote: Option<Vote>,
+}
+
+/// What a log has lost, although it was durable.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DataLoss {
+    #[error("its last entry is {}, but {} was acknowledged: the disk has lost data", entry_name(*.found), entry_name(*.durable))]
+    Entries { found: Option<LogId>, durable: Option<LogId> },
+    #[error("the vote of term {term} is missing: the disk has lost data")]
+    Vote { term: u64 },
+}
+
+fn entry_name(id: Option<LogId>) -> String {
+    id.map_or("no entry".into(), |id| format!("entry {} of term {}", id.index, id.leader_id.term))
+}
+
+impl LogPosition {
+    /// Checks that a log at this position has lost nothing of what was `durable` before.
+    pub(crate) fn check_complete(&self, durable: &Self) -> Result<(), DataLoss> {
+        if self.last < durable.last {
+            return Err(DataLoss::Entries { found: self.last, durable: durable.last });
+        }
+        if let Some(durable) = durable.vote
+            && self.vote.is_none_or(|vote| vote < durable)
+        {
+            return Err(DataLoss::Vote { term: durable.leader_id.term });
+        }
+        Ok(())
+    }
 }
 
 /// The open anchor file.
@@ -42,7 +73,10 @@ impl Anchor {
     /// Opens or creates the file, and returns the newest position in it. A slot that can't be read is ignored, because a
     /// crash may have interrupted its write.
     pub(crate) fn open(path: &Path, cipher: Arc<Cipher>) -> io::Result<(Self, Option<LogPosition>)> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = open_in_place(path)?;
+        if file.metadata()?.len() == 0 {
+            allocate(&file, 0..FILE_BYTES)?;
+        }
         let mut newest: Option<(u64, LogPosition)> = None;
         for slot in 0..2 {
             if let Some((sequence, position)) = read_slot(&file, slot, &cipher)

@@ -6,7 +6,7 @@
 //! zero. The counter is never stored: a new process has a new salt. After 2^32 values, a cipher creates a new salt. Each
 //! encrypted value contains its salt and counter, so that other ciphers with the same data-encryption key can decrypt it.
 //!
-//! The associated data of a value is its location (log index, name, snapshot and chunk number), so that a value can't be
+//! The associated data of a value is its location (previous record, name, snapshot and chunk number), so that a value can't be
 //! decrypted at another location. Format in bytes: version 1, salt 16, counter 8, ciphertext, tag 16.
 
 use std::collections::HashMap;
@@ -20,7 +20,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 const VERSION: u8 = 1;
 const SALT: usize = 16;
 const HEADER: usize = 1 + SALT + 8;
-const TAG: usize = 16;
+/// Size of the authentication tag at the end of an encrypted value.
+pub(super) const TAG: usize = 16;
 const SEALS_PER_SALT: u64 = 1 << 32;
 /// The number of derived keys in the cache. Deriving a key takes a few microseconds.
 const MAX_CACHED_KEYS: usize = 64;

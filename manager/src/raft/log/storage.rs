@@ -2,7 +2,19 @@
 
 use std::io;
 
+use super::room::Room;
 use crate::raft::types::{Entry, LogId, Vote};
+
+/// The content of the log when it is opened.
+#[derive(Debug, Default)]
+pub(crate) struct Loaded {
+    pub(crate) vote: Option<Vote>,
+    pub(crate) committed: Option<LogId>,
+    pub(crate) purged: Option<LogId>,
+    /// Index of the first entry, or of the next one if there is none.
+    pub(crate) first: u64,
+    pub(crate) last: Option<LogId>,
+}
 
 /// Changes that are written together.
 #[derive(Default)]
@@ -13,11 +25,6 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// Whether the write must be synced. The commit index alone need not be durable, because it only speeds up a restart.
-    pub(crate) fn must_be_durable(&self) -> bool {
-        self.vote.is_some() || !self.entries.is_empty()
-    }
-
     pub(crate) fn last(&self) -> Option<LogId> {
         self.entries.iter().rev().find_map(|entries| entries.last()).map(|entry| entry.log_id)
     }
@@ -28,7 +35,7 @@ impl Changes {
 /// After an error of the kind `StorageFull`, the same call may be repeated. After any other error, the content of the disk is
 /// unknown, and nothing more may be written.
 pub(crate) trait Storage: Send + Sync + 'static {
-    /// Writes changes. They are durable on return if [`Changes::must_be_durable`].
+    /// Writes changes. Entries and votes are durable on return. The commit index only speeds up a restart.
     fn write(&self, changes: &Changes) -> io::Result<()>;
 
     /// Removes the entries `first..=last` from the end of the log, durably. `end` is the last remaining entry.
@@ -40,8 +47,15 @@ pub(crate) trait Storage: Send + Sync + 'static {
     /// Reads the entries `first..=last`, but not more than `max_bytes` except for the first entry.
     fn read(&self, first: u64, last: u64, max_bytes: usize) -> io::Result<Vec<Entry>>;
 
-    /// Makes calls fail that wait for disk space.
-    fn close(&self) {}
+    /// The space that the log has allocated. Does not wait for the disk.
+    fn room(&self) -> Room {
+        Room::default()
+    }
+
+    /// Tries again to allocate the space that a full disk has refused.
+    fn reserve(&self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Whether the disk is full.

@@ -19,14 +19,16 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::anchor::LogPosition;
 use super::crypt::Cipher;
-use super::disk::{DiskError, Loaded};
 use super::disk_storage::DiskStorage;
-use super::storage::Storage;
-use crate::raft::codec;
+use super::error::DiskError;
+use super::room::Room;
+use super::storage::{Loaded, Storage};
 use crate::raft::log::state::{SharedLog, SharedLogState};
 use crate::raft::log::writer::{BatchWriter, Job};
 use crate::raft::offload::offload;
+use crate::raft::snapshot::SnapshotStore;
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote, entry_bytes};
+use crate::raft::{Error, codec};
 
 /// Size limit in bytes for entries that are not durable yet. When it is reached, appends wait for the disk.
 const MAX_UNSYNCED_BYTES: u32 = 64 << 20;
@@ -44,17 +46,19 @@ pub(crate) struct LogStore {
     unsynced: Arc<Semaphore>,
 }
 
-/// Stops the writer thread and closes the tables.
+/// Stops the writer thread and closes the files.
 pub(crate) struct Closer {
     store: LogStore,
     thread: std::thread::JoinHandle<()>,
 }
 
 impl LogStore {
-    /// Opens the log in `dir`, checks it, and starts its writer.
-    pub(crate) fn open(dir: &Path, cipher: Arc<Cipher>) -> Result<(Self, Closer), DiskError> {
-        let (storage, loaded) = DiskStorage::open(dir, cipher)?;
-        Self::start(Arc::new(storage), loaded).map_err(|source| DiskError::Io { dir: dir.into(), source })
+    /// Opens the log and the snapshots in `dir`, checks them, and starts the log's writer.
+    pub(crate) fn open(dir: &Path, key: [u8; 32]) -> Result<(Self, Closer, SnapshotStore), Error> {
+        let (storage, loaded) = DiskStorage::open(dir, Arc::new(Cipher::new(key).map_err(Error::storage)?))?;
+        let snapshots = SnapshotStore::open(Arc::clone(&storage.file)).map_err(|error| Error::snapshot(&error))?;
+        let (log, closer) = Self::start(Arc::new(storage), loaded).map_err(|error| DiskError::of(dir, error))?;
+        Ok((log, closer, snapshots))
     }
 
     /// Creates the log, and starts its writer on a thread. `loaded` is the content of `storage`.
@@ -101,9 +105,23 @@ impl LogStore {
     /// Makes writes that wait for disk space fail, so that a shutdown does not wait for them.
     pub(crate) fn stop_waiting_for_space(&self) {
         self.shared.closing.store(true, Ordering::Relaxed);
-        if let Some(storage) = &self.shared.state().storage {
-            storage.close();
+    }
+
+    /// The space that the log has allocated.
+    pub(crate) fn room(&self) -> Room {
+        self.shared.state().storage.as_ref().map(|storage| storage.room()).unwrap_or_default()
+    }
+
+    /// See [`Storage::reserve`]. Does nothing while other jobs wait.
+    pub(crate) fn reserve(&self) {
+        if self.jobs.capacity() == MAX_JOBS {
+            self.jobs.try_send(Job::Reserve).ok();
         }
+    }
+
+    /// Size in bytes of the entries that are not durable yet.
+    pub(crate) fn unsynced_bytes(&self) -> usize {
+        MAX_UNSYNCED_BYTES as usize - self.unsynced.available_permits()
     }
 
     /// Bytes appended since the last call.
@@ -256,9 +274,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         // If the range was purged, return the first remaining entry, even if it is outside of the range. The caller would take
         // an empty result for the end of the log. `network` detects the gap.
-        let first = self.shared.state().first;
-        let end = if start < first { end.max(first + 1) } else { end };
-        self.read(start, end, READ_BYTES).await
+        loop {
+            let first = self.shared.state().first;
+            let end = if start < first { end.max(first + 1) } else { end };
+            let read = self.read(start, end, READ_BYTES).await;
+            // A purge may overtake the read.
+            if self.shared.state().first <= first.max(start) {
+                return read;
+            }
+        }
     }
 
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
@@ -308,7 +332,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        // It is written with the next entries. A write of its own would wake the writer for each commit, and not be synced either.
+        // It is written with the next entries. A write of its own would wake the writer for each commit.
         let mut state = self.shared.state();
         state.committed = committed.or(state.committed);
         Ok(())

@@ -1,7 +1,7 @@
 //! Writes the log. Takes jobs in order, writes all waiting jobs with one sync (group commit), and then reports their results.
 //!
-//! Truncate and purge are not part of a batch, because they remove keys that an append of the same batch may write. While the
-//! disk is full, the writer repeats the write. After any other failed write or sync, nothing more is written, because the
+//! Truncate and purge are not part of a batch, because they remove entries that an append of the same batch may write. While no
+//! block is free, the writer repeats the write. After any other failed write or sync, nothing more is written, because the
 //! content of the disk is unknown: a repeated sync could succeed although data is lost.
 
 use std::io;
@@ -37,7 +37,7 @@ pub(crate) enum Job {
         vote: Vote,
         done: Done,
     },
-    /// Sent when the log is closed. Not synced, because it only speeds up a restart.
+    /// Sent when the log is closed. It only speeds up a restart.
     Committed {
         committed: LogId,
     },
@@ -53,6 +53,8 @@ pub(crate) enum Job {
         upto: LogId,
         end: Option<LogId>,
     },
+    /// See [`Storage::reserve`].
+    Reserve,
     /// Stops the writer.
     Close,
 }
@@ -68,7 +70,7 @@ pub(crate) struct BatchWriter {
 /// One write.
 pub(crate) enum Work {
     Batch(Batch),
-    /// A truncate or purge.
+    /// A job that can't be part of a batch.
     Single(Job),
 }
 
@@ -138,6 +140,7 @@ impl BatchWriter {
             Work::Batch(batch) => self.storage.write(&batch.changes),
             Work::Single(Job::Truncate { first, last, end, .. }) => self.storage.truncate(*first, *last, *end),
             Work::Single(Job::Purge { upto, end }) => self.storage.purge(upto, *end),
+            Work::Single(Job::Reserve) => self.storage.reserve(),
             // Not reachable: `Self::batch` handles these jobs.
             Work::Single(Job::Append { .. } | Job::Vote { .. } | Job::Committed { .. } | Job::Close) => Ok(()),
         }

@@ -17,6 +17,7 @@ use super::disk::{self, Disk};
 use super::invariants::Invariants;
 use super::net::{ManagerProcess, Net};
 use super::reads;
+use crate::raft::log::blocks::BlockFile;
 use crate::raft::log::crypt::Cipher;
 use crate::raft::log::store::LogStore;
 use crate::raft::snapshot::SnapshotStore;
@@ -106,6 +107,8 @@ struct Manager {
     has_log: bool,
     disk: Arc<Disk>,
     files: TempDir,
+    /// The file with the snapshots, as the last process has opened it.
+    blocks: Option<Arc<BlockFile>>,
     running: Option<Running>,
 }
 
@@ -171,6 +174,7 @@ impl Cluster {
             has_log: false,
             disk: Arc::default(),
             files: directory(),
+            blocks: None,
             running: None,
         };
         let mut cluster = Self {
@@ -273,13 +277,23 @@ impl Cluster {
 
     async fn open(&mut self, node: usize) -> Result<(), Error> {
         self.runs += 1;
-        let manager = &self.managers[node];
+        let manager = &mut self.managers[node];
         let process = ManagerProcess { node, crashed: CancellationToken::new() };
         let loaded = manager.disk.load().map_err(|error| Error::Damaged(error.to_string()))?;
         let (log, writer) = LogStore::with_writer(Arc::clone(&manager.disk) as _, loaded);
         tokio::spawn(disk::run_writer(writer, Arc::clone(&manager.disk), process.crashed.clone()));
         let cipher = Arc::new(Cipher::new(KEY).unwrap());
-        let snapshots = Arc::new(SnapshotStore::open(manager.files.path().into(), cipher).unwrap());
+        // The tasks of a crashed process may still run.
+        if let Some(former) = &manager.blocks {
+            former.close();
+        }
+        let path = manager.files.path().join("blocks");
+        let file = if path.exists() {
+            BlockFile::open(&path, cipher, 0).unwrap()
+        } else {
+            BlockFile::create(&path, cipher, 0).unwrap()
+        };
+        let snapshots = Arc::new(SnapshotStore::open(Arc::clone(manager.blocks.insert(Arc::new(file)))).unwrap());
         let mut config = Config::new(manager.files.path(), manager.raft_id, address(node), KEY);
         config.has_log = manager.has_log;
         config.epoch = tokio::time::Instant::now().into_std();
@@ -309,8 +323,7 @@ impl Cluster {
         let manager = &self.managers[node];
         let (disk, files) = (Arc::new(manager.disk.copy()), directory());
         for entry in std::fs::read_dir(manager.files.path()).unwrap().flatten() {
-            // The manager may rename a file at the same time. The leader then sends the missing snapshot again.
-            let _ = std::fs::copy(entry.path(), files.path().join(entry.file_name()));
+            std::fs::copy(entry.path(), files.path().join(entry.file_name())).unwrap();
         }
         (disk, files)
     }

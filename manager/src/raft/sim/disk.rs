@@ -8,8 +8,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::log::disk::Loaded;
-use crate::raft::log::storage::{Changes, Storage};
+use crate::raft::log::storage::{Changes, Loaded, Storage};
 use crate::raft::log::writer::{BatchWriter, FULL_DISK_RETRY_DELAY};
 use crate::raft::types::{Entry, LogId, Vote, entry_bytes};
 

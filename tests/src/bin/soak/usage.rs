@@ -33,8 +33,8 @@ pub(crate) const KINDS: [Kind; 10] = [
     kind("disk KB", 4096),
 ];
 
-/// The limit for the Raft log, in KB: its journal has up to 64 MiB, its reserve 32 MiB, and there are tables and a snapshot.
-const MAX_RAFT_KB: u64 = 128 << 10;
+/// The limit for the Raft log, in KB: a reserve of up to 128 MiB, and twice its entries and its snapshot.
+const MAX_RAFT_KB: u64 = 192 << 10;
 
 /// A sample of all resources.
 pub(crate) type Usage = [u64; KINDS.len()];

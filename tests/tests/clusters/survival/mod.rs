@@ -3,6 +3,7 @@
 mod backup;
 mod faults;
 mod force_new_cluster;
+mod full_disks;
 mod idle_connections;
 mod partition;
 pub(crate) mod reboots;
@@ -270,18 +271,10 @@ fn no_change_is_lost_when_a_manager_loses_its_log() -> Result<()> {
     cluster.down()
 }
 
-/// Changes bytes in the middle of each file of a Raft log.
+/// Changes bytes in the first records of a Raft log.
 fn damage(log: &Path) -> Result<()> {
-    for entry in std::fs::read_dir(log)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            damage(&path)?;
-        } else if let length @ 1.. = path.metadata()?.len() {
-            let file = std::fs::OpenOptions::new().write(true).open(&path)?;
-            file.write_all_at(&[0xa5; 64], length / 2)?;
-        }
-    }
-    Ok(())
+    // The records begin after the two slots of the root.
+    Ok(std::fs::OpenOptions::new().write(true).open(log)?.write_all_at(&[0xa5; 64], (512 << 10) + 1000)?)
 }
 
 /// A manager whose disk was restored from a backup has lost entries that it acknowledged, and its votes. A manager whose log is
@@ -327,9 +320,9 @@ fn a_manager_with_an_old_or_damaged_log_joins_again() -> Result<()> {
     };
     joins_again()?;
     cluster.lab.kill_daemon("n3")?;
-    damage(&data.join("raft/log"))?;
+    damage(&data.join("raft/blocks"))?;
     joins_again()?;
-    ensure!(data.join("raft.damaged/log").is_dir(), "the damaged log was not kept");
+    ensure!(data.join("raft.damaged/blocks").is_file(), "the damaged log was not kept");
     // Any two of the three managers are a majority.
     cluster.lab.kill("n1")?;
     eventually("a change without n1", || create("n3", "last"))?;
