@@ -73,6 +73,8 @@ struct File {
     data_path_addr: Option<String>,
     data_path_port: Option<u16>,
     cgroup_parent: Option<String>,
+    reserved_memory: Option<String>,
+    reserved_pids: Option<u64>,
     userns_remap: Option<String>,
     selinux: Option<bool>,
     gateway_subnet: Option<String>,
@@ -171,6 +173,8 @@ pub struct Config {
 pub struct ContainerSettings {
     /// The parent cgroup of all containers.
     pub cgroup_parent: String,
+    /// What containers don't get of the machine.
+    pub reserve: skep_runtime::Reserve,
     /// The user whose subordinate ids the containers use. Empty: no user namespaces.
     pub userns_remap: String,
     /// Whether containers get SELinux labels.
@@ -264,6 +268,8 @@ impl Config {
             ("data-path-addr", self.swarm.data_path != other.swarm.data_path),
             ("data-path-port", self.swarm.data_path_port != other.swarm.data_path_port),
             ("cgroup-parent", self.containers.cgroup_parent != other.containers.cgroup_parent),
+            ("reserved-memory", self.containers.reserve.memory_bytes != other.containers.reserve.memory_bytes),
+            ("reserved-pids", self.containers.reserve.pids != other.containers.reserve.pids),
             ("userns-remap", self.containers.userns_remap != other.containers.userns_remap),
             ("selinux", self.containers.selinux != other.containers.selinux),
             ("gateway-subnet", self.gateway_subnet != other.gateway_subnet),
@@ -386,6 +392,10 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
         },
         containers: ContainerSettings {
             cgroup_parent: options.cgroup_parent.clone().or(file.cgroup_parent).unwrap_or_else(|| "skep".into()),
+            reserve: skep_runtime::Reserve {
+                memory_bytes: file.reserved_memory.map(reserved_memory).transpose()?,
+                pids: file.reserved_pids,
+            },
             userns_remap: file.userns_remap.unwrap_or_default(),
             selinux: file.selinux.unwrap_or_default(),
         },
@@ -512,6 +522,14 @@ fn check(config: Config) -> Result<Config, Error> {
         return bad("labels", label, LABELS_SYNTAX);
     }
     Ok(config)
+}
+
+fn reserved_memory(value: String) -> Result<u64, Error> {
+    skep_common::units::size(&value).ok_or(Error::Value {
+        name: "reserved-memory",
+        value,
+        advice: "give a size such as 512m",
+    })
 }
 
 fn subnet(name: &'static str, text: &str) -> Result<Ipv4Net, Error> {

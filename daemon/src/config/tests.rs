@@ -61,7 +61,8 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
         .filter_map(|line| line.split_once(" = ").map(|(key, _)| key));
     for key in set {
         let value = match key {
-            "data-path-port" => "5000",
+            "data-path-port" | "reserved-pids" => "5000",
+            "reserved-memory" => "'1g'",
             "remove-images-above" => "50",
             "selinux" | "list-all-containers" => "true",
             "balancer" => "'ipvs'",

@@ -14,13 +14,15 @@ pub(crate) struct HostInfo {
     pub(crate) operating_system: String,
     pub(crate) architecture: String,
     pub(crate) resources: Resources,
+    /// The bytes of memory that tasks can reserve.
+    allocatable_memory: u64,
     /// 1 or 2.
     pub(crate) cgroup_version: u8,
     /// The public key for encrypted networks. Empty if this machine does not support them.
     pub(crate) tunnel_key: Vec<u8>,
 }
 
-pub(crate) fn read() -> HostInfo {
+pub(crate) fn read(allocatable_memory: u64) -> HostInfo {
     let uname = rustix::system::uname();
     let text = |c: &std::ffi::CStr| c.to_string_lossy().into_owned();
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -33,6 +35,7 @@ pub(crate) fn read() -> HostInfo {
             nano_cpus: i64::try_from(cpus).unwrap_or(1) * ONE_CPU,
             memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total.cast_signed()),
         },
+        allocatable_memory,
         cgroup_version: if std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { 2 } else { 1 },
         tunnel_key: Vec::new(),
     }
@@ -45,7 +48,7 @@ impl HostInfo {
         NodeDescription {
             hostname: self.hostname.clone(),
             platform: Some(Platform { architecture: self.architecture.clone(), os: "linux".to_owned() }),
-            resources: Some(self.resources),
+            resources: Some(Resources { memory_bytes: self.allocatable_memory.cast_signed(), ..self.resources }),
             engine_version: crate::VERSION.to_owned(),
             engine_labels: config.labels.iter().filter_map(label).collect(),
             data_path_address: data_path.to_string(),

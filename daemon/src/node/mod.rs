@@ -84,6 +84,7 @@ pub(crate) fn runtime_config(config: &Config) -> Result<skep_runtime::Config> {
         state_dir: config.data_dir.join("containers"),
         shim_exe: std::env::current_exe().context("the path of the skep program can't be read")?,
         cgroup_parent: config.containers.cgroup_parent.clone(),
+        reserve: config.containers.reserve,
         device_descriptions: skep_runtime::DEVICE_DESCRIPTIONS.map(PathBuf::from).to_vec(),
         users: subordinate_ids::read(&config.containers.userns_remap)?,
         selinux: config.containers.selinux,
@@ -113,7 +114,7 @@ impl Node {
         let images = Store::open(&config.data_dir.join("images")).context("the image store can't be opened")?;
         let runtime = Runtime::new(runtime_config(&config)?).context("the container runtime can't be started")?;
         let engine_id = disk::engine_id(&config.data_dir)?;
-        let (mut host_info, images) = (host_info::read(), Arc::new(images));
+        let (mut host_info, images) = (host_info::read(runtime.allocatable_memory()), Arc::new(images));
         let net = network_config(&config)?;
         host_info.tunnel_key = net.encryption.as_ref().map(|own| own.key.public().to_vec()).unwrap_or_default();
         let registries = Arc::new(Registries::new(Arc::clone(&images), config.registries.clone()));

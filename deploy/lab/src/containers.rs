@@ -27,12 +27,18 @@ impl Lab {
 
     /// One process of each container that runs on a node, also where the daemon is down.
     pub fn container_processes(&self, node: &str) -> Vec<ContainerProcess> {
-        let groups = fs::read_dir(self.cgroup(node)).into_iter().flatten().flatten();
-        let process = |group: fs::DirEntry| {
-            let container = group.file_name().into_string().ok().filter(|name| name != SHIMS)?;
-            let processes = fs::read_to_string(group.path().join("cgroup.procs")).ok()?;
-            Some(ContainerProcess { container, pid: processes.lines().next()?.parse().ok()? })
-        };
-        groups.filter_map(process).collect()
+        let (mut found, mut unread) = (Vec::new(), vec![self.cgroup(node)]);
+        while let Some(above) = unread.pop() {
+            for group in fs::read_dir(above).into_iter().flatten().flatten() {
+                let container = group.file_name().to_string_lossy().into_owned();
+                let Ok(processes) = fs::read_to_string(group.path().join("cgroup.procs")) else { continue };
+                match processes.lines().next().and_then(|pid| pid.parse().ok()) {
+                    Some(_) if container == SHIMS => {}
+                    Some(pid) => found.push(ContainerProcess { container, pid }),
+                    None => unread.push(group.path()),
+                }
+            }
+        }
+        found
     }
 }

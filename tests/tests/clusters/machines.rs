@@ -1,5 +1,7 @@
 //! Runs a lab of virtual machines. Their kernel has features that this machine's kernel may lack.
 
+mod long;
+
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;

@@ -102,6 +102,8 @@ impl Engine {
             dns: watch::Sender::default(),
             jobs: Jobs::default(),
         }));
+        let (runtime, stop) = (Arc::clone(&containers.0.runtime), containers.0.jobs.stop.clone());
+        containers.0.jobs.tasks.spawn(async move { stop.run_until_cancelled(runtime.adjust_ceilings()).await });
         let engine = Self { containers, networks, volumes };
         engine.set_dns(config.dns);
         Ok(engine)

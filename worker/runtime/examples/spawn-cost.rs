@@ -27,6 +27,7 @@ async fn main() -> Result<()> {
         state_dir: root.join("state"),
         shim_exe: supervisor()?,
         cgroup_parent: name,
+        reserve: skep_runtime::Reserve::default(),
         device_descriptions: Vec::new(),
         users: None,
         selinux: false,

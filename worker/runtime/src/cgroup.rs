@@ -16,6 +16,8 @@ use crate::limits::{self, Setting};
 
 /// The cgroup of all shims, below the parent cgroup. It separates them from the daemon and from their containers.
 pub(crate) const SHIMS: &str = "shims";
+/// The cgroup above all containers, below the parent cgroup.
+pub(crate) const WORKLOADS: &str = "workloads";
 /// The version 1 controllers in which every container has a cgroup. Java ignores a container's limits if it finds no cpuset.
 const CONTROLLERS: [&str; 8] = ["blkio", "cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids"];
 /// The version 2 controllers that parent cgroups must enable for their children.
@@ -382,16 +384,20 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Names of the cgroups directly below `parent` that are older than `age`, in all hierarchies.
-    pub(crate) fn below(&self, parent: &Path, age: Duration) -> BTreeSet<String> {
-        let old = |entry: &fs::DirEntry| {
-            let made = entry.metadata().ok().filter(fs::Metadata::is_dir).and_then(|metadata| metadata.modified().ok());
-            made.and_then(|made| made.elapsed().ok()).is_some_and(|elapsed| elapsed >= age)
-        };
-        let entries =
-            self.existing(parent).into_iter().filter_map(|group| fs::read_dir(group).ok()).flatten().flatten();
-        let names = entries.filter(old).filter_map(|entry| entry.file_name().into_string().ok());
-        names.filter(|name| name != SHIMS).collect()
+    /// The cgroups directly below `parent`, in all hierarchies.
+    pub(crate) fn below(&self, parent: &Path) -> BTreeSet<PathBuf> {
+        let groups = self.existing(parent);
+        groups
+            .iter()
+            .flat_map(|group| children(group))
+            .filter_map(|child| Some(parent.join(child.file_name()?)))
+            .collect()
+    }
+
+    /// Whether the cgroup is older than `age` in any hierarchy.
+    pub(crate) fn is_older(&self, path: &Path, age: Duration) -> bool {
+        let age_of = |group: &PathBuf| fs::metadata(group).ok()?.modified().ok()?.elapsed().ok();
+        self.existing(path).iter().filter_map(age_of).any(|found| found >= age)
     }
 
     /// Whether the cgroup exists in any hierarchy.
@@ -406,10 +412,19 @@ impl Cgroups {
         }
     }
 
-    /// Removes the parent cgroup and the shims' cgroup if they are empty.
+    /// Removes the cgroups between `path` and [`WORKLOADS`] that have no children.
+    pub(crate) fn remove_empty_ancestors(&self, path: &Path) {
+        let shared = path.ancestors().skip(1).take_while(|above| crate::workloads::name(above).starts_with('_'));
+        for group in shared.flat_map(|above| self.existing(above)) {
+            let _ = fs::remove_dir(group);
+        }
+    }
+
+    /// Removes the parent cgroup and those of the shims and the workloads if they are empty.
     pub(crate) fn remove_parent_if_empty(&self, parent: &Path) {
         for group in self.existing(parent) {
             let _ = fs::remove_dir(group.join(SHIMS));
+            let _ = fs::remove_dir(group.join(WORKLOADS));
             let _ = fs::remove_dir(&group);
         }
     }

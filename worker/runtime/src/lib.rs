@@ -25,11 +25,12 @@ mod spec;
 mod state;
 mod usage;
 mod volume;
+mod workloads;
 
 pub use allocator::{Allocator, release_large_blocks};
 pub use cdi::{DIRECTORIES as DEVICE_DESCRIPTIONS, Error as DeviceError};
 pub use cgroup::Error as CgroupError;
-pub use client::{ANSWER_TIMEOUT, Config, Error, Runtime, Started, State};
+pub use client::{ANSWER_TIMEOUT, Config, Error, LimitHit, Runtime, Started, State};
 pub use exec::{Exec, ExecProcess, ExecSpec, resize_terminal};
 pub use isolation::{merge_variables, network_files};
 pub use log_reader::{LineGrouping, LogLine, LogReader, Stream};
@@ -50,3 +51,4 @@ pub use spec::{
 pub use state::{Exit, Record};
 pub use usage::{DeviceUsage, Usage as Stats};
 pub use volume::{Error as VolumeError, Source as VolumeSource, mount as mount_volume, unmount as unmount_volume};
+pub use workloads::{Reserve, Resource, StackLimits};

@@ -59,6 +59,20 @@ pub(crate) fn settings(wanted: &Resources, unified: bool, swap_counted: bool) ->
     out
 }
 
+/// The values that set or remove a limit of CPU time.
+pub(crate) fn cpu_limit(nano_cpus: Option<u64>, unified: bool) -> Vec<Setting> {
+    match (nano_cpus, unified) {
+        (Some(_), _) => settings(&Resources { nano_cpus, ..Resources::default() }, unified, false),
+        (None, true) => vec![setting("cpu", "cpu.max", "max")],
+        (None, false) => vec![setting("cpu", "cpu.cfs_quota_us", -1)],
+    }
+}
+
+/// The share of CPU time that a new cgroup has.
+pub(crate) fn default_cpu_weight(unified: bool) -> Setting {
+    if unified { setting("cpu", "cpu.weight", 100) } else { setting("cpu", "cpu.shares", 1024) }
+}
+
 fn memory(wanted: &Resources, unified: bool, swap_counted: bool) -> Vec<Setting> {
     let mut out = Vec::new();
     if let Some(bytes) = wanted.memory_reservation {

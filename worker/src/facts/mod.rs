@@ -43,6 +43,7 @@ struct CollectedFacts {
 pub(crate) enum FaultSource {
     Disks,
     Memory,
+    Limits,
     Clock,
     Certificate,
     Network,

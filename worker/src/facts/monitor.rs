@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 
 use skep_common::timer;
 use skep_engine::Engine;
+use skep_engine::spec::TASK_LABEL;
 use skep_netdrv::PeerProbe;
 use skep_proto::time::unix_ns;
 use skep_proto::v1::node_fault::Kind;
-use skep_proto::v1::{CertificateFault, NetworkFault, OverlayFault};
+use skep_proto::v1::{CertificateFault, LimitFault, NetworkFault, OverlayFault};
+use skep_runtime::{LimitHit, Resource};
 
 use super::disk::Disks;
 use super::{Facts, FactsHold, FaultSource};
@@ -59,6 +61,7 @@ impl Monitor {
             facts.set_faults(FaultSource::Disks, disks.into_iter().map(Kind::Disk));
             drop(self.hold.take());
             facts.set_faults(FaultSource::Memory, memory.observe(super::memory::shortage().map(Kind::Memory)));
+            facts.set_faults(FaultSource::Limits, self.engine.runtime().limit_hits().into_iter().map(limit_fault));
             let error = driver.borrow().last_error.clone().map(|error| Kind::Network(NetworkFault { error }));
             facts.set_faults(FaultSource::Network, network.observe(error));
             let expiry = self.connector.overdue_certificate().map(|at| CertificateFault { expires_ns: unix_ns(at) });
@@ -67,6 +70,14 @@ impl Monitor {
             pause(started, if is_calm { INTERVAL } else { FAULT_INTERVAL }).await;
         }
     }
+}
+
+fn limit_fault(hit: LimitHit) -> Kind {
+    let fault = LimitFault { processes: hit.resource == Resource::Processes, ..LimitFault::default() };
+    Kind::Limit(match hit.labels.into_iter().find(|(name, _)| name == TASK_LABEL) {
+        Some((_, task_id)) => LimitFault { task_id, ..fault },
+        None => LimitFault { container_id: hit.id, ..fault },
+    })
 }
 
 async fn watch_overlay(facts: Facts, mut probe: PeerProbe) {

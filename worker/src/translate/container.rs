@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_engine::spec::TASK_LABEL;
+use skep_engine::spec::{SERVICE_LABEL, TASK_LABEL};
 use skep_engine::task_container_id;
 use skep_proto::HOST_NETWORK;
 use skep_proto::id::TaskId;
@@ -76,7 +76,7 @@ pub(crate) fn labels(task: &Task, assignment: &TaskAssignment, spec: &ContainerS
     let mut labels = spec.labels.clone();
     let own = [
         ("com.docker.swarm.node.id", task.node_id.as_str()),
-        ("com.docker.swarm.service.id", task.service_id.as_str()),
+        (SERVICE_LABEL, task.service_id.as_str()),
         ("com.docker.swarm.service.name", assignment.service_name.as_str()),
         ("com.docker.swarm.task", ""),
         ("com.docker.swarm.task.id", task.id.as_str()),

@@ -21,7 +21,7 @@ use skep_proto::v1::{
     self, Assignment, AssignmentKind, LocalAttachment, LocalContainer, LocalNetworkMode, MountType, NodeDescription,
     RestartCondition, Task, TaskAssignment, TaskState,
 };
-use skep_runtime::InjectedFile;
+use skep_runtime::{InjectedFile, StackLimits};
 
 use crate::assignments::Assignments;
 use crate::attachments;
@@ -115,6 +115,22 @@ fn translate(
         ready_within: assignments.settings(task).and_then(|settings| settings.readiness_timeout),
         was_started: known >= TaskState::Starting && !known.is_terminal(),
     }
+}
+
+/// The limits of the assigned tasks' stacks, by the ids of their services.
+pub(crate) fn stack_limits(assignments: &Assignments) -> BTreeMap<String, StackLimits> {
+    let of_task = |assigned: &TaskAssignment| {
+        let policy = assigned.policy.as_ref()?;
+        let quota = |kind| policy.quota(kind).filter(|limit| *limit != u64::MAX);
+        let limits = StackLimits {
+            name: policy.stack.clone(),
+            of_tokens: policy.of_tokens,
+            memory_bytes: quota(v1::QuotaKind::Memory),
+            nano_cpus: quota(v1::QuotaKind::Cpus),
+        };
+        Some((assigned.task.as_ref()?.service_id.clone(), limits))
+    };
+    assignments.tasks().filter_map(of_task).collect()
 }
 
 /// Refuses tasks with encrypted networks if the node can't encrypt.

@@ -38,6 +38,7 @@ fn daemon(args: &[OsString]) -> io::Result<()> {
         state_dir: state_dir.into(),
         shim_exe: std::env::current_exe()?,
         cgroup_parent: text(parent),
+        reserve: skep_runtime::Reserve::default(),
         device_descriptions: Vec::new(),
         users: None,
         selinux: false,

@@ -19,13 +19,14 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
 use super::zygote::{Zygote, readable};
-use super::{Config, Error, KILL_TIMEOUT, REMOVED_PREFIX, Result, START_TIMEOUT, io_error};
+use super::{Config, Error, KILL_TIMEOUT, LimitHit, REMOVED_PREFIX, Result, START_TIMEOUT, io_error};
 use crate::cgroup::Cgroups;
 use crate::security::{apparmor, caps, seccomp, selinux};
 use crate::shim::protocol::{CreateRequest, ShimResponse};
 use crate::shim::security::SecurityContext;
 use crate::spec::{self, ContainerSpec, Namespace, Seccomp, valid_id};
 use crate::state::{Dirs, EXIT, Exit, ProcessId, Record, read, write_atomic};
+use crate::workloads::{self, Workloads};
 
 /// An empty cgroup without a container is removed when it is older than this: a shim may still need a younger one.
 pub(super) const ORPHAN_AGE: Duration = Duration::from_secs(60);
@@ -41,6 +42,9 @@ pub(super) struct Inner {
     pub(super) config: Config,
     pub(super) cgroup_parent: PathBuf,
     pub(super) cgroups: Cgroups,
+    pub(super) workloads: Workloads,
+    /// The newest first.
+    pub(super) hits: Mutex<Vec<LimitHit>>,
     /// Whether cgroups can limit access to devices.
     pub(super) filters_devices: bool,
     /// The shim's binary on a detached read-only mount.
@@ -63,6 +67,7 @@ impl Drop for Inner {
     fn drop(&mut self) {
         // The zygote removes the cgroups when it exits, but not when it is killed.
         *self.zygote.get_mut() = None;
+        self.workloads.release_ended();
         self.cgroups.remove_parent_if_empty(&self.cgroup_parent);
     }
 }
@@ -85,18 +90,8 @@ pub(super) enum Liveness {
 impl Inner {
     /// The container's cgroup.
     pub(super) fn group(&self, id: &str) -> PathBuf {
-        let usual = self.cgroup_parent.join(id);
-        if self.cgroups.exists(&usual) {
-            return usual;
-        }
-        let record = self.dirs(id).read_record().ok().flatten();
-        record.map_or(usual, |record| record.cgroup)
-    }
-
-    /// The parent of the container's cgroup.
-    fn parent_of(&self, spec: &ContainerSpec) -> PathBuf {
-        let own = spec.resources.cgroup_parent.trim_matches('/');
-        if own.is_empty() { self.cgroup_parent.clone() } else { Path::new("/").join(own) }
+        let recorded = || Some(self.dirs(id).read_record().ok()??.cgroup);
+        self.workloads.path_of(id).or_else(recorded).unwrap_or_else(|| self.cgroup_parent.join(id))
     }
 
     pub(super) fn dirs(&self, id: &str) -> Dirs {
@@ -125,10 +120,12 @@ impl Inner {
     /// Removes the cgroups without a container that are older than `age`. Under high load, a shim can create its cgroup
     /// after the client gave the shim up.
     pub(super) fn remove_orphaned_cgroups(&self, age: Duration) {
-        for id in self.cgroups.below(&self.cgroup_parent, age) {
-            let dirs = self.dirs(&id);
-            if valid_id(&id) && !dirs.run.exists() && !dirs.state.exists() {
-                self.cgroups.remove_if_empty(&self.cgroup_parent.join(&id));
+        for path in self.workloads.containers() {
+            let id = workloads::name(&path);
+            let dirs = self.dirs(id);
+            if valid_id(id) && !dirs.run.exists() && !dirs.state.exists() && self.cgroups.is_older(&path, age) {
+                self.cgroups.remove_if_empty(&path);
+                self.workloads.release(&path);
             }
         }
     }
@@ -148,7 +145,7 @@ impl Inner {
             restarts,
             labels: spec.labels.clone(),
             stop_signal: spec.stop_signal(),
-            cgroup: self.parent_of(spec).join(&spec.id),
+            cgroup: parent_of(spec).join(&spec.id),
             spec: spec.clone(),
         };
         dirs.write_record(&record).map_err(io_error("write", &dirs.record()))
@@ -260,7 +257,8 @@ impl Inner {
             let done = selinux::label_layers(&layers, &dirs.state.join("upper"), labels);
             done.map_err(io_error("give SELinux labels to the image's files for", &dirs.state))?;
         }
-        let parent = self.parent_of(&spec);
+        let parent = parent_of(&spec);
+        self.workloads.add(&parent.join(&id), &spec.resources)?;
         let request =
             CreateRequest::new(dirs.run.clone(), dirs.state.clone(), parent, spec, security, self.filters_devices);
         let request = request.to_memfd().map_err(io_error("write the request for", &dirs.run))?;
@@ -366,7 +364,7 @@ impl Inner {
         for path in [&dirs.run, &renamed] {
             skep_tree::remove(path).map_err(io_error("remove", path))?;
         }
-        self.cgroups.remove_parent_if_empty(&self.cgroup_parent);
+        self.forget_hits(id);
         Ok(())
     }
 
@@ -388,12 +386,18 @@ impl Inner {
             }
         }
         self.cgroups.remove(&cgroup)?;
+        self.workloads.release(&cgroup);
         // The container's mounts are in its own mount namespace. These exist only if an administrator mounted them.
         for name in ["rootfs", "files"] {
             let _ = unmount(dirs.run.join(name), UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
         }
         Ok(())
     }
+}
+
+/// The parent of the cgroup of a container that [`Workloads::place`] has placed.
+fn parent_of(spec: &ContainerSpec) -> PathBuf {
+    Path::new("/").join(spec.resources.cgroup_parent.trim_matches('/'))
 }
 
 /// Whether a path refers to a namespace.

@@ -5,6 +5,7 @@
 //! deadline.
 
 mod blocking;
+mod ceilings;
 mod error;
 mod files;
 mod resources;
@@ -30,7 +31,9 @@ use crate::security::selinux::{self, Labels};
 use crate::shim::protocol::{Request, ShimResponse, line};
 use crate::spec::{ContainerSpec, Device, Ids, valid_id};
 use crate::state::{AskedToStop, Exit, Record, read, write_atomic};
+use crate::workloads::{Reserve, Workloads};
 use blocking::{Inner, Layer, Liveness, bounding_set, read_only_binary, subdirectories};
+pub use ceilings::LimitHit;
 pub use error::Error;
 use error::{Result, io_error};
 use shim_socket::{ask, connect};
@@ -58,6 +61,8 @@ pub struct Config {
     pub shim_exe: PathBuf,
     /// Name of the parent cgroup of all containers, for example `skep`.
     pub cgroup_parent: String,
+    /// What containers don't get of the machine.
+    pub reserve: Reserve,
     /// Directories with Container Device Interface (CDI) files; usually [`crate::DEVICE_DESCRIPTIONS`].
     pub device_descriptions: Vec<PathBuf>,
     /// The host's user and group ids to which containers' ids are mapped; `None`: no user namespaces.
@@ -140,6 +145,8 @@ impl Runtime {
         let cgroups = Cgroups::detect()?;
         let labels = if config.selinux { Some(selinux::policy().map_err(Error::NoSeLinux)?) } else { None };
         let inner = Arc::new(Inner {
+            workloads: Workloads::new(cgroups.clone(), cgroup_parent.clone(), config.run_dir.clone(), config.reserve),
+            hits: Mutex::default(),
             config,
             cgroup_parent,
             filters_devices: cgroups.filters_devices(),
@@ -206,6 +213,7 @@ impl Runtime {
             spec.namespaces.users = self.inner.config.users;
         }
         spec.validate()?;
+        self.inner.workloads.place(&mut spec);
         Ok(spec)
     }
 
@@ -320,7 +328,10 @@ impl Runtime {
                 Err(Error::Busy(_)) => {}
                 Err(error) => return Err(error),
                 Ok(Liveness::Missing) => return Err(Error::NotFound(id.into())),
-                Ok(Liveness::Exited(exit)) => return Ok(exit),
+                Ok(Liveness::Exited(exit)) => {
+                    self.inner.note_exit(id, &exit);
+                    return Ok(exit);
+                }
                 Ok(Liveness::Alive) => {}
             }
             // The shim is starting or exiting, or has too many clients.

@@ -25,6 +25,7 @@ impl Runtime {
     pub async fn limit(&self, id: &str, resources: &Resources) -> Result<()> {
         let (group, wanted) = (self.group_of_running(id).await?, resources.clone());
         self.blocking(move |inner| {
+            inner.workloads.update(&group, &wanted);
             let cgroups = &inner.cgroups;
             let limits = crate::limits::settings(&wanted, cgroups.is_unified(), cgroups.counts_swap());
             Ok(cgroups.limit(&group, &limits)?)

@@ -395,6 +395,10 @@ pub struct Resources {
     /// Path of the parent cgroup; empty: the daemon's. It is not removed with the container, because it may have other
     /// users.
     pub cgroup_parent: String,
+    /// The id of its service, whose containers share a ceiling. Empty: it has its own.
+    pub service: String,
+    /// The stack of the token for which it runs without a service. It shares the limits of that stack.
+    pub token_stack: Option<String>,
 }
 
 /// I/O limits of a block device, per second.

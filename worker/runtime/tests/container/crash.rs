@@ -204,7 +204,7 @@ async fn a_container_without_a_state_directory_does_not_exist() -> Result<()> {
 async fn orphaned_cgroups_are_removed() -> Result<()> {
     let fixture = Fixture::new()?;
     fixture.runtime.create(&fixture.spec("made", &["/bin/true"])).await?;
-    let mut parents = cgroups(&fixture.config.cgroup_parent);
+    let mut parents = cgroups(&fixture.group("made"));
     parents.retain(|parent| parent.join("made").is_dir());
     assert!(!parents.is_empty(), "the container has no group");
     let mut sleeper = Command::new("sleep").arg("60").spawn()?;

@@ -127,7 +127,7 @@ async fn exec_reads_input_and_ends_with_the_container() -> Result<()> {
 async fn a_paused_container_does_not_block_other_calls() -> Result<()> {
     let fixture = Fixture::new()?;
     fixture.start(&fixture.spec("ice", &["sleep", "1000"])).await?;
-    let group = fixture.config.cgroup_parent.as_str();
+    let group = fixture.group("ice");
     let (directory, file, frozen) = if unified() {
         (Path::new("/sys/fs/cgroup").join(group).join("ice"), "cgroup.freeze", "1")
     } else {

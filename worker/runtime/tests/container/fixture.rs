@@ -46,6 +46,7 @@ impl Fixture {
             state_dir: root.join("state"),
             shim_exe: BINARY.into(),
             cgroup_parent: name.clone(),
+            reserve: skep_runtime::Reserve::default(),
             device_descriptions: vec![root.join("cdi")],
             users: None,
             selinux: false,
@@ -54,6 +55,11 @@ impl Fixture {
         let layer = root.join("layer");
         busybox(&layer)?;
         Ok(Fixture { runtime: Runtime::new(config.clone())?, _end: End(name), config, layer, root })
+    }
+
+    /// The cgroup above a container without a service, relative to the root.
+    pub(crate) fn group(&self, id: &str) -> String {
+        format!("{}/workloads/_group.{id}", self.config.cgroup_parent)
     }
 
     /// The specification of a container that runs this command.
@@ -201,12 +207,15 @@ pub(crate) fn cgroups(name: &str) -> Vec<PathBuf> {
     roots.chain(["/sys/fs/cgroup".into()]).map(|root| root.join(name)).filter(|path| path.exists()).collect()
 }
 
-/// The cgroups below `parent`, except the shims' cgroup.
+/// The cgroups below `parent`, except those of all shims and all containers.
 fn groups_of_containers(parent: &Path) -> Vec<String> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()) && entry.file_name() != "shims")
-        .map(|entry| format!("cgroup {}", entry.path().display()))
+        .flat_map(|entry| match entry.file_name() == "workloads" {
+            true => groups_of_containers(&entry.path()),
+            false => vec![format!("cgroup {}", entry.path().display())],
+        })
         .collect()
 }
 

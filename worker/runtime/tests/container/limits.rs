@@ -91,7 +91,7 @@ async fn written_values_match_the_request() -> Result<()> {
         fixture.runtime.create(&spec).await?;
         let group = |controller: &str, file: &str| {
             let base = Path::new("/sys/fs/cgroup").join(if unified() { "" } else { controller });
-            let path = base.join(&fixture.config.cgroup_parent).join(id).join(file);
+            let path = base.join(fixture.group(id)).join(id).join(file);
             std::fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
         };
         let number = |text: Option<String>| text.and_then(|text| text.parse::<i64>().ok()).filter(|n| *n < 1 << 60);

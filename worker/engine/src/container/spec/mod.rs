@@ -30,6 +30,8 @@ pub const MOUNTED_LABEL: &str = "io.skep.image.mounted";
 
 /// Label that names the task of a container.
 pub const TASK_LABEL: &str = "com.docker.swarm.task.id";
+/// Label with the id of the service of a task's container.
+pub const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 
 /// Time between the stop signal and the kill, unless the specification says otherwise.
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
@@ -206,7 +208,7 @@ pub fn resources(wanted: &v1::ResourceRequirements, fine: &v1::FineLimits) -> Re
         memory_swappiness: fine.memory_swappiness,
         block_weight: u16::try_from(fine.block_weight).ok().filter(|weight| *weight > 0),
         device_rates: fine.device_rates.iter().map(device_rate).collect::<Result<_>>()?,
-        cgroup_parent: String::new(),
+        ..Resources::default()
     })
 }
 
@@ -398,6 +400,7 @@ pub(crate) fn of_container(record: &v1::LocalContainer, given: SpecInputs<'_>) -
         security: security(record, &wanted),
         resources: Resources {
             cgroup_parent: cgroup_parent(&wanted.cgroup_parent)?,
+            service: wanted.labels.get(SERVICE_LABEL).cloned().unwrap_or_default(),
             ..resources(&record.resources.unwrap_or_default(), &wanted.fine_limits.clone().unwrap_or_default())?
         },
         hooks: Vec::new(),

@@ -1,0 +1,357 @@
+//! The cgroups above containers. They keep a reserve for the node's own programs, and services from starving each other.
+//!
+//! ```text
+//! PARENT/shims
+//! PARENT/workloads                            the machine without the reserve
+//!                 [/_tokens]                  all that tokens run
+//!                 [/_stack.NAME]              a stack of tokens, or one with a quota
+//!                 /_group.ID/CONTAINER        a service, or a single container
+//! PARENT/CONTAINER                            started by an earlier version
+//! ```
+//!
+//! The kernel enforces all limits, also without a daemon. The client adjusts them (see `ceiling`). All calls block.
+
+mod ceiling;
+mod readings;
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+use crate::cgroup::{Cgroups, Error, SHIMS, WORKLOADS};
+use crate::limits::{self, Setting};
+use crate::spec::{ContainerSpec, Resources};
+use ceiling::Pool;
+pub use ceiling::Resource;
+
+// No id of a container begins with an underscore.
+const TOKENS: &str = "_tokens";
+const STACK: &str = "_stack.";
+const GROUP: &str = "_group.";
+/// With this score, the kernel kills a process before all that have the default one.
+const KILLED_FIRST: i32 = 1000;
+
+/// What containers don't get of the machine. `None`: a default that depends on the machine's size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Reserve {
+    /// Memory in bytes.
+    pub memory_bytes: Option<u64>,
+    /// Processes and threads.
+    pub pids: Option<u64>,
+}
+
+/// The limits that the containers of a stack share on this node.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct StackLimits {
+    /// The name of the stack.
+    pub name: String,
+    /// Whether tokens deploy it. Such stacks share a ceiling, and are killed first when memory runs out.
+    pub of_tokens: bool,
+    /// Memory in bytes.
+    pub memory_bytes: Option<u64>,
+    /// CPU time, in billionths of one processor.
+    pub nano_cpus: Option<u64>,
+}
+
+/// The cgroups of one runtime.
+pub(crate) struct Workloads {
+    cgroups: Cgroups,
+    parent: PathBuf,
+    /// `PARENT/workloads`
+    root: PathBuf,
+    run_dir: PathBuf,
+    /// For each resource: what must stay available on the machine, and the machine's size without the reserve.
+    sizes: [(u64, u64); 2],
+    /// By the id of a service.
+    stacks: Mutex<BTreeMap<String, StackLimits>>,
+    /// The cgroups of containers by their ids. Saves reading their records.
+    paths: Mutex<HashMap<String, PathBuf>>,
+    /// What was free when all ceilings were last set. Locked while cgroups are created, limited or removed.
+    last_free: Mutex<[Option<u64>; 2]>,
+    /// The counters of the last [`Workloads::new_hits`].
+    counters: Mutex<BTreeMap<(Resource, PathBuf), u64>>,
+}
+
+impl Workloads {
+    pub(crate) fn new(cgroups: Cgroups, parent: PathBuf, run_dir: PathBuf, reserve: Reserve) -> Self {
+        let size = |resource: Resource, wanted: Option<u64>| {
+            // The node may itself be a container.
+            let limits = parent.ancestors().map(|above| cgroups.limit_of(resource, above));
+            let total = limits.fold(resource.total().unwrap_or(i64::MAX.cast_unsigned()), u64::min);
+            let reserve = wanted.unwrap_or_else(|| resource.default_reserve(total)).min(total - total / 100);
+            (reserve.min(resource.default_reserve(total)) / 4, total - reserve)
+        };
+        let workloads = Self {
+            sizes: [size(Resource::Memory, reserve.memory_bytes), size(Resource::Processes, reserve.pids)],
+            root: parent.join(WORKLOADS),
+            cgroups,
+            parent,
+            run_dir,
+            stacks: Mutex::default(),
+            paths: Mutex::default(),
+            last_free: Mutex::default(),
+            counters: Mutex::default(),
+        };
+        workloads.paths.lock().extend(workloads.containers().into_iter().map(|path| (name(&path).to_owned(), path)));
+        // What happened before this daemon started is not news.
+        workloads.new_hits();
+        workloads
+    }
+
+    pub(crate) fn allocatable_memory(&self) -> u64 {
+        ceiling::allocatable(self.sizes[Resource::Memory as usize].1)
+    }
+
+    pub(crate) fn set_stacks(&self, stacks: BTreeMap<String, StackLimits>) {
+        *self.stacks.lock() = stacks;
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.paths.lock().is_empty()
+    }
+
+    pub(crate) fn path_of(&self, id: &str) -> Option<PathBuf> {
+        self.paths.lock().get(id).cloned()
+    }
+
+    /// The cgroups of all containers, also of those that no longer exist.
+    pub(crate) fn containers(&self) -> Vec<PathBuf> {
+        let (mut found, mut unread) = (self.earlier_containers(), vec![self.root.clone()]);
+        while let Some(above) = unread.pop() {
+            for path in self.cgroups.below(&above) {
+                if name(&path).starts_with('_') { unread.push(path) } else { found.push(path) }
+            }
+        }
+        found
+    }
+
+    fn earlier_containers(&self) -> Vec<PathBuf> {
+        self.cgroups.below(&self.parent).into_iter().filter(|path| ![SHIMS, WORKLOADS].contains(&name(path))).collect()
+    }
+
+    /// Chooses the parent cgroup of a container that names none, and applies the rules of its stack.
+    pub(crate) fn place(&self, spec: &mut ContainerSpec) {
+        let resources = &mut spec.resources;
+        if !resources.cgroup_parent.trim_matches('/').is_empty() {
+            return;
+        }
+        let stack = match resources.token_stack.clone() {
+            Some(name) => StackLimits {
+                of_tokens: true,
+                ..self.stack(&component(STACK, &name)).unwrap_or(StackLimits { name, ..StackLimits::default() })
+            },
+            None => self.stacks.lock().get(&resources.service).cloned().unwrap_or_default(),
+        };
+        let mut path = self.root.clone();
+        if stack.of_tokens {
+            path.push(TOKENS);
+            spec.process.oom_score_adj = KILLED_FIRST;
+        }
+        if stack.of_tokens || stack.memory_bytes.is_some() || stack.nano_cpus.is_some() {
+            path.push(component(STACK, &stack.name));
+        }
+        // Version 1 refuses a limit above that of a parent.
+        resources.nano_cpus = resources.nano_cpus.map(|own| own.min(stack.nano_cpus.unwrap_or(own)));
+        path.push(component(GROUP, if resources.service.is_empty() { &spec.id } else { &resources.service }));
+        resources.cgroup_parent = path.to_string_lossy().into_owned();
+    }
+
+    /// Creates the cgroup of a container, and limits those above it.
+    pub(crate) fn add(&self, path: &Path, resources: &Resources) -> Result<(), Error> {
+        let mut last_free = self.last_free.lock();
+        self.paths.lock().insert(name(path).to_owned(), path.to_owned());
+        if let Some(group) = self.group_of(path) {
+            self.cgroups.create(path, &[], None)?;
+            self.write(group, &[limits::default_cpu_weight(self.cgroups.is_unified())]);
+            self.set_weights(group, resources);
+            self.set_ceilings(&mut last_free, Some(path));
+        }
+        Ok(())
+    }
+
+    /// Call before the limits of a running container change.
+    pub(crate) fn update(&self, path: &Path, resources: &Resources) {
+        let _exclusive = self.last_free.lock();
+        if let Some(group) = self.group_of(path) {
+            self.set_weights(group, resources);
+        }
+        let own = [resources.memory_bytes.map(|_| Resource::Memory), resources.pids.map(|_| Resource::Processes)];
+        for resource in own.into_iter().flatten() {
+            let _ = fs::remove_file(self.marker(resource, path));
+        }
+    }
+
+    /// Removes the cgroups above that of a removed container, if they have no other children.
+    pub(crate) fn release(&self, path: &Path) {
+        let _exclusive = self.last_free.lock();
+        self.paths.lock().remove(name(path));
+        self.cgroups.remove_empty_ancestors(path);
+    }
+
+    /// Releases the containers that have ended. Their shims remove only their own cgroups.
+    pub(crate) fn release_ended(&self) {
+        let _exclusive = self.last_free.lock();
+        let paths: Vec<PathBuf> = self.paths.lock().values().cloned().collect();
+        for path in paths.iter().filter(|path| !self.cgroups.exists(path)) {
+            self.paths.lock().remove(name(path));
+            self.cgroups.remove_empty_ancestors(path);
+        }
+    }
+
+    /// Adjusts the ceilings if the free amounts have changed, or if `is_forced`.
+    pub(crate) fn balance(&self, is_forced: bool) {
+        let mut last_free = self.last_free.lock();
+        if is_forced {
+            *last_free = [None; 2];
+        }
+        self.set_ceilings(&mut last_free, None);
+    }
+
+    /// The ids of the containers in which the kernel has killed or refused a process since the last call.
+    pub(crate) fn new_hits(&self) -> Vec<(String, Resource)> {
+        let mut counters = self.counters.lock();
+        let before = std::mem::take(&mut *counters);
+        let mut has_risen = |resource, path: &Path| {
+            let key = (resource, path.to_owned());
+            let (count, last) = (self.cgroups.hits(resource, path), before.get(&key).copied());
+            // A container that starts again counts from zero.
+            count > 0 && counters.insert(key, count).is_none() && last != Some(count)
+        };
+        let paths: Vec<PathBuf> = self.paths.lock().values().cloned().collect();
+        let mut hits = Vec::new();
+        for path in &paths {
+            if has_risen(Resource::Memory, path) {
+                hits.push((name(path).to_owned(), Resource::Memory));
+            }
+            // Some kernels count a refusal where the process is, and others where the limit is.
+            let group = self.group_of(path).unwrap_or(path);
+            if [path, group].map(|path| has_risen(Resource::Processes, path)).contains(&true) {
+                let members = paths.iter().filter(|path| path.starts_with(group));
+                let largest = members.max_by_key(|path| self.cgroups.used(Resource::Processes, path));
+                hits.extend(largest.map(|path| (name(path).to_owned(), Resource::Processes)));
+            }
+        }
+        hits
+    }
+
+    fn group_of<'a>(&self, container: &'a Path) -> Option<&'a Path> {
+        container.parent().filter(|group| group.starts_with(&self.root) && name(group).starts_with(GROUP))
+    }
+
+    /// Weights only count between neighbours, so a group has those of its containers.
+    fn set_weights(&self, group: &Path, resources: &Resources) {
+        let &Resources { cpu_shares, block_weight, memory_reservation, .. } = resources;
+        let weights = Resources { cpu_shares, block_weight, memory_reservation, ..Resources::default() };
+        self.write(group, &limits::settings(&weights, self.cgroups.is_unified(), false));
+    }
+
+    /// `added`: a container whose ceilings are set also if nothing else has changed.
+    fn set_ceilings(&self, last_free: &mut [Option<u64>; 2], added: Option<&Path>) {
+        let is_earlier = |path: &&PathBuf| path.parent() == Some(&self.parent);
+        let earlier: Vec<PathBuf> = self.paths.lock().values().filter(is_earlier).cloned().collect();
+        for resource in Resource::ALL {
+            let (spare, size) = self.sizes[resource as usize];
+            let outside: u64 = earlier.iter().map(|path| self.cgroups.used(resource, path)).sum();
+            let used = outside + self.cgroups.used(resource, &self.root);
+            // Shims, other programs and the other nodes of a lab may use more than the reserve.
+            let available = resource.available().filter(|_| spare > 0);
+            let capacity = available.map_or(size, |available| (used + available).saturating_sub(spare));
+            let pool = Pool { resource, capacity: capacity.clamp(size / 8, size), used };
+
+            let last = &mut last_free[resource as usize];
+            let is_current = last.is_some_and(|last| last.abs_diff(pool.free()) <= pool.margin(pool.free()) / 4);
+            if !is_current {
+                *last = Some(pool.free());
+            } else if added.is_none() {
+                continue;
+            }
+            let limit = (pool.capacity.max(used + pool.least_headroom()) - outside).min(size);
+            self.write(&self.root, &[self.cgroups.limit_setting(resource, limit)]);
+            let only = added.filter(|_| is_current);
+            let mut members = self.members(&self.root, only);
+            members.extend(earlier.iter().filter(|path| only.is_none() && self.adopt(resource, path)).cloned());
+            self.divide(pool, &members, only);
+        }
+    }
+
+    /// The children of a cgroup, or only the one that leads to a container.
+    fn members(&self, above: &Path, only: Option<&Path>) -> Vec<PathBuf> {
+        match only {
+            Some(path) => path.ancestors().filter(|path| path.parent() == Some(above)).map(Path::to_owned).collect(),
+            None => self.cgroups.below(above).into_iter().filter(|path| name(path).starts_with('_')).collect(),
+        }
+    }
+
+    /// Sets the ceilings of the members of a pool, and of the groups below them.
+    fn divide(&self, mut pool: Pool, members: &[PathBuf], only: Option<&Path>) {
+        let (resource, tokens) = (pool.resource, self.root.join(TOKENS));
+        let usage: Vec<u64> = members.iter().map(|path| self.cgroups.used(resource, path)).collect();
+        // A member may have grown since the pool was read.
+        pool.used = pool.used.max(usage.iter().sum());
+        // The others may take what tokens use beyond half of the memory. The kernel then kills processes of tokens.
+        let revocable = match resource {
+            Resource::Memory => self.cgroups.used(resource, &tokens).saturating_sub(pool.capacity / 2),
+            Resource::Processes => 0,
+        };
+        for (path, used) in members.iter().zip(usage) {
+            let is_favoured = *path != tokens && path.parent().is_some_and(|above| self.root.starts_with(above));
+            let pool = if is_favoured { Pool { used: pool.used.saturating_sub(revocable), ..pool } } else { pool };
+            let current = self.cgroups.limit_of(resource, path);
+            let mut ceiling = pool.ceiling(used, current);
+            let is_stack = name(path).starts_with(STACK);
+            if is_stack && resource == Resource::Memory {
+                ceiling = ceiling.min(self.apply_quota(path).unwrap_or(current));
+            }
+            if ceiling != current {
+                self.write(path, &[self.cgroups.limit_setting(resource, ceiling)]);
+            }
+            if is_stack || *path == tokens {
+                self.divide(Pool { resource, capacity: ceiling, used }, &self.members(path, only), only);
+            }
+        }
+    }
+
+    fn stack(&self, cgroup_name: &str) -> Option<StackLimits> {
+        self.stacks.lock().values().find(|stack| component(STACK, &stack.name) == cgroup_name).cloned()
+    }
+
+    /// Limits the processors of a stack, and returns its quota of memory. `None`: this daemon does not know the stack.
+    fn apply_quota(&self, path: &Path) -> Option<u64> {
+        let stack = self.stack(name(path))?;
+        self.write(path, &limits::cpu_limit(stack.nano_cpus, self.cgroups.is_unified()));
+        Some(stack.memory_bytes.unwrap_or(u64::MAX))
+    }
+
+    /// Whether the limit of an earlier version's container serves as its ceiling. Moving the container into a group would
+    /// leave its memory behind.
+    fn adopt(&self, resource: Resource, path: &Path) -> bool {
+        let marker = self.marker(resource, path);
+        marker.exists() || (self.cgroups.limit_of(resource, path) == u64::MAX && fs::write(marker, "").is_ok())
+    }
+
+    /// The file that says that a container's limit is not its user's.
+    fn marker(&self, resource: Resource, path: &Path) -> PathBuf {
+        self.run_dir.join(name(path)).join(format!("{}-ceiling", resource.controller()))
+    }
+
+    /// The next round repeats a failed write, and `skep doctor` reports a missing controller.
+    fn write(&self, path: &Path, settings: &[Setting]) {
+        match self.cgroups.limit(path, settings) {
+            Ok(()) | Err(Error::Missing(_)) => {}
+            Err(error) => tracing::warn!(%error, "a limit that containers share can't be set"),
+        }
+    }
+}
+
+/// The last part of a cgroup's path.
+pub(crate) fn name(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+/// The name of a cgroup. `text` may come from a label.
+fn component(prefix: &str, text: &str) -> String {
+    let plain = text.chars().map(|c| if c.is_ascii_alphanumeric() || "-.".contains(c) { c } else { '_' });
+    prefix.chars().chain(plain.take(200)).collect()
+}
