@@ -76,7 +76,7 @@ impl IntoResponse for ApiError {
 impl From<Denial> for ApiError {
     fn from(denial: Denial) -> Self {
         match denial {
-            Denial::Forbidden(_) => Self::new(StatusCode::FORBIDDEN, denial),
+            Denial::Forbidden(_) | Denial::Quota(_) => Self::new(StatusCode::FORBIDDEN, denial),
             Denial::Hidden(_) => Self::not_found(denial),
         }
     }

@@ -1,8 +1,9 @@
 //! Calls for tokens, grants and the audit log, and the checks that all calls of a client with limited rights pass.
 
-use skep_plan::access::{Permit, Visible, audit, grants, tokens};
+use skep_plan::access::{Permit, Visible, admit, audit, grants, quotas, tokens};
 use skep_proto::v1::{
-    AccessToken, AccessTokens, Action, AuditEntries, ChangeGrantsRequest, Empty, GetRequest, ListGrantsResponse, Rights,
+    AccessToken, AccessTokens, Action, AuditEntries, ChangeGrantsRequest, ChangeQuotasRequest, Empty, GetRequest,
+    ListGrantsResponse, QuotaViews, Rights,
 };
 use tokio::sync::MutexGuard;
 use tonic::Status;
@@ -19,16 +20,15 @@ impl Control {
             .ok_or_else(|| Status::not_found(format!("{} not found", T::KIND)))
     }
 
-    /// Checks the command of a call. Keep the result until the command is applied.
-    pub(super) async fn check_rights(
+    /// Checks and completes the command of a call. Keep the result until the command is applied.
+    pub(super) async fn admit(
         &self,
         call: &Call,
-        actions: &[Action],
+        actions: &mut Vec<Action>,
     ) -> Result<Option<MutexGuard<'_, ()>>, Status> {
-        let Some(rights) = &call.rights else { return Ok(None) };
-        let checking = self.checking_rights.lock().await;
-        Permit::new(&self.store.view().state, rights).check_actions(actions).map_err(errors::denied)?;
-        Ok(Some(checking))
+        let checking = if call.rights.is_some() { Some(self.checking_rights.lock().await) } else { None };
+        admit(&self.store.view().state, call.rights.as_ref(), actions).map_err(errors::denied)?;
+        Ok(checking)
     }
 }
 
@@ -78,6 +78,20 @@ pub(super) async fn change_grants(
     request: ChangeGrantsRequest,
 ) -> Result<Empty, Status> {
     control.change_current(call, |state| Ok((grants::change(state, &request).map_err(errors::access)?, Empty {}))).await
+}
+
+/// The quotas of all stacks, with their use.
+pub(super) async fn list_quotas(control: &Control, _: Empty) -> Result<QuotaViews, Status> {
+    Ok(QuotaViews { quotas: quotas::list(&control.current().await?.state) })
+}
+
+/// Sets and resets quotas of a stack.
+pub(super) async fn change_quotas(
+    control: &Control,
+    call: &Call,
+    request: ChangeQuotasRequest,
+) -> Result<Empty, Status> {
+    control.change_current(call, |state| Ok((quotas::change(state, &request).map_err(errors::access)?, Empty {}))).await
 }
 
 /// Stores entries. Another call may remove the same old ones, so refused actions are skipped.

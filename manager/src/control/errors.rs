@@ -164,7 +164,7 @@ const DENIAL_KEY: &str = "skep-denial";
 /// Converts the refusal of a client with limited rights.
 pub(super) fn denied(denial: Denial) -> Status {
     let code = match denial {
-        Denial::Forbidden(_) => Code::PermissionDenied,
+        Denial::Forbidden(_) | Denial::Quota(_) => Code::PermissionDenied,
         Denial::Hidden(_) => Code::NotFound,
     };
     let mut status = Status::new(code, skep_common::shortened(&denial.to_string(), MAX_REFUSAL));

@@ -251,7 +251,7 @@ impl Control {
     /// Proposes actions that succeed or fail together. The state stores the answer for later attempts of the call.
     async fn change<T: Message>(&self, call: &Call, mut actions: Vec<Action>, answer: T) -> Result<T, Status> {
         self.require_space(call)?;
-        let _checked = self.check_rights(call, &actions).await?;
+        let _checked = self.admit(call, &mut actions).await?;
         actions.extend(call.audit.clone().and_then(|entry| audit::put(&self.store.view().state, entry)));
         let api_call = ApiCall { id: call.id.clone(), answer: answer.encode_to_vec().into() };
         let command = Command { at_ns: now().as_ns(), actions, call: Some(api_call), ..Command::default() };
@@ -436,6 +436,7 @@ control_calls! {
         get_routing(Empty) -> RoutingView = routes::get_settings;
         list_tokens(Empty) -> AccessTokens = access::list_tokens;
         list_grants(Empty) -> ListGrantsResponse = access::list_grants;
+        list_quotas(Empty) -> QuotaViews = access::list_quotas;
         list_audit(Empty) -> AuditEntries = access::list_audit;
         list_notification_targets(Empty) -> NotificationTargetViews = notifications::list;
         get_image_name(GetRequest) -> ImageName = images::get_name;
@@ -478,6 +479,7 @@ control_calls! {
         create_token(AccessToken) -> Empty = access::create_token;
         revoke_token(GetRequest) -> Empty = access::revoke_token;
         change_grants(ChangeGrantsRequest) -> Empty = access::change_grants;
+        change_quotas(ChangeQuotasRequest) -> Empty = access::change_quotas;
         add_notification_target(NotificationTarget) -> Empty = notifications::add;
         remove_notification_target(GetRequest) -> Empty = notifications::remove;
         change_image_names(ChangeImageNamesRequest) -> Empty = images::change_names;

@@ -18,6 +18,14 @@ impl Fake {
         Err(Status::unimplemented("revoke_token"))
     }
 
+    pub(super) fn list_quotas(&self, _: v1::Empty) -> Result<v1::QuotaViews, Status> {
+        Err(Status::unimplemented("list_quotas"))
+    }
+
+    pub(super) fn change_quotas(&self, _: v1::ChangeQuotasRequest) -> Result<v1::Empty, Status> {
+        Err(Status::unimplemented("change_quotas"))
+    }
+
     pub(super) fn list_grants(&self, _: v1::Empty) -> Result<v1::ListGrantsResponse, Status> {
         Err(Status::unimplemented("list_grants"))
     }

@@ -243,7 +243,9 @@ control! {
     list_tokens(Empty) -> AccessTokens;
     revoke_token(GetRequest) -> Empty;
     list_grants(Empty) -> ListGrantsResponse;
+    list_quotas(Empty) -> QuotaViews;
     change_grants(ChangeGrantsRequest) -> Empty;
+    change_quotas(ChangeQuotasRequest) -> Empty;
     append_audit(AuditEntries) -> Empty;
     list_audit(Empty) -> AuditEntries;
     get_health(HealthRequest) -> HealthReport;

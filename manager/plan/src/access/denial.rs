@@ -37,6 +37,9 @@ pub enum Denial {
     /// The caller lacks a right.
     #[error("access denied: {0}")]
     Forbidden(Hinted),
+    /// A stack would exceed a quota.
+    #[error("{0}")]
+    Quota(Hinted),
     /// The object does not exist, or the caller may not know that it does.
     #[error("{0}")]
     Hidden(String),

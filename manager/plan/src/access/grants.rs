@@ -1,6 +1,7 @@
 //! Changes what administrators have granted to a stack.
 
 use std::num::NonZeroU16;
+use std::sync::Arc;
 
 use skep_common::Hinted;
 use skep_common::labels::{HostName, Value as _};
@@ -23,9 +24,7 @@ const MAX_VALUE: usize = 255;
 pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action>, AccessError> {
     check_upgraded(state)?;
     check_name("stack", &request.stack)?;
-    let old = state.stack_grants(StackGrantsId::new(&request.stack));
-    let mut next =
-        old.as_deref().cloned().unwrap_or_else(|| StackGrants { id: request.stack.clone(), ..StackGrants::default() });
+    let mut next = record(state, &request.stack).as_ref().clone();
     for grant in &request.remove {
         let grant = normalised(grant)?;
         let position = next.grants.iter().position(|held| *held == grant);
@@ -50,10 +49,24 @@ pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action
     }
     next.grants.sort_by(|a, b| (a.kind, &a.value).cmp(&(b.kind, &b.value)));
     next.grants.dedup();
-    match next.grants.len() {
-        0 => Ok(old.iter().map(|old| Action::remove(old.id(), old.meta().version)).collect()),
-        1..=MAX_GRANTS => Ok(vec![Action::put(next)]),
-        _ => Err(invalid(format!("a stack has at most {MAX_GRANTS} grants"), "use wildcards")),
+    if next.grants.len() > MAX_GRANTS {
+        return Err(invalid(format!("a stack has at most {MAX_GRANTS} grants"), "use wildcards"));
+    }
+    Ok(store(next).into_iter().collect())
+}
+
+/// The record of a stack, or an empty one.
+pub(super) fn record(state: &State, stack: &str) -> Arc<StackGrants> {
+    let stored = state.stack_grants(StackGrantsId::new(stack));
+    stored.unwrap_or_else(|| Arc::new(StackGrants { id: stack.to_owned(), ..StackGrants::default() }))
+}
+
+/// The action that stores a record, or removes one that has become empty.
+pub(super) fn store(next: StackGrants) -> Option<Action> {
+    if next == (StackGrants { id: next.id.clone(), meta: next.meta, ..StackGrants::default() }) {
+        next.meta.map(|meta| Action::remove(next.id(), meta.version))
+    } else {
+        Some(Action::put(next))
     }
 }
 

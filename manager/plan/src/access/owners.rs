@@ -6,8 +6,10 @@
 use std::collections::BTreeSet;
 
 use skep_proto::id::StackGrantsId;
-use skep_proto::v1::{AccessRole, GrantKind, Service, ServiceSpec, TaskSpec, UpdateState};
+use skep_proto::v1::{AccessRole, FailureAction, GrantKind, Service, ServiceSpec, TaskSpec, UpdateState};
 use skep_state::State;
+
+use crate::orchestrate::replaces_tasks;
 
 /// One stack's view of the others.
 pub(super) struct Owners<'a> {
@@ -76,8 +78,15 @@ impl<'a> Owners<'a> {
 
 /// The specification of a service, and the one to which the managers return if its present update fails.
 pub(super) fn possible_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
-    let may_return = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused);
-    service.spec.iter().chain(service.previous_spec.as_ref().filter(|_| may_return))
+    let may_return = |previous: &&ServiceSpec| match service.update_status().state() {
+        // The update has not begun yet.
+        UpdateState::Unknown => {
+            service.spec().update.is_some_and(|update| update.failure_action() == FailureAction::Rollback)
+                && replaces_tasks(previous, service.spec())
+        }
+        state => matches!(state, UpdateState::Updating | UpdateState::Paused),
+    };
+    service.spec.iter().chain(service.previous_spec.as_ref().filter(may_return))
 }
 
 /// What the containers of a service have or may get. A task can outlive its specification for any time.

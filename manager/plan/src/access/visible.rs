@@ -46,6 +46,7 @@ whole! {
     RouteView: "route", |it, permit| permit.sees(Some(&it.stack));
     VolumeView: "volume", |it, permit| permit.sees(Some(&it.stack));
     StackGrants: "stack", |it, permit| permit.sees(Some(&it.id));
+    QuotaView: "stack", |it, permit| permit.sees(Some(&it.stack));
     AccessToken: "token", |it, permit| permit.has(Right::Admin) && permit.includes(it.rights());
     NotificationTargetViews: "target", |_, permit| permit.has(Right::Admin) && permit.sees(None);
     AuditEntry: "entry", |it, permit| permit.has(Right::Admin) && permit.sees(Some(&it.stack));
@@ -74,6 +75,7 @@ lists! {
     ListStacksResponse.stacks;
     ListRoutesResponse.routes;
     ListGrantsResponse.stacks;
+    QuotaViews.quotas;
     AccessTokens.tokens;
     AuditEntries.entries;
 }

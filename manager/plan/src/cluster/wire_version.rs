@@ -19,7 +19,14 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
     let versions = draft.state.managers().map(|node| node.description().wire_version);
     if let Some(wire_version) = agreed(cluster.wire_version, versions) {
         debug_assert!(wire_version > cluster.wire_version, "fields that are in use would count as unknown");
-        draft.put_cluster(Cluster { wire_version, ..cluster.as_ref().clone() });
+        let before = draft.activity();
+        if cluster.wire_version < ISOLATION && wire_version >= ISOLATION {
+            crate::access::admission::mark_earlier(draft);
+        }
+        // A plan is not atomic, so the version rises in the round after the last mark is stored.
+        if draft.activity() == before {
+            draft.put_cluster(Cluster { wire_version, ..cluster.as_ref().clone() });
+        }
     }
 }
 

@@ -35,6 +35,7 @@ use crate::round::draft::{Draft, StepResult};
 use crate::round::slot_key::SlotKey;
 use crate::round::timers::ServiceTimers;
 pub use canonical::{canonical, replaces_tasks, same_meaning};
+pub(crate) use runs::MAX_RUNNING;
 pub use update::{is_held_back, tasks_to_replace};
 
 /// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service does

@@ -27,7 +27,7 @@ use crate::round::slot_key::SlotKey;
 /// Number of runs that are kept after their end.
 const MAX_ENDED: usize = 20;
 /// Maximum number of runs at the same time. More show that the job takes longer than the time between its runs.
-const MAX_RUNNING: usize = 10;
+pub(crate) const MAX_RUNNING: usize = 10;
 /// Characters of an error that are kept.
 const MAX_MESSAGE: usize = 300;
 /// Restarts of a task in one run, if the restart policy has no limit: otherwise the run would never end.

@@ -19,6 +19,7 @@ use super::takeover::{self, FormerWriter, writes};
 use super::{Error, routes};
 use crate::access::{Denial, Permit};
 use crate::allocate::is_mesh;
+use crate::cluster::wire_version::has_isolation;
 use crate::orchestrate::{replaces_tasks, same_meaning};
 use crate::{progress, validate, volumes};
 
@@ -91,7 +92,10 @@ impl Goal<'_> {
                 id.clone_into(version);
             }
             let spec = validate::service(&batch.state, spec, Some(&*user));
-            put(batch, spec.map_err(|why| invalid(&service_object(&user), why))?.update(&user, self.author))?;
+            self.put_changed(
+                batch,
+                spec.map_err(|why| invalid(&service_object(&user), why))?.update(&user, self.author),
+            )?;
         }
         Ok(())
     }
@@ -134,9 +138,15 @@ impl Goal<'_> {
         };
         let resumed = || old.as_deref().filter(|old| old.is_yielding()).cloned();
         if let Some(next) = next.or_else(resumed) {
-            put(batch, Service { yields_to: String::new(), ..next })?;
+            self.put_changed(batch, Service { yields_to: String::new(), ..next })?;
         }
         Ok(content::service(&batch.state, &object.name).unwrap_or_default())
+    }
+
+    /// Stores a service that the author has changed.
+    fn put_changed(&self, batch: &mut StepBatch, mut service: Service) -> Result<(), Stop> {
+        service.of_token |= self.rights.is_some() && has_isolation(&batch.state);
+        put(batch, service)
     }
 
     /// A service with its new specification. `None`: it stays as it is.

@@ -15,7 +15,7 @@ use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::preview::{self, Preview};
 use super::verdict::{self, Verdict, Watch};
 use super::{Error, content, document, history, takeover};
-use crate::access::{Permit, Right};
+use crate::access::{Permit, Right, quotas};
 
 /// Maximum length of the name of a stack, which is a part of the names of its services.
 const MAX_NAME: usize = 63;
@@ -154,6 +154,9 @@ fn deploy(
         is_rollback: false,
     };
     let mut preview = preview::run(&with_versions, goal, now, ids)?;
+    for kind in quotas::KINDS {
+        quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), kind)?;
+    }
     let risks_data = check_places(state, &given, &mut preview)?;
     others.retain(|object| !preview.removals.contains(object));
     if !request.prune {

@@ -2,6 +2,7 @@
 
 mod exact;
 mod failures;
+mod quotas;
 mod revisions;
 mod rights;
 
@@ -96,13 +97,14 @@ impl Shop {
     /// Handles a request as the cluster API does.
     fn send(&mut self, request: &DeployStackRequest) -> Result<DeployStackResponse, Error> {
         let now = UnixTime::from_ns(self.w.now);
-        let prepared = stack::prepare(&self.w.state, request, "ann@n1", now, &mut || Self::next_id(&mut self.ids))?;
+        let mut prepared = stack::prepare(&self.w.state, request, "ann@n1", now, &mut || Self::next_id(&mut self.ids))?;
         for action in prepared.staged {
             self.commit(vec![action]);
             // The planner runs between the parts.
             self.w.settle();
         }
         if !prepared.commit.is_empty() {
+            skep_plan::access::admit(&self.w.state, request.rights.as_ref(), &mut prepared.commit)?;
             self.commit(prepared.commit);
         }
         Ok(prepared.answer)

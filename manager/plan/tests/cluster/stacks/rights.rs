@@ -8,21 +8,21 @@ use skep_proto::id::task_container_id;
 use super::*;
 use crate::world::{map, published, volume};
 
-type Change = fn(&mut ServiceSpec);
+pub(super) type Change = fn(&mut ServiceSpec);
 
-fn rights() -> Rights {
+pub(super) fn rights() -> Rights {
     Rights { role: AccessRole::Deploy.into(), stacks: vec!["shop".to_owned()], exec: true, ..Rights::default() }
 }
 
-fn limited(document: StackDocument) -> DeployStackRequest {
+pub(super) fn limited(document: StackDocument) -> DeployStackRequest {
     DeployStackRequest { rights: Some(rights()), ..request(document) }
 }
 
-fn web(change: Change) -> StackDocument {
+pub(super) fn web(change: Change) -> StackDocument {
     document([with(service("shop_web", "web"), change)])
 }
 
-fn label(spec: &mut ServiceSpec, name: &str, value: &str) {
+pub(super) fn label(spec: &mut ServiceSpec, name: &str, value: &str) {
     spec.annotations.as_mut().unwrap().labels.extend(map(&[(name, value)]));
 }
 
@@ -75,7 +75,7 @@ fn with_neighbour() -> Shop {
 }
 
 #[track_caller]
-fn assert_denied(shop: &mut Shop, request: &DeployStackRequest, reason: &str) {
+pub(super) fn assert_denied(shop: &mut Shop, request: &DeployStackRequest, reason: &str) {
     let result = shop.send(request);
     assert!(
         matches!(&result, Err(Error::Denied(denial)) if denial.to_string().contains(reason)),

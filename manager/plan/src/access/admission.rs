@@ -1,0 +1,119 @@
+//! Admits the command of a client: checks its rights and the quotas, and records what tokens control.
+//!
+//! What a token has deployed outlives the token. So the state marks its stacks and services, and the quotas and the
+//! nodes read these marks, not the tokens.
+
+use std::collections::BTreeSet;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{AccessRole, Action, Object, Rights, Service, StackGrants, action, object};
+use skep_state::State;
+
+use super::denial::Denial;
+use super::owners::Owners;
+use super::permit::Permit;
+use super::tokens::check_name;
+use super::{grants, quotas};
+use crate::cluster::wire_version::has_isolation;
+use crate::round::draft::{Draft, PROVISIONAL};
+
+/// Checks a command just before it is proposed, and completes it. `rights`: those of a caller with limits.
+pub fn admit(state: &State, rights: Option<&Rights>, actions: &mut Vec<Action>) -> Result<(), Denial> {
+    rights.map_or(Ok(()), |rights| Permit::new(state, rights).check_actions(actions))?;
+    let by_token = rights.is_some();
+    let mut stacks: BTreeSet<String> = objects(actions).filter_map(|it| changed_stack(it)).map(str::to_owned).collect();
+    stacks.retain(|stack| by_token || grants::record(state, stack).meta.is_some());
+    if !stacks.is_empty() {
+        let mut after = state.clone();
+        // The log reports a refusal.
+        actions.iter().for_each(|action| drop(after.apply_action(PROVISIONAL, UnixTime::default(), action)));
+        for stack in &stacks {
+            check_name("stack", stack)
+                .map_err(|_| Denial::reserved("this name of a stack", "use a short, plain name"))?;
+            quotas::KINDS.into_iter().try_for_each(|kind| quotas::check(state, &after, stack, by_token, kind))?;
+        }
+    }
+    if !has_isolation(state) {
+        return Ok(());
+    }
+    stacks.retain(|_| by_token);
+    for object in objects(actions) {
+        match object {
+            object::Kind::Service(service) => service.of_token |= by_token,
+            object::Kind::AccessToken(token) => stacks.extend(deployed_stacks(token.rights()).map(str::to_owned)),
+            _ => {}
+        }
+    }
+    let marked: Vec<_> = stacks.iter().filter_map(|stack| marked(state, stack)).map(Action::put).collect();
+    if !marked.is_empty() {
+        actions.extend(marked.into_iter().chain(unused_marks(state, &stacks)));
+    }
+    Ok(())
+}
+
+/// Marks what tokens have deployed before the managers knew marks. Called when the last of them is upgraded.
+pub(crate) fn mark_earlier(draft: &mut Draft<'_>) {
+    let view = draft.state.clone();
+    let deployed = view.stacks().filter(|stack| stack.deployments.iter().any(|it| it.rights.is_some()));
+    let stacks: BTreeSet<&str> = named_stacks(&view).chain(deployed.map(|stack| stack.id.as_str())).collect();
+    for stack in stacks {
+        marked(&view, stack).into_iter().for_each(|record| _ = draft.put_record(record));
+        let owners = Owners::new(&view, stack);
+        for service in view.services().filter(|it| it.spec().annotations().stack() == Some(stack)) {
+            if !service.of_token && !service.removing && !owners.is_beyond_tokens(service.spec()) {
+                draft.put_service(Service { of_token: true, ..service.as_ref().clone() });
+            }
+        }
+    }
+}
+
+fn objects(actions: &mut [Action]) -> impl Iterator<Item = &mut object::Kind> {
+    actions.iter_mut().filter_map(|action| match &mut action.kind {
+        Some(action::Kind::Put(Object { kind })) => kind.as_mut(),
+        _ => None,
+    })
+}
+
+/// The stack of an object that is stored, and not for its removal.
+fn changed_stack(object: &object::Kind) -> Option<&str> {
+    match object {
+        object::Kind::Service(service) if !service.removing => service.spec().annotations().stack(),
+        object::Kind::Network(network) if !network.removing => network.spec().annotations().stack(),
+        object::Kind::Secret(secret) => secret.spec().annotations().stack(),
+        object::Kind::Config(config) => config.spec().annotations().stack(),
+        object::Kind::Stack(stack) if !stack.removing => Some(&stack.id),
+        _ => None,
+    }
+}
+
+fn deployed_stacks(rights: &Rights) -> impl Iterator<Item = &str> {
+    rights.stacks.iter().map(String::as_str).filter(|_| rights.role() >= AccessRole::Deploy)
+}
+
+fn named_stacks(state: &State) -> impl Iterator<Item = &str> {
+    state.access_tokens().flat_map(|token| deployed_stacks(token.rights()))
+}
+
+/// The record of a stack with the mark. `None`: it has the mark already.
+fn marked(state: &State, stack: &str) -> Option<StackGrants> {
+    let record = grants::record(state, stack);
+    (!record.of_tokens).then(|| StackGrants { of_tokens: true, ..record.as_ref().clone() })
+}
+
+/// Removes the marks of stacks of which nothing is left. A token for all stacks could otherwise add marks for ever.
+fn unused_marks(state: &State, changed: &BTreeSet<String>) -> Vec<Action> {
+    /// So that the command stays small. It adds fewer marks than this.
+    const MAX_REMOVED: usize = 100;
+    let labelled = (state.services().map(|it| it.spec().annotations()))
+        .chain(state.networks().map(|it| it.spec().annotations()))
+        .chain(state.secrets().map(|it| it.spec().annotations()))
+        .chain(state.configs().map(|it| it.spec().annotations()));
+    let recorded = state.stacks().map(|it| &it.id).chain(state.volumes().map(|it| &it.stack)).chain(changed);
+    let used: BTreeSet<&str> =
+        labelled.filter_map(|it| it.stack()).chain(recorded.map(String::as_str)).chain(named_stacks(state)).collect();
+    let unused = state.all_stack_grants().filter(|it| it.of_tokens && !used.contains(it.id.as_str()));
+    unused
+        .take(MAX_REMOVED)
+        .filter_map(|it| grants::store(StackGrants { of_tokens: false, ..it.as_ref().clone() }))
+        .collect()
+}

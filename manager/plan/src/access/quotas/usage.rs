@@ -1,0 +1,158 @@
+//! What the objects of stacks take, or may take without a further request.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use skep_common::labels::{Overlap, ServiceSettings};
+use skep_proto::v1::service_spec::Mode;
+use skep_proto::v1::{Annotations, FailureAction, ObjectKind, QuotaKind, Service, ServiceSpec, TaskSpec};
+use skep_state::State;
+
+use super::set_quota;
+use crate::access::owners::possible_specs;
+use crate::defaults;
+use crate::nodes::is_lost;
+use crate::orchestrate::MAX_RUNNING;
+
+/// Objects count in blocks of this size, because each also needs room in tables and indexes.
+const BLOCK_BYTES: u64 = 4096;
+
+/// What one object takes of one resource.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Share {
+    /// For its present content.
+    pub(super) current: u64,
+    /// For what it leaves behind: earlier specifications, and tasks that stop.
+    pub(super) former: u64,
+}
+
+/// The shares by stack, kind of object, and name.
+pub(super) type Shares<'a> = BTreeMap<(&'a str, ObjectKind, &'a str), Share>;
+
+/// The shares of the objects of the selected stacks.
+pub(super) fn shares<'a>(state: &'a State, kind: QuotaKind, is_selected: &dyn Fn(&str) -> bool) -> Shares<'a> {
+    let mut shares = Shares::new();
+    let mut add = |stack: Option<&'a str>, object, name: &'a str, share: &dyn Fn() -> Share| {
+        if let Some(stack) = stack.filter(|stack| is_selected(stack)) {
+            let (entry, share) = (shares.entry((stack, object, name)).or_default(), share());
+            entry.current = entry.current.max(share.current);
+            entry.former = entry.former.saturating_add(share.former);
+        }
+    };
+    let current = |current| Share { current, former: 0 };
+    let bytes = |object: &dyn Message| if kind == QuotaKind::Bytes { blocks(object.encoded_len() as u64) } else { 0 };
+    for service in state.services().filter(|it| it.attached_container().is_none()) {
+        let stack = service.spec().annotations().stack();
+        add(stack, ObjectKind::Service, service.name(), &|| of_service(state, kind, service));
+    }
+    for planned in state.deploying_revisions().flat_map(|part| &part.services).filter(|it| !it.is_leftover) {
+        let stack = planned.spec().annotations().stack();
+        add(stack, ObjectKind::Service, planned.name(), &|| current(of_spec(state, kind, planned.spec())));
+    }
+    let planned = state.deploying_revisions().flat_map(|part| &part.networks).map(|it| it.spec());
+    for spec in state.networks().map(|it| it.spec()).chain(planned) {
+        let amount = || current(bytes(spec) + u64::from(kind == QuotaKind::Networks));
+        add(spec.annotations().stack(), ObjectKind::Network, &spec.annotations().name, &amount);
+    }
+    if kind == QuotaKind::Bytes {
+        for secret in state.secrets() {
+            add(secret.spec().annotations().stack(), ObjectKind::Secret, &secret.id, &|| current(bytes(secret.spec())));
+        }
+        for config in state.configs() {
+            add(config.spec().annotations().stack(), ObjectKind::Config, &config.id, &|| current(bytes(config.spec())));
+        }
+        for part in state.stack_revisions() {
+            add(Some(&part.stack), ObjectKind::StackRevision, "", &|| Share { current: 0, former: bytes(&**part) });
+        }
+    }
+    shares
+}
+
+/// What shares amount to.
+pub(super) fn total(kind: QuotaKind, shares: impl IntoIterator<Item = Share>) -> u64 {
+    let amounts = shares.into_iter().map(|share| share.current.saturating_add(share.former));
+    amounts.fold(0, if kind == QuotaKind::Grace { u64::max } else { u64::saturating_add })
+}
+
+/// Whether tasks hold this resource while they run.
+pub(super) fn is_of_tasks(kind: QuotaKind) -> bool {
+    matches!(kind, QuotaKind::Memory | QuotaKind::Cpus | QuotaKind::Tasks)
+}
+
+fn of_service(state: &State, kind: QuotaKind, service: &Service) -> Share {
+    let spec = service.spec();
+    let mut share = Share { current: of_spec(state, kind, spec), former: 0 };
+    if kind == QuotaKind::Bytes {
+        share.former = service.encoded_len() as u64;
+    } else if is_of_tasks(kind) {
+        let wanted = of_task(state, kind, spec.annotations(), spec.task());
+        for task in
+            state.tasks_of_service(service.id()).filter(|it| !it.observed().is_terminal() && !is_lost(state, it))
+        {
+            let held = state.spec_of(task).map_or(0, |own| of_task(state, kind, spec.annotations(), &own));
+            if task.in_service() && !service.removing {
+                // A paused update keeps a larger task for any time.
+                share.current = share.current.saturating_add(held.saturating_sub(wanted));
+            } else {
+                share.former = share.former.saturating_add(held);
+            }
+        }
+    }
+    if service.removing {
+        share.current = 0;
+    } else if spec.update.is_some_and(|update| update.failure_action() == FailureAction::Rollback) {
+        share.current = possible_specs(service).map(|it| of_spec(state, kind, it)).fold(share.current, u64::max);
+    }
+    share
+}
+
+fn of_spec(state: &State, kind: QuotaKind, spec: &ServiceSpec) -> u64 {
+    let (running, stored) = most_tasks(state, spec);
+    match kind {
+        QuotaKind::Memory | QuotaKind::Cpus => {
+            running.saturating_mul(of_task(state, kind, spec.annotations(), spec.task()))
+        }
+        QuotaKind::Tasks => stored.max(1),
+        // Nodes get the specification with each task, also with those that have ended.
+        QuotaKind::Bytes => {
+            let copies = stored.max(1).saturating_mul(1 + defaults::task_history(state).min(10) as u64);
+            blocks(copies.saturating_mul(spec.encoded_len() as u64))
+        }
+        QuotaKind::Hosts => spec.http().map_or(0, |http| http.addresses().count() as u64),
+        QuotaKind::Grace => spec.task().container().stop_grace_period_ns.unwrap_or(0).unsigned_abs(),
+        // Networks are objects of their own, and only nodes know what is on their disks.
+        QuotaKind::Networks | QuotaKind::Disk => 0,
+    }
+}
+
+/// What one task holds. A limit takes nothing from other stacks, so it counts only for a quota that was set.
+fn of_task(state: &State, kind: QuotaKind, service: &Annotations, task: &TaskSpec) -> u64 {
+    if kind == QuotaKind::Tasks {
+        return 1;
+    }
+    let resources = task.resources.unwrap_or_default();
+    let limits = resources.limits.filter(|_| service.stack().and_then(|stack| set_quota(state, stack, kind)).is_some());
+    let both = [resources.reservations, limits].into_iter().flatten();
+    both.map(|it| if kind == QuotaKind::Memory { it.memory_bytes } else { it.nano_cpus })
+        .max()
+        .unwrap_or(0)
+        .unsigned_abs()
+}
+
+/// The most tasks that run at a time, and the most slots.
+fn most_tasks(state: &State, spec: &ServiceSpec) -> (u64, u64) {
+    let (running, slots) = match spec.mode {
+        Some(Mode::ReplicatedJob(job)) => (job.max_concurrent, job.total_completions),
+        Some(Mode::Global(_) | Mode::GlobalJob(_)) => (state.node_count() as u64, 0),
+        Some(Mode::Replicated(_)) | None => {
+            (spec.autoscaling().map(|it| it.range.max()).or(spec.replicas()).unwrap_or(1), 0)
+        }
+    };
+    let schedule = spec.is_job().then(|| ServiceSettings::read(&spec.annotations().labels).schedule).flatten();
+    let runs = if schedule.is_some_and(|it| it.overlap == Overlap::Allow) { MAX_RUNNING as u64 } else { 1 };
+    (running.saturating_mul(runs), running.max(slots).saturating_mul(runs))
+}
+
+fn blocks(bytes: u64) -> u64 {
+    bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
+}
