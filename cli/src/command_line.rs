@@ -131,6 +131,9 @@ pub(crate) enum Command {
     /// Let the tokens of a stack use shared networks, ports and names
     #[command(subcommand)]
     Grant(commands::access::grant::Command),
+    /// Limit what a stack takes of the swarm
+    #[command(subcommand)]
+    Quota(commands::access::quota::Command),
     /// Show who has changed what, and what was refused
     Audit(commands::access::audit::AuditFlags),
     /// Show the tasks of the swarm

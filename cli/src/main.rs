@@ -123,6 +123,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Notify(command) => commands::notify::run(client, command).await?,
         Command::Token(command) => commands::access::token::run(client, command).await?,
         Command::Grant(command) => commands::access::grant::run(client, command).await?,
+        Command::Quota(command) => commands::access::quota::run(client, command).await?,
         Command::Audit(flags) => commands::access::audit::run(client, flags).await?,
         Command::Task(command) => commands::task::run(client, command).await?,
         Command::Network(command) => commands::network::run(client, command).await?,

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use skep_model::access::{
-    AuditQuery, AuditRecord, CallerIdentity, GrantChange, GrantSet, NewToken, TokenRequest, TokenSummary,
+    AuditQuery, AuditRecord, CallerIdentity, GrantChange, GrantSet, NewToken, QuotaChange, QuotaSummary, TokenRequest,
+    TokenSummary,
 };
 
 use crate::{Client, Result, escape};
@@ -49,6 +50,17 @@ impl AccessCalls<'_> {
             .done()
             .await
             .map_err(|error| error.or_without_route(FEATURE))
+    }
+
+    /// Lists the quotas, by stack.
+    pub async fn quotas(self) -> Result<Vec<QuotaSummary>> {
+        self.0.get("/quotas").json().await.map_err(|error| error.or_without_route("have quotas"))
+    }
+
+    /// Sets and resets quotas of a stack.
+    pub async fn change_quotas(self, stack: &str, change: &QuotaChange) -> Result<()> {
+        let request = self.0.post(format!("/quotas/{}", escape(stack))).body(change);
+        request.done().await.map_err(|error| error.or_without_route("have quotas"))
     }
 
     /// Reads the audit log, the oldest entry first.

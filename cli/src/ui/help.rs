@@ -8,7 +8,7 @@ use crate::ui::output;
 pub(crate) const GROUPS: [(&str, &str); 6] = [
     ("Common commands", "status stack service node ps logs exec run images build"),
     ("Cluster", "swarm task route network volume secret config ui top stats events notify inspect"),
-    ("Access", "token grant audit"),
+    ("Access", "token grant quota audit"),
     ("Images", "image pull push login logout tag rmi history save load import search"),
     (
         "Containers",
@@ -37,6 +37,9 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("skep grant add shop --network proxy --port 25", "Let the tokens of shop use a network and a port"),
     ("skep grant rm shop --port 25", "Take a grant back"),
     ("skep grant ls", "List the grants of all stacks"),
+    ("skep quota set shop --memory 4G --tasks 50", "Limit the stack shop"),
+    ("skep quota set shop --tasks unlimited --memory default", "Lift one quota, and reset another"),
+    ("skep quota ls shop", "Show the quotas of shop, and their use"),
     ("skep audit --stack shop --since 24h", "Show who has changed a stack in the last day"),
     ("skep stack ls", "List the stacks and their last results"),
     ("skep stack history shop", "Show who deployed what, and how it ended"),

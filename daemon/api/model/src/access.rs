@@ -1,5 +1,6 @@
-//! Tokens, grants and the audit log: `/tokens`, `/whoami`, `/grants` and `/audit`.
+//! Tokens, grants and the audit log: `/tokens`, `/whoami`, `/grants`, `/quotas` and `/audit`.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -128,6 +129,32 @@ pub struct GrantChange {
     pub add: GrantSet,
     /// Grants that end.
     pub remove: GrantSet,
+}
+
+/// A quota of a stack. `memory`, `bytes` and `disk` are in bytes, `cpus` in billionths, and `grace` in nanoseconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct QuotaSummary {
+    /// The name of the stack.
+    pub stack: String,
+    /// `memory`, `cpus`, `tasks`, `bytes`, `networks`, `hosts`, `grace` or `disk`.
+    pub kind: String,
+    /// Absent: no limit.
+    pub limit: Option<u64>,
+    /// What counts against it now. Absent: only the nodes know that.
+    pub used: Option<u64>,
+    /// It is the default for the stacks of tokens.
+    pub default: bool,
+}
+
+/// The body of `POST /quotas/{name}`, with the kinds and units of `GET /quotas`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct QuotaChange {
+    /// New limits, by kind. `null`: no limit.
+    pub set: BTreeMap<String, Option<u64>>,
+    /// The kinds that return to their default.
+    pub reset: Vec<String>,
 }
 
 /// The query of `GET /audit`. An empty value selects all entries.

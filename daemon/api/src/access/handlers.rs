@@ -1,4 +1,4 @@
-//! `/tokens`, `/whoami`, `/grants` and `/audit`.
+//! `/tokens`, `/whoami`, `/grants`, `/quotas` and `/audit`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,9 +7,10 @@ use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
 use skep_model::access::{
-    AuditQuery, AuditRecord, CallerIdentity, GrantChange, GrantSet, NewToken, TokenRequest, TokenRights, TokenRole,
-    TokenSummary,
+    AuditQuery, AuditRecord, CallerIdentity, GrantChange, GrantSet, NewToken, QuotaChange, QuotaSummary, TokenRequest,
+    TokenRights, TokenRole, TokenSummary,
 };
+use skep_plan::access::quotas;
 use skep_plan::access::tokens::Credential;
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, AccessRole, GrantKind};
@@ -112,7 +113,13 @@ pub(crate) async fn revoke_token(swarm: Swarm, Path(reference): Path) -> Result<
 ))]
 pub(crate) async fn list_grants(swarm: Swarm) -> Result<Json<BTreeMap<String, GrantSet>>, ApiError> {
     let stacks = swarm.control().await?.list_grants(swarm.call(v1::Empty {})).await?.into_inner().stacks;
-    Ok(Json(stacks.into_iter().map(|stack| (stack.id, grants_out(stack.grants))).collect()))
+    Ok(Json(
+        stacks
+            .into_iter()
+            .filter(|stack| !stack.grants.is_empty())
+            .map(|stack| (stack.id, grants_out(stack.grants)))
+            .collect(),
+    ))
 }
 
 /// Adds and removes grants of a stack.
@@ -135,6 +142,52 @@ pub(crate) async fn change_grants(
         .change_grants(swarm.call(v1::ChangeGrantsRequest { stack, add, remove }))
         .await
         .map_err(of_leader)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the quotas of stacks, with their use.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/quotas", operation_id = "QuotaList",
+    responses((status = 200, description = "The quotas, by stack.", body = Vec<QuotaSummary>)),
+))]
+pub(crate) async fn list_quotas(swarm: Swarm) -> Result<Json<Vec<QuotaSummary>>, ApiError> {
+    let views = swarm.control().await?.list_quotas(swarm.call(v1::Empty {})).await?.into_inner().quotas;
+    let summary = |view: v1::QuotaView| QuotaSummary {
+        kind: quotas::name(view.kind()),
+        limit: Some(view.limit).filter(|limit| *limit < quotas::UNLIMITED),
+        used: Some(view.used).filter(|_| view.kind() != v1::QuotaKind::Disk),
+        default: view.is_default,
+        stack: view.stack,
+    };
+    Ok(Json(views.into_iter().map(summary).collect()))
+}
+
+/// Sets and resets quotas of a stack.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/quotas/{name}", operation_id = "QuotaChange", request_body = QuotaChange,
+    responses((status = 204, description = "The quotas are stored.")),
+))]
+pub(crate) async fn change_quotas(
+    swarm: Swarm,
+    Path(stack): Path,
+    JsonBody(change): JsonBody<QuotaChange>,
+) -> Result<StatusCode, ApiError> {
+    let kind = |name: &String| {
+        quotas::KINDS.into_iter().find(|kind| quotas::name(*kind) == *name).map(i32::from).ok_or_else(|| {
+            ApiError::bad_request(format!(
+                "there is no quota {name:.64}: use {}",
+                quotas::KINDS.map(quotas::name).join(", ")
+            ))
+        })
+    };
+    let names: Vec<&str> = change.set.keys().chain(&change.reset).map(String::as_str).collect();
+    swarm.caller.note_object(&names.join(" "), Some(&stack));
+    let reset = change.reset.iter().map(kind).collect::<Result<_, _>>()?;
+    let mut request = v1::ChangeQuotasRequest { stack, reset, set: Vec::new() };
+    for (name, limit) in &change.set {
+        request.set.push(v1::Quota { kind: kind(name)?, limit: limit.unwrap_or(quotas::UNLIMITED) });
+    }
+    swarm.control().await?.change_quotas(swarm.call(request)).await.map_err(of_leader)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -171,7 +224,7 @@ fn of_leader(status: tonic::Status) -> ApiError {
         return status.into();
     }
     ApiError::bad_request(skep_common::Hinted::new(
-        "the leader runs a version of Skep that does not know tokens",
+        "the leader runs a version of Skep that does not know this request",
         "complete the upgrade with `skep upgrade`",
     ))
 }

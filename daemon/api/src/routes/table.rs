@@ -63,7 +63,9 @@ pub(super) fn access() -> Vec<Row<SharedContext<AccessContext>>> {
         skep(Post, "/tokens", access::create_token, Delegation, Never),
         skep(Delete, "/tokens/{name}", access::revoke_token, Delegation, Never),
         skep(Get, "/grants", access::list_grants, Read(On::Swarm), Never),
+        skep(Get, "/quotas", access::list_quotas, Read(On::Swarm), Never),
         skep(Post, "/grants/{name}", access::change_grants, Administration, Never),
+        skep(Post, "/quotas/{name}", access::change_quotas, Administration, Never),
         skep(Get, "/audit", access::audit, Delegation, Never),
     ]
 }

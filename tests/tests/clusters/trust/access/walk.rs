@@ -13,7 +13,7 @@ const REFERENCE: &str = include_str!("../../../../../docs/reference/api.md");
 const OPENED: [(&str, &str); 6] = [
     (
         "view",
-        "GET /_ping /version /info /whoami /grants /events /conditions /usage /history /nodes /nodes/{id} /routes /routes/ca /services
+        "GET /_ping /version /info /whoami /grants /quotas /events /conditions /usage /history /nodes /nodes/{id} /routes /routes/ca /services
          /services/{id} /services/{id}/progress /services/{id}/history /services/{id}/runs /stacks /stacks/{name} /tasks
          /tasks/{id} /secrets /secrets/{id} /configs /configs/{id} /networks /networks/ /networks/{id} /volumes /volumes/{name}
          /swarm/changes /swarm/volumes /containers/json /containers/{id}/json /containers/{id}/top /containers/{id}/stats

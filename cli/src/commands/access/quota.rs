@@ -1,0 +1,124 @@
+//! `skep quota`: how much of the swarm a stack may take.
+
+use anyhow::{Context, Result};
+use clap::{ArgGroup, Args, Subcommand};
+use skep_client::Client;
+use skep_model::access::{QuotaChange, QuotaSummary};
+
+use crate::flags::parse;
+use crate::ui::human;
+use crate::ui::output::{line, warning};
+use crate::ui::table::Table;
+
+/// Limit what a stack takes of the swarm
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Set quotas of a stack; each value may be "unlimited" or "default"
+    Set(Box<QuotaFlags>),
+    /// List quotas with their use
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Only those of this stack
+        stack: Option<String>,
+        /// Format the output: "json", or a Go template
+        #[arg(long)]
+        format: Option<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("quotas").required(true).multiple(true))]
+pub(crate) struct QuotaFlags {
+    /// Stack, which need not exist yet
+    stack: String,
+    /// Memory of all tasks
+    #[arg(long, value_name = "SIZE", group = "quotas")]
+    memory: Option<String>,
+    /// Processors of all tasks
+    #[arg(long, value_name = "NUMBER", group = "quotas")]
+    cpus: Option<String>,
+    /// Tasks
+    #[arg(long, value_name = "NUMBER", group = "quotas")]
+    tasks: Option<String>,
+    /// Size of its specifications, secrets and configs on each manager
+    #[arg(long, value_name = "SIZE", group = "quotas")]
+    bytes: Option<String>,
+    /// Networks
+    #[arg(long, value_name = "NUMBER", group = "quotas")]
+    networks: Option<String>,
+    /// Host names and their paths
+    #[arg(long, value_name = "NUMBER", group = "quotas")]
+    hosts: Option<String>,
+    /// Longest grace period for the stop of a task
+    #[arg(long, value_name = "DURATION", group = "quotas")]
+    grace: Option<String>,
+    /// Disk space on each node
+    #[arg(long, value_name = "SIZE", group = "quotas")]
+    disk: Option<String>,
+}
+
+pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
+    match command {
+        Command::Set(flags) => set(client, *flags).await,
+        Command::Ls { stack, format } => ls(client, stack.as_deref(), format.as_deref()).await,
+    }
+}
+
+async fn set(client: &Client, flags: QuotaFlags) -> Result<()> {
+    let QuotaFlags { stack, memory, cpus, tasks, bytes, networks, hosts, grace, disk } = flags;
+    let [count, size, share, time]: [fn(&str) -> Result<i64>; 4] = [
+        |text| text.parse().ok().context("use a whole number"),
+        |text| Ok(parse::bytes(text)?),
+        |text| Ok(parse::cpus(text)?),
+        |text| Ok(parse::nanoseconds(text)?),
+    ];
+    let mut change = QuotaChange::default();
+    for (kind, text, read) in [
+        ("tasks", tasks, count),
+        ("networks", networks, count),
+        ("hosts", hosts, count),
+        ("memory", memory, size),
+        ("bytes", bytes, size),
+        ("disk", disk, size),
+        ("cpus", cpus, share),
+        ("grace", grace, time),
+    ] {
+        match text.as_deref() {
+            None => {}
+            Some("default") => change.reset.push(kind.to_owned()),
+            Some("unlimited") => _ = change.set.insert(kind.to_owned(), None),
+            Some(text) => {
+                let limit = read(text).and_then(|limit| u64::try_from(limit).ok().context("it is negative"));
+                change.set.insert(kind.to_owned(), Some(limit.with_context(|| format!("invalid --{kind} {text}"))?));
+            }
+        }
+    }
+    client.access().change_quotas(&stack, &change).await?;
+    for quota in client.access().quotas().await?.iter().filter(|it| it.stack == stack) {
+        if quota.limit.is_some() && quota.used > quota.limit {
+            warning(&format!("stack {stack} exceeds its quota \"{}\" already, and can't grow", quota.kind));
+        }
+    }
+    line(stack)
+}
+
+async fn ls(client: &Client, stack: Option<&str>, format: Option<&str>) -> Result<()> {
+    let mut rows = client.access().quotas().await?;
+    rows.retain(|row| stack.is_none_or(|stack| row.stack == stack));
+    let mut table = Table::new(&rows);
+    table.column("Stack", "STACK", |it| &it.stack).essential();
+    table.column("Kind", "KIND", |it| &it.kind).essential();
+    table.column("Used", "USED", |it| it.used.map(|used| amount(it, used)).unwrap_or_default()).essential();
+    table.column("Limit", "LIMIT", |it| it.limit.map_or("unlimited".to_owned(), |limit| amount(it, limit))).essential();
+    table.column("Source", "SOURCE", |it| if it.default { "default" } else { "set" });
+    table.print_as(format)
+}
+
+fn amount(quota: &QuotaSummary, value: u64) -> String {
+    match quota.kind.as_str() {
+        "memory" | "bytes" | "disk" => human::binary_size(value as f64),
+        "cpus" => (value as f64 / 1e9).to_string(),
+        "grace" => human::duration(value.cast_signed()),
+        _ => value.to_string(),
+    }
+}
