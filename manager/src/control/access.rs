@@ -77,7 +77,10 @@ pub(super) async fn change_grants(
     call: &Call,
     request: ChangeGrantsRequest,
 ) -> Result<Empty, Status> {
-    control.change_current(call, |state| Ok((grants::change(state, &request).map_err(errors::access)?, Empty {}))).await
+    // A token could otherwise begin to use a grant while it is removed. Commands of tokens take this lock themselves.
+    let _checking = if call.rights.is_none() { Some(control.checking_rights.lock().await) } else { None };
+    let actions = || grants::change(&control.store.view().state, &request).map_err(errors::access);
+    control.change_current(call, |_| Ok((actions()?, Empty {}))).await
 }
 
 /// The quotas of all stacks, with their use.

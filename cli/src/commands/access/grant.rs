@@ -5,7 +5,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use skep_client::Client;
 use skep_model::access::{GrantChange, GrantSet};
 
-use crate::ui::output::{line, warning};
+use crate::ui::output::line;
 use crate::ui::table::Table;
 
 /// Let the tokens of a stack use shared networks, ports and names
@@ -13,7 +13,7 @@ use crate::ui::table::Table;
 pub(crate) enum Command {
     /// Grant something to a stack
     Add(GrantFlags),
-    /// Take grants back; services keep what they have until their next change
+    /// Take back grants that no service uses
     #[command(visible_alias = "remove")]
     Rm(GrantFlags),
     /// List grants
@@ -62,9 +62,6 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Ls { format } => return ls(client, format.as_deref()).await,
     }
     client.access().change_grants(&stack, &change).await?;
-    if (GrantSet { reach: Vec::new(), ..change.remove }) != GrantSet::default() {
-        warning(&format!("the services of stack {stack} keep what they have now, until they are changed or removed"));
-    }
     line(stack)
 }
 

@@ -76,7 +76,7 @@ impl Owners<'_> {
         )
     }
 
-    fn check_network(&self, reference: &str) -> Result<(), Denial> {
+    pub(super) fn check_network(&self, reference: &str) -> Result<(), Denial> {
         let found = self.state.find_network(reference).ok();
         let name = found.as_ref().map_or(reference, |network| network.name());
         if self.is_granted(GrantKind::Network, |granted| granted == name) {
@@ -164,7 +164,7 @@ impl Owners<'_> {
     }
 
     /// Any path counts: a page can read the cookies of its whole host.
-    fn check_host(&self, host: &HostName) -> Result<(), Denial> {
+    pub(super) fn check_host(&self, host: &HostName) -> Result<(), Denial> {
         let overlaps = |other: &HostName| other == host || other.covers(host) || host.covers(other);
         let is_used = self
             .foreign_specs()

@@ -8,11 +8,13 @@ use skep_common::labels::{HostName, Value as _};
 use skep_common::reach::Destination;
 use skep_proto::id::StackGrantsId;
 use skep_proto::image::tagged_name;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ChangeGrantsRequest, Grant, GrantKind, ServiceSpec, StackGrants};
 use skep_state::State;
 
 use super::denial::Denial;
 use super::owners::{has_deploy_tokens, is_granted, possible_specs};
+use super::revoked;
 use super::tokens::{AccessError, check_name, check_upgraded, invalid};
 use crate::cluster::wire_version::has_isolation;
 
@@ -20,7 +22,7 @@ use crate::cluster::wire_version::has_isolation;
 const MAX_GRANTS: usize = 500;
 const MAX_VALUE: usize = 255;
 
-/// The actions that add and remove grants. Services keep what they have until their next change.
+/// The actions that add and remove grants.
 pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action>, AccessError> {
     check_upgraded(state)?;
     check_name("stack", &request.stack)?;
@@ -52,7 +54,29 @@ pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action
     if next.grants.len() > MAX_GRANTS {
         return Err(invalid(format!("a stack has at most {MAX_GRANTS} grants"), "use wildcards"));
     }
+    next.revoked.retain(|grant| !next.grants.contains(grant));
+    if next.of_tokens {
+        revoke(state, &mut next)?;
+    }
     Ok(store(next).into_iter().collect())
+}
+
+/// Records the grants that a stack loses. Refuses that while a service needs one: the access would not end.
+fn revoke(state: &State, next: &mut StackGrants) -> Result<(), AccessError> {
+    let mut after = state.clone();
+    // The log reports a refusal.
+    drop(after.apply_action(u64::MAX, UnixTime::default(), &Action::put(next.clone())));
+    for grant in record(state, &next.id).grants.iter().filter(|grant| !next.grants.contains(grant)) {
+        if let Some(service) = revoked::user(&after, &next.id, grant) {
+            return Err(invalid(
+                format!("service {service} still uses {} {}", word(grant.kind()), grant.value),
+                "update or remove that service, and repeat this when its old tasks have ended",
+            ));
+        }
+        next.revoked.push(grant.clone());
+    }
+    next.revoked.drain(..next.revoked.len().saturating_sub(MAX_GRANTS));
+    Ok(())
 }
 
 /// The record of a stack, or an empty one.
@@ -131,7 +155,7 @@ pub fn missing(stack: &str, kind: GrantKind, value: &str) -> Denial {
     ))
 }
 
-fn word(kind: GrantKind) -> &'static str {
+pub(super) fn word(kind: GrantKind) -> &'static str {
     match kind {
         GrantKind::Network => "network",
         GrantKind::Port => "port",

@@ -94,12 +94,11 @@ impl Owners<'_> {
             return Ok(ImageSource::Trusted);
         }
         let has_digest = |image: &NamedImage| digest.is_some_and(|digest| image.digest == digest || image.id == digest);
-        let is_foreign = self.is_foreign_image(&name) || has_registry_on_nodes(self.state, &name);
         // Under another name, a build would be read, or would stand in for the image of that name.
         let is_recorded = self.images_named(&name).any(has_digest);
         let is_renamed = !is_recorded
             && self.state.image_names().flat_map(|it| it.images()).any(|it| !it.in_registry && has_digest(it));
-        if is_foreign && !is_granted || is_renamed {
+        if self.lacks_image_grant(&name) || is_renamed {
             return Err(missing(self.stack, GrantKind::Image, &name));
         }
         let is_built =
@@ -133,6 +132,12 @@ impl Owners<'_> {
                 "add its digest to the name",
             ))
         })
+    }
+
+    /// Whether the images of a name need a grant that the stack does not have.
+    pub(super) fn lacks_image_grant(&self, name: &str) -> bool {
+        (self.is_foreign_image(name) || has_registry_on_nodes(self.state, name))
+            && !is_image_granted(self.state, self.stack, name)
     }
 
     /// Whether the images of a name are those of another stack.
@@ -257,7 +262,7 @@ pub fn repository(image: &str) -> String {
     tagged.rsplit_once(':').map_or(tagged.as_str(), |(name, _)| name).to_owned()
 }
 
-fn matches(pattern: &str, name: &str) -> bool {
+pub(super) fn matches(pattern: &str, name: &str) -> bool {
     pattern.strip_suffix('*').map_or(pattern == name, |start| name.starts_with(start))
 }
 

@@ -14,7 +14,7 @@ use super::{
     Error, MAX_SERVICE_NAME, Valid, annotations, check_added_networks, check_name, container, invalid, is_duration,
     labels, limits, network, ports, routes, scaling, socket,
 };
-use crate::access::squatting;
+use crate::access::{revoked, squatting};
 use crate::constraint::Constraint;
 use crate::defaults::TASKS_PER_NODE;
 
@@ -93,6 +93,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         ports::check(state, endpoint, own_id, on_host)?;
         check_host_ports(state, endpoint, spec.task())?;
     }
+    revoked::check(state, &spec).map_err(|why| invalid("Spec", why))?;
     squatting::check_images(state, &spec, old).map_err(|why| invalid("TaskTemplate.ContainerSpec.Image", why))?;
     squatting::check_volumes(state, &spec).map_err(|why| invalid("TaskTemplate.ContainerSpec.Mounts", why))?;
     squatting::check_networks(state, &spec, old).map_err(|why| invalid("TaskTemplate.Networks", why))?;

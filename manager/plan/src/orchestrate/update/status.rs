@@ -7,6 +7,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Service, UpdateConfig, UpdateState, UpdateStatus};
 
 use super::survey::Survey;
+use crate::access::revoked;
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_unconfirmed, reported_until};
 use crate::round::draft::Draft;
 use crate::validate;
@@ -41,8 +42,9 @@ pub(super) fn start(draft: &mut Draft<'_>, service: &Service, rollback: bool) {
 
 /// Rolls the update back if the failure action says so, and pauses it otherwise. `cause` continues "update paused".
 pub(super) fn fail(draft: &mut Draft<'_>, service: &Arc<Service>, config: &UpdateConfig, rollback: bool, cause: &str) {
+    let may_return = service.previous_spec.as_ref().is_some_and(|spec| revoked::check(&draft.state, spec).is_ok());
     match config.failure_action() {
-        FailureAction::Rollback if !rollback && service.previous_spec.is_some() => {
+        FailureAction::Rollback if !rollback && may_return => {
             let message = format!("update rolled back {cause}");
             let status = UpdateStatus {
                 state: UpdateState::RollbackStarted.into(),

@@ -225,6 +225,36 @@ fn grants_open_one_thing_and_names_stay_protected() {
 }
 
 #[test]
+fn nothing_restores_what_a_grant_allowed() {
+    let cases: [(GrantKind, &str, Change); 5] = [
+        (GrantKind::Network, "shop_db_x", |it| attach(it, "shop_db_x")),
+        (GrantKind::Volume, "media", |it| container(it).mounts.push(volume("media"))),
+        (GrantKind::Port, "25", |it| it.endpoint = published(25, PublishMode::Ingress)),
+        (GrantKind::Host, "db.test", |it| label(it, "skep.http", "db.test/shop")),
+        (GrantKind::Image, "ledger", |it| container(it).image = "ledger".into()),
+    ];
+    for (kind, value, change) in cases {
+        let mut shop = with_neighbour();
+        grant(&mut shop, "shop", kind, value);
+        shop.run(&limited(web(change)));
+        let remove = vec![Grant { kind: kind.into(), value: value.to_owned() }];
+        let request = ChangeGrantsRequest { stack: "shop".to_owned(), add: Vec::new(), remove };
+        assert!(grants::change(&shop.w.state, &request).unwrap_err().to_string().contains("shop_web still uses"));
+        shop.run(&limited(web(|it| it.update.get_or_insert_default().set_failure_action(FailureAction::Rollback))));
+        shop.commit(grants::change(&shop.w.state, &request).unwrap());
+        assert!(shop.send(&rollback(1)).unwrap_err().to_string().contains("was taken from"), "{value}");
+
+        // An update fails whose previous specification needs the grant.
+        let mut failing = Service { update_status: None, ..shop.service("shop_web").unwrap().as_ref().clone() };
+        container(failing.spec.as_mut().unwrap()).image = BROKEN.into();
+        shop.commit(vec![Action::put(failing)]);
+        shop.until(500, |shop| shop.service("shop_web").unwrap().update_status().state() == UpdateState::Paused);
+        grant(&mut shop, "shop", kind, value);
+        shop.send(&rollback(1)).unwrap();
+    }
+}
+
+#[test]
 fn a_container_is_found_by_each_of_its_names_and_only_in_its_stack() {
     let mut shop = Shop::new();
     shop.deploy(web(|_| {}));
