@@ -4,12 +4,15 @@
 
 use skep_common::Hinted;
 use skep_common::labels::{ALLOW_CALLERS, GROUPS, HostName, Value as _};
-use skep_proto::v1::{Annotations, GrantKind, MountType, Network, PortConfig, PublishMode, ServiceSpec, TaskSpec};
+use skep_proto::v1::{
+    Annotations, GrantKind, MountType, Network, PortConfig, PublishMode, Service, ServiceSpec, TaskSpec,
+};
+use skep_state::State;
 
 use super::denial::Denial;
 use super::fields;
 use super::grants::missing;
-use super::owners::Owners;
+use super::owners::{Owners, is_granted};
 use super::permit::socket_rights;
 
 impl Owners<'_> {
@@ -211,6 +214,21 @@ impl Owners<'_> {
             })
             && !self.foreign_specs().flat_map(|spec| volume_names(spec.task())).any(is_meant);
         if is_own { Ok(()) } else { Err(missing(self.stack, GrantKind::Volume, source)) }
+    }
+}
+
+/// Tells a node which volumes of a token's task must be plain ones of its stack. [`Owners::check_volume`] knows only
+/// the volumes that nodes have reported until the request, and each task mounts what has the name at its start.
+pub(crate) fn restrict_volumes(state: &State, service: &Service, task: &mut TaskSpec) {
+    let Some(stack) = service.spec().annotations().stack().filter(|_| service.of_token) else { return };
+    let mounts = task.container.iter_mut().flat_map(|container| &mut container.mounts);
+    for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume) {
+        let options = mount.volume.get_or_insert_default();
+        // Only an administrator can state options.
+        let is_stated = options.driver.as_ref().is_some_and(|driver| !driver.options.is_empty());
+        if !is_stated && !is_granted(state, stack, GrantKind::Volume, |granted| granted == mount.source) {
+            stack.clone_into(&mut options.only_of_stack);
+        }
     }
 }
 

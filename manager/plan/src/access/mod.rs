@@ -22,6 +22,7 @@ pub mod tokens;
 mod visible;
 
 pub use admission::admit;
+pub(crate) use claims::restrict_volumes;
 pub use denial::{Denial, Right};
 pub use images::{ImageSource, image_trust, registry_host, repository};
 pub use lookup::Resolved;

@@ -296,7 +296,7 @@ impl Changes<'_> {
         }
         self.nodes.extend(requests::affected(old, new).map(NodeId::to_owned));
         // Assignments of tasks include the name and the labels of the service.
-        let shown = |service: &Service| (service.name().to_owned(), labels_for_nodes(service));
+        let shown = |service: &Service| (service.name().to_owned(), labels_for_nodes(service), service.of_token);
         if old.map(shown) != new.map(shown) {
             self.send_tasks_again(id);
         }

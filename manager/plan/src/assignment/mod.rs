@@ -146,11 +146,15 @@ fn assigned_tasks<'a>(state: &'a State, node_id: &NodeId) -> impl Iterator<Item 
 fn task_assignment(state: &State, task: &Task) -> Assignment {
     let service = state.service(task.service_id());
     let (bound_ports, host_ports) = task.host_ports.iter().cloned().partition(PortConfig::is_bound);
+    let mut spec = state.spec_of(task).map(Arc::unwrap_or_clone);
+    if let Some((service, spec)) = service.as_ref().zip(spec.as_mut()) {
+        crate::access::restrict_volumes(state, service, spec);
+    }
     let assigned = TaskAssignment {
         task: Some(Task { host_ports, ..task.clone() }),
         bound_ports,
         policy: confinement::policy(state, task),
-        spec: state.spec_of(task).map(Arc::unwrap_or_clone),
+        spec,
         service_name: service.as_ref().map(|service| service.name().to_owned()).unwrap_or_default(),
         service_labels: service.as_ref().map(|service| labels_for_nodes(service)).unwrap_or_default(),
     };

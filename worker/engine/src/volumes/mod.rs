@@ -196,7 +196,7 @@ impl Volumes {
             }
             let wanted = wanted(mount);
             let plan = BackupPlan::labels(&wanted.labels);
-            self.create(wanted).await?;
+            check_restriction(mount, &*self.create(wanted).await?)?;
             // For a volume of the cluster, the managers say when the plan changes.
             if !plan.is_empty() && !claim.named {
                 self.set_backup_labels(&mount.source, plan).await?;
@@ -460,6 +460,18 @@ fn same_path(one: &str, other: &str) -> bool {
 /// Names of the volumes among some mounts.
 pub(crate) fn names_of(mounts: &[v1::Mount]) -> impl Iterator<Item = String> {
     mounts.iter().filter(|mount| mount.r#type() == MountType::Volume).map(|mount| mount.source.clone())
+}
+
+/// Refuses a volume that the managers have not allowed for a token's task. One with options can be any directory.
+fn check_restriction(mount: &v1::Mount, volume: &LocalVolume) -> Result<()> {
+    let (name, stack) = (&mount.source, mount.volume.as_ref().map_or("", |options| &options.only_of_stack));
+    let is_own = volume.labels.get(skep_proto::STACK_LABEL).is_none_or(|owner| owner == stack);
+    if stack.is_empty() || is_own && volume.options.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "volume {name} has driver options or belongs to another stack; to allow it: skep grant add {stack} --volume {name}"
+    )))
 }
 
 /// The volume that a mount asks for.

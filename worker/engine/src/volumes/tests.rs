@@ -41,6 +41,25 @@ fn a_volume_stays_while_a_container_has_it() {
 }
 
 #[tokio::test]
+async fn the_task_of_a_token_mounts_no_volume_with_options_or_of_another_stack() {
+    let dir = tempfile::tempdir().unwrap();
+    let volumes = open(dir.path()).unwrap();
+    let map =
+        |pairs: &[(&str, &str)]| pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+    volumes
+        .insert(NewVolume { options: map(&[("type", "none"), ("o", "bind"), ("device", "/")]), ..volume("root") })
+        .unwrap();
+    volumes.insert(NewVolume { labels: map(&[(skep_proto::STACK_LABEL, "bank")]), ..volume("ledger") }).unwrap();
+    for (name, stack, is_allowed) in
+        [("root", "shop", false), ("ledger", "shop", false), ("new", "shop", true), ("root", "", true)]
+    {
+        let volume = Some(VolumeOptions { only_of_stack: stack.to_owned(), ..VolumeOptions::default() });
+        let mount = v1::Mount { r#type: MountType::Volume.into(), source: name.into(), volume, ..v1::Mount::default() };
+        assert_eq!(volumes.create_for("c1", vec![mount]).await.is_ok(), is_allowed, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn lost_data_of_the_swarm_is_not_replaced_by_an_empty_directory() {
     let dir = tempfile::tempdir().unwrap();
     let volumes = open(dir.path()).unwrap();

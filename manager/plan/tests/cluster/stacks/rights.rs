@@ -255,6 +255,21 @@ fn nothing_restores_what_a_grant_allowed() {
 }
 
 #[test]
+fn nodes_are_told_which_volumes_of_a_token_have_no_grant() {
+    let mut shop = Shop::new();
+    grant(&mut shop, "shop", GrantKind::Volume, "media");
+    shop.run(&limited(web(|it| {
+        container(it).mounts = vec![volume("shop_data"), Mount { target: "/m".into(), ..volume("media") }]
+    })));
+    let task = shop.w.ready(&shop.id("shop_web")).remove(0);
+    let all = skep_plan::assignment::for_node(&shop.w.state, task.node_id().unwrap());
+    let Some(assignment::Kind::Task(assigned)) = &all[&(AssignmentKind::Task, task.id.clone())].kind else { panic!() };
+    for mount in &assigned.spec.as_ref().unwrap().container().mounts {
+        assert_eq!(mount.volume.as_ref().unwrap().only_of_stack, if mount.source == "media" { "" } else { "shop" });
+    }
+}
+
+#[test]
 fn a_container_is_found_by_each_of_its_names_and_only_in_its_stack() {
     let mut shop = Shop::new();
     shop.deploy(web(|_| {}));
