@@ -105,13 +105,14 @@ pub(super) fn is_granted(state: &State, stack: &str, kind: GrantKind, matches: i
         .is_some_and(|of_stack| of_stack.grants.iter().any(|it| it.kind() == kind && matches(&it.value)))
 }
 
-/// Whether a token with limited rights can deploy a stack.
+/// Whether a token with limited rights can deploy a stack, or could before its revocation.
 pub(super) fn has_deploy_tokens(state: &State, stack: &str) -> bool {
-    state.access_tokens().map(|token| token.rights()).any(|rights| {
-        rights.role() >= AccessRole::Deploy
-            && !super::is_unlimited(rights)
-            && (rights.all_stacks || rights.stacks.iter().any(|own| own == stack))
-    })
+    super::grants::record(state, stack).of_tokens
+        || state.access_tokens().map(|token| token.rights()).any(|rights| {
+            rights.role() >= AccessRole::Deploy
+                && !super::is_unlimited(rights)
+                && (rights.all_stacks || rights.stacks.iter().any(|own| own == stack))
+        })
 }
 
 /// Whether a name begins with that of a stack and a separator. Case is ignored, as in DNS and in the names of images.

@@ -111,6 +111,33 @@ pub(crate) fn check_volumes(state: &State, spec: &ServiceSpec) -> Result<(), Hin
     Ok(())
 }
 
+/// Refuses a service's first use of a secret or config that has its stack's prefix, if a stack of tokens with a shorter
+/// name has created it.
+pub(crate) fn check_files(state: &State, spec: &ServiceSpec, old: Option<&Service>) -> Result<(), Hinted> {
+    let Some(stack) = spec.annotations().stack() else { return Ok(()) };
+    let files = |spec: &ServiceSpec| -> Vec<Annotations> {
+        let container = spec.task().container();
+        let secrets =
+            container.secrets.iter().filter_map(|it| state.secret(it.secret_id())?.spec().annotations.clone());
+        let configs =
+            container.configs.iter().filter_map(|it| state.config(it.config_id())?.spec().annotations.clone());
+        secrets.chain(configs).collect()
+    };
+    for file in files(spec).iter().filter(|file| has_prefix(&file.name, stack, "_")) {
+        let name = file.name_of_versions();
+        if let Some(other) =
+            file.stack().filter(|other| is_shorter_prefix(other, stack) && has_deploy_tokens(state, other))
+            && old.is_none_or(|old| files(old.spec()).iter().all(|had| had.name_of_versions() != name))
+        {
+            return Err(Hinted::new(
+                format!("{name} belongs to stack {other}, whose tokens know its content"),
+                "choose another name",
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Refuses to attach a service to a network of another stack, on which that stack's tokens have names that would mislead it.
 pub(crate) fn check_networks(state: &State, spec: &ServiceSpec, old: Option<&Service>) -> Result<(), Hinted> {
     let is_new = |id: &&str| old.is_none_or(|old| old.spec().task().networks.iter().all(|had| had.target != *id));

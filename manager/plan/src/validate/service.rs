@@ -96,6 +96,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     revoked::check(state, &spec).map_err(|why| invalid("Spec", why))?;
     squatting::check_images(state, &spec, old).map_err(|why| invalid("TaskTemplate.ContainerSpec.Image", why))?;
     squatting::check_volumes(state, &spec).map_err(|why| invalid("TaskTemplate.ContainerSpec.Mounts", why))?;
+    squatting::check_files(state, &spec, old).map_err(|why| invalid("TaskTemplate.ContainerSpec", why))?;
     squatting::check_networks(state, &spec, old).map_err(|why| invalid("TaskTemplate.Networks", why))?;
     squatting::check_hosts(state, &spec, old).map_err(|why| invalid("Labels", why))?;
     old.map_or(Ok(()), |old| check_added_networks(state, &spec, old))?;

@@ -439,6 +439,11 @@ fn a_later_stack_does_not_use_what_a_token_has_taken_in_its_name() {
     grant(&mut shop, "shop_pay", GrantKind::Volume, "shop_pay_data");
     shop.send(&pay).unwrap();
 
+    let key = SecretReference { secret_name: "shop_pay_key".into(), ..SecretReference::default() };
+    let user = document([with(service("shop_pay_app", "app"), |it| container(it).secrets.push(key))]);
+    let used = shop.send(&DeployStackRequest { document: Some(user), ..pay });
+    assert!(used.unwrap_err().to_string().contains("whose tokens know its content"));
+
     // As `docker stack deploy` does.
     let old = shop.w.state.find_secret("shop_pay_key").unwrap();
     let mut spec = old.spec().clone();
