@@ -69,5 +69,5 @@ pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
 fn is_obstacle(found: &Finding) -> bool {
     found.subject.kind() == SubjectKind::Service
         && found.severity > Severity::Notice
-        && !matches!(found.kind, ConditionKind::Starting | ConditionKind::AtRisk)
+        && !matches!(found.kind, ConditionKind::Starting | ConditionKind::AtRisk | ConditionKind::Removing)
 }

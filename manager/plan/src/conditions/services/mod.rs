@@ -3,6 +3,7 @@
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -18,6 +19,9 @@ use super::{RECENT, explained, failures, listed_services};
 use crate::nodes::is_lost;
 use crate::orchestrate::handover;
 use crate::orchestrate::update::waits_for_nodes;
+
+/// A drain and the default grace period take less.
+const USUAL_STOP: Duration = Duration::from_secs(20);
 
 /// The numbers of tasks that lists show for a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -92,6 +96,20 @@ pub(super) fn derive(
             findings.add(finding);
         }
     }
+    for service in state.services().filter(|it| it.removing && it.attached_container().is_none()) {
+        slow_removal(state, now, service).into_iter().for_each(|finding| _ = findings.add(finding));
+    }
+}
+
+/// A removed service is in no list, so only this shows that its tasks still run.
+fn slow_removal(state: &State, now: UnixTime, service: &Service) -> Option<Finding> {
+    let mut tasks =
+        state.tasks_of_service(service.id()).filter(|it| !it.observed().is_terminal() && !is_lost(state, it));
+    let task = tasks.find(|task| task.drain_version != 0 && now.since(task.drained_at()) > USUAL_STOP)?;
+    let message =
+        format!("service {} was removed, but a task still runs on {}", service.name(), node_name(state, task));
+    let found = Finding::new(&subjects::service(service), ConditionKind::Removing, message).since(task.drained_at());
+    Some(found.hint(format!("wait for the end of its grace period, or: skep kill {}", task.name)))
 }
 
 /// A service, with all that its conditions depend on.

@@ -1,6 +1,7 @@
 //! Quotas of stacks, and the marks of the stacks of tokens.
 
 use skep_plan::access::{admit, quotas, tokens};
+use skep_plan::conditions::{Observations, of_swarm};
 use skep_proto::formats::WIRE;
 use skep_proto::id::Id;
 
@@ -147,4 +148,18 @@ fn a_stack_is_marked_at_an_upgrade_and_stays_so_while_it_has_objects() {
     shop.command(Action::remove(Id::<Config>::new("gone_0"), 0)).unwrap();
     shop.add_config("blog", 0).unwrap();
     assert_eq!(["shop", "gone", "blog"].map(|stack| shop.is_of_tokens(stack)), [true, false, true]);
+}
+
+#[test]
+fn the_status_names_a_task_that_outlives_its_service() {
+    let mut shop = Shop::new();
+    shop.deploy(web(|_| {}));
+    shop.commit(vec![Action::put(Service { removing: true, ..shop.service("shop_web").unwrap().as_ref().clone() })]);
+    shop.w.settle();
+    let is_named = |seconds: i64| {
+        let observed =
+            Observations { now: UnixTime::from_ns(shop.w.now + seconds * 1_000_000_000), ..Observations::default() };
+        of_swarm(&shop.w.state, &observed).conditions.iter().any(|it| it.hint.contains("skep kill shop_web.1."))
+    };
+    assert_eq!([10, 30].map(is_named), [false, true]);
 }
