@@ -23,6 +23,9 @@ const GROWN_THRESHOLD: libc::c_int = 4 << 20;
 /// use them again.
 const TRIM_BYTES: usize = 4 << 20;
 
+/// About what an allocator needs for each block besides its content, in bytes.
+const BLOCK_OVERHEAD: isize = 16;
+
 /// The stage of this process only rises. A thread that has a block of mimalloc therefore sees [`GROWN`].
 static STAGE: AtomicU8 = AtomicU8::new(0);
 const MAY_GROW: u8 = 1;
@@ -36,6 +39,7 @@ thread_local! {
 }
 
 /// The global allocator of the program. It is that of the C library until [`Allocator::adapt`] is called.
+/// It reports all blocks to [`skep_budget`].
 #[derive(Debug)]
 pub struct Allocator;
 
@@ -88,6 +92,7 @@ fn has_grown() -> bool {
 // SAFETY: each block comes from one of two allocators, and returns to the same one.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        skep_budget::count(layout.size() as isize + BLOCK_OVERHEAD);
         // SAFETY: the caller passes a valid layout.
         unsafe {
             match Self::is_for_mimalloc(layout.size()) {
@@ -98,6 +103,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        skep_budget::count(layout.size() as isize + BLOCK_OVERHEAD);
         // SAFETY: the caller passes a valid layout. The C library does not touch new mappings, which are zero already.
         unsafe {
             match Self::is_for_mimalloc(layout.size()) {
@@ -108,6 +114,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        skep_budget::count(-(layout.size() as isize) - BLOCK_OVERHEAD);
         // SAFETY: the caller passes a block of this allocator with its layout.
         unsafe {
             match Self::is_of_mimalloc(block, layout.size()) {
@@ -124,6 +131,7 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: the caller passes a block of this allocator with its layout, and a size that is valid with its alignment.
         unsafe {
             if !Self::is_of_mimalloc(block, layout.size()) && !Self::is_for_mimalloc(size) {
+                skep_budget::count(size as isize - layout.size() as isize);
                 return System.realloc(block, layout, size);
             }
             let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));

@@ -3,10 +3,11 @@
 use crate::world::World;
 
 /// All crates may use these.
-const COMMON: &[&str] = &["skep-common", "skep-features"];
+const COMMON: &[&str] = &["skep-budget", "skep-common", "skep-features"];
 
 /// The allowed dependencies of each crate. All crates of the workspace have to be listed.
 const ALLOWED: &[(&str, &[&str])] = &[
+    ("skep-budget", &[]),
     ("skep-common", &[]),
     ("skep-features", &[]),
     ("skep-proto", &[]),

@@ -1,0 +1,82 @@
+//! What the requests of one client share on a node: memory, and a few turns. A client waits only for its own work.
+
+use std::collections::HashMap;
+use std::sync::atomic::AtomicIsize;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::{Budget, Overrun, poll_aside};
+
+/// The memory of all requests and builds: some copies of the largest stack, and a quarter of a small manager.
+const MAX_BYTES: usize = 256 << 20;
+/// Requests at a time. Most take milliseconds.
+const REQUESTS: usize = 4;
+/// The processor time of a request: several times that of the largest stack.
+const REQUEST_TIME: Duration = Duration::from_secs(20);
+/// How long a request waits for its turn: longer than a call waits for a leader.
+const REQUEST_WAIT: Duration = Duration::from_secs(60);
+/// Builds at a time.
+const BUILDS: usize = 2;
+/// The daemon's processor time for a build, without its commands: enough to unpack, hash and copy several gigabytes.
+const BUILD_TIME: Duration = Duration::from_secs(120);
+/// How long a build waits for its turn: the other images of a project are before it.
+const BUILD_WAIT: Duration = Duration::from_hours(2);
+
+/// The accounts that have work in progress.
+#[derive(Debug, Default)]
+pub struct Accounts(Mutex<HashMap<String, Weak<Account>>>);
+
+impl Accounts {
+    /// The account with this name.
+    pub fn get(&self, name: String) -> Arc<Account> {
+        let mut accounts = self.0.lock();
+        accounts.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let account = Account::new(MAX_BYTES);
+            accounts.retain(|_, other| other.strong_count() > 0);
+            accounts.insert(name, Arc::downgrade(&account));
+            account
+        })
+    }
+}
+
+/// The resources of one client.
+#[derive(Debug)]
+pub struct Account {
+    pub(crate) max_bytes: usize,
+    pub(crate) bytes: AtomicIsize,
+    requests: Arc<Semaphore>,
+    builds: Arc<Semaphore>,
+    streams: Semaphore,
+}
+
+impl Account {
+    pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
+        let [requests, builds] = [REQUESTS, BUILDS].map(|turns| Arc::new(Semaphore::new(turns)));
+        Arc::new(Self { max_bytes, bytes: AtomicIsize::new(0), requests, builds, streams: Semaphore::new(1) })
+    }
+
+    /// Waits for the turn of a request.
+    pub async fn request(self: &Arc<Self>) -> Result<Budget, Overrun> {
+        self.turn(&self.requests, REQUEST_WAIT, REQUEST_TIME).await
+    }
+
+    /// Waits for the turn of a build.
+    pub async fn build(self: &Arc<Self>) -> Result<Budget, Overrun> {
+        self.turn(&self.builds, BUILD_WAIT, BUILD_TIME).await
+    }
+
+    /// Awaits the next item of a stream. Streams have no end, so they have no budget; all of them share one thread.
+    pub async fn stream<T>(&self, next: impl Future<Output = T>) -> T {
+        poll_aside(&self.streams, next).await
+    }
+
+    async fn turn(self: &Arc<Self>, turns: &Arc<Semaphore>, wait: Duration, time: Duration) -> Result<Budget, Overrun> {
+        match tokio::time::timeout(wait, Arc::clone(turns).acquire_owned()).await {
+            Ok(Ok(turn)) => Ok(Budget::of(Arc::clone(self), time, Some(turn))),
+            Ok(Err(_)) | Err(_) => Err(Overrun::Busy),
+        }
+    }
+}
