@@ -7,6 +7,8 @@ use super::permissions;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidTask {
+    #[error("its templates can't be expanded: {0}")]
+    Templates(#[from] skep_budget::Overrun),
     #[error("task {0} is not assigned to this node any more")]
     Unassigned(OwnedTaskId),
     #[error("the task's specification has no container")]

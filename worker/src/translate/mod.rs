@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_budget::Budget;
 use skep_common::template::{self, Field};
 use skep_engine::{TaskContainer, task_container_id};
 use skep_lifecycle::{Condition, Delay, Desired, Exclusive, Policy};
@@ -234,7 +235,18 @@ pub(crate) fn files(
     let (Some(task), Some(spec)) = (&assigned.task, container::spec(assigned)) else { return Ok(Vec::new()) };
     let files = container::files(assignments, spec)?;
     let value = |call: &str, argument: &str| secret_templates::value(assignments, spec, call, argument);
-    files.into_iter().map(|file| expand_file(file, task, assigned, node, &value)).collect()
+    let has_templates = files.iter().any(|file| file.template);
+    within_budget(has_templates, || {
+        files.into_iter().map(|file| expand_file(file, task, assigned, node, &value)).collect()
+    })
+}
+
+/// Each template has a limit of its own, but a task may have thousands.
+fn within_budget<T>(has_templates: bool, expand: impl FnOnce() -> Result<T, InvalidTask>) -> Result<T, InvalidTask> {
+    /// Enough for the 16 MiB that the files of a task may have.
+    const MAX_BYTES: usize = 32 << 20;
+    const MAX_TIME: Duration = Duration::from_secs(2);
+    if has_templates { skep_budget::aside(|| Budget::new(MAX_TIME, MAX_BYTES).run(expand))? } else { expand() }
 }
 
 /// The file of a secret or config. If it is a template, its placeholders are replaced.
@@ -246,6 +258,7 @@ fn expand_file(
     value: &dyn Fn(&str, &str) -> Result<String, secret_templates::Error>,
 ) -> Result<InjectedFile, InvalidTask> {
     if template {
+        skep_budget::check()?;
         let what = format!("template {}", file.path.display());
         let text = String::from_utf8(file.bytes).map_err(|_| InvalidTask::BinaryTemplate(what.clone()))?;
         let service = (assignment.service_name.as_str(), &assignment.service_labels);
@@ -264,7 +277,10 @@ fn template(
     node: &NodeDescription,
 ) -> Result<v1::ContainerSpec, InvalidTask> {
     let service = (assignment.service_name.as_str(), &assignment.service_labels);
-    let value = |field: &Field| skep_proto::placeholder(field, task, service, node);
+    let value = |field: &Field| {
+        skep_budget::checkpoint();
+        skep_proto::placeholder(field, task, service, node)
+    };
     let invalid = |what: &str, text: &str, error| InvalidTask::Placeholder { place: format!("{what} {text:?}"), error };
     let expand = |what: &str, text: &str| {
         template::expand(text, value).map(Cow::into_owned).map_err(|error| invalid(what, text, error))
@@ -273,7 +289,9 @@ fn template(
         template::expand_variable(text, value).map(Cow::into_owned).map_err(|error| invalid("variable", text, error))
     };
     Ok(v1::ContainerSpec {
-        env: spec.env.iter().map(variable).collect::<Result<_, _>>()?,
+        env: within_budget(spec.env.iter().any(|text| text.contains("{{")), || {
+            spec.env.iter().map(variable).collect()
+        })?,
         hostname: expand("host name", &spec.hostname)?,
         mounts: spec
             .mounts

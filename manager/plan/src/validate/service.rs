@@ -1,7 +1,7 @@
 //! Validates the specification of a service.
 
 use prost::Message;
-use skep_common::{log_driver, units};
+use skep_common::{log_driver, template, units};
 use skep_proto::HOST_NETWORK;
 use skep_proto::id::NetworkId;
 use skep_proto::v1::{
@@ -24,6 +24,8 @@ const MAX_REPLICAS: u64 = 1_000_000;
 const MIN_LOG_FILE_SIZE: u64 = 4096;
 /// Maximum size of an encoded specification in bytes. A log entry contains it together with the previous one.
 const MAX_SPEC_SIZE: usize = 300 * 1024;
+/// The most bytes of the templates in the host name and the mounts, with the labels that they insert: about 100 names.
+const MAX_NAME_TEMPLATES: usize = 8 * 1024;
 
 /// Validates and completes a specification. `old`: the service to update; `None` for a new one.
 pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> Result<Valid<ServiceSpec>, Error> {
@@ -41,6 +43,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         );
         return Err(invalid("TaskTemplate", why));
     }
+    check_name_templates(&spec)?;
     let own_id = old.map(Service::id);
     let taken = |s: &Service| Some(s.id()) != own_id && !s.removing && s.name() == name;
     if state.find_service(&name).is_ok_and(|s| taken(&s)) {
@@ -298,6 +301,30 @@ fn check_update(field: &str, config: &UpdateConfig) -> Result<(), Error> {
     }
     if !(0.0..=1.0).contains(&config.max_failure_ratio) {
         return Err(invalid(format!("{field}.MaxFailureRatio"), "must be between 0 and 1"));
+    }
+    Ok(())
+}
+
+/// The planner expands these templates for each task, and their work is proportional to this size.
+fn check_name_templates(spec: &ServiceSpec) -> Result<(), Error> {
+    let (container, size) = (spec.task().container(), std::cell::Cell::new(0));
+    let count = |field: &template::Field| {
+        if let template::Field::ServiceLabel(name) = field {
+            size.update(|size| size + spec.annotations().labels.get(name).map_or(0, String::len));
+        }
+        String::new()
+    };
+    let names = container.mounts.iter().map(|mount| &mount.source).chain([&container.hostname]);
+    for text in names.filter(|text| text.contains("{{")) {
+        size.update(|size| size + text.len());
+        // The check of each field reports an invalid template.
+        let _ = template::expand(text, count);
+    }
+    if size.get() > MAX_NAME_TEMPLATES {
+        let why = format!(
+            "the templates in host name and mounts, with their labels, exceed {MAX_NAME_TEMPLATES} bytes: shorten them"
+        );
+        return Err(invalid("TaskTemplate", why));
     }
     Ok(())
 }

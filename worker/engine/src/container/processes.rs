@@ -1,6 +1,7 @@
 //! The processes of a container, as the node's kernel shows them.
 
 use std::fs;
+use std::io::Read as _;
 use std::time::Duration;
 
 use procfs::FromRead as _;
@@ -70,6 +71,9 @@ pub struct ProcessMemory {
     pub resident_kib: u64,
 }
 
+/// The bytes of all command lines in a list. A process can have megabytes, and share them with its children.
+const MAX_COMMANDS: usize = 1 << 20;
+
 impl Containers {
     /// The processes of a container that runs.
     ///
@@ -83,15 +87,19 @@ impl Containers {
         found.sort_unstable();
         found.truncate(MAX_PROCESSES);
         let is_own = |process: &Process| !process.command.ends_with(EXEC_HELPER);
-        Ok(spawn_blocking(move || found.into_iter().filter_map(read).filter(is_own).collect()).await?)
+        let share = (MAX_COMMANDS / found.len().max(1)) as u64;
+        Ok(spawn_blocking(move || found.into_iter().filter_map(|pid| read(pid, share)).filter(is_own).collect())
+            .await?)
     }
 }
 
 /// Reads a process from `/proc`. `None` if it has exited meanwhile.
-fn read(pid: i32) -> Option<Process> {
+fn read(pid: i32, command_bytes: u64) -> Option<Process> {
     let file = |name: &str| fs::read(format!("/proc/{pid}/{name}")).ok();
     let text = |name: &str| Some(String::from_utf8_lossy(&file(name)?).into_owned());
-    parse(&text("stat")?, &text("status")?, &file("cmdline")?)
+    let mut command = Vec::new();
+    fs::File::open(format!("/proc/{pid}/cmdline")).ok()?.take(command_bytes).read_to_end(&mut command).ok()?;
+    parse(&text("stat")?, &text("status")?, &command)
 }
 
 /// Parses proc_pid_stat(5), proc_pid_status(5) and proc_pid_cmdline(5).

@@ -171,8 +171,19 @@ impl LogReader {
             }
             // On a separate thread, because `tail` counts all lines of the files.
             let (dirs, tail, follow) = (self.dirs.clone(), self.tail, self.follow);
-            let opened = tokio::task::spawn_blocking(move || Cursor::open(&dirs, tail, follow));
-            self.cursor = opened.await.map_err(io::Error::other)??;
+            // Clients must not take all threads for blocking work, which Raft needs, too.
+            static COUNTING: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(16);
+            // In a task, because a reader that nobody polls must not keep a turn.
+            let mut opening = tokio::task::JoinSet::new();
+            opening.spawn(async move {
+                let turn = if tail.is_some() { COUNTING.acquire().await.ok() } else { None };
+                tokio::task::spawn_blocking(move || {
+                    let _turn = turn;
+                    Cursor::open(&dirs, tail, follow)
+                })
+                .await?
+            });
+            self.cursor = opening.join_next().await.unwrap_or(Ok(Ok(None)))??;
         }
         let Some(cursor) = &mut self.cursor else { return Ok(false) };
         let mut records = Vec::new();
@@ -182,6 +193,10 @@ impl LogReader {
         records.retain(|line| until.is_none_or(|until| line.time <= until));
         self.done = records.len() < before;
         self.queue.extend(records.into_iter().filter(|line| since.is_none_or(|since| line.time >= since)));
+        if any && self.queue.is_empty() {
+            // `since` may skip gigabytes.
+            tokio::task::yield_now().await;
+        }
         Ok(any)
     }
 
