@@ -19,6 +19,7 @@ use hyper_util::service::TowerToHyperService;
 use skep_engine::Engine;
 use skep_model::history::{History, HistoryQuery};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
@@ -30,7 +31,7 @@ use crate::access::connection::{Closable, ConnectionHandle};
 use crate::access::gate::Gate;
 use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::json::UnknownFields;
-use crate::protocol::lists::{ListTurns, is_list};
+use crate::protocol::lists::ListTurns;
 use crate::protocol::negotiate;
 use crate::protocol::request_line::{Escaping, MAX_BUFFERED};
 use crate::routes::route::{Forwarding, Route};
@@ -46,6 +47,8 @@ const MAX_SCRAPES: usize = 8;
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client of that port may take for its request.
 const SCRAPE_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
+/// The threads for the queries that managers forward: more than the requests of one token.
+const QUERY_THREADS: usize = 8;
 
 /// The routes that a listener serves. Clones share their state.
 #[derive(Clone, Debug)]
@@ -135,7 +138,8 @@ where
         if let Some(gate) = &api.gate {
             gate.accept(&handle);
         }
-        connections.spawn(connection(stream, handle, Arc::clone(&api)));
+        let closed = handle.closed.clone();
+        connections.spawn(closed.run_until_cancelled_owned(Box::pin(connection(stream, handle, Arc::clone(&api)))));
     }
     drop(listener);
     connections.close();
@@ -191,12 +195,7 @@ async fn negotiated(api: &Api, client: &ConnectionHandle, request: Request) -> R
         http.route = target.as_ref().map(|target| target.route.path),
     );
     let (started, uri) = (Instant::now(), request.uri().clone());
-    let wants_list = target.as_ref().is_some_and(|target| is_list(&target.route));
-    let response = Box::pin(answer(api, client, split, target.clone(), request).instrument(span.clone()));
-    let response = match wants_list {
-        true => Box::pin(api.lists.clone().answer(client.clone(), response)).await,
-        false => response.await,
-    };
+    let response = Box::pin(answer(api, client, split, target.clone(), request).instrument(span.clone())).await;
     span.in_scope(|| {
         tracing::debug!(
             http.path = uri.path(),
@@ -247,9 +246,13 @@ async fn authorised(
     let is_local = target.as_ref().is_some_and(|target| target.route.forwarding == Forwarding::Never);
     let router = if is_local { &api.local } else { &api.router }.clone();
     if let Some(gate) = &api.gate {
-        return Ok(Box::pin(gate.answer(router, connection, target, request)).await);
+        return Ok(Box::pin(gate.answer(router, &api.lists, connection, target, request)).await);
     }
     let name = connection.origin.administrator().ok_or_else(skep_plan::access::Denial::administration)?;
     request.extensions_mut().insert(Caller::administrator(name));
-    Ok(router.oneshot(request).await.into_response())
+    // A manager may have forwarded the query of a token, and its filters can be expensive.
+    static THREADS: Semaphore = Semaphore::const_new(QUERY_THREADS);
+    let has_query = request.uri().query().is_some();
+    let response = Box::pin(api.lists.answer(connection, target.map(|target| target.route), router, request));
+    Ok(if has_query { skep_budget::poll_aside(&THREADS, response).await } else { response.await })
 }

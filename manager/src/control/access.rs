@@ -1,5 +1,7 @@
 //! Calls for tokens, grants and the audit log, and the checks that all calls of a client with limited rights pass.
 
+use futures::future::BoxFuture;
+use skep_budget::Budget;
 use skep_plan::access::{Permit, Visible, admit, audit, grants, quotas, tokens};
 use skep_proto::v1::{
     AccessToken, AccessTokens, Action, AuditEntries, ChangeGrantsRequest, ChangeQuotasRequest, Empty, GetRequest,
@@ -8,10 +10,24 @@ use skep_proto::v1::{
 use tokio::sync::MutexGuard;
 use tonic::Status;
 
+use super::route::CallMetadata;
 use super::{CALL_DEADLINE, Call, Control, errors};
 use crate::store;
 
 impl Control {
+    /// Awaits the handler of a call. One that another manager has forwarded for a limited caller gets a turn and a budget here, too.
+    pub(super) async fn within_budget<T>(
+        &self,
+        route: &CallMetadata,
+        handler: BoxFuture<'_, Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let Some(rights) = route.rights.as_ref().filter(|_| Budget::current().is_none()) else { return handler.await };
+        let account = self.accounts.get(tokens::account_name(rights, &route.author));
+        let budget = account.request().await.map_err(errors::overrun)?;
+        let _cancellation = budget.cancel_on_drop();
+        budget.meter(handler).await.map_err(errors::overrun)?
+    }
+
     /// The part of an answer that a caller may see.
     pub(super) fn visible<T: Visible>(&self, rights: Option<&Rights>, answer: T) -> Result<T, Status> {
         let Some(rights) = rights else { return Ok(answer) };

@@ -172,6 +172,11 @@ pub(super) fn denied(denial: Denial) -> Status {
     status
 }
 
+/// A call has no turn, or has used up its budget.
+pub(super) fn overrun(overrun: skep_budget::Overrun) -> Status {
+    Status::resource_exhausted(overrun.to_string())
+}
+
 /// Whether this is an error of [`denied`].
 pub(super) fn is_denial(status: &Status) -> bool {
     status.metadata().contains_key(DENIAL_KEY)

@@ -26,7 +26,7 @@ pub(crate) async fn get(control: &Control, request: HealthRequest) -> Result<Hea
     // Managers whose disks are full can't store the facts that say so.
     let state = control.reported_facts.applied_to(&control.store.view().state, observed.now);
     // A large cluster would block the other tasks of this thread.
-    let derived = tokio::task::spawn_blocking(move || match request.reference.as_str() {
+    let derived = skep_budget::blocking(move || match request.reference.as_str() {
         "" => Ok(conditions::of_swarm(&state, &observed)),
         reference => conditions::of_object(&state, &observed, reference).map_err(|error| match error {
             FindError::NotFound => {
@@ -38,7 +38,7 @@ pub(crate) async fn get(control: &Control, request: HealthRequest) -> Result<Hea
             FindError::Ambiguous { .. } => errors::find(ObjectKind::Service, reference, &error),
         }),
     });
-    derived.await.map_err(|error| Status::internal(format!("the conditions could not be derived: {error}")))?
+    derived.await.map_err(errors::overrun)?
 }
 
 async fn observe(control: &Control) -> Observations {

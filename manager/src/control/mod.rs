@@ -85,6 +85,7 @@ pub struct Control {
     checking_rights: Arc<tokio::sync::Mutex<()>>,
     /// Held while tokens are created or revoked: the log does not check their names and parents.
     changing_tokens: Arc<tokio::sync::Mutex<()>>,
+    accounts: Arc<skep_budget::Accounts>,
     task_connections: Arc<task_api::TaskConnections>,
     pub(crate) last_successor: Arc<LastSuccessor>,
     /// The term in which this manager has last committed a change for a client, and when.
@@ -122,6 +123,7 @@ impl Control {
             storing_revision: Arc::default(),
             checking_rights: Arc::default(),
             changing_tokens: Arc::default(),
+            accounts: Arc::default(),
             task_connections: Arc::default(),
             last_successor: Arc::default(),
             last_change: Arc::default(),
@@ -336,7 +338,8 @@ macro_rules! control_calls {
                     loop {
                         let answer = match router.next().await? {
                             route::Target::Here => {
-                                let answer = $l_module::$l_handler(self, message.clone()).await;
+                                let handled = Box::pin($l_module::$l_handler(self, message.clone()));
+                                let answer = self.within_budget(&route, handled).await;
                                 let answer = answer.and_then(|answer| self.visible(route.rights.as_ref(), answer));
                                 router.check_own(answer).await
                             }
@@ -384,7 +387,7 @@ macro_rules! control_calls {
                                         }
                                     }
                                 };
-                                let answer = handled.await;
+                                let answer = self.within_budget(&route, Box::pin(handled)).await;
                                 router.check_own(answer).await
                             }
                             route::Target::Leader(mut client) => {

@@ -51,7 +51,7 @@ pub(super) async fn forecast(control: &Control, request: DrainRequest) -> Result
     let state = control.current().await?.state;
     let (node, others) = drained_nodes(&state, &request)?;
     // It tries a node for each task.
-    let forecast = tokio::task::spawn_blocking(move || moves::forecast(&state, &node, &others, now()));
+    let forecast = skep_budget::blocking(move || moves::forecast(&state, &node, &others, now()));
     forecast.await.map_err(|error| Status::internal(error.to_string()))
 }
 

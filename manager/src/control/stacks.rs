@@ -62,11 +62,13 @@ pub(super) async fn deploy(
 
 /// The dry run of a large stack would block the other tasks of this thread.
 async fn prepare(state: Arc<State>, request: DeployStackRequest, author: String) -> Result<Prepared, Status> {
-    let run = move || stack::prepare(&state, &request, &author, super::now(), &mut skep_proto::id::new);
-    match tokio::task::spawn_blocking(run).await {
-        Ok(prepared) => prepared.map_err(errors::stack),
-        Err(error) => Err(Status::internal(format!("the plan of the deployment was not computed: {error}"))),
-    }
+    // The pure code knows no budget, but it asks for the id of each new object.
+    let mut new_id = || {
+        skep_budget::checkpoint();
+        skep_proto::id::new()
+    };
+    let run = move || stack::prepare(&state, &request, &author, super::now(), &mut new_id);
+    skep_budget::blocking(run).await.map_err(errors::overrun)?.map_err(errors::stack)
 }
 
 fn is_conflict(status: &Status) -> bool {

@@ -59,7 +59,7 @@ impl CacheKey {
             let directory = root.directory(path).map_err(|error| root::at("read", path, error))?;
             return walk.directory(directory.as_fd(), "", 0);
         }
-        let file = root.open(path, OFlags::RDONLY | OFlags::NONBLOCK).map_err(|error| root::at("read", path, error))?;
+        let file = root.open_file(path).map_err(|error| root::at("read", path, error))?;
         walk.header(&stat, "");
         walk.file(File::from(file))
     }
@@ -111,6 +111,7 @@ impl Walk<'_> {
         }
         let mut size = 0_u64;
         loop {
+            skep_budget::checkpoint();
             match file.read(&mut self.buffer)? {
                 0 => break,
                 read => {

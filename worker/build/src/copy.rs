@@ -4,7 +4,6 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::OFlags;
 use skep_image::{Limits, Owners};
 
 use skep_tree::{Owner, user};
@@ -76,6 +75,7 @@ impl Task {
                 return Err(StepError::NoMatch(source.to_owned()));
             }
             for path in found {
+                skep_budget::checkpoint();
                 let there = from.find(Path::new(&path))?;
                 if there.is_none() {
                     return Err(StepError::NoSource(path));
@@ -108,6 +108,7 @@ impl Task {
             format!("{:?} {:?} {:?}", self.copy.chown, self.copy.chmod, (self.is_add, self.copy.unpack)).as_bytes(),
         );
         for inline in &self.copy.inline {
+            skep_budget::checkpoint();
             key.add_all([inline.name.as_bytes(), inline.content.as_bytes()]);
         }
         for source in found {
@@ -155,6 +156,7 @@ impl Task {
             )?;
         }
         for source in found {
+            skep_budget::checkpoint();
             let host = source.host()?;
             let root = host.as_ref().unwrap_or(from);
             if self.unpack(root, source, into, &rules)? {
@@ -178,10 +180,9 @@ impl Task {
         if !self.is_add || !self.copy.unpack.unwrap_or(!source.downloaded) {
             return Ok(false);
         }
-        let Ok(file) = root.open(&source.path, OFlags::RDONLY | OFlags::NONBLOCK) else { return Ok(false) };
+        let Ok(file) = root.open_file(&source.path) else { return Ok(false) };
         let file = File::from(file);
-        let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
-        if !is_file || !skep_image::is_archive(&file)? {
+        if !skep_image::is_archive(&file)? {
             return Ok(false);
         }
         let target = Path::new(&self.destination);

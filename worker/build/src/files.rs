@@ -61,6 +61,7 @@ pub(crate) fn remove_mount_points(changes: &Path, below: &[PathBuf], targets: &[
     for target in mounted.chain(targets.iter().map(|target| root::inner(target))) {
         let mut path: Option<&Path> = Some(&target);
         while let Some(mount_point) = path.filter(|mount_point| !mount_point.as_os_str().is_empty()) {
+            skep_budget::checkpoint();
             let (Some(parent), Some(name)) = (mount_point.parent(), mount_point.file_name()) else { break };
             let Ok(directory) = upper.directory(parent) else { break };
             let Some(stat) = root::lookup(directory.as_fd(), name)? else {

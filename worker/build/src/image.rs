@@ -1,10 +1,12 @@
 //! The configuration of the new image, and its changes by instructions. Pure.
 
 use std::collections::BTreeMap;
+use std::io::BufReader;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use skep_budget::Checked;
 use skep_image::{Digest, Healthcheck};
 
 use crate::dockerfile::{CommandLine, Instruction};
@@ -131,7 +133,7 @@ impl Image {
 
     /// Parses the configuration of a base image.
     pub(crate) fn parse(document: &[u8]) -> Result<Self, serde_json::Error> {
-        let mut image: Self = serde_json::from_slice(document)?;
+        let mut image: Self = serde_json::from_reader(BufReader::new(Checked(document)))?;
         if !image.config.env.iter().any(|entry| entry.starts_with("PATH=")) {
             image.config.env.push(DEFAULT_PATH.to_owned());
         }
@@ -150,6 +152,7 @@ impl Image {
 
     /// Value of an environment variable.
     pub(crate) fn env(&self, name: &str) -> Option<String> {
+        skep_budget::checkpoint();
         let mut values = self.config.env.iter().filter_map(|entry| entry.split_once('='));
         values.find(|(known, _)| *known == name).map(|(_, value)| value.to_owned())
     }
@@ -277,6 +280,7 @@ impl Image {
     }
 
     fn set_env(&mut self, name: &str, value: &str) {
+        skep_budget::checkpoint();
         let entry = format!("{name}={value}");
         let known = self.config.env.iter_mut().find(|known| known.split('=').next() == Some(name));
         match known {
@@ -357,6 +361,7 @@ impl Image {
         let last = self.history.iter().rev().find_map(|step| step.created.clone());
         let mut time = first_new.or(last).unwrap_or_else(|| now.to_string());
         for step in self.history.iter_mut().skip(first_missing.unwrap_or(usize::MAX)) {
+            skep_budget::checkpoint();
             match &step.created {
                 Some(created) => time.clone_from(created),
                 None => step.created = Some(time.clone()),
@@ -384,6 +389,7 @@ fn quoted(args: &[String]) -> String {
 
 /// Parses ports: `80`, `53/udp` or `8000-8010`. Returns each port separately.
 fn exposed(text: &str) -> Result<Vec<String>, StepError> {
+    skep_budget::checkpoint();
     let invalid = || StepError::Port(text.to_owned());
     // In `host:container`, only the container's port is used.
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));

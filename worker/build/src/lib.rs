@@ -5,6 +5,9 @@
 //! the cache has a result for the digest, the step is skipped. [`Facilities`] provides the node's sandbox, its
 //! registries and the client's secrets.
 //!
+//! All evaluation is charged to the budget of the build. A loop whose work the Dockerfile can multiply needs a
+//! [`skep_budget::checkpoint`].
+//!
 //! Commands only run in the sandbox, and links in a build context or an image never lead out of it.
 #![forbid(unsafe_code)]
 
@@ -173,6 +176,9 @@ pub enum Error {
     /// The options are invalid for this Dockerfile.
     #[error("{0}")]
     Invalid(String),
+    /// The build has used up its time or memory.
+    #[error("the build was stopped: {0}")]
+    Budget(#[from] skep_budget::Overrun),
     /// A step failed.
     #[error("{message}")]
     Step {

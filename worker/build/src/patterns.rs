@@ -31,6 +31,7 @@ impl Pattern {
         let mut chars = text.chars().peekable();
         let mut tokens = Vec::new();
         while let Some(c) = chars.next() {
+            skep_budget::checkpoint();
             tokens.push(match c {
                 '*' if chars.next_if_eq(&'*').is_some() => {
                     while chars.next_if_eq(&'*').is_some() {}
@@ -71,6 +72,7 @@ impl Pattern {
 
     /// Whether the complete path matches. The time is proportional to the product of both lengths.
     pub fn matches(&self, path: &str) -> bool {
+        skep_budget::checkpoint();
         // Patterns come from clients. This check limits the work for a pattern that is much longer than the path.
         let single = self
             .0
@@ -83,6 +85,10 @@ impl Pattern {
         let mut at = vec![false; last + 1];
         self.enter(&mut at, 0);
         for c in path.chars() {
+            if !at.contains(&true) {
+                return false;
+            }
+            skep_budget::checkpoint();
             let mut next = vec![false; last + 1];
             for (index, token) in self.0.iter().enumerate().filter(|(index, _)| at[*index]) {
                 let passed = match token {
@@ -120,6 +126,7 @@ impl Pattern {
     fn enter(&self, at: &mut [bool], mut index: usize) {
         at[index] = true;
         while let Some(PatternToken::Star | PatternToken::Rest | PatternToken::Directories) = self.0.get(index) {
+            skep_budget::checkpoint();
             index += 1;
             at[index] = true;
         }
@@ -152,7 +159,7 @@ impl Excluded {
         let clean = |text: &str| skep_tree::root::clean(text.trim()).trim_start_matches('/').to_owned();
         let lines =
             lines.map(|line| line.strip_prefix('!').map_or_else(|| clean(line), |rest| format!("!{}", clean(rest))));
-        lines.filter(|line| !line.is_empty()).collect()
+        lines.filter(|line| !line.is_empty()).inspect(|_| skep_budget::checkpoint()).collect()
     }
 
     /// Parses a `.dockerignore` file.
@@ -204,6 +211,7 @@ impl Excluded {
 
     /// Whether a walk can skip an entry. It must enter an excluded directory if there are exceptions.
     pub(crate) fn leaves_out(&self, path: &str, is_directory: bool) -> bool {
+        skep_budget::checkpoint();
         self.contains(path) && !(is_directory && self.has_exceptions())
     }
 

@@ -1,9 +1,16 @@
 //! Plans a build: selects the needed stages, resolves their base images, and numbers their steps. Pure.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skep_budget::Budget;
 
 use crate::dockerfile::{Dockerfile, Instruction, MountKind, words};
 use crate::{Error, NamedContext, Options, variables};
+
+/// The budget of a plan. That of a Dockerfile with a thousand instructions takes milliseconds and a megabyte.
+const PLAN_TIME: Duration = Duration::from_secs(3);
+const PLAN_BYTES: usize = 64 << 20;
 
 /// The base of a stage, or the source of copied files.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,6 +70,14 @@ impl PlannedStep {
 }
 
 impl Plan {
+    /// Parses a Dockerfile and plans its build, within a budget. Blocks.
+    ///
+    /// # Errors
+    /// The Dockerfile is invalid or exceeds the budget.
+    pub fn read(text: &str, options: &Options) -> Result<Self, Error> {
+        Budget::new(PLAN_TIME, PLAN_BYTES).run(|| Self::new(Dockerfile::parse(text)?, options))?
+    }
+
     /// Plans a build.
     ///
     /// # Errors
@@ -140,6 +155,7 @@ impl Plan {
             self.steps.push(step(Some(1), &stage.source));
             let mut number = 1;
             for planned in &stage.steps {
+                skep_budget::checkpoint();
                 let is_work = works(&planned.instruction);
                 number += usize::from(is_work);
                 self.steps.push(step(is_work.then_some(number), &planned.source));
@@ -158,19 +174,22 @@ fn target(file: &Dockerfile, name: &str) -> Result<usize, Error> {
     if name.is_empty() {
         return Ok(last);
     }
-    let named = file.stages.iter().position(|stage| stage.name.as_deref() == Some(name.to_ascii_lowercase().as_str()));
+    let named =
+        file.stages.iter().position(|stage| stage.name.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name)));
     let numbered = || name.parse().ok().filter(|index| *index <= last);
     named.or_else(numbered).ok_or_else(|| Error::Invalid(format!("target stage {name:?} could not be found")))
 }
 
 /// Resolves a name in a stage: a named context, an earlier stage or an image. `numbered`: numbers mean stages.
 fn find(file: &Dockerfile, stage: usize, name: &str, options: &Options, numbered: bool) -> Origin {
-    if let Some(context) = options.contexts.get(name).or_else(|| options.contexts.get(&name.to_ascii_lowercase())) {
+    skep_budget::checkpoint();
+    let lower = name.to_ascii_lowercase();
+    if let Some(context) = options.contexts.get(name).or_else(|| options.contexts.get(&lower)) {
         return Origin::Context(context.clone());
     }
     let earlier = &file.stages[..stage];
     // If several stages have the same name, use the last one.
-    let named = earlier.iter().rposition(|stage| stage.name.as_deref() == Some(name.to_ascii_lowercase().as_str()));
+    let named = earlier.iter().rposition(|stage| stage.name.as_ref() == Some(&lower));
     let number = name.parse().ok().filter(|index| numbered && *index < stage);
     match named.or(number) {
         Some(index) => Origin::Stage(index),

@@ -22,6 +22,9 @@ const SCRIPTS: &str = "/dev/pipes";
 /// Default directory in the container for secrets.
 const SECRETS: &str = "/run/secrets";
 
+/// The most mounts of a step. Each may keep file descriptors of the daemon.
+const MAX_MOUNTS: usize = 128;
+
 /// A command that is ready to run, with the resources that it needs while it runs.
 pub(crate) struct Prepared {
     pub(crate) command: Execution,
@@ -80,6 +83,9 @@ pub(crate) fn network(wanted: RunNetwork, options: &Options) -> Result<StepNetwo
 
 /// The source files of each mount.
 pub(crate) async fn sources(context: &Context, stage: usize, run: &Run) -> Result<Vec<Option<Files>>, crate::Error> {
+    if run.mounts.len() > MAX_MOUNTS {
+        return Err(crate::Error::Invalid(format!("RUN has more than {MAX_MOUNTS} mounts: split the step")));
+    }
     let mut sources = Vec::new();
     for mount in &run.mounts {
         let files = match (mount.kind, &mount.from) {
@@ -145,6 +151,7 @@ pub(crate) async fn prepare(
 
 /// Path of a mount in the container.
 fn target(mount: &Mount, dir: &str) -> PathBuf {
+    skep_budget::checkpoint();
     PathBuf::from(clean(&match &mount.target {
         Some(target) if target.starts_with('/') => target.clone(),
         Some(target) => format!("{dir}/{target}"),
@@ -183,9 +190,11 @@ async fn add_secret(
     command: &mut Execution,
 ) -> Result<Option<PathBuf>, StepError> {
     let id = secret_id(mount);
-    let Some(content) = context.facilities.secret(&id).await? else {
+    let Some(content) = context.ask(&id, async |node, id| node.secret(&id).await).await?? else {
         return if mount.required { Err(StepError::NoSecret(id)) } else { Ok(None) };
     };
+    // Another task has allocated it.
+    skep_budget::count(content.len().cast_signed());
     if let Some(name) = &mount.env {
         let value = std::str::from_utf8(&content);
         let value = value.map_err(|_| StepError::BinarySecret(id.clone()))?;
@@ -209,7 +218,7 @@ async fn add_ssh_agent(
     command: &mut Execution,
 ) -> Result<Option<PathBuf>, StepError> {
     let id = mount.id.clone().unwrap_or_else(|| "default".to_owned());
-    let Some(source) = context.facilities.ssh_agent(&id).await? else {
+    let Some(source) = context.ask(&id, async |node, id| node.ssh_agent(&id).await).await?? else {
         return if mount.required { Err(StepError::NoSshKey(id.to_owned())) } else { Ok(None) };
     };
     let target = if mount.target.is_some() { target } else { format!("/run/buildkit/ssh_agent.{number}").into() };
@@ -219,6 +228,10 @@ async fn add_ssh_agent(
 }
 
 fn script_directory(workspace: &Workspace, name: &str, script: &str) -> Result<PathBuf, StepError> {
+    // The name is a word of the Dockerfile. As a path, it would lead to any file of the node.
+    if name.contains('/') {
+        return Err(StepError::ScriptName(name.to_owned()));
+    }
     let directory = workspace.directory()?;
     let path = directory.join(name);
     let written = std::fs::write(&path, script);

@@ -10,6 +10,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use skep_budget::{Budget, exempt};
 use skep_image::{CacheEntry, Digest, Limits, Snapshot, Workspace};
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, Semaphore};
@@ -28,6 +29,9 @@ use skep_tree::Root;
 pub(crate) const VERSION: &str = "1";
 /// Number of parallel commands for each CPU. More than one, because many commands wait for the network.
 const COMMANDS_PER_PROCESSOR: usize = 2;
+
+/// The most pulls, downloads and questions to the client at a time.
+const REQUESTS: usize = 4;
 
 /// Maximum size of all variables of a stage in bytes. The kernel's limit for a program is two MiB.
 const MAX_VARIABLES: usize = 2 << 20;
@@ -62,6 +66,8 @@ pub(crate) struct Context {
     imported: OnceCell<HashMap<Digest, CacheEntry>>,
     predecessor: OnceCell<Option<Predecessor>>,
     pub(crate) commands: Semaphore,
+    requests: Semaphore,
+    budget: Budget,
 }
 
 /// The image that has the name of the new one in the swarm; see [`crate::CacheOptions::from_swarm`].
@@ -144,7 +150,12 @@ pub(crate) fn merge(
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StepError> + Send + 'static,
 ) -> Result<T, StepError> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(StepError::Aborted(error)))
+    skep_budget::blocking(work).await?
+}
+
+/// Runs work of the node in a task of its own. It takes locks of the node, so it must not wait for the threads of a budget.
+pub(crate) async fn on_node<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Result<T, StepError> {
+    AbortOnDropHandle::new(tokio::spawn(work)).await.map_err(StepError::Aborted)
 }
 
 /// Builds an image. `directory`: the build context, which must be in the workspace.
@@ -158,7 +169,9 @@ pub async fn build(
     workspace: Arc<Workspace>,
     facilities: Arc<dyn Facilities>,
     progress: Arc<dyn Progress>,
+    budget: Budget,
 ) -> Result<Built, Error> {
+    let _cancellation = budget.cancel_on_drop();
     let guard = workspace.cancel_on_drop();
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let context = Arc::new(Context {
@@ -173,6 +186,8 @@ pub async fn build(
         imported: OnceCell::new(),
         predecessor: OnceCell::new(),
         commands: Semaphore::new(processors * COMMANDS_PER_PROCESSOR),
+        requests: Semaphore::new(REQUESTS),
+        budget,
     });
     let _stages = DropStages(Arc::clone(&context));
     let mut needed = JoinSet::new();
@@ -201,7 +216,11 @@ pub async fn build(
     }
     drop(needed);
     let finished = Arc::clone(&context);
-    let built = blocking(move || Ok(finished.finish(target))).await;
+    let built = blocking(move || {
+        remember(&finished.workspace, &finished.take_results());
+        Ok(target.and_then(|state| finished.budget.run(|| finished.finish(&state))?))
+    })
+    .await;
     guard.disarm();
     built?
 }
@@ -230,7 +249,8 @@ fn remember(workspace: &Workspace, results: &[(Digest, CacheEntry)]) {
 
 /// Builds a stage in a separate task, because nested stages in one task could overflow its stack.
 async fn stage_result(context: Arc<Context>, index: usize) -> Result<Arc<StageState>, Error> {
-    let stage = AbortOnDropHandle::new(tokio::spawn(async move { context.stage(index).await.map(Arc::new) }));
+    let stage = async move { context.budget.meter(Box::pin(context.stage(index))).await?.map(Arc::new) };
+    let stage = AbortOnDropHandle::new(tokio::spawn(stage));
     stage.await.unwrap_or_else(|error| Err(Error::Invalid(format!("a stage was aborted: {error}"))))
 }
 
@@ -240,13 +260,29 @@ impl Context {
         NamedContext::Directory(self.directory.clone())
     }
 
+    /// Asks the node or the client about a name; see [`on_node`].
+    pub(crate) async fn ask<F>(
+        &self,
+        name: &str,
+        request: impl FnOnce(Arc<dyn Facilities>, String) -> F,
+    ) -> Result<F::Output, StepError>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let _turn = self.requests.acquire().await;
+        on_node(request(Arc::clone(&self.facilities), name.to_owned())).await
+    }
+
+    /// The receiver has its own limit, and another thread frees its buffers.
+    fn report(&self, step: usize, event: Event) {
+        exempt(|| self.progress.event(step, event));
+    }
+
     fn take_results(&self) -> Vec<(Digest, CacheEntry)> {
         std::mem::take(&mut *self.results.lock())
     }
 
-    fn finish(&self, target: Result<Arc<StageState>, Error>) -> Result<Built, Error> {
-        remember(&self.workspace, &self.take_results());
-        let state = target?;
+    fn finish(&self, state: &StageState) -> Result<Built, Error> {
         let wrong = |error: &dyn std::error::Error| Error::Invalid(format!("the image can't be stored: {error}"));
         let configuration = |steps: &[CachedStep]| {
             let mut image = state.image.clone();
@@ -265,7 +301,7 @@ impl Context {
         if document.len() as u64 > Limits::default().json_bytes {
             return Err(Error::Invalid("the configuration of the image is too long for a registry".to_owned()));
         }
-        let created = self.workspace.create_image(&document, &state.files, &self.options.names);
+        let created = exempt(|| self.workspace.create_image(&document, &state.files, &self.options.names));
         let created = created.map_err(|error| wrong(&error))?;
         Ok(Built { id: created.id, names: created.references, unused_args: self.unused_args() })
     }
@@ -281,6 +317,7 @@ impl Context {
         let declared: Vec<&str> = of_stages.flatten().chain(&file.args).map(|arg| arg.name.as_str()).collect();
         let known = variables::proxies(&self.options);
         let is_known = |name: &str| {
+            skep_budget::checkpoint();
             declared.contains(&name)
                 || name.starts_with("BUILDKIT_")
                 || name == "SOURCE_DATE_EPOCH"
@@ -312,23 +349,30 @@ impl Context {
 
     /// Finds an image in the swarm or on the node, or pulls it.
     async fn image(&self, name: &str, platform: &str) -> Result<(Image, Snapshot), Error> {
-        self.facilities.admit_image(name).await.map_err(StepError::from)?;
+        self.ask(name, async |node, name| node.admit_image(&name).await).await?.map_err(StepError::from)?;
         // No registry has an image under its id, such as the result of another build.
         let is_id = name.starts_with("sha256:");
         // This node may have an older image with the name, and so may a registry.
         if !self.options.pull
             && !is_id
-            && let Some(id) = self.facilities.swarm_image(name).await.map_err(StepError::from)?
+            && let Some(id) = self.swarm_image(name).await?
             && let Some(found) = self.local_image(&id, platform).await?
         {
             return Ok(found);
         }
         let mut found = if self.options.pull && !is_id { None } else { self.local_image(name, platform).await? };
         if found.is_none() {
-            self.facilities.fetch_image(name, self.options.pull, platform).await.map_err(StepError::from)?;
+            let (always, wanted) = (self.options.pull, platform.to_owned());
+            let fetched =
+                self.ask(name, move |node, name| async move { node.fetch_image(&name, always, &wanted).await });
+            fetched.await?.map_err(StepError::from)?;
             found = self.local_image(name, platform).await?;
         }
         found.ok_or_else(|| Error::Invalid(format!("No such image: {name} {platform}").trim_end().to_owned()))
+    }
+
+    async fn swarm_image(&self, name: &str) -> Result<Option<String>, StepError> {
+        Ok(self.ask(name, async |node, name| node.swarm_image(&name).await).await??)
     }
 
     /// An image of this node, if it is for the platform.
@@ -343,7 +387,7 @@ impl Context {
         };
         let mut found = find(name.to_owned()).await?;
         if found.is_none()
-            && let Some(id) = self.facilities.listed_image(name).await
+            && let Some(id) = self.ask(name, async |node, name| node.listed_image(&name).await).await?
         {
             found = find(id).await?;
         }
@@ -361,22 +405,22 @@ impl Context {
         if let Origin::Stage(base) = planned.origin {
             self.finished_stage(base).await?;
         }
-        self.progress.event(first, Event::Started);
+        self.report(first, Event::Started);
         let mut state = self.begin(index, &planned.origin).await.map_err(|error| self.failed(first, 0, error))?;
         for trigger in state.image.take_triggers() {
             let step = Dockerfile::parse_step(&trigger)
                 .map_err(|why| self.failed(first, 0, Error::Invalid(format!("ONBUILD {trigger}: {why}"))))?;
             self.step(index, first, &step, &mut state).await.map_err(|error| self.failed(first, 0, error))?;
         }
-        self.progress.event(first, Event::Done { cached: true, id: short(&state.files) });
+        self.report(first, Event::Done { cached: true, id: short(&state.files) });
         for (number, step) in (first + 1..).zip(&self.plan.file.stages[index].steps) {
             for source in self.plan.source_stages(index, &step.instruction, &self.options) {
                 self.finished_stage(source).await?;
             }
-            self.progress.event(number, Event::Started);
+            self.report(number, Event::Started);
             let cached = self.step(index, number, step, &mut state).await;
             let cached = cached.map_err(|error| self.failed(number, step.line, error))?;
-            self.progress.event(number, Event::Done { cached, id: short(&state.files) });
+            self.report(number, Event::Done { cached, id: short(&state.files) });
         }
         Ok(state)
     }
@@ -388,7 +432,7 @@ impl Context {
             Error::Step { line: 0, message, command } => Error::Step { line, message, command },
             other => other,
         };
-        self.progress.event(number, Event::Failed(error.to_string()));
+        self.report(number, Event::Failed(error.to_string()));
         error
     }
 
@@ -429,6 +473,7 @@ impl Context {
         step: &Step,
         state: &mut StageState,
     ) -> Result<bool, Error> {
+        skep_budget::checkpoint();
         let lookup = |name: &str| state.image.env(name).or_else(|| state.args.get(name).cloned());
         let instruction = step.instruction.expand(self.plan.file.escape, &lookup);
         let instruction = instruction.map_err(|error| Error::Invalid(error.to_string()))?;
@@ -452,6 +497,7 @@ impl Context {
     fn declare(&self, args: Vec<Arg>, state: &mut StageState) -> Result<(), Error> {
         let mut declared = Vec::new();
         for arg in args {
+            skep_budget::checkpoint();
             let given = self.options.args.get(&arg.name).cloned().or(arg.default);
             let value = given.clone().or_else(|| self.plan.globals.get(&arg.name).cloned());
             state.declared.retain(|name| *name != arg.name);
@@ -499,7 +545,7 @@ impl Context {
     /// Gets the image that this build replaces. `None`: there is none, or it does not arrive; the steps then run again.
     async fn find_predecessor(&self) -> Option<Predecessor> {
         let name = self.options.names.first().filter(|_| self.options.cache.from_swarm)?.familiar();
-        let id = match tokio::time::timeout(PREDECESSOR_TIMEOUT, self.facilities.swarm_image(&name)).await {
+        let id = match tokio::time::timeout(PREDECESSOR_TIMEOUT, self.swarm_image(&name)).await {
             Ok(Ok(id)) => id?,
             Ok(Err(_)) | Err(_) => {
                 tracing::info!(
@@ -546,6 +592,7 @@ impl Context {
 /// The results of the steps in the cache metadata of an image.
 fn cache_entries(name: &str, image: &Image, files: &Snapshot) -> HashMap<Digest, CacheEntry> {
     let entry = |step: CachedStep| {
+        skep_budget::checkpoint();
         let (snapshot, created) = (files.first(step.layers)?, step.created.parse().ok()?);
         Some((step.key, CacheEntry { snapshot, note: String::new(), description: format!("from {name}"), created }))
     };

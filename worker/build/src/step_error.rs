@@ -14,6 +14,8 @@ pub enum StepError {
     Store(#[from] skep_image::Error),
     #[error(transparent)]
     Pattern(#[from] InvalidPattern),
+    #[error(transparent)]
+    Budget(#[from] skep_budget::Overrun),
     #[error("the work was aborted: {0}")]
     Aborted(tokio::task::JoinError),
     #[error("the layers can't be mounted: {0}")]
@@ -40,6 +42,8 @@ pub enum StepError {
     NoSshKey(String),
     #[error("the script {name} can't be written: {error}")]
     Script { name: String, error: io::Error },
+    #[error("the name of the script {0} has a slash: use a word such as EOF")]
+    ScriptName(String),
     #[error("--keep-git-dir is not supported: clone the repository")]
     KeepGitDir,
     #[error("cannot determine filename from url: {0}")]

@@ -10,7 +10,7 @@ use crate::dockerfile::{Copy, Run};
 use crate::image::Image;
 use crate::plan::Origin;
 use crate::progress::Event;
-use crate::solve::{Context, Files, StageState, VERSION, blocking, merge};
+use crate::solve::{Context, Files, StageState, VERSION, blocking, merge, on_node};
 use crate::step_error::StepError;
 use crate::{Error, Execution, Repository, copy, files, run, variables};
 use skep_tree::root::{Root, clean};
@@ -86,7 +86,8 @@ impl Context {
         let progress = Arc::clone(&self.progress);
         let printer =
             Box::new(move |output, text: &[u8]| progress.event(number, Event::Printed(output, text.to_vec())));
-        let code = self.facilities.run(prepared.command, &changes, printer).await.map_err(StepError::from)?;
+        let (node, command, to) = (Arc::clone(&self.facilities), prepared.command, changes.clone());
+        let code = on_node(async move { node.run(command, &to, printer).await }).await?.map_err(StepError::from)?;
         if code != 0 {
             let message = format!("process {shown:?} did not complete successfully: exit code: {code}");
             return Err(Error::Step { line: 0, message, command: Some((shown, code)) });
@@ -180,7 +181,8 @@ impl Context {
     /// Puts the layers of `linked` on top of those of `below`.
     async fn rebase(&self, linked: Snapshot, below: Snapshot) -> Result<Snapshot, Error> {
         let workspace = Arc::clone(&self.workspace);
-        let rebased = blocking(move || workspace.rebase(&linked, &below).map_err(StepError::from));
+        let rebased =
+            blocking(move || skep_budget::exempt(|| workspace.rebase(&linked, &below)).map_err(StepError::from));
         rebased.await.map_err(Error::from)
     }
 
@@ -188,7 +190,8 @@ impl Context {
         let directory = self.workspace.directory()?;
         let directory = directory.join(repository.name());
         std::fs::create_dir(&directory)?;
-        let commit = self.facilities.checkout(repository, &directory).await?;
+        let (from, to) = (repository.clone(), directory.clone());
+        let commit = self.ask("", |node, _| async move { node.checkout(&from, &to).await }).await??;
         match checksum {
             Some(checksum) if !commit.starts_with(checksum) => {
                 Err(StepError::Checksum { url: repository.url.clone(), actual: commit, expected: checksum.to_owned() })
@@ -200,7 +203,8 @@ impl Context {
     async fn download(&self, url: &str, checksum: Option<&str>) -> Result<PathBuf, StepError> {
         let directory = self.workspace.directory()?;
         let file = directory.join("download");
-        let named = self.facilities.download(url, &file).await?;
+        let to = file.clone();
+        let named = self.ask(url, |node, url| async move { node.download(&url, &to).await }).await??;
         let name = named.map(Into::into).or_else(|| files::file_name(url));
         let name = name.ok_or_else(|| StepError::NoFileName(url.to_owned()))?;
         let target = directory.join(Path::new(&name).file_name().unwrap_or(&name));

@@ -3,6 +3,8 @@
 
 use std::io::{self, BufReader, Cursor, Read, Write};
 
+use skep_budget::Checked;
+
 use crate::digest::{Digest, Digester};
 use crate::limits::{Budget, LimitExceeded};
 
@@ -61,8 +63,8 @@ pub(crate) fn sniff<'a, R: Read + 'a>(stream: R) -> io::Result<(Compression, imp
 
 /// Decompresses a stream, if it is compressed.
 pub(crate) fn decompress<'a, R: Read + 'a>(stream: R) -> io::Result<Box<dyn Read + 'a>> {
-    let (coding, stream) = detect(stream)?;
-    Ok(match coding {
+    let (coding, stream) = detect(Checked(stream))?;
+    let plain: Box<dyn Read> = match coding {
         Coding::Layer(Compression::None) => Box::new(stream),
         Coding::Layer(Compression::Gzip) => {
             Box::new(flate2::bufread::MultiGzDecoder::new(BufReader::with_capacity(1 << 16, stream)))
@@ -76,7 +78,8 @@ pub(crate) fn decompress<'a, R: Read + 'a>(stream: R) -> io::Result<Box<dyn Read
             Box::new(lzma_rust2::XzReader::new_mem_limit(BufReader::with_capacity(1 << 16, stream), true, XZ_MEMORY))
         }
         Coding::Bzip2 => Box::new(bzip2_rs::DecoderReader::new(stream)),
-    })
+    };
+    Ok(Box::new(Checked(plain)))
 }
 
 /// Computes the digest of a stream that is read or written through it.

@@ -93,7 +93,9 @@ impl Write for Cancellable<'_> {
         if self.cancelled.load(Ordering::Acquire) {
             return Err(std::io::Error::other("the request was cancelled"));
         }
-        self.out.write(bytes)
+        skep_budget::check()?;
+        // Another thread frees the buffers.
+        skep_budget::exempt(|| self.out.write(bytes))
     }
 
     fn flush(&mut self) -> std::io::Result<()> {

@@ -81,7 +81,7 @@ pub fn copy(from: &Root, source: &Path, into: &Root, to: &str, how: &dyn Rules) 
     let target = if is_directory { target.join(name) } else { target.to_owned() };
     let (parent, name) = (target.parent().unwrap_or(Path::new("/")), target.file_name().unwrap_or(name));
     let directory = into.make_directory(parent, how.new_directory())?;
-    let file = from.open(source, OFlags::RDONLY | OFlags::NONBLOCK).map_err(|error| at("read", source, error))?;
+    let file = from.open_file(source).map_err(|error| at("read", source, error))?;
     copier.make_way(directory.as_fd(), name, &target)?;
     copier.file(File::from(file), &stat, directory.as_fd(), name, &target)
 }
@@ -102,6 +102,9 @@ pub fn write(into: &Root, to: &str, content: &[u8], how: &dyn Rules) -> io::Resu
     fchmod(&file, Mode::from_raw_mode(how.mode(0o644, false)))?;
     Ok(())
 }
+
+/// The copy of a large file can end after each piece of this size.
+const COPY_BYTES: u64 = 64 << 20;
 
 struct Copier<'a> {
     into: &'a Root,
@@ -201,7 +204,9 @@ impl Copier<'_> {
         }
         let mut copy = create(to, name)?;
         room::check(&copy, u64::try_from(stat.st_size).unwrap_or(0))?;
-        io::copy(&mut from, &mut copy)?;
+        while io::copy(&mut io::Read::take(&mut from, COPY_BYTES), &mut copy)? == COPY_BYTES {
+            skep_budget::check()?;
+        }
         self.attributes(from.as_fd(), copy.as_fd(), stat)
     }
 

@@ -40,6 +40,15 @@ impl Root {
         self.open_within(path, flags, ResolveFlags::empty())
     }
 
+    /// Opens a regular file for reading. A device may have no end, or be a disk of the node.
+    pub fn open_file(&self, path: &Path) -> Result<OwnedFd, Errno> {
+        match kind(&rustix::fs::fstat(self.open(path, OFlags::PATH)?)?) {
+            FileType::RegularFile => self.open(path, OFlags::RDONLY | OFlags::NONBLOCK),
+            FileType::Directory => Err(Errno::ISDIR),
+            _ => Err(Errno::NOTSUP),
+        }
+    }
+
     /// Like [`Root::open`], with further restrictions: `NO_XDEV`, `NO_SYMLINKS`.
     pub fn open_within(&self, path: &Path, flags: OFlags, bounds: ResolveFlags) -> Result<OwnedFd, Errno> {
         let path = inner(path);
@@ -117,7 +126,7 @@ impl Root {
 
     /// The content of a small file; `None`: there is none.
     pub fn read(&self, path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
-        let file = match self.open(path, OFlags::RDONLY | OFlags::NONBLOCK) {
+        let file = match self.open_file(path) {
             Ok(file) => std::fs::File::from(file),
             Err(Errno::NOENT | Errno::NOTDIR) => return Ok(None),
             Err(error) => return Err(error.into()),
@@ -217,6 +226,7 @@ pub fn lookup(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<Option<Stat
 pub fn names(directory: impl AsFd) -> io::Result<Vec<OsString>> {
     let mut names = Vec::new();
     for entry in Dir::read_from(directory)? {
+        skep_budget::check()?;
         let entry = entry?;
         let name = entry.file_name().to_bytes();
         if name != b"." && name != b".." {

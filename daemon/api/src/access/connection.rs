@@ -7,6 +7,7 @@ use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::CancellationToken;
 
 use crate::protocol::caller::ClientOrigin;
 
@@ -41,10 +42,13 @@ impl<S: Send> Close for Mutex<Slot<S>> {
 pub(crate) struct ConnectionHandle {
     pub(crate) origin: ClientOrigin,
     slot: Weak<dyn Close>,
+    /// Ends the running request, which may neither read nor write for a long time.
+    pub(crate) closed: CancellationToken,
 }
 
 impl ConnectionHandle {
     pub(crate) fn close(&self) {
+        self.closed.cancel();
         if let Some(slot) = self.slot.upgrade() {
             slot.close();
         }
@@ -62,7 +66,7 @@ impl ConnectionHandle {
 impl<S: Send + Unpin + 'static> Closable<S> {
     pub(crate) fn new(stream: S, origin: ClientOrigin) -> (Self, ConnectionHandle) {
         let slot = Arc::new(Mutex::new(Slot { stream: Some(stream), waiting: [None, None] }));
-        let handle = ConnectionHandle { origin, slot: Arc::downgrade(&slot) as _ };
+        let handle = ConnectionHandle { origin, slot: Arc::downgrade(&slot) as _, closed: CancellationToken::new() };
         (Self(slot), handle)
     }
 

@@ -9,18 +9,20 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
+use skep_budget::Accounts;
 use skep_common::Hinted;
 use skep_common::token::{self, TokenText};
-use skep_plan::access::tokens::Credential;
+use skep_plan::access::tokens::{Credential, account_name};
 use tokio::sync::Notify;
-use tower::ServiceExt;
 
 use super::attempts::{Attempts, WINDOW};
 use super::audit::AuditLog;
+use super::budget;
 use super::connection::ConnectionHandle;
 use super::limited::Limiter;
 use crate::facilities::Authority;
 use crate::protocol::caller::{Caller, ClientOrigin};
+use crate::protocol::lists::ListTurns;
 use crate::routes::route::On;
 use crate::routes::target::Target;
 use crate::{ApiError, Swarm};
@@ -43,6 +45,7 @@ pub struct Gate {
     pub(super) authority: Arc<dyn Authority>,
     pub(super) audit: Arc<AuditLog>,
     limiter: Arc<Limiter>,
+    accounts: Arc<Accounts>,
     clients: Arc<Mutex<Clients>>,
     /// Notified when a connection has shown a credential.
     connected: Arc<Notify>,
@@ -71,6 +74,7 @@ impl Gate {
             limiter: Arc::new(Limiter::new(Arc::clone(&authority))),
             authority,
             clients: Arc::default(),
+            accounts: Arc::default(),
             connected: Arc::default(),
         }
     }
@@ -137,6 +141,7 @@ impl Gate {
     pub(crate) async fn answer(
         &self,
         router: Router,
+        lists: &ListTurns,
         connection: &ConnectionHandle,
         target: Option<Target>,
         mut request: Request,
@@ -148,11 +153,14 @@ impl Gate {
             Ok(caller) => {
                 request.headers_mut().remove(header::AUTHORIZATION);
                 request.extensions_mut().insert(caller.clone());
+                let route = target.as_ref().map(|target| target.route);
                 match caller.permit() {
                     Some(permit) => {
-                        Box::pin(self.limiter.answer(router, &caller, permit, target, request)).await.into_response()
+                        let account = self.accounts.get(account_name(permit.rights(), &caller.name));
+                        let handler = Box::pin(self.limiter.answer(router, &caller, permit, target, request));
+                        Box::pin(budget::answer(account, route, handler)).await.into_response()
                     }
-                    None => router.oneshot(request).await.into_response(),
+                    None => lists.answer(connection, route, router, request).await,
                 }
             }
             Err(error) => {

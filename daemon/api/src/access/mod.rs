@@ -5,6 +5,7 @@
 pub(crate) mod admission;
 mod attempts;
 mod audit;
+mod budget;
 pub(crate) mod connection;
 mod filter;
 pub(crate) mod gate;

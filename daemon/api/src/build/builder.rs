@@ -4,8 +4,11 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
+use procfs::{Current as _, Meminfo};
+use skep_budget::Budget;
 use skep_build::{
     Built, Execution, Facilities, Options, Outgoing, Output, Plan, Printer, Progress, Repository, StepNetwork, context,
 };
@@ -25,6 +28,13 @@ use crate::buildkit::active::ActiveBuilds;
 use crate::facilities::Upload;
 use crate::protocol::pipe;
 use crate::{ApiError, Images};
+
+/// The daemon's memory for the build of an administrator, whose Dockerfile may be foreign, too.
+const MAX_BYTES: usize = 512 << 20;
+/// How long the build of a token may take: more than most pipelines allow for a job.
+const TOKEN_TIMEOUT: Duration = Duration::from_hours(2);
+/// The most processes and threads of each of its commands: enough for a compiler on a large machine.
+const TOKEN_PIDS: i64 = 2048;
 
 /// A received build context.
 #[derive(Clone, Debug)]
@@ -75,7 +85,7 @@ impl Builder {
     /// Receives a build context: a tar archive, possibly compressed. `dockerfile` is a path in it.
     pub(crate) async fn receive(&self, context: Upload, dockerfile: String) -> Result<BuildContext, ApiError> {
         let (store, reader) = (self.images.store(), pipe::reader(context));
-        spawn_blocking(move || {
+        skep_budget::blocking(move || {
             let workspace = store.workspace()?;
             let directory = extract(&workspace, reader)?;
             prepared(Arc::new(workspace), directory, &dockerfile)
@@ -114,14 +124,21 @@ impl Builder {
         client: Arc<dyn BuildClient>,
     ) -> Result<Built, skep_build::Error> {
         let BuildContext { workspace, directory, .. } = received;
-        let (images, limits) = (self.images.limited_by(self.owner.permit.as_ref()), step_limits(&options.limits));
+        let images = self.images.limited_by(self.owner.permit.as_ref());
+        let limits = step_limits(&options.limits, self.owner.permit.as_ref().map(|_| self.owner.stack.clone()));
         let (owner, token_stack) = (self.owner.clone(), OnceLock::new());
         let sandbox =
             Arc::new(Sandbox { owner, token_stack, images, client, workspace: Arc::clone(&workspace), limits });
-        let built = skep_build::build(plan, options, directory, workspace, Arc::clone(&sandbox) as _, progress).await?;
+        let (budget, timeout) = match self.owner.budget.clone() {
+            Some(budget) => (budget, TOKEN_TIMEOUT),
+            None => (Budget::new(Duration::MAX, MAX_BYTES), Duration::MAX),
+        };
+        let built = skep_build::build(plan, options, directory, workspace, Arc::clone(&sandbox) as _, progress, budget);
+        let late = |_| format!("the build of a token may take {} minutes: split it", timeout.as_secs() / 60);
+        let built = tokio::time::timeout(timeout, built).await.map_err(late).map_err(skep_build::Error::Invalid)??;
         let name = built.names.first().unwrap_or(&built.id);
         self.images.emit("tag", &built.id, name).await;
-        let BuildOwner { stack, permit } = &self.owner;
+        let BuildOwner { stack, permit, .. } = &self.owner;
         let token_stack = permit.as_ref().map(|_| stack).or(sandbox.token_stack.get()).map_or("", String::as_str);
         let published = self.images.publish_names_for(stack, token_stack, &built.id, &built.names, ImageNaming::Made);
         published.await.map_err(|error| skep_build::Error::Invalid(error.message))?;
@@ -224,10 +241,15 @@ struct Sandbox {
     limits: StepLimits,
 }
 
-fn step_limits(limits: &skep_build::Limits) -> StepLimits {
+/// The command of a token gets at most half of the machine's memory, and no more swap than that.
+fn step_limits(limits: &skep_build::Limits, token_stack: Option<String>) -> StepLimits {
+    let is_of_token = token_stack.is_some();
+    let most = Meminfo::current().ok().filter(|_| is_of_token).map(|memory| memory.mem_total / 2);
     let resources = Resources {
-        memory_bytes: limits.memory,
-        memory_swap: limits.memory_swap,
+        memory_bytes: limits.memory.into_iter().chain(most).min(),
+        memory_swap: limits.memory_swap.filter(|_| !is_of_token),
+        pids: is_of_token.then_some(TOKEN_PIDS),
+        token_stack,
         nano_cpus: limits.nano_cpus,
         cpu_shares: limits.cpu_shares,
         cpuset_cpus: limits.cpuset_cpus.clone(),

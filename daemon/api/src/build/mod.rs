@@ -18,7 +18,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_build::{Dockerfile, Event, Plan, PlannedStep, Progress};
+use skep_build::{Event, Plan, PlannedStep, Progress};
 use skep_image::{CacheItem, Store};
 use skep_model::build::{BuildMessage, StepEvent, StepUpdate};
 use skep_registry::Credentials;
@@ -40,6 +40,9 @@ use transcript::Transcript;
 /// Maximum bytes of output that are buffered for a slow client. Further output is dropped.
 const MAX_UNREAD: usize = 64 << 20;
 
+/// The memory of a buffered message besides its text, in bytes.
+const MESSAGE_OVERHEAD: usize = 100;
+
 /// Maximum bytes of text in one message.
 const MAX_MESSAGE_TEXT: usize = 32 << 10;
 
@@ -57,7 +60,7 @@ struct OutputSender {
 impl OutputSender {
     fn send(&self, line: &Value) {
         let line = Bytes::from(format!("{line}\r\n"));
-        self.unread.fetch_add(line.len(), Ordering::Relaxed);
+        self.unread.fetch_add(line.len() + MESSAGE_OVERHEAD, Ordering::Relaxed);
         // Ignored: when the client disconnects, the build is cancelled.
         let _ = self.lines.send(line);
     }
@@ -142,8 +145,7 @@ pub(crate) async fn build(
         address => builder.fetch(address, dockerfile, &*client).await,
     };
     let received = body.drain_on_error(received).await?;
-    let file = Dockerfile::parse(&received.dockerfile).map_err(ApiError::bad_request)?;
-    let plan = Plan::new(file, &options).map_err(ApiError::bad_request)?;
+    let plan = skep_budget::aside(|| Plan::read(&received.dockerfile, &options)).map_err(ApiError::bad_request)?;
     // Limited by `MAX_UNREAD` instead of a number of messages.
     let (lines, output) = mpsc::unbounded_channel::<Bytes>();
     let (quiet, unread) = (params.flag("q"), Arc::new(AtomicUsize::new(0)));
@@ -178,7 +180,7 @@ pub(crate) async fn build(
     let output = futures::StreamExt::map(UnboundedReceiverStream::new(output), move |line| {
         // The closure owns the build: a closed connection drops the closure, which cancels the build.
         let _ = &build;
-        unread.fetch_sub(line.len(), Ordering::Relaxed);
+        unread.fetch_sub(line.len() + MESSAGE_OVERHEAD, Ordering::Relaxed);
         line
     });
     Ok(json_stream(output))

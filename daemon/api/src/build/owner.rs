@@ -1,5 +1,6 @@
 //! For whom an image is built, and what a build may do for a client with limited rights.
 
+use skep_budget::Budget;
 use skep_build::{CacheOptions, Limits, Options, StepNetwork};
 use skep_common::reach::Reach;
 use skep_image::Reference;
@@ -18,6 +19,8 @@ pub(super) struct BuildOwner {
     pub(super) stack: String,
     /// `None`: the client has no limits.
     pub(super) permit: Option<Permit>,
+    /// That of the request, if the client has limits.
+    pub(super) budget: Option<Budget>,
 }
 
 impl BuildOwner {
@@ -52,7 +55,7 @@ impl BuildOwner {
         let (stack, names) =
             (format!("{:.64}", params.text("stack")), names.iter().map(Reference::familiar).collect::<Vec<_>>());
         caller.note_object(&names.join(", "), Some(&stack));
-        let Some(permit) = caller.permit() else { return Ok(Self { stack, permit: None }) };
+        let Some(permit) = caller.permit() else { return Ok(Self { stack, ..Self::default() }) };
         let refused = [
             (
                 *allow_host_network || !matches!(network, StepNetwork::Default | StepNetwork::None),
@@ -67,7 +70,7 @@ impl BuildOwner {
         let stack = permit.check_build(&stack, &names)?;
         caller.note_object(&names.join(", "), Some(&stack));
         partition.clone_from(&stack);
-        Ok(Self { stack, permit: Some(permit.clone()) })
+        Ok(Self { stack, permit: Some(permit.clone()), budget: Budget::current() })
     }
 
     /// Checks an image that the build reads.

@@ -5,6 +5,8 @@
 
 use skep_build::{Event, PlannedStep};
 
+use super::MESSAGE_OVERHEAD;
+
 /// Maximum bytes of output that are buffered for later steps. Further output is dropped.
 const MAX_BUFFERED: usize = 16 << 20;
 
@@ -35,7 +37,7 @@ impl Transcript {
     pub(super) fn push(&mut self, step: usize, event: Event) -> String {
         let mut out = String::new();
         if step != self.current {
-            let size = if let Event::Printed(_, text) = &event { text.len() } else { 0 };
+            let size = if let Event::Printed(_, text) = &event { text.len() + MESSAGE_OVERHEAD } else { 0 };
             if let Some(waiting) = self.steps.get_mut(step).filter(|_| self.waiting + size <= MAX_BUFFERED) {
                 self.waiting += size;
                 waiting.events.push(event);
@@ -48,7 +50,7 @@ impl Transcript {
             let Some(next) = self.steps.get_mut(self.current) else { break };
             for event in std::mem::take(&mut next.events) {
                 if let Event::Printed(_, text) = &event {
-                    self.waiting -= text.len();
+                    self.waiting -= text.len() + MESSAGE_OVERHEAD;
                 }
                 self.show(&event, &mut out);
             }

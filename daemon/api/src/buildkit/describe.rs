@@ -39,7 +39,7 @@ pub(super) async fn answer(
     let (shown, value) = match question {
         "frontend.subrequests.describe" => questions(),
         "frontend.outline" => {
-            let plan = Plan::new(parse()?, &options).map_err(|error| invalid(&error))?;
+            let plan = skep_budget::aside(|| Plan::read(&text, &options)).map_err(|error| invalid(&error))?;
             outline(&plan.outline(&options))
         }
         "frontend.targets" => targets(&parse()?, &options),

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bollard_buildkit_proto::moby::buildkit::secrets::v1::GetSecretRequest;
 use bollard_buildkit_proto::moby::buildkit::secrets::v1::secrets_client::SecretsClient;
@@ -17,6 +18,7 @@ use skep_registry::Credentials;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::InspectReader;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -32,6 +34,10 @@ pub(super) const MAX_MESSAGE: usize = 16 << 20;
 const CHANNEL_CAPACITY: usize = 16;
 /// Maximum bytes of an SSH agent's data in one message.
 const AGENT_CHUNK: usize = 32 << 10;
+/// The most connections to one agent. Each lasts for a login, and further ones wait.
+const AGENT_CONNECTIONS: usize = 16;
+/// How long the socket of an agent may outlive its build.
+const AGENT_POLL: Duration = Duration::from_secs(1);
 
 /// A gRPC connection to a BuildKit client.
 #[derive(Clone)]
@@ -85,14 +91,18 @@ impl Session {
         let listener = UnixListener::bind(&path)
             .map_err(|error| io::Error::other(format!("the SSH agent can't be forwarded: {error}")))?;
         let id = id.to_owned();
-        // Ends when the client disconnects, or at the next connection after the build's directory was removed.
+        // Ends when the build's directory was removed.
         let socket = path.clone();
         tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                if !socket.exists() {
-                    return;
+            let mut connections = JoinSet::new();
+            while socket.exists() {
+                tokio::select! {
+                    Ok((stream, _)) = listener.accept(), if connections.len() < AGENT_CONNECTIONS => {
+                        connections.spawn(forward_agent_connection(client.clone(), id.clone(), stream));
+                    }
+                    Some(_) = connections.join_next() => {}
+                    () = tokio::time::sleep(AGENT_POLL) => {}
                 }
-                tokio::spawn(forward_agent_connection(client.clone(), id.clone(), stream));
             }
         });
         Ok(Some(path))

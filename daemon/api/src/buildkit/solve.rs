@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use skep_build::{Built, Dockerfile, Excluded, NamedContext, Plan};
+use skep_build::{Built, Excluded, NamedContext, Plan};
 use skep_image::Workspace;
 use tonic::Status;
 
@@ -25,10 +25,8 @@ impl Build {
         let session = builder.active.session(&self.session).await?;
         let workspace = builder.workspace().await?;
         let (build_request, received) = self.receive(builder, build_request, &session, workspace).await?;
-        let file =
-            Dockerfile::parse(&received.dockerfile).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let plan =
-            Plan::new(file, &build_request.options).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let plan = skep_budget::aside(|| Plan::read(&received.dockerfile, &build_request.options))
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let steps = plan.steps().to_vec();
         let progress =
             Arc::new(StepProgress { progress: Arc::clone(&self.progress), steps, started: Mutex::default() });

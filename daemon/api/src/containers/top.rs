@@ -165,7 +165,11 @@ fn columns(arguments: &str) -> Result<Vec<(String, String)>, ApiError> {
             FORMATS.iter().find(|(bsd, needed, _)| *bsd == is_bsd && needed.chars().all(|flag| letters.contains(flag)));
         lists.extend(format.map(|(.., list)| *list));
     }
-    lists.iter().flat_map(|list| list.split(',')).filter(|name| !name.is_empty()).map(column).collect()
+    let names: Vec<_> = lists.iter().flat_map(|list| list.split(',')).filter(|name| !name.is_empty()).collect();
+    if names.len() > COLUMNS.len() {
+        return Err(ApiError::bad_request(format!("ps: too many columns; name at most {}", COLUMNS.len())));
+    }
+    names.into_iter().map(column).collect()
 }
 
 /// Parses `KEYWORD[:WIDTH][=TITLE]`.

@@ -1,5 +1,6 @@
 //! JSON bodies. For a request: limits its size, checks the content type, and reports which field is invalid.
 
+use std::io::BufReader;
 use std::time::Duration;
 
 use axum::extract::{FromRequest, Request};
@@ -11,6 +12,7 @@ use hyper::body::Body;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
+use skep_budget::Checked;
 
 use super::json::{self, UnknownFields};
 use super::limits;
@@ -129,8 +131,12 @@ async fn parse(bytes: Bytes) -> Result<Value, ApiError> {
     let large = bytes.len() > PARSE_INLINE_MAX;
     let read = move || {
         // Data after the first value is ignored, as in Docker.
-        let value = Value::deserialize(&mut serde_json::Deserializer::from_slice(&bytes))
-            .map_err(|e| ApiError::bad_request(format!("invalid JSON in the request's body: {e}")))?;
+        let value = match large {
+            // The values may take a hundred times the memory of their text.
+            true => Value::deserialize(&mut serde_json::Deserializer::from_reader(BufReader::new(Checked(&*bytes)))),
+            false => Value::deserialize(&mut serde_json::Deserializer::from_slice(&bytes)),
+        };
+        let value = value.map_err(|e| ApiError::bad_request(format!("invalid JSON in the request's body: {e}")))?;
         match limits::check(&value) {
             Ok(()) => Ok(value),
             Err(why) => Err(ApiError::bad_request(format!("the request is too large: {why}"))),
@@ -139,10 +145,7 @@ async fn parse(bytes: Bytes) -> Result<Value, ApiError> {
     if !large {
         return read();
     }
-    let done = tokio::task::spawn_blocking(read).await;
-    done.unwrap_or_else(|e| {
-        Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the body was not read: {e}")))
-    })
+    skep_budget::blocking(read).await?
 }
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {

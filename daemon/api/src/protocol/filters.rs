@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use regex_lite::Regex;
+use regex_lite::RegexBuilder;
 use serde::Deserialize;
 
 use crate::ApiError;
+
+/// The compiled size of a regular expression, about 500 characters, and that of all in a filter. The time of a match is proportional to it.
+const MAX_PATTERN_BYTES: usize = 16 << 10;
+const MAX_FILTER_BYTES: usize = 256 << 10;
 
 /// Values by filter name. An object matches if it matches at least one value of each filter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,8 +82,16 @@ impl Filters {
     }
 
     /// Whether the filter is absent or one of its values, a regular expression, matches a part of `value`.
+    /// An expression that is invalid or too large has to equal `value`.
     pub(crate) fn pattern(&self, name: &str, value: &str) -> bool {
-        self.any(name, |wanted| Regex::new(wanted).map_or(wanted == value, |pattern| pattern.is_match(value)))
+        let size = MAX_PATTERN_BYTES.min(MAX_FILTER_BYTES / self.get(name).len().max(1));
+        self.any(name, |wanted| {
+            skep_budget::checkpoint();
+            RegexBuilder::new(wanted)
+                .size_limit(size)
+                .build()
+                .map_or(wanted == value, |pattern| pattern.is_match(value))
+        })
     }
 
     /// Whether the filter is absent or the predicate accepts one of its values.
@@ -145,6 +157,12 @@ mod tests {
         assert!(filters.known("role", &["worker", "manager"]).unwrap_err().message.contains("'role=king'"));
         filters.known("role", &["worker", "king"]).unwrap();
         filters.known("other", &[]).unwrap();
+    }
+
+    #[test]
+    fn large_expressions_are_not_evaluated() {
+        let matches = |text: &str| Filters([("name".to_owned(), vec![text.to_owned()])].into()).pattern("name", "web");
+        assert!(matches("^[a-z]{1,63}$") && !matches("((.?){100}){100}"));
     }
 
     #[test]

@@ -89,6 +89,7 @@ pub(crate) fn read<T: DeserializeOwned>(value: Value, ignored: &UnknownFields) -
 
 /// The path of a member of the object at `path`.
 fn member_path(path: &str, name: &str) -> String {
+    skep_budget::checkpoint();
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
 

@@ -8,12 +8,15 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::{Body, Bytes, HttpBody as _};
+use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
+use tower::ServiceExt as _;
 
 use crate::ApiError;
 use crate::access::connection::ConnectionHandle;
@@ -26,7 +29,7 @@ const TURNS: usize = 32;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A client that reads no chunk for this time is disconnected if no turn is free.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-const CHUNK_BYTES: usize = 64 << 10;
+pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 
 /// Clones share their turns.
 #[derive(Clone, Debug)]
@@ -48,8 +51,23 @@ pub(crate) fn is_list(route: &Route) -> bool {
 }
 
 impl ListTurns {
+    /// Answers an administrator. Limited callers have turns of their own, so they can't take these.
+    pub(crate) async fn answer(
+        &self,
+        client: &ConnectionHandle,
+        route: Option<Route>,
+        router: Router,
+        request: Request,
+    ) -> Response {
+        let response = Box::pin(async { router.oneshot(request).await.into_response() });
+        match route.as_ref().is_some_and(is_list) {
+            true => Box::pin(self.clone().list(client.clone(), response)).await,
+            false => response.await,
+        }
+    }
+
     /// Waits for a turn before it awaits `list`, and keeps the turn until the client has read the body.
-    pub(crate) async fn answer(self, client: ConnectionHandle, list: impl Future<Output = Response>) -> Response {
+    async fn list(self, client: ConnectionHandle, list: impl Future<Output = Response>) -> Response {
         let Ok(Ok(turn)) = timeout(WAIT_TIMEOUT, Arc::clone(&self.turns).acquire_owned()).await else {
             return ApiError::unavailable("too many clients ask this node for lists; try again later").into_response();
         };

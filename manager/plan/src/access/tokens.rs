@@ -19,6 +19,15 @@ const MAX_STACKS: usize = 64;
 /// The longest name of a token, as of a stack.
 const MAX_NAME: usize = 63;
 
+/// Callers with the same result share a budget. Those of some stacks can make further tokens and sockets, so their names do not count.
+pub fn account_name(rights: &Rights, caller: &str) -> String {
+    if rights.all_stacks {
+        format!("{}/{caller}", rights.role)
+    } else {
+        format!("{} {}", rights.role, rights.stacks.join(" "))
+    }
+}
+
 /// Why tokens or grants are not changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {

@@ -30,6 +30,10 @@ pub struct Heredoc {
 /// The error has the number of the line and the reason.
 pub(super) type Result<T> = std::result::Result<T, (usize, SyntaxError)>;
 
+/// The most bytes of an instruction without its here-documents: twice what the kernel allows for a shell command. It limits the work
+/// between two checkpoints.
+const MAX_INSTRUCTION: usize = 256 << 10;
+
 /// Instructions that support here-documents.
 const WITH_HEREDOCS: [&str; 3] = ["add", "copy", "run"];
 
@@ -40,6 +44,7 @@ pub(super) fn read(text: &str) -> Result<(char, Vec<Line>)> {
     let mut lines = text.split_inclusive('\n').zip(1..);
     let mut found = Vec::new();
     while let Some((first, number)) = lines.next() {
+        skep_budget::checkpoint();
         if is_comment(first) || first.trim().is_empty() {
             continue;
         }
@@ -55,6 +60,9 @@ pub(super) fn read(text: &str) -> Result<(char, Vec<Line>)> {
         }
         if joined.trim().is_empty() {
             continue;
+        }
+        if joined.len() > MAX_INSTRUCTION {
+            return Err((number, SyntaxError::TooLong(MAX_INSTRUCTION)));
         }
         let mut heredocs = heredocs_of(&joined, escape);
         for heredoc in &mut heredocs {

@@ -79,6 +79,7 @@ impl Dockerfile {
         let (escape, lines) = lines::read(text).map_err(|(line, why)| Error { line, why })?;
         let mut file = Self { escape, args: Vec::new(), stages: Vec::new() };
         for line in lines {
+            skep_budget::checkpoint();
             let at = |why| Error { line: line.number, why };
             match parse::line(&line, file.escape).map_err(at)? {
                 parse::Parsed::From(stage) => file.stages.push(stage),

@@ -160,6 +160,7 @@ fn copy(name: &str, text: &str, heredocs: &[Heredoc], flags: &mut Flags) -> Resu
     }
     let mut copy = Copy { destination, chown: flags.text("chown")?, chmod: flags.text("chmod")?, ..Copy::default() };
     for word in words {
+        skep_budget::checkpoint();
         let inline = announced(&word).and_then(|named| heredocs.iter().find(|heredoc| heredoc.name == named.name));
         match inline {
             Some(heredoc) => copy.inline.push(heredoc.clone()),

@@ -82,6 +82,7 @@ fn match_prefix(
     text: impl Iterator<Item = char>,
     work: &mut usize,
 ) -> Result<Option<(usize, usize)>, Error> {
+    skep_budget::checkpoint();
     // Indexes of the next possible parts. `pattern.len()` means that the complete pattern matched.
     let mut next = vec![0];
     skip(pattern, &mut next);

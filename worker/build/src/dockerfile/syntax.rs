@@ -4,6 +4,8 @@
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum SyntaxError {
+    #[error("the instruction has more than {0} bytes: move its text to a file or a here-document")]
+    TooLong(usize),
     #[error("file with no instructions")]
     Empty,
     #[error("dockerfile contains no stages to build")]

@@ -140,6 +140,7 @@ impl Expansion {
     /// Ends the current word. An empty quoted text is not a word.
     fn end_word(&mut self) {
         if !self.word.is_empty() {
+            skep_budget::checkpoint();
             self.words.push(std::mem::take(&mut self.word));
         }
     }
@@ -243,6 +244,7 @@ impl<'a> Reader<'a> {
 
     /// Expands a variable, and checks the length of the result.
     fn checked_variable(&mut self) -> Result<String, Error> {
+        skep_budget::checkpoint();
         let value = self.variable()?;
         if self.out.text.len() + value.len() > self.limit { Err(Error::TooLong) } else { Ok(value) }
     }

@@ -81,7 +81,8 @@ impl Staging {
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        if let Err(error) = skep_tree::remove(&self.path) {
+        // It may have millions of files, and an async task may be its last owner.
+        if let Err(error) = skep_budget::aside(|| skep_tree::remove(&self.path)) {
             tracing::warn!(path = %self.path.display(), %error, "staging directory not removed");
         }
     }

@@ -1,5 +1,6 @@
 //! Tokens and roles. The stack `shop` is that of the tokens, and `bank` is the foreign one.
 
+mod budget;
 mod pipeline;
 mod reach;
 mod sockets;
