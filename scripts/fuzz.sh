@@ -14,11 +14,13 @@ for coverage in level=4 inline-8bit-counters pc-table trace-compares; do
 done
 RUSTFLAGS=$flags "$cargo" build --manifest-path fuzz/Cargo.toml --locked --target-dir "$out/fuzz"
 
+# An input also fails if it takes too much time or memory. It may be long enough to show work that grows with its square.
 for target; do
     found=$out/fuzz/found/$target
     mkdir -p "$found"
     seeds=fuzz/seeds/$target
     [ -d "$seeds" ] || seeds=
-    "$out/fuzz/$arch-unknown-linux-gnu/debug/$target" -max_total_time="$seconds" -timeout=10 -verbosity=0 -print_final_stats=1 \
+    "$out/fuzz/$arch-unknown-linux-gnu/debug/$target" -max_total_time="$seconds" -verbosity=0 -print_final_stats=1 \
+        -timeout=5 -rss_limit_mb=768 -max_len=262144 \
         -artifact_prefix="$out/fuzz/$target-" "$found" ${seeds:+"$seeds"}
 done
