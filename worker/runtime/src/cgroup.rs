@@ -343,6 +343,13 @@ impl Cgroups {
         })
     }
 
+    /// Sends SIGKILL to the processes in a cgroup and its children.
+    pub(crate) fn send_kill(&self, path: &Path) {
+        if let Some(group) = self.existing(path).first() {
+            kill_once(group);
+        }
+    }
+
     /// Kills all processes in the cgroup and its children, and waits until they have exited.
     pub(crate) fn kill(&self, path: &Path) -> Result<(), Error> {
         let deadline = Instant::now() + Duration::from_secs(10);

@@ -13,6 +13,11 @@ use crate::rootfs::{merge, plain_root};
 use crate::state::{ProcessId, read};
 
 impl Runtime {
+    /// The directory with the writable layer and the logs of each container, below its id.
+    pub fn state_dir(&self) -> &Path {
+        &self.inner.config.state_dir
+    }
+
     /// The upper directory of a container's overlay. It must not be changed while the container runs; afterwards it may
     /// be moved away before the container is removed.
     pub fn writable_layer(&self, id: &str) -> Result<PathBuf> {

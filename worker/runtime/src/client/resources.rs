@@ -21,6 +21,16 @@ impl Runtime {
         self.blocking(move |inner| Ok(inner.cgroups.processes(&group))).await
     }
 
+    /// Like [`Runtime::processes`], in any state of the container. Blocks.
+    pub fn processes_now(&self, id: &str) -> Vec<i32> {
+        self.inner.cgroups.processes(&self.inner.group(id))
+    }
+
+    /// Sends SIGKILL to all processes of a container, also during its creation. Blocks, but not until they have ended.
+    pub fn kill_processes(&self, id: &str) {
+        self.inner.cgroups.send_kill(&self.inner.group(id));
+    }
+
     /// Changes limits of a running container. Limits that `resources` doesn't set stay as they are.
     pub async fn limit(&self, id: &str, resources: &Resources) -> Result<()> {
         let (group, wanted) = (self.group_of_running(id).await?, resources.clone());

@@ -75,6 +75,9 @@ fn enter_and_run() -> Result<i32, Error> {
     let identity = identity(&Root::open(Path::new("/"))?, &request.spec)?;
     let slave = if request.spec.streams.tty { Some(make_terminal(&request.spec, &identity)?) } else { None };
     give_pipes_to(&request.spec, &identity).map_err(failed("change the owner of a stream"))?;
+    if request.spec.security.sparse_allocation {
+        super::allocation::refuse()?;
+    }
     set_limits(&request.spec)?;
     rustix::process::umask(Mode::from_raw_mode(0o022));
     change_directory(&request.spec.process.cwd)?;

@@ -33,8 +33,10 @@ use crate::rootfs::{Root, attach, map_owners, mount_overlay, set_attributes};
 use crate::security::selinux;
 use crate::spec::{ContainerSpec, Mount, Namespace, Tree};
 
-/// Message to the shim: the container is ready to start. Any other message is an error.
+/// Message to the shim: the container is ready to start. A text is an error.
 pub(super) const READY: &[u8] = b"\0";
+/// Message to the shim before [`READY`], with the listener of [`super::allocation`].
+pub(super) const LISTENER: &[u8] = b"\x01";
 
 /// The data that the shim passes to process 1.
 pub(super) struct InitProcess<'a> {
@@ -146,6 +148,10 @@ impl InitProcess<'_> {
             root.make_directory(Path::new(&spec.process.cwd))?;
         }
         hooks::run(&spec.hooks, &spec.id, &self.request.run)?;
+        if spec.security.sparse_allocation {
+            terminal::send(&self.status_writer, LISTENER, Some(&super::allocation::intercept()?))
+                .map_err(failed("send the seccomp listener"))?;
+        }
         set_limits(&spec)?;
         rustix::process::setsid().map_err(failed("make a session"))?;
         rustix::process::umask(Mode::from_raw_mode(0o022));

@@ -4,6 +4,7 @@
 //! stops. It must never block on clients, log readers or a full disk, and its binary must not be writable for the
 //! container. The `skep` binary calls [`shim_main`] first when its first argument is `shim`.
 
+mod allocation;
 mod attached;
 mod create;
 mod devices;
@@ -49,6 +50,8 @@ enum Error {
     Cgroup(#[from] crate::cgroup::Error),
     #[error(transparent)]
     Rootfs(#[from] crate::rootfs::Error),
+    #[error(transparent)]
+    Seccomp(#[from] crate::security::seccomp::Error),
     #[error(transparent)]
     User(#[from] skep_tree::user::Error),
     #[error(transparent)]

@@ -1,7 +1,8 @@
 //! The event loop of a shim: waits for output, requests and the container's end.
 //!
 //! Output is handled before the container's end, so that no output is lost. Every buffer has a limit, slow
-//! clients are disconnected, and a call in the loop blocks only while the container holds the lock of a pipe.
+//! clients are disconnected, and a call in the loop blocks only while the container holds the lock of a pipe, or of
+//! a file that it extends.
 
 use std::io::{self, Read, Write};
 use std::mem::MaybeUninit;
@@ -17,7 +18,7 @@ use super::attached::{Attached, Input};
 use super::create::{CreatedContainer, bind};
 use super::logs::{Lines, LogWriter};
 use super::protocol::{Attach, MAX_LINE, Request, ShimResponse, line};
-use super::{Error, failed, memory, reap, terminal};
+use super::{Error, allocation, failed, memory, reap, terminal};
 use crate::cgroup::Cgroups;
 use crate::state::{Dirs, send_signal};
 
@@ -91,6 +92,8 @@ struct MainProcess {
     /// Closed when the program is executed; otherwise contains the reason why that failed.
     exec_error: OwnedFd,
     reason: Vec<u8>,
+    /// The listener of [`super::allocation`].
+    allocations: Option<OwnedFd>,
 }
 
 /// An event that the loop waits for.
@@ -99,6 +102,7 @@ enum PollEvent {
     End,
     Connection,
     Exec,
+    Allocation,
     Output(usize),
     Input,
     Client(usize),
@@ -131,6 +135,7 @@ impl Shim {
                 started_at: None,
                 exec_error: made.exec_error,
                 reason: Vec::new(),
+                allocations: made.allocations,
             },
             outputs,
             input: Input::new(made.stdin),
@@ -167,6 +172,13 @@ impl Shim {
                 Some(_) => self.input.send(),
                 None => {}
             }
+            match ready.iter().find(|(event, _)| *event == PollEvent::Allocation) {
+                Some((_, flags)) if flags.contains(PollFlags::HUP) => self.program.allocations = None,
+                Some((_, flags)) if flags.contains(PollFlags::IN) => {
+                    self.program.allocations.iter().for_each(allocation::answer)
+                }
+                _ => {}
+            }
             self.serve_attached(&ready);
             self.serve(&ready);
             if is_ready(PollEvent::Connection) {
@@ -183,6 +195,10 @@ impl Shim {
         if matches!(self.program.phase, Phase::Starting) {
             events.push(PollEvent::Exec);
             fds.push(PollFd::new(&self.program.exec_error, PollFlags::IN));
+        }
+        if let Some(listener) = &self.program.allocations {
+            events.push(PollEvent::Allocation);
+            fds.push(PollFd::new(listener, PollFlags::IN));
         }
         // Without reading the output, the container blocks until its clients have read theirs.
         let is_full = self.attached.iter().any(Attached::is_full);

@@ -177,6 +177,8 @@ pub struct Security {
     pub cap_drop: Vec<String>,
     /// Which system calls are allowed.
     pub seccomp: Seccomp,
+    /// Whether only writes take disk space: `fallocate` extends a file, and reserves nothing.
+    pub sparse_allocation: bool,
     /// AppArmor profile. Empty: the default profile; `unconfined`: no profile.
     pub apparmor: String,
     /// Parts of the SELinux label that replace those of the policy, for example `type:spc_t`. `disable`: no label.

@@ -429,6 +429,7 @@ fn security(record: &v1::LocalContainer, wanted: &v1::ContainerSpec) -> Security
         cap_add: wanted.capability_add.clone(),
         cap_drop: wanted.capability_drop.clone(),
         seccomp: seccomp(wanted),
+        sparse_allocation: false,
         apparmor: wanted.privileges.as_ref().map(|privileges| privileges.apparmor.clone()).unwrap_or_default(),
         selinux: wanted.privileges.as_ref().map(|privileges| privileges.selinux.clone()).unwrap_or_default(),
         sysctls: wanted.sysctls.clone().into_iter().collect(),

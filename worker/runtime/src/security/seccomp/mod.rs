@@ -217,7 +217,7 @@ fn rules(caps: &[&str]) -> Vec<SyscallRule> {
 }
 
 /// A new filter for the instruction sets of this host.
-fn context(otherwise: ScmpAction) -> Result<ScmpFilterContext, Error> {
+pub(crate) fn context(otherwise: ScmpAction) -> Result<ScmpFilterContext, Error> {
     let mut context = ScmpFilterContext::new(otherwise)?;
     for arch in ARCHITECTURES {
         context.add_arch(*arch)?;
