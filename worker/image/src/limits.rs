@@ -1,8 +1,10 @@
 //! Limits for archives, so that a decompression bomb causes an error and not a full disk. Pure; readers count against a
 //! [`Budget`].
 
+use std::sync::Weak;
+
 /// Limits for one load or import. It fails if one of them is exceeded.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Limits {
     /// Total size of the archive's members in bytes, after decompression of the archive.
     pub archive_bytes: u64,
@@ -22,6 +24,8 @@ pub struct Limits {
     pub json_bytes: u64,
     /// Size of the extended headers of an entry in bytes (long names, extended attributes).
     pub header_bytes: u64,
+    /// Unpacking ends when the caller has dropped this value.
+    pub caller: Option<Weak<()>>,
 }
 
 const GIB: u64 = 1 << 30;
@@ -39,6 +43,7 @@ impl Default for Limits {
             name_bytes: 255,
             json_bytes: 4 * MIB,
             header_bytes: MIB,
+            caller: None,
         }
     }
 }

@@ -234,7 +234,8 @@ impl Registries {
     }
 
     async fn pull_once(&self, origin: &dyn Origin, image: Arc<Fetched>, progress: &Progress) -> Result<Pulled> {
-        let limits = Limits::default();
+        let caller = Arc::new(());
+        let limits = Limits { caller: Some(Arc::downgrade(&caller)), ..Limits::default() };
         let store = Arc::clone(&self.store);
         let (present, before, image) = spawn_blocking(move || {
             store.sweep_downloads()?;

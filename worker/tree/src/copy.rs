@@ -104,7 +104,7 @@ pub fn write(into: &Root, to: &str, content: &[u8], how: &dyn Rules) -> io::Resu
 }
 
 /// The copy of a large file can end after each piece of this size.
-const COPY_BYTES: u64 = 64 << 20;
+const COPY_BYTES: u64 = 1 << 20;
 
 struct Copier<'a> {
     into: &'a Root,
@@ -149,6 +149,7 @@ impl Copier<'_> {
         target: &Path,
         depth: usize,
     ) -> io::Result<()> {
+        room::check(to, 0)?;
         match root::kind(stat) {
             FileType::Directory => {
                 let inner = root::open_entry(from, name, OFlags::RDONLY | OFlags::DIRECTORY)?;
@@ -206,6 +207,7 @@ impl Copier<'_> {
         room::check(&copy, u64::try_from(stat.st_size).unwrap_or(0))?;
         while io::copy(&mut io::Read::take(&mut from, COPY_BYTES), &mut copy)? == COPY_BYTES {
             skep_budget::check()?;
+            room::check(&copy, 0)?;
         }
         self.attributes(from.as_fd(), copy.as_fd(), stat)
     }

@@ -8,6 +8,8 @@ use rustix::fs::{StatVfs, fstatvfs};
 
 /// The space that stays free, but at most a tenth of the disk.
 const MIN_FREE_BYTES: u64 = 256 << 20;
+/// The same for inodes.
+const MIN_FREE_INODES: u64 = 20_000;
 
 /// Refuses to write `bytes` to the disk of `file` if too little would be left.
 pub fn check(file: impl AsFd, bytes: u64) -> io::Result<()> {
@@ -15,9 +17,14 @@ pub fn check(file: impl AsFd, bytes: u64) -> io::Result<()> {
 }
 
 fn judge(disk: &StatVfs, bytes: u64) -> io::Result<()> {
+    if disk.f_ffree < MIN_FREE_INODES.min(disk.f_files / 10) {
+        let why = format!("the last {} inodes of the disk are kept for the node and its containers", disk.f_ffree);
+        return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+    }
     let unit = disk.f_frsize;
     let floor = MIN_FREE_BYTES.min(disk.f_blocks.saturating_mul(unit) / 10);
-    let free = disk.f_bfree.saturating_mul(unit);
+    // Without the blocks for root, which most databases can't use.
+    let free = disk.f_bavail.saturating_mul(unit);
     if bytes.saturating_add(floor) <= free {
         return Ok(());
     }
@@ -46,9 +53,11 @@ mod tests {
         ];
         disk.f_frsize = 1 << 20;
         for (blocks, free, bytes, fits) in table {
-            (disk.f_blocks, disk.f_bfree) = (blocks, free);
+            (disk.f_blocks, disk.f_bavail) = (blocks, free);
             assert_eq!(judge(&disk, bytes << 20).is_ok(), fits, "{blocks} {free} {bytes}");
         }
+        (disk.f_files, disk.f_ffree) = (1000, 99);
+        assert!(judge(&disk, 0).is_err());
         Ok(())
     }
 }

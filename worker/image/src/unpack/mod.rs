@@ -187,6 +187,14 @@ impl<'a> Unpacker<'a> {
         }
     }
 
+    /// Called before each entry and each write, because others write at the same time.
+    fn check_room(&self, disk: impl AsFd, path: &[u8], bytes: u64) -> Result<(), Error> {
+        if self.limits.caller.as_ref().is_some_and(|caller| caller.strong_count() == 0) {
+            return Err(io_error("write", path)(Errno::CANCELED));
+        }
+        skep_tree::check_room(disk, bytes).map_err(io_error("write", path))
+    }
+
     fn place(&mut self, entry: &Entry, payload: &mut impl Read) -> Result<(), Error> {
         let path = EntryPath::parse(&entry.path, self.limits).map_err(|e| bad_path(&entry.path, e))?;
         let meaning = if self.plain { Ok(NameKind::Entry) } else { path.meaning() };
@@ -199,6 +207,7 @@ impl<'a> Unpacker<'a> {
             return if self.plain { Ok(()) } else { self.root(entry) };
         }
         let (parent_path, parent) = self.parent(&path.parent)?;
+        self.check_room(&parent, &entry.path, 0)?;
         let placed = match meaning {
             NameKind::Entry => self.entry(&path, entry, parent.as_fd(), payload),
             NameKind::Whiteout(hidden) => whiteout(parent.as_fd(), &hidden, &path),
@@ -349,9 +358,9 @@ impl<'a> Unpacker<'a> {
         payload: &mut impl Read,
     ) -> Result<(), Error> {
         let mut file = new_file(parent, name, whole)?;
-        skep_tree::check_room(&file, entry.size).map_err(io_error("write", whole))?;
         let mut left = entry.size;
         while left > 0 {
+            self.check_room(&file, whole, left)?;
             let read = payload.read(&mut self.buffer).map_err(|e| tar_error(tarstream::Error::Read(e)))?;
             // The reader returns an error if the archive ends early.
             if read == 0 {
