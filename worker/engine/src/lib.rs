@@ -39,7 +39,7 @@ pub use network::node::{NodeNetwork, SwarmAddresses};
 pub use network::record::{DEFAULT_NETWORK, NewAddresses, NewNetwork};
 pub use network::settings::{NetworkSettings, Pool};
 pub use skep_lifecycle::{Exit, Health, HealthStatus, Owner, Phase};
-pub use tasks::{Agent, TaskContainer, Tasks, task_container_id};
+pub use tasks::{Agent, DiskLimit, TaskContainer, Tasks, task_container_id};
 pub use volumes::{
     ANONYMOUS_LABEL, ContentUsage, DRIVER as VOLUME_DRIVER, IncomingVolume, LastBackup, NewVolume, PresentVolume,
     VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace, Volumes,

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use skep_budget::Budget;
 use skep_common::template::{self, Field};
-use skep_engine::{TaskContainer, task_container_id};
+use skep_engine::{DiskLimit, TaskContainer, task_container_id};
 use skep_lifecycle::{Condition, Delay, Desired, Exclusive, Policy};
 use skep_proto::id::{NetworkId, OwnedTaskId, TaskId};
 use skep_proto::network::{is_encrypted, shown, subnet_of};
@@ -109,6 +109,7 @@ fn translate(
         desired: Desired::from_state(task.desired_state()),
         container,
         exclusive,
+        disk: assigned.policy.as_ref().and_then(DiskLimit::of),
         invalid,
         restart: restart(assigned),
         ready_at: readiness::targets(assignments, task, &assigned.bound_ports),

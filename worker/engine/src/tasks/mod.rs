@@ -2,6 +2,7 @@
 //! starts one for each assigned task, and connects it to the managers.
 
 mod changes;
+mod disk;
 mod manager_link;
 mod permits;
 mod reservations;
@@ -21,7 +22,7 @@ pub use skep_proto::id::task_container_id;
 use skep_proto::id::{OwnedTaskId, TaskId};
 use skep_proto::v1::{ContainerSpec, LocalContainer, Protocol, TaskStatus};
 use skep_runtime::InjectedFile;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
@@ -34,6 +35,7 @@ use crate::container::supervisor::{Ended, Supervisor};
 use crate::error::Result;
 use crate::events::Observer;
 pub(crate) use changes::TaskChanges;
+pub use disk::DiskLimit;
 use manager_link::TaskContext;
 pub(crate) use manager_link::{AssignedTask, ManagerLink};
 use permits::Permits;
@@ -51,6 +53,8 @@ pub struct TaskContainer {
     pub container: LocalContainer,
     /// Volumes, ports and addresses that no other task of this node may use at the same time.
     pub exclusive: Exclusive,
+    /// What limits the disk usage of its stack.
+    pub disk: Option<DiskLimit>,
     /// The reason, if the task can never run on this node.
     pub invalid: Option<String>,
     /// The restart policy that the node applies while it has no session with a manager.
@@ -66,6 +70,11 @@ pub struct TaskContainer {
 }
 
 impl TaskContainer {
+    /// Whether it has to leave the last part of the disk to others.
+    fn spares_disk(&self) -> bool {
+        self.disk.as_ref().is_some_and(|limit| limit.of_tokens)
+    }
+
     /// [`Self::routed_at`] with its port. `None` also if that needs the image, and `record` does not expose exactly one TCP port.
     fn http_address(&self, record: &LocalContainer) -> Option<SocketAddr> {
         let mut address = self.routed_at?;
@@ -84,6 +93,7 @@ impl TaskContainer {
             desired: Desired::Gone,
             container: LocalContainer { id: task_container_id(task_id), ..LocalContainer::default() },
             exclusive: Exclusive::new(),
+            disk: None,
             invalid: None,
             restart: Policy::default(),
             ready_at: Vec::new(),
@@ -135,6 +145,8 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
             permits: Permits::new(std::thread::available_parallelism().map_or(1, usize::from)),
             reservations: Reservations::default(),
             sandboxes: watch::Sender::default(),
+            disk_refusals: Mutex::default(),
+            assigned: Notify::new(),
             stop: CancellationToken::new(),
         });
         Self { steps, observer, connected, wanted: Arc::default(), tasks: TaskTracker::new(), context }
@@ -166,6 +178,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
                 }
             }
         }
+        self.context.assigned.notify_one();
     }
 
     /// Starts supervisors that remove unassigned tasks of an earlier daemon. Returns false if the tasks could not be
@@ -234,10 +247,12 @@ fn update(current: &mut Arc<TaskContainer>, new: &Arc<TaskContainer>) -> bool {
         return false;
     }
     let desired = new.desired.max(current.desired);
-    let next = if desired == new.desired {
+    // The managers no longer know the stack of a removed service.
+    let disk = if new.disk.as_ref().is_some_and(|limit| limit.stack.is_empty()) { &current.disk } else { &new.disk };
+    let next = if desired == new.desired && *disk == new.disk {
         Arc::clone(new)
     } else {
-        Arc::new(TaskContainer { desired, ..TaskContainer::clone(new) })
+        Arc::new(TaskContainer { desired, disk: disk.clone(), ..TaskContainer::clone(new) })
     };
     let changed = **current != *next;
     *current = next;
@@ -259,6 +274,8 @@ impl Containers {
         let supervisors = Supervisors::new(steps, agent, Arc::clone(&self.0.observer), connected);
         // Namespaces that an earlier daemon left are wanted until their supervisors say otherwise.
         supervisors.context.sandboxes.send_replace(self.0.networks.node.task_sandboxes());
+        let guard = disk::guard(self.clone(), Arc::clone(&supervisors.wanted), Arc::clone(&supervisors.context));
+        supervisors.tasks.spawn(supervisors.context.stop.clone().run_until_cancelled_owned(guard));
         Tasks { supervisors }
     }
 }

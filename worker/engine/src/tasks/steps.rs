@@ -210,7 +210,11 @@ impl Containers {
         let name = skep_proto::image::pinned(spec);
         let mut found = self.image(by_source(&name)).await;
         if let Err(Error::NotFound { .. }) = found {
-            task.agent().image(spec).await.map_err(|why| Error::Invalid(why.to_string()))?;
+            tokio::select! {
+                biased;
+                error = self.disk_shortage(), if task.container.spares_disk() => return Err(error),
+                fetched = task.agent().image(spec) => fetched.map_err(|why| Error::Invalid(why.to_string()))?,
+            }
             found = self.image(by_source(&name)).await;
         }
         found.map_err(|error| match error {
@@ -297,6 +301,7 @@ impl Containers {
         self.0.volumes.create_for(&container.id, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;
         spec.filesystem.files = files;
+        spec.security.sparse_allocation = task.container.spares_disk();
         if !volumes.is_empty() {
             spec.labels.push((VOLUMES_LABEL.to_owned(), volumes.join(",")));
         }

@@ -1,0 +1,173 @@
+//! Keeps the stacks of tokens from filling this node's disk, and applies disk quotas. [`rules`] decides.
+//!
+//! The loop reads the free space, which is cheap, and measures the stacks when that has changed. It kills the processes
+//! of a stack that has to stop, and the supervisors refuse its tasks. It removes no file, and needs no manager.
+
+mod measure;
+mod rules;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use skep_common::Hinted;
+use tokio::task::{JoinHandle, spawn_blocking, unconstrained};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{TaskContainer, TaskContext, Wanted};
+use crate::{Containers, Error};
+use measure::Footprint;
+pub use rules::DiskLimit;
+use rules::{Excess, FreeSpace, MAX_PAUSE, MIN_PAUSE, PerUnit, UnitUsage};
+
+/// How long a stack stays stopped after its excess. The kill alone may end that, and the tasks must report the reason.
+const HOLD: Duration = Duration::from_secs(30);
+/// The pause between two regular measurements is at least this many times as long as the first of them.
+const PAUSE_PER_WORK: u32 = 20;
+
+/// A stack with a limit.
+struct StackUsage {
+    limit: DiskLimit,
+    tasks: Vec<Arc<TaskContainer>>,
+    shares: Option<PerUnit<UnitUsage>>,
+    /// The measurement in progress, with the space and the time at its start.
+    measurement: Option<(JoinHandle<Footprint>, PerUnit<FreeSpace>, Instant)>,
+    /// The next regular measurement, for a stack that has a quota or is stopped.
+    due: Instant,
+    /// Why it is stopped, and when that was last true.
+    excess: Option<(Excess, Instant)>,
+    /// The last kill. It is repeated for containers whose creation was in progress.
+    kill: Option<(JoinHandle<()>, Instant)>,
+}
+
+/// Runs until it is dropped.
+pub(super) async fn guard(node: Containers, wanted: Arc<Mutex<Wanted>>, context: Arc<TaskContext>) {
+    let mut usages: BTreeMap<String, StackUsage> = BTreeMap::new();
+    let mut marks = [0; 2];
+    loop {
+        usages.values_mut().for_each(|usage| usage.tasks.clear());
+        for task in wanted.lock().values().map(|task| Arc::clone(&task.borrow())) {
+            let Some(limit) = &task.disk else { continue };
+            let usage = usages.entry(limit.stack.clone()).or_insert_with(|| StackUsage::new(limit.clone()));
+            // The task of a removed service has an old limit.
+            if usage.limit != *limit && task.desired <= skep_lifecycle::Desired::Running {
+                (usage.limit, usage.excess, usage.due) = (limit.clone(), None, Instant::now());
+            }
+            usage.tasks.push(task);
+        }
+        // A stack does not get a new share by removing its services.
+        usages.retain(|_, it| !it.tasks.is_empty() || it.shares.iter().flatten().any(|share| share.taken > 0));
+        let space = node.disk_space();
+        usages.values_mut().for_each(|usage| usage.update(&node, space, &context.stop));
+        for (unit, mark) in marks.iter_mut().enumerate() {
+            let stacks: Vec<_> = usages.values().map(|usage| usage.estimate(unit, space[unit])).collect();
+            let suspect = rules::next_suspect(mark, space[unit], &stacks);
+            if let Some(usage) = suspect.and_then(|index| usages.values_mut().nth(index)) {
+                usage.stop(Excess::Suspected);
+            }
+        }
+        *context.disk_refusals.lock() = usages.values().filter_map(StackUsage::refusal).collect();
+        usages.values_mut().for_each(|usage| usage.enforce(&node));
+        if usages.is_empty() {
+            context.assigned.notified().await;
+        } else {
+            let measures = usages.values().any(|usage| usage.measurement.is_some());
+            let _ = timeout(if measures { MIN_PAUSE } else { pause(space) }, context.assigned.notified()).await;
+        }
+    }
+}
+
+fn pause([bytes, inodes]: PerUnit<FreeSpace>) -> Duration {
+    bytes.pause().min(inodes.pause())
+}
+
+impl StackUsage {
+    fn new(limit: DiskLimit) -> Self {
+        let (tasks, shares, measurement, excess, kill) = Default::default();
+        Self { limit, tasks, shares, measurement, due: Instant::now(), excess, kill }
+    }
+
+    /// Takes the result of a measurement, judges the stack, and starts the next measurement. Never waits for one.
+    fn update(&mut self, node: &Containers, space: PerUnit<FreeSpace>, stop: &CancellationToken) {
+        let now = Instant::now();
+        if let Some((job, then, begun)) = self.measurement.take_if(|(job, ..)| job.is_finished())
+            && let Some(Ok(Footprint { used, written, .. })) = unconstrained(job).now_or_never()
+        {
+            let share =
+                |unit: usize| UnitUsage::after(self.shares.map(|it| it[unit]), then[unit], used[unit], written[unit]);
+            self.shares = Some([0, 1].map(share));
+            self.due = now + MAX_PAUSE.max(begun.elapsed() * PAUSE_PER_WORK);
+        }
+        let excess = rules::judge(&self.limit, self.shares.unwrap_or_default(), space);
+        match excess {
+            Some(excess) => self.stop(excess),
+            None => self.excess = self.excess.filter(|(_, at)| at.elapsed() < HOLD),
+        }
+        let is_due = self.due <= now && (self.limit.quota.is_some() || excess.is_some());
+        let is_outdated = self.shares.is_none_or(|it| it[0].is_outdated(space[0]) || it[1].is_outdated(space[1]));
+        if self.measurement.is_none() && (is_due || is_outdated) {
+            let (node, stack, tasks, stop) = (node.clone(), self.limit.stack.clone(), self.tasks.clone(), stop.clone());
+            self.measurement = Some((spawn_blocking(move || Footprint::of(&node, &stack, &tasks, &stop)), space, now));
+        }
+    }
+
+    /// For [`rules::next_suspect`]. What was lost during a measurement counts, because a stack can make that slow.
+    fn estimate(&self, unit: usize, space: FreeSpace) -> (u64, Option<u64>) {
+        let share = self.shares.unwrap_or_default()[unit];
+        let lost = self.measurement.as_ref().map_or(0, |(_, then, _)| then[unit].free.saturating_sub(space.free));
+        let can_stop = self.limit.of_tokens && self.excess.is_none() && !self.tasks.is_empty();
+        (share.taken, can_stop.then_some(share.suspected + lost))
+    }
+
+    fn stop(&mut self, excess: Excess) {
+        if self.excess.replace((excess, Instant::now())).is_none() {
+            tracing::warn!(stack = self.limit.stack, ?excess, "the stack is stopped for its disk usage");
+        }
+        // Hidden files end with their processes.
+        self.shares.iter_mut().flatten().for_each(|share| share.suspected = 0);
+    }
+
+    /// The name of a stopped stack, and the error of its tasks.
+    fn refusal(&self) -> Option<(String, String)> {
+        let (stack, (excess, _)) = (&self.limit.stack, self.excess?);
+        let size = if excess == Excess::Quota { "SIZE" } else { "unlimited" };
+        let hint = format!("remove files or volumes there, or run: skep quota set {stack} --disk {size}");
+        Some((stack.clone(), Hinted::new(format!("stack {stack} {excess}"), hint).into()))
+    }
+
+    fn enforce(&mut self, node: &Containers) {
+        let is_due = self.kill.as_ref().is_none_or(|(job, at)| job.is_finished() && at.elapsed() >= MAX_PAUSE / 4);
+        if self.excess.is_some() && is_due {
+            let (runtime, tasks) = (Arc::clone(&node.0.runtime), self.tasks.clone());
+            let kill = move || tasks.iter().for_each(|task| runtime.kill_processes(&task.container.id));
+            self.kill = Some((spawn_blocking(kill), Instant::now()));
+        }
+    }
+}
+
+impl Containers {
+    /// Waits until the disk is too full for the pulls and builds of tokens, and returns their error.
+    pub async fn disk_shortage(&self) -> Error {
+        loop {
+            let space = self.disk_space();
+            if !space.into_iter().all(FreeSpace::takes_images) {
+                let why = "the disk of this node is too full for the images of tokens";
+                return Error::Invalid(Hinted::new(why, "ask an administrator to free space there").into());
+            }
+            sleep(pause(space)).await;
+        }
+    }
+
+    /// The space for containers, or that for volumes if they are on a fuller disk.
+    fn disk_space(&self) -> PerUnit<FreeSpace> {
+        let disks = [self.0.runtime.state_dir(), self.0.volumes.directory()].map(|path| {
+            let Ok(disk) = rustix::fs::statvfs(path) else { return PerUnit::default() };
+            let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+            FreeSpace::of([bytes(disk.f_bavail), disk.f_ffree], [bytes(disk.f_blocks), disk.f_files])
+        });
+        [0, 1].map(|unit| std::cmp::min_by_key(disks[0][unit], disks[1][unit], |space| space.percent()))
+    }
+}

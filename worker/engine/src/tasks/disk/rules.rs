@@ -1,0 +1,216 @@
+//! Decides which stack has to stop. Pure.
+//!
+//! The last part of a disk is its *reserve*. A stack of tokens may take only as much of it as it leaves free. So the
+//! stack that fills the disk stops in the middle of the reserve, and one that is only large continues.
+//! If space keeps disappearing and no measurement explains it, [`next_suspect`] tries one stack after the other.
+
+use std::time::Duration;
+
+use skep_proto::v1::{QuotaKind, StackPolicy};
+
+/// A value for bytes, and one for inodes.
+pub(super) type PerUnit<T> = [T; 2];
+
+/// The shortest pause between two checks of the free space, and the longest.
+pub(super) const MIN_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// The largest reserve: about what a fast machine writes in a second.
+const MAX_RESERVE: PerUnit<u64> = [8 << 30, 640_000];
+
+/// What limits the disk usage of a stack on each node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskLimit {
+    pub(crate) stack: String,
+    /// Whether the rules of the reserve apply.
+    pub(crate) of_tokens: bool,
+    /// In bytes.
+    pub(super) quota: Option<u64>,
+}
+
+impl DiskLimit {
+    /// `None`: the stack may fill the disk.
+    pub fn of(policy: &StackPolicy) -> Option<Self> {
+        let (of_tokens, quota) = (policy.of_tokens, policy.quota(QuotaKind::Disk));
+        let is_limited = quota.map_or(of_tokens, |quota| quota != u64::MAX);
+        is_limited.then(|| Self { stack: policy.stack.clone(), of_tokens, quota })
+    }
+}
+
+/// The bytes or inodes of a disk.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct FreeSpace {
+    pub(super) free: u64,
+    /// 0: the file system has no limit.
+    total: u64,
+    max_reserve: u64,
+}
+
+impl FreeSpace {
+    pub(super) fn of(free: PerUnit<u64>, total: PerUnit<u64>) -> PerUnit<Self> {
+        [0, 1].map(|unit| Self { free: free[unit], total: total[unit], max_reserve: MAX_RESERVE[unit] })
+    }
+
+    fn reserve(self) -> u64 {
+        (self.total / 5 * 2).min(self.max_reserve)
+    }
+
+    /// The free space in percent of the reserve.
+    pub(super) fn percent(self) -> u64 {
+        self.free.saturating_mul(100).checked_div(self.reserve()).unwrap_or(u64::MAX)
+    }
+
+    /// Whether tokens may pull and build. They still can after a stack has taken its half.
+    pub(super) fn takes_images(self) -> bool {
+        self.percent() >= 33
+    }
+
+    /// Half of what [`skep_tree::check_room`] leaves, so that images never reach it.
+    fn floor(self) -> u64 {
+        (self.reserve() / 8).min(self.max_reserve / 64)
+    }
+
+    /// An amount for which no stack is stopped.
+    fn noise(self) -> u64 {
+        self.floor() / 8
+    }
+
+    /// A time in which no writer reaches the middle of the reserve.
+    pub(super) fn pause(self) -> Duration {
+        let millis = || self.free.saturating_sub(self.reserve() / 2).saturating_mul(1000) / self.max_reserve;
+        if self.total == 0 { MAX_PAUSE } else { Duration::from_millis(millis()).clamp(MIN_PAUSE, MAX_PAUSE) }
+    }
+}
+
+/// What a stack has of one unit, at its last measurement.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct UnitUsage {
+    /// The free space when the measurement began.
+    free: u64,
+    /// The largest value: it can't be measured.
+    used: u64,
+    written: u64,
+    /// The part of the reserve that its files have taken.
+    pub(super) taken: u64,
+    /// The part that its writes may have taken. A process can hold files that no measurement finds.
+    pub(super) suspected: u64,
+}
+
+impl UnitUsage {
+    /// Adds a measurement that began with `space`. `written`: the counter of the stack's processes.
+    pub(super) fn after(last: Option<Self>, space: FreeSpace, used: u64, written: u64) -> Self {
+        let first = Self { free: space.free, used, written, taken: 0, suspected: 0 };
+        let (last, gone) = (last.unwrap_or(first), space.reserve().saturating_sub(space.free));
+        let explained = written.saturating_sub(last.written).min(last.free.saturating_sub(space.free));
+        let before = if last.used == u64::MAX { 0 } else { last.used.saturating_sub(last.taken) };
+        Self {
+            taken: used.saturating_sub(before).min(gone),
+            suspected: (last.suspected + explained).saturating_sub(space.free.saturating_sub(last.free)).min(gone),
+            ..first
+        }
+    }
+
+    /// Whether the free space has changed enough for a new measurement.
+    pub(super) fn is_outdated(self, space: FreeSpace) -> bool {
+        self.free.abs_diff(space.free) > self.free.max(space.reserve() / 8) / 16
+    }
+}
+
+/// Why a stack has to stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Excess {
+    #[error("exceeds its disk quota on this node")]
+    Quota,
+    #[error("is filling the disk of this node")]
+    Filling,
+    #[error("may be filling the disk of this node")]
+    Suspected,
+}
+
+/// Judges a stack by its measured files.
+pub(super) fn judge(limit: &DiskLimit, shares: PerUnit<UnitUsage>, space: PerUnit<FreeSpace>) -> Option<Excess> {
+    let fills = |unit: usize| shares[unit].taken > space[unit].free.max(space[unit].noise());
+    if limit.quota.is_some_and(|quota| shares[0].used > quota) {
+        Some(Excess::Quota)
+    } else {
+        (limit.of_tokens && (fills(0) || fills(1))).then_some(Excess::Filling)
+    }
+}
+
+/// Chooses one stack each time that the last quarter of the reserve has shrunk again. A disk that only stays full stops
+/// none. `mark`: the most free space since the last such time. `stacks`: what each has taken, and, if it can be
+/// stopped, what it may have taken.
+pub(super) fn next_suspect(mark: &mut u64, space: FreeSpace, stacks: &[(u64, Option<u64>)]) -> Option<usize> {
+    *mark = space.free.max(*mark);
+    if space.percent() >= 25 || *mark - space.free <= (space.free / 4).max(space.noise()) {
+        return None;
+    }
+    let was_below_floor = std::mem::replace(mark, space.free) < space.floor();
+    let (index, &(own, suspected)) = stacks.iter().enumerate().max_by_key(|(_, (_, suspected))| *suspected)?;
+    // Images may have taken all but a third.
+    let of_others = stacks.iter().map(|(taken, _)| taken).sum::<u64>() - own;
+    let is_unexplained = space.free + space.free / 4 + of_others < space.reserve() / 3;
+    (suspected? > space.free.max(space.noise()) && is_unexplained || was_below_floor).then_some(index)
+}
+
+#[cfg(test)]
+mod tests {
+    use Excess::{Filling, Quota};
+
+    use super::*;
+
+    /// The reserve is 400. The other unit has no limit.
+    fn space(unit: usize, free: u64) -> PerUnit<FreeSpace> {
+        let only = |value| [0, 1].map(|other| if other == unit { value } else { 0 });
+        FreeSpace::of(only(free), only(1000))
+    }
+
+    fn limit(of_tokens: bool, quota: Option<u64>) -> DiskLimit {
+        DiskLimit { stack: String::new(), of_tokens, quota }
+    }
+
+    #[test]
+    fn only_the_stack_that_fills_the_disk_is_stopped() {
+        // Each measurement: free, used and written.
+        for (what, measurements, expected) in [
+            ("it grows outside of the reserve", &[(900, 0, 0), (400, 500, 500)][..], None),
+            ("it takes half of the reserve", &[(900, 0, 0), (200, 700, 700)], None),
+            ("it takes more", &[(900, 0, 0), (300, 600, 0), (199, 701, 0)], Some(Filling)),
+            ("its files are removed", &[(900, 0, 0), (150, 750, 750), (300, 600, 0)], None),
+            ("it is large and busy", &[(900, 0, 0), (400, 500, 500), (150, 510, 9000)], None),
+            ("another one fills the disk", &[(400, 500, 0), (60, 510, 10)], None),
+            ("it takes most of the rest", &[(180, 0, 0), (80, 100, 0)], Some(Filling)),
+            ("it shrinks first", &[(400, 500, 0), (400, 0, 0), (150, 250, 0)], Some(Filling)),
+            ("it can't be measured", &[(900, u64::MAX, 0), (199, u64::MAX, 0)], Some(Filling)),
+            ("it has logged a line on a full disk", &[(400, 0, 0), (0, 1, 1)], None),
+        ] {
+            for unit in [0, 1] {
+                let mut shares = [None; 2];
+                for &(free, used, written) in measurements {
+                    shares[unit] = Some(UnitUsage::after(shares[unit], space(unit, free)[unit], used, written));
+                }
+                let shares = shares.map(Option::unwrap_or_default);
+                let now = space(unit, shares[unit].free);
+                assert_eq!(judge(&limit(true, None), shares, now), expected, "{what}");
+                assert_eq!(judge(&limit(false, None), shares, now), None, "{what}, without tokens");
+                assert_eq!(judge(&limit(false, Some(0)), shares, now), (unit == 0).then_some(Quota), "{what}");
+            }
+        }
+    }
+
+    #[test]
+    fn suspects_are_stopped_one_at_a_time_while_space_disappears() {
+        for (what, mut mark, free, stacks, expected) in [
+            ("enough is left", 900, 100, [(0, Some(300)), (0, Some(0))], None),
+            ("hidden files", 900, 99, [(0, Some(300)), (0, Some(200))], Some(0)),
+            ("the stop has helped", 99, 95, [(0, None), (0, Some(200))], None),
+            ("it has not helped", 99, 70, [(0, None), (0, Some(200))], Some(1)),
+            ("the files of another stack explain it", 900, 70, [(63, None), (0, Some(300))], None),
+            ("another program fills the disk at once", 900, 0, [(0, Some(1)), (0, Some(0))], None),
+            ("the last space disappears", 45, 30, [(0, Some(1)), (0, Some(0))], Some(0)),
+            ("the disk stays full", 3, 0, [(0, Some(300)), (0, Some(0))], None),
+            ("all are stopped", 45, 30, [(0, None), (0, None)], None),
+        ] {
+            assert_eq!(next_suspect(&mut mark, space(0, free)[0], &stacks), expected, "{what}");
+        }
+    }
+}
