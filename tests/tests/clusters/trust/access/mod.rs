@@ -1,6 +1,7 @@
 //! Tokens and roles. The stack `shop` is that of the tokens, and `bank` is the foreign one.
 
 mod budget;
+mod disk;
 mod pipeline;
 mod reach;
 mod sockets;
