@@ -53,10 +53,10 @@ fn prepared(workspace: Arc<Workspace>, directory: PathBuf, dockerfile: &str) -> 
 }
 
 /// Unpacks an archive with a build context.
-fn extract(workspace: &Workspace, archive: impl io::Read) -> Result<PathBuf, ApiError> {
+fn extract(workspace: &Workspace, archive: impl io::Read, limits: &Limits) -> Result<PathBuf, ApiError> {
     let directory = workspace.directory()?;
     let target = std::fs::File::open(&directory).map_err(ApiError::internal)?;
-    skep_image::extract_files(archive, target.into(), skep_image::Owners::One(0, 0), false, &Limits::default())?;
+    skep_image::extract_files(archive, target.into(), skep_image::Owners::One(0, 0), false, limits)?;
     Ok(directory)
 }
 
@@ -85,9 +85,11 @@ impl Builder {
     /// Receives a build context: a tar archive, possibly compressed. `dockerfile` is a path in it.
     pub(crate) async fn receive(&self, context: Upload, dockerfile: String) -> Result<BuildContext, ApiError> {
         let (store, reader) = (self.images.store(), pipe::reader(context));
+        let caller = Arc::new(());
+        let limits = Limits { caller: Some(Arc::downgrade(&caller)), ..Limits::default() };
         skep_budget::blocking(move || {
             let workspace = store.workspace()?;
-            let directory = extract(&workspace, reader)?;
+            let directory = extract(&workspace, reader, &limits)?;
             prepared(Arc::new(workspace), directory, &dockerfile)
         })
         .await?
@@ -143,6 +145,20 @@ impl Builder {
         let published = self.images.publish_names_for(stack, token_stack, &built.id, &built.names, ImageNaming::Made);
         published.await.map_err(|error| skep_build::Error::Invalid(error.message))?;
         Ok(built)
+    }
+
+    /// Ends the work of a token when the disk is too full for it.
+    pub(super) async fn sparing_disk<T, E>(
+        &self,
+        work: impl Future<Output = Result<T, E>>,
+        convert: fn(skep_engine::Error) -> E,
+    ) -> Result<T, E> {
+        let containers = self.images.engine.containers();
+        tokio::select! {
+            biased;
+            error = containers.disk_shortage(), if self.owner.permit.is_some() => Err(convert(error)),
+            result = work => result,
+        }
     }
 
     /// The file system of an image, for sending single files.
@@ -213,7 +229,7 @@ pub(crate) async fn fetch_files(
     spawn_blocking(move || {
         let file = std::fs::File::open(&path).map_err(ApiError::internal)?;
         let is_archive = skep_image::is_archive(&file).map_err(ApiError::internal)?;
-        if is_archive { Ok((extract(&workspace, file)?, true)) } else { Ok((directory, false)) }
+        if is_archive { Ok((extract(&workspace, file, &Limits::default())?, true)) } else { Ok((directory, false)) }
     })
     .await?
 }

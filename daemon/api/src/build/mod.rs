@@ -141,7 +141,7 @@ pub(crate) async fn build(
         Err(error) => return body.drain_on_error(Err(error)).await,
     };
     let received = match params.text("remote") {
-        "" => builder.receive(body.upload(), dockerfile).await,
+        "" => builder.sparing_disk(builder.receive(body.upload(), dockerfile), ApiError::from).await,
         address => builder.fetch(address, dockerfile, &*client).await,
     };
     let received = body.drain_on_error(received).await?;
@@ -154,7 +154,8 @@ pub(crate) async fn build(
     let sender = Arc::new(OutputSender { live, transcript, lines, unread: Arc::clone(&unread), quiet });
     let build = async move {
         let progress: Arc<dyn Progress> = sender.clone();
-        let built = builder.build(received, plan, options, progress, client).await;
+        let built = builder.build(received, plan, options, progress, client);
+        let built = builder.sparing_disk(built, |error| skep_build::Error::Invalid(error.to_string())).await;
         match built {
             Ok(built) => {
                 for name in &built.unused_args {

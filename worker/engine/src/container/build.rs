@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use skep_common::reach::Reach;
 use skep_proto::v1::{ContainerSpec, LocalAttachment, LocalContainer, LocalNetworkMode};
-use skep_runtime::{Exit, FileSystem, LogLine, Names, Namespaces, ProcessSpec, Tree};
+use skep_runtime::{Exit, FileSystem, LogLine, Names, Namespaces, ProcessSpec, Security, Tree};
 use tokio::task::spawn_blocking;
 
 use crate::DEFAULT_NETWORK;
@@ -177,6 +177,7 @@ impl Containers {
                 ..FileSystem::default()
             },
             resources: step.limits.resources,
+            security: Security { sparse_allocation: step.reach.is_some(), ..Security::default() },
             labels: vec![(STEP_LABEL.to_owned(), String::new())],
             log: skep_runtime::LogOptions { max_size: OUTPUT, max_files: 1, ..skep_runtime::LogOptions::default() },
             ..skep_runtime::ContainerSpec::default()
