@@ -1,5 +1,7 @@
 //! Calls for tokens, grants and the audit log, and the checks that all calls of a client with limited rights pass.
 
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
 use skep_budget::Budget;
 use skep_plan::access::{Permit, Visible, admit, audit, grants, quotas, tokens};
@@ -7,7 +9,7 @@ use skep_proto::v1::{
     AccessToken, AccessTokens, Action, AuditEntries, ChangeGrantsRequest, ChangeQuotasRequest, Empty, GetRequest,
     ListGrantsResponse, QuotaViews, Rights,
 };
-use tokio::sync::MutexGuard;
+use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
 
 use super::route::CallMetadata;
@@ -41,8 +43,9 @@ impl Control {
         &self,
         call: &Call,
         actions: &mut Vec<Action>,
-    ) -> Result<Option<MutexGuard<'_, ()>>, Status> {
-        let checking = if call.rights.is_some() { Some(self.checking_rights.lock().await) } else { None };
+    ) -> Result<Option<OwnedMutexGuard<()>>, Status> {
+        let checking =
+            if call.rights.is_some() { Some(Arc::clone(&self.checking_rights).lock_owned().await) } else { None };
         admit(&self.store.view().state, call.rights.as_ref(), actions).map_err(errors::denied)?;
         Ok(checking)
     }

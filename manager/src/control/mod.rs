@@ -253,13 +253,22 @@ impl Control {
     /// Proposes actions that succeed or fail together. The state stores the answer for later attempts of the call.
     async fn change<T: Message>(&self, call: &Call, mut actions: Vec<Action>, answer: T) -> Result<T, Status> {
         self.require_space(call)?;
-        let _checked = self.admit(call, &mut actions).await?;
+        let checked = self.admit(call, &mut actions).await?;
         actions.extend(call.audit.clone().and_then(|entry| audit::put(&self.store.view().state, entry)));
         let api_call = ApiCall { id: call.id.clone(), answer: answer.encode_to_vec().into() };
         let command = Command { at_ns: now().as_ns(), actions, call: Some(api_call), ..Command::default() };
         let term = self.raft.leadership().borrow().term;
         call.is_confirmed.store(true, Ordering::Relaxed);
-        let reply = store::propose_command(&self.raft, &command, CALL_DEADLINE).await;
+        let raft = Arc::clone(&self.raft);
+        let commit = async move {
+            let _checked = checked;
+            store::propose_command(&raft, &command, CALL_DEADLINE).await
+        };
+        let reply = match call.rights {
+            // The log goes on when the client leaves, and the next check has to see this command.
+            Some(_) => tokio::spawn(commit).await.map_err(|_| Status::unavailable("this manager is shutting down"))?,
+            None => commit.await,
+        };
         let index = reply.and_then(store::accepted).map_err(errors::store)?;
         debug_assert!(self.store.view().index >= index, "a change is acknowledged before it is applied");
         *self.last_change.lock() = Some((term, Instant::now()));

@@ -101,7 +101,7 @@ async fn create(client: &Client, flags: TokenFlags) -> Result<()> {
         "The token is not shown again. Use it as SKEP_TOKEN. It expires at {}.",
         human::date(&created.expires_at)
     ));
-    if role == TokenRole::Deploy || role == TokenRole::Admin && !request.rights.all_stacks {
+    if role == TokenRole::Deploy || (role == TokenRole::Admin || flags.exec) && !request.rights.all_stacks {
         note(
             "Its stacks have quotas, and their containers need a grant to reach the nodes: see \"skep quota\" and \"skep grant\".",
         );

@@ -30,7 +30,7 @@ pub fn admit(state: &State, rights: Option<&Rights>, actions: &mut Vec<Action>) 
         for stack in &stacks {
             check_name("stack", stack)
                 .map_err(|_| Denial::reserved("this name of a stack", "use a short, plain name"))?;
-            quotas::KINDS.into_iter().try_for_each(|kind| quotas::check(state, &after, stack, by_token, kind))?;
+            quotas::check(state, &after, stack, by_token, quotas::Occasion::Command)?;
         }
     }
     if !has_isolation(state) {
@@ -40,7 +40,7 @@ pub fn admit(state: &State, rights: Option<&Rights>, actions: &mut Vec<Action>) 
     for object in objects(actions) {
         match object {
             object::Kind::Service(service) => service.of_token |= by_token,
-            object::Kind::AccessToken(token) => stacks.extend(deployed_stacks(token.rights()).map(str::to_owned)),
+            object::Kind::AccessToken(token) => stacks.extend(controlled_stacks(token.rights()).map(str::to_owned)),
             _ => {}
         }
     }
@@ -86,12 +86,13 @@ fn changed_stack(object: &object::Kind) -> Option<&str> {
     }
 }
 
-fn deployed_stacks(rights: &Rights) -> impl Iterator<Item = &str> {
-    rights.stacks.iter().map(String::as_str).filter(|_| rights.role() >= AccessRole::Deploy)
+fn controlled_stacks(rights: &Rights) -> impl Iterator<Item = &str> {
+    rights.stacks.iter().map(String::as_str).filter(|_| rights.role() >= AccessRole::Deploy || rights.exec)
 }
 
-fn named_stacks(state: &State) -> impl Iterator<Item = &str> {
-    state.access_tokens().flat_map(|token| deployed_stacks(token.rights()))
+/// The stacks that tokens name and can run code in.
+pub(super) fn named_stacks(state: &State) -> impl Iterator<Item = &str> {
+    state.access_tokens().flat_map(|token| controlled_stacks(token.rights()))
 }
 
 /// The record of a stack with the mark. `None`: it has the mark already.
@@ -102,7 +103,7 @@ fn marked(state: &State, stack: &str) -> Option<StackGrants> {
 
 /// Removes the marks of stacks of which nothing is left. A token for all stacks could otherwise add marks for ever.
 fn unused_marks(state: &State, changed: &BTreeSet<String>) -> Vec<Action> {
-    /// So that the command stays small. It adds fewer marks than this.
+    /// Keeps the command small. A command adds fewer marks than this.
     const MAX_REMOVED: usize = 100;
     let labelled = (state.services().map(|it| it.spec().annotations()))
         .chain(state.networks().map(|it| it.spec().annotations()))

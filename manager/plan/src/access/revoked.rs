@@ -1,7 +1,7 @@
 //! Keeps the services of a stack from having what a grant allowed, once it was taken back.
 //!
 //! A grant ends only while nothing uses it, and the stack's record remembers it. From then on, no specification that
-//! needs it is valid, whoever sends or restores it: earlier specifications have the code of tokens.
+//! needs it is valid, also in a rollback by an administrator: earlier specifications have the code of tokens.
 
 use skep_common::Hinted;
 use skep_common::labels::{HostName, Value as _};

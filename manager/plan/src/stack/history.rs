@@ -4,15 +4,14 @@ use std::sync::Arc;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    DeploymentResult, QuotaKind, Service, Stack, StackChange, StackDeployment, StackObject, StackRevision, StackStep,
-    StackWork,
+    DeploymentResult, Service, Stack, StackChange, StackDeployment, StackObject, StackRevision, StackStep, StackWork,
 };
 use skep_state::State;
 
 use super::apply::Goal;
 use super::preview::{self, Preview};
 use super::{Error, content};
-use crate::access::quotas;
+use crate::access::quotas::{self, Occasion};
 
 /// The number of revisions that a stack keeps.
 const MAX_REVISIONS: usize = 10;
@@ -160,10 +159,8 @@ pub(super) fn roll_back(
         is_rollback: true,
     };
     let mut preview = preview::run(state, goal, deployment.started_at(), ids)?;
-    // The history of a failed deployment must not prevent its rollback.
-    for kind in quotas::KINDS.into_iter().filter(|kind| deployment.undoes == 0 || *kind != QuotaKind::Bytes) {
-        quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), kind)?;
-    }
+    let occasion = if deployment.undoes == 0 { Occasion::Command } else { Occasion::Recovery };
+    quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), occasion)?;
     if !stack.deployments.iter().any(|kept| kept.is_good() && kept.origin == target.origin) {
         check_skipped_jobs(&preview, target.number)?;
     }

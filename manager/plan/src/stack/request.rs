@@ -154,9 +154,7 @@ fn deploy(
         is_rollback: false,
     };
     let mut preview = preview::run(&with_versions, goal, now, ids)?;
-    for kind in quotas::KINDS {
-        quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), kind)?;
-    }
+    quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), quotas::Occasion::Deployment)?;
     let risks_data = check_places(state, &given, &mut preview)?;
     others.retain(|object| !preview.removals.contains(object));
     if !request.prune {

@@ -1,7 +1,7 @@
 //! Quotas: how much of the swarm a stack may take.
 //!
 //! One function compares the states before and after a change. The dry run of a deployment calls it, and so does each
-//! command of a client, whoever sends it. Only growth is refused, so a stack above its quota can still shrink.
+//! command of a client, also of an administrator. Only growth is refused, so a stack can always shrink.
 
 mod usage;
 
@@ -13,6 +13,7 @@ use skep_proto::id::StackGrantsId;
 use skep_proto::v1::{Action, ChangeQuotasRequest, Quota, QuotaKind, QuotaView, Resources};
 use skep_state::State;
 
+use super::admission::named_stacks;
 use super::denial::Denial;
 use super::grants;
 use super::tokens::{AccessError, check_name, invalid};
@@ -53,15 +54,42 @@ fn defaults(state: &State, kind: QuotaKind) -> (u64, u64) {
     }
 }
 
-fn set_quota(state: &State, stack: &str, kind: QuotaKind) -> Option<u64> {
+fn explicit_quota(state: &State, stack: &str, kind: QuotaKind) -> Option<u64> {
     state.stack_grants(StackGrantsId::new(stack))?.quota(kind)
 }
 
-/// Refuses a change by which a stack grows beyond its quota of one kind. `by_token`: the change makes it a stack of
-/// tokens.
-pub(crate) fn check(before: &State, after: &State, stack: &str, by_token: bool, kind: QuotaKind) -> Result<(), Denial> {
+/// What leads to a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    /// A command, or a rollback that a client asks for.
+    Command,
+    /// A deployment, which also stores a revision.
+    Deployment,
+    /// The managers undo a deployment. What that has left behind must not prevent it.
+    Recovery,
+}
+
+/// Refuses a change by which a stack grows beyond a quota. `by_token`: the change makes it a stack of tokens.
+pub(crate) fn check(
+    before: &State,
+    after: &State,
+    stack: &str,
+    by_token: bool,
+    occasion: Occasion,
+) -> Result<(), Denial> {
+    let mut kinds = KINDS.into_iter().filter(|kind| (*kind, occasion) != (QuotaKind::Bytes, Occasion::Recovery));
+    kinds.try_for_each(|kind| check_kind([before, after], stack, by_token, occasion, kind))
+}
+
+fn check_kind(
+    [before, after]: [&State; 2],
+    stack: &str,
+    by_token: bool,
+    occasion: Occasion,
+    kind: QuotaKind,
+) -> Result<(), Denial> {
     let is_of_tokens = |name: &str| by_token && name == stack || grants::record(before, name).of_tokens;
-    let (limit, common_limit) = match set_quota(before, stack, kind) {
+    let (limit, common_limit) = match explicit_quota(before, stack, kind) {
         Some(limit) => (limit, UNLIMITED),
         None if is_of_tokens(stack) => defaults(before, kind),
         None => (UNLIMITED, UNLIMITED),
@@ -75,11 +103,17 @@ pub(crate) fn check(before: &State, after: &State, stack: &str, by_token: bool, 
     };
     let quota = format!("its quota \"{}\" is {}", name(kind), amount(kind, limit));
     let [mut peak, next] = [before, after].map(|state| usage::shares(state, kind, &|name| name == stack));
-    // Updates that follow each other quickly would pile up tasks that take their time to stop.
-    let stopping = usage::total(kind, peak.values().map(|it| Share { current: 0, ..*it }));
-    if usage::is_of_tasks(kind) && stopping > limit && replaces_tasks(before, after) {
-        let text = format!("stack {stack} still needs {} for what is stopping, and {quota}", amount(kind, stopping));
-        return Err(Denial::Quota(Hinted::new(text, "try again when those tasks have stopped")));
+    // Changes that follow each other quickly pile up revisions and stopping tasks, although none of them grows.
+    let former = usage::total(kind, peak.values().map(|it| Share { current: 0, ..*it }));
+    let adds_more = || match kind {
+        QuotaKind::Bytes => occasion == Occasion::Deployment,
+        _ => occasion != Occasion::Recovery && replaces_tasks(before, after),
+    };
+    if former > limit && adds_more() {
+        return refuse(format!(
+            "old tasks and revisions of stack {stack} still take {}, and {quota}",
+            amount(kind, former)
+        ));
     }
     // A deployment may end after any step, so what one object gives up is not free for another one yet.
     let mut grows = false;
@@ -95,8 +129,11 @@ pub(crate) fn check(before: &State, after: &State, stack: &str, by_token: bool, 
     if needed > limit {
         return refuse(format!("stack {stack} would need {}, and {quota}", amount(kind, needed)));
     }
-    let has_default = |name: &str| is_of_tokens(name) && set_quota(before, name, kind).is_none();
-    if common_limit < UNLIMITED
+    let has_default = |name: &str| is_of_tokens(name) && explicit_quota(before, name, kind).is_none();
+    // Other stacks can't take the first part of the quota from a stack that an administrator has named in a token.
+    let is_assured = needed <= limit / 8 && named_stacks(before).any(|named| named == stack);
+    if !is_assured
+        && common_limit < UNLIMITED
         && usage::total(kind, usage::shares(after, kind, &has_default).into_values()) > common_limit
     {
         let (name, limit) = (name(kind), amount(kind, common_limit));

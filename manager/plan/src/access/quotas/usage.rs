@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use skep_common::labels::{Overlap, ServiceSettings};
+use skep_proto::id::StackId;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Annotations, FailureAction, ObjectKind, QuotaKind, Service, ServiceSpec, TaskSpec};
 use skep_state::State;
 
-use super::set_quota;
+use super::explicit_quota;
+use crate::access::claims::volume_names;
 use crate::access::owners::possible_specs;
 use crate::defaults;
 use crate::nodes::is_lost;
@@ -16,6 +18,8 @@ use crate::orchestrate::MAX_RUNNING;
 
 /// Objects count in blocks of this size, because each also needs room in tables and indexes.
 const BLOCK_BYTES: u64 = 4096;
+/// What a volume counts. It outlives its service, and is in each report of its node.
+const VOLUME_BYTES: u64 = 64 << 10;
 
 /// What one object takes of one resource.
 #[derive(Debug, Clone, Copy, Default)]
@@ -61,6 +65,20 @@ pub(super) fn shares<'a>(state: &'a State, kind: QuotaKind, is_selected: &dyn Fn
         for config in state.configs() {
             add(config.spec().annotations().stack(), ObjectKind::Config, &config.id, &|| current(bytes(config.spec())));
         }
+        for volume in state.volumes() {
+            add(Some(&volume.stack), ObjectKind::Volume, volume.name(), &|| {
+                current(VOLUME_BYTES.max(bytes(&**volume)))
+            });
+        }
+        let planned = state.deploying_revisions().flat_map(|part| &part.services).map(|it| it.spec());
+        for spec in state.services().map(|it| it.spec()).chain(planned) {
+            for name in volume_names(spec.task()) {
+                let count = || if name.contains("{{") { most_tasks(state, spec).1 } else { 1 };
+                add(spec.annotations().stack(), ObjectKind::Volume, name, &|| {
+                    current(VOLUME_BYTES.saturating_mul(count()))
+                });
+            }
+        }
         for part in state.stack_revisions() {
             add(Some(&part.stack), ObjectKind::StackRevision, "", &|| Share { current: 0, former: bytes(&**part) });
         }
@@ -68,15 +86,10 @@ pub(super) fn shares<'a>(state: &'a State, kind: QuotaKind, is_selected: &dyn Fn
     shares
 }
 
-/// What shares amount to.
+/// The sum of the shares; the maximum for grace periods.
 pub(super) fn total(kind: QuotaKind, shares: impl IntoIterator<Item = Share>) -> u64 {
     let amounts = shares.into_iter().map(|share| share.current.saturating_add(share.former));
     amounts.fold(0, if kind == QuotaKind::Grace { u64::max } else { u64::saturating_add })
-}
-
-/// Whether tasks hold this resource while they run.
-pub(super) fn is_of_tasks(kind: QuotaKind) -> bool {
-    matches!(kind, QuotaKind::Memory | QuotaKind::Cpus | QuotaKind::Tasks)
 }
 
 fn of_service(state: &State, kind: QuotaKind, service: &Service) -> Share {
@@ -84,7 +97,7 @@ fn of_service(state: &State, kind: QuotaKind, service: &Service) -> Share {
     let mut share = Share { current: of_spec(state, kind, spec), former: 0 };
     if kind == QuotaKind::Bytes {
         share.former = service.encoded_len() as u64;
-    } else if is_of_tasks(kind) {
+    } else if matches!(kind, QuotaKind::Memory | QuotaKind::Cpus | QuotaKind::Tasks) {
         let wanted = of_task(state, kind, spec.annotations(), spec.task());
         for task in
             state.tasks_of_service(service.id()).filter(|it| !it.observed().is_terminal() && !is_lost(state, it))
@@ -100,10 +113,18 @@ fn of_service(state: &State, kind: QuotaKind, service: &Service) -> Share {
     }
     if service.removing {
         share.current = 0;
-    } else if spec.update.is_some_and(|update| update.failure_action() == FailureAction::Rollback) {
-        share.current = possible_specs(service).map(|it| of_spec(state, kind, it)).fold(share.current, u64::max);
+    } else if let Some(previous) = service.previous_spec.as_ref().filter(|_| may_roll_back(state, service)) {
+        share.current = share.current.max(of_spec(state, kind, previous));
     }
     share
+}
+
+/// Whether the managers restore the previous specification if an update or a deployment fails.
+fn may_roll_back(state: &State, service: &Service) -> bool {
+    let stack = service.spec().annotations().stack().and_then(|name| state.stack(StackId::new(name)));
+    stack.is_some_and(|stack| stack.deploying().is_some_and(|it| it.started_ns <= service.revision_ns))
+        || service.spec().update.is_some_and(|update| update.failure_action() == FailureAction::Rollback)
+            && possible_specs(service).count() > 1
 }
 
 fn of_spec(state: &State, kind: QuotaKind, spec: &ServiceSpec) -> u64 {
@@ -131,7 +152,8 @@ fn of_task(state: &State, kind: QuotaKind, service: &Annotations, task: &TaskSpe
         return 1;
     }
     let resources = task.resources.unwrap_or_default();
-    let limits = resources.limits.filter(|_| service.stack().and_then(|stack| set_quota(state, stack, kind)).is_some());
+    let limits =
+        resources.limits.filter(|_| service.stack().and_then(|stack| explicit_quota(state, stack, kind)).is_some());
     let both = [resources.reservations, limits].into_iter().flatten();
     both.map(|it| if kind == QuotaKind::Memory { it.memory_bytes } else { it.nano_cpus })
         .max()

@@ -51,7 +51,13 @@ impl Shop {
 
 #[test]
 fn the_plan_and_each_command_refuse_what_exceeds_a_default_quota() {
-    let cases: [(&str, Change); 8] = [
+    let cases: [(&str, Change); 9] = [
+        ("--bytes", |it| {
+            let mount =
+                |n| Mount { target: format!("/{n}"), ..crate::world::volume(&format!("shop_{n}-{{{{.Task.Slot}}}}")) };
+            it.set_replicas(100);
+            container(it).mounts.extend((0..6).map(mount));
+        }),
         ("--memory", |it| reserve(it, 1 << 40, 0)),
         ("--cpus", |it| reserve(it, 0, 1000 * skep_proto::ONE_CPU)),
         ("--tasks", |it| it.set_replicas(201)),
@@ -162,4 +168,21 @@ fn the_status_names_a_task_that_outlives_its_service() {
         of_swarm(&shop.w.state, &observed).conditions.iter().any(|it| it.hint.contains("skep kill shop_web.1."))
     };
     assert_eq!([10, 30].map(is_named), [false, true]);
+}
+
+#[test]
+fn a_failed_deployment_returns_to_what_exceeded_the_quota() {
+    let mut shop = Shop::new();
+    shop.deploy(web(|it| it.set_replicas(4)));
+    shop.set_quota(QuotaKind::Tasks, 2);
+    assert_eq!(shop.run(&limited(document([service("shop_web", BROKEN)]))).result(), DeploymentResult::RolledBack);
+}
+
+#[test]
+fn revisions_do_not_pile_up() {
+    let mut shop = Shop::new();
+    shop.deploy(document([with(service("shop_large", "web"), |it| label(it, "text", &"a".repeat(50_000)))]));
+    shop.set_quota(QuotaKind::Bytes, 1 << 20);
+    let refusal = (0..30).find_map(|n| shop.send(&limited(document([service("shop_web", &format!("web:{n}"))]))).err());
+    assert!(refusal.unwrap().to_string().contains("old tasks and revisions"));
 }
