@@ -259,6 +259,7 @@ impl Worker {
             sockets.provide(&mut containers, &self.0.engine).await;
             self.0.engine.volumes().set_claims(volumes::claims(&current, &containers));
             self.0.engine.runtime().set_stacks(translate::stack_limits(&current));
+            self.0.engine.runtime().set_reservations(translate::reservations(&containers));
             self.0.containers.reconcile(&containers);
             attachments::report(&current, &self.0.statuses, &self.0.engine, &mut reported);
             // Only after the first assignment is it known which containers are not wanted any more.

@@ -119,16 +119,24 @@ fn translate(
     }
 }
 
+/// The bytes of memory that containers have reserved, by their ids.
+pub(crate) fn reservations(tasks: &[Arc<TaskContainer>]) -> BTreeMap<String, u64> {
+    let of_task = |task: &Arc<TaskContainer>| {
+        let bytes = task.container.resources?.reservations?.memory_bytes;
+        (bytes > 0).then(|| (task.container.id.clone(), bytes.cast_unsigned()))
+    };
+    tasks.iter().filter_map(of_task).collect()
+}
+
 /// The limits of the assigned tasks' stacks, by the ids of their services.
 pub(crate) fn stack_limits(assignments: &Assignments) -> BTreeMap<String, StackLimits> {
     let of_task = |assigned: &TaskAssignment| {
         let policy = assigned.policy.as_ref()?;
-        let quota = |kind| policy.quota(kind).filter(|limit| *limit != u64::MAX);
         let limits = StackLimits {
             name: policy.stack.clone(),
             of_tokens: policy.of_tokens,
-            memory_bytes: quota(v1::QuotaKind::Memory),
-            nano_cpus: quota(v1::QuotaKind::Cpus),
+            memory_bytes: policy.quota(v1::QuotaKind::Memory),
+            nano_cpus: policy.quota(v1::QuotaKind::Cpus).filter(|limit| *limit != u64::MAX),
         };
         Some((assigned.task.as_ref()?.service_id.clone(), limits))
     };

@@ -45,6 +45,11 @@ impl Runtime {
         self.inner.workloads.set_stacks(stacks);
     }
 
+    /// Replaces the bytes of memory that containers have reserved, by their ids. Others leave that memory free.
+    pub fn set_reservations(&self, reservations: BTreeMap<String, u64>) {
+        self.inner.workloads.set_reservations(reservations);
+    }
+
     /// Adjusts the limits that containers share to their usage. Runs until it is dropped.
     pub async fn adjust_ceilings(&self) {
         for round in (0..FULL_ROUND).cycle() {

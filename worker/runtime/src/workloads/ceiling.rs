@@ -22,6 +22,20 @@ pub(super) struct Pool {
     pub(super) used: u64,
 }
 
+/// One of the cgroups that share a [`Pool`].
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Member {
+    pub(super) used: u64,
+    /// Its ceiling so far.
+    pub(super) current: u64,
+    /// By its tasks.
+    pub(super) reserved: u64,
+    /// What it has to leave for the growth of its neighbours.
+    pub(super) withheld: u64,
+    /// The part of its neighbours' usage that it may take from them.
+    pub(super) revocable: u64,
+}
+
 impl Resource {
     pub(super) const ALL: [Self; 2] = [Self::Memory, Self::Processes];
 
@@ -56,18 +70,26 @@ impl Pool {
         self.capacity / 40
     }
 
-    /// The next ceiling of a cgroup that uses `used`, and has the ceiling `current`.
-    pub(super) fn ceiling(self, used: u64, current: u64) -> u64 {
-        let room = self.capacity.saturating_sub(self.used.saturating_sub(used));
+    /// The next ceiling of a member.
+    pub(super) fn ceiling(self, Member { used, current, reserved, withheld, revocable }: Member) -> u64 {
+        let room = self.capacity.saturating_sub(self.used.saturating_sub(used + revocable));
+        // Containers without a reservation must also work on a node that is fully reserved, and idle.
+        let room = room - withheld.min(room / 3 * 2);
         // A neighbour's growth must not push the ceiling down to the usage. The cgroup's own growth must not raise it.
-        let kept = current.min(used + (self.free() / 2).max(self.least_headroom()));
-        (room - self.margin(room)).max(kept)
+        let kept = current.min(used + (room.saturating_sub(used) / 2).max(self.least_headroom()));
+        (room - self.margin(room)).max(kept).max(reserved)
     }
 }
 
-/// The memory that reservations may add up to: what one service gets, below the ceilings of all tokens and of its stack.
-pub(super) fn allocatable(capacity: u64) -> u64 {
-    (0..3).fold(capacity, |capacity, _| Pool { resource: Resource::Memory, capacity, used: 0 }.ceiling(0, 0))
+/// The adjustment with which the kernel kills processes of tokens first, and only counts memory beyond a reservation.
+pub(super) fn oom_score(own: i32, is_of_token: bool, reserved: u64, capacity: u64) -> i32 {
+    let share = i32::try_from(reserved.min(capacity).saturating_mul(1000) / capacity.max(1)).unwrap_or(0);
+    match own {
+        _ if is_of_token => 1000 - share,
+        // The daemon has -500.
+        0 => -share.min(499),
+        own => own,
+    }
 }
 
 #[cfg(test)]
@@ -82,7 +104,8 @@ mod tests {
                 let (mut leaked, mut ceilings) = (0, [u64::MAX; 2]);
                 for _ in 0..2 * capacity {
                     let pool = Pool { resource, capacity, used: steady + leaked };
-                    ceilings = [pool.ceiling(steady, ceilings[0]), pool.ceiling(leaked, ceilings[1])];
+                    ceilings = [(steady, ceilings[0]), (leaked, ceilings[1])]
+                        .map(|(used, current)| pool.ceiling(Member { used, current, ..Member::default() }));
                     leaked = (leaked + step).min(ceilings[1]);
                 }
                 let case = format!("{resource:?} {steady} {step}: {ceilings:?}");
@@ -92,12 +115,20 @@ mod tests {
     }
 
     #[test]
-    fn a_service_gets_its_reservation_while_the_others_keep_to_theirs() {
-        for capacity in [300 << 20, 700 << 20, 60 << 30] {
-            let promised = allocatable(capacity);
-            for used in (0..10).map(|tenths| promised / 10 * tenths) {
-                assert!(Pool { resource: Resource::Memory, capacity, used }.ceiling(0, 0) >= promised - used);
-            }
+    fn reservations_are_kept_free_and_always_permitted() {
+        let ceiling = |used, member| Pool { resource: Resource::Memory, capacity: 1400, used }.ceiling(member);
+        let new = Member { current: u64::MAX, ..Member::default() };
+        assert_eq!(ceiling(200, Member { withheld: 600, ..new }), 530);
+        assert_eq!(ceiling(200, Member { withheld: 1200, ..new }), 330, "the node is fully reserved");
+        assert_eq!(ceiling(1300, Member { used: 200, reserved: 800, ..new }), 800);
+    }
+
+    #[test]
+    fn tokens_are_killed_first_and_reservations_last() {
+        for (own, is_of_token, reserved, expected) in
+            [(0, true, 0, 1000), (5, true, 30, 700), (0, false, 0, 0), (0, false, 90, -499), (7, false, 30, 7)]
+        {
+            assert_eq!(oom_score(own, is_of_token, reserved, 100), expected);
         }
     }
 }

@@ -23,15 +23,13 @@ use parking_lot::Mutex;
 use crate::cgroup::{Cgroups, Error, SHIMS, WORKLOADS};
 use crate::limits::{self, Setting};
 use crate::spec::{ContainerSpec, Resources};
-use ceiling::Pool;
 pub use ceiling::Resource;
+use ceiling::{Member, Pool};
 
 // No id of a container begins with an underscore.
 const TOKENS: &str = "_tokens";
 const STACK: &str = "_stack.";
 const GROUP: &str = "_group.";
-/// With this score, the kernel kills a process before all that have the default one.
-const KILLED_FIRST: i32 = 1000;
 
 /// What containers don't get of the machine. `None`: a default that depends on the machine's size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -55,6 +53,14 @@ pub struct StackLimits {
     pub nano_cpus: Option<u64>,
 }
 
+/// The memory that a running container has reserved.
+#[derive(Clone)]
+struct Claim {
+    path: PathBuf,
+    reserved: u64,
+    unused: u64,
+}
+
 /// The cgroups of one runtime.
 pub(crate) struct Workloads {
     cgroups: Cgroups,
@@ -66,6 +72,8 @@ pub(crate) struct Workloads {
     sizes: [(u64, u64); 2],
     /// By the id of a service.
     stacks: Mutex<BTreeMap<String, StackLimits>>,
+    /// Bytes of memory by the id of a container.
+    reservations: Mutex<BTreeMap<String, u64>>,
     /// The cgroups of containers by their ids. Saves reading their records.
     paths: Mutex<HashMap<String, PathBuf>>,
     /// What was free when all ceilings were last set. Locked while cgroups are created, limited or removed.
@@ -90,6 +98,7 @@ impl Workloads {
             parent,
             run_dir,
             stacks: Mutex::default(),
+            reservations: Mutex::default(),
             paths: Mutex::default(),
             last_free: Mutex::default(),
             counters: Mutex::default(),
@@ -101,11 +110,15 @@ impl Workloads {
     }
 
     pub(crate) fn allocatable_memory(&self) -> u64 {
-        ceiling::allocatable(self.sizes[Resource::Memory as usize].1)
+        self.sizes[Resource::Memory as usize].1
     }
 
     pub(crate) fn set_stacks(&self, stacks: BTreeMap<String, StackLimits>) {
         *self.stacks.lock() = stacks;
+    }
+
+    pub(crate) fn set_reservations(&self, reservations: BTreeMap<String, u64>) {
+        *self.reservations.lock() = reservations;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -147,8 +160,9 @@ impl Workloads {
         let mut path = self.root.clone();
         if stack.of_tokens {
             path.push(TOKENS);
-            spec.process.oom_score_adj = KILLED_FIRST;
         }
+        let (score, reserved) = (&mut spec.process.oom_score_adj, self.reservations.lock().get(&spec.id).copied());
+        *score = ceiling::oom_score(*score, stack.of_tokens, reserved.unwrap_or(0), self.allocatable_memory());
         if stack.of_tokens || stack.memory_bytes.is_some() || stack.nano_cpus.is_some() {
             path.push(component(STACK, &stack.name));
         }
@@ -166,6 +180,10 @@ impl Workloads {
             self.cgroups.create(path, &[], None)?;
             self.write(group, &[limits::default_cpu_weight(self.cgroups.is_unified())]);
             self.set_weights(group, resources);
+            if self.reservations.lock().contains_key(name(path)) {
+                // It lowers the ceilings of the others.
+                last_free[Resource::Memory as usize] = None;
+            }
             self.set_ceilings(&mut last_free, Some(path));
         }
         Ok(())
@@ -272,7 +290,7 @@ impl Workloads {
             let only = added.filter(|_| is_current);
             let mut members = self.members(&self.root, only);
             members.extend(earlier.iter().filter(|path| only.is_none() && self.adopt(resource, path)).cloned());
-            self.divide(pool, &members, only);
+            self.divide(pool, &members, &self.claims(resource), only);
         }
     }
 
@@ -284,44 +302,65 @@ impl Workloads {
         }
     }
 
-    /// Sets the ceilings of the members of a pool, and of the groups below them.
-    fn divide(&self, mut pool: Pool, members: &[PathBuf], only: Option<&Path>) {
+    fn claims(&self, resource: Resource) -> Vec<Claim> {
+        let reservations =
+            if resource == Resource::Memory { self.reservations.lock().clone() } else { BTreeMap::new() };
+        let claim = |(id, reserved): (String, u64)| {
+            let (path, reserved) = (self.path_of(&id)?, reserved.min(self.allocatable_memory()));
+            Some(Claim { unused: reserved.saturating_sub(self.cgroups.used(resource, &path)), path, reserved })
+        };
+        reservations.into_iter().filter_map(claim).collect()
+    }
+
+    /// Sets the ceilings of the members of a pool, and of the groups below them. `claims`: those within the pool.
+    fn divide(&self, mut pool: Pool, members: &[PathBuf], claims: &[Claim], only: Option<&Path>) {
         let (resource, tokens) = (pool.resource, self.root.join(TOKENS));
         let usage: Vec<u64> = members.iter().map(|path| self.cgroups.used(resource, path)).collect();
         // A member may have grown since the pool was read.
         pool.used = pool.used.max(usage.iter().sum());
-        // The others may take what tokens use beyond half of the memory. The kernel then kills processes of tokens.
+        let below = |path: &Path| claims.iter().filter(|it| it.path.starts_with(path)).cloned().collect::<Vec<_>>();
+        let reserved = |claims: &[Claim]| claims.iter().map(|it| it.reserved).sum::<u64>();
+        let unused = |claims: &[Claim]| claims.iter().map(|it| it.unused).sum::<u64>();
+        // The others may take what tokens use beyond their reservations and half of the memory.
+        let protected = reserved(&below(&tokens)).max(pool.capacity / 2);
         let revocable = match resource {
-            Resource::Memory => self.cgroups.used(resource, &tokens).saturating_sub(pool.capacity / 2),
+            Resource::Memory => self.cgroups.used(resource, &tokens).saturating_sub(protected),
             Resource::Processes => 0,
         };
         for (path, used) in members.iter().zip(usage) {
-            let is_favoured = *path != tokens && path.parent().is_some_and(|above| self.root.starts_with(above));
-            let pool = if is_favoured { Pool { used: pool.used.saturating_sub(revocable), ..pool } } else { pool };
-            let current = self.cgroups.limit_of(resource, path);
-            let mut ceiling = pool.ceiling(used, current);
-            let is_stack = name(path).starts_with(STACK);
-            if is_stack && resource == Resource::Memory {
-                ceiling = ceiling.min(self.apply_quota(path).unwrap_or(current));
+            let (own, current) = (below(path), self.cgroups.limit_of(resource, path));
+            let withheld = unused(claims) - unused(&own);
+            let mut member = Member { used, current, reserved: reserved(&own), withheld, revocable: 0 };
+            if *path != tokens && path.parent().is_some_and(|above| self.root.starts_with(above)) {
+                member.revocable = revocable;
             }
+            let is_stack = name(path).starts_with(STACK);
+            let mut most = u64::MAX;
+            if is_stack && resource == Resource::Memory {
+                let stack = self.stack(name(path));
+                if let Some(stack) = &stack {
+                    self.write(path, &limits::cpu_limit(stack.nano_cpus, self.cgroups.is_unified()));
+                }
+                let quota = stack.as_ref().and_then(|stack| stack.memory_bytes);
+                if quota.is_none() && path.starts_with(&tokens) {
+                    // For other tokens, which can take nothing back.
+                    member.withheld = withheld.max((pool.free() + used) / 4);
+                }
+                // A new daemon does not know the quota yet. A lower quota only ends growth.
+                most = if stack.is_none() { current } else { quota.unwrap_or(u64::MAX).max(used.min(current)) };
+            }
+            let ceiling = pool.ceiling(member).min(most);
             if ceiling != current {
                 self.write(path, &[self.cgroups.limit_setting(resource, ceiling)]);
             }
             if is_stack || *path == tokens {
-                self.divide(Pool { resource, capacity: ceiling, used }, &self.members(path, only), only);
+                self.divide(Pool { resource, capacity: ceiling, used }, &self.members(path, only), &own, only);
             }
         }
     }
 
     fn stack(&self, cgroup_name: &str) -> Option<StackLimits> {
         self.stacks.lock().values().find(|stack| component(STACK, &stack.name) == cgroup_name).cloned()
-    }
-
-    /// Limits the processors of a stack, and returns its quota of memory. `None`: this daemon does not know the stack.
-    fn apply_quota(&self, path: &Path) -> Option<u64> {
-        let stack = self.stack(name(path))?;
-        self.write(path, &limits::cpu_limit(stack.nano_cpus, self.cgroups.is_unified()));
-        Some(stack.memory_bytes.unwrap_or(u64::MAX))
     }
 
     /// Whether the limit of an earlier version's container serves as its ceiling. Moving the container into a group would

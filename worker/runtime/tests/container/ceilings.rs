@@ -84,10 +84,23 @@ async fn a_stack_shares_its_quota_and_tokens_are_killed_first() -> Result<()> {
     let cpu = fs::read_to_string(file("cpu", &stack, if unified() { "cpu.max" } else { "cpu.cfs_quota_us" }))?;
     assert!(cpu.starts_with("90000"), "{cpu}");
 
-    set_quota(None);
+    set_quota(Some(u64::MAX));
     start_ready(&fixture, &task("b", 24)).await?;
     start_ready(&fixture, &holder(&fixture, "trusted", 30)).await?;
     assert!(fixture.wait("a").await?.oom_killed);
+    Ok(())
+}
+
+#[tokio::test]
+async fn reserved_memory_is_kept_free_and_is_not_taken_from_a_token() -> Result<()> {
+    let Some(fixture) = small_node().await? else { return Ok(()) };
+    fixture.runtime.set_reservations([("database".to_owned(), 68 << 20)].into());
+    let mut database = holder(&fixture, "database", 50);
+    database.resources.token_stack = Some("shop".into());
+    start_ready(&fixture, &database).await?;
+    assert!(fixture.run(&holder(&fixture, "unreserved", 18)).await?.0.oom_killed);
+    assert!(fixture.run(&fixture.shell("leak", LEAK)).await?.0.oom_killed);
+    assert!(matches!(fixture.runtime.state("database").await?, State::Running { .. }));
     Ok(())
 }
 
