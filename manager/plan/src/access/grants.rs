@@ -94,12 +94,13 @@ pub(super) fn store(next: StackGrants) -> Option<Action> {
     }
 }
 
-/// Refuses to reserve a host name that the tokens of another stack use. Their next deployment would be refused.
+/// Refuses to grant a host name or port that the tokens of another stack use without a grant.
 fn check_present_users(state: &State, stack: &str, grant: &Grant) -> Result<(), AccessError> {
     let (kind, value) = (grant.kind(), grant.value.as_str());
     let uses = |spec: &&ServiceSpec| match kind {
         GrantKind::Host => spec.http().is_some_and(|http| http.addresses().any(|it| it.host.as_str() == value)),
-        GrantKind::Network | GrantKind::Port | GrantKind::Image | GrantKind::Volume | GrantKind::Reach => false,
+        GrantKind::Port => spec.endpoint().ports.iter().any(|port| port.published_port.to_string() == value),
+        GrantKind::Network | GrantKind::Image | GrantKind::Volume | GrantKind::Reach => false,
     };
     let mut users =
         state.services().flat_map(|it| possible_specs(it)).filter(uses).filter_map(|spec| spec.annotations().stack());

@@ -417,10 +417,10 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
     shop.send(&infra("localhost:5001/agent")).unwrap();
     assert_denied(&mut shop, &limited(web(|it| it.endpoint = published(5001, PublishMode::Ingress))), "port 5001");
 
-    let add = vec![Grant { kind: GrantKind::Host.into(), value: "bank.test".to_owned() }];
+    let add = vec![Grant { kind: GrantKind::Port.into(), value: "5000".to_owned() }];
     let reserved =
         grants::change(&shop.w.state, &ChangeGrantsRequest { stack: "infra".to_owned(), add, remove: Vec::new() });
-    assert!(reserved.unwrap_err().to_string().contains("stack shop uses host bank.test"));
+    assert!(reserved.unwrap_err().to_string().contains("stack shop uses port 5000"));
 }
 
 #[test]
