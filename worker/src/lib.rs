@@ -397,7 +397,8 @@ impl Worker {
     pub async fn port_owners(&self, mut ports: Vec<PortConfig>) -> FindPortOwnersResponse {
         // The managers know whether the router still needs its ports after the change, and for which service.
         if self.assignments().router().is_some() {
-            ports.retain(|port| port.protocol() != Protocol::Tcp || !router::PORTS.contains(&port.published_port));
+            let of_router = skep_net_plan::ROUTER_PORTS.map(u32::from);
+            ports.retain(|port| port.protocol() != Protocol::Tcp || !of_router.contains(&port.published_port));
         }
         ports::here(&self.0.engine, ports).await
     }

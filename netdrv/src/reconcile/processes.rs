@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_net_plan::{NameTable, NamespaceId, Scope, may_ask};
+use skep_net_plan::{NameTable, NamespaceId, Scope, may_forward_dns};
 
 use super::Reconciler;
 use crate::apply::Failure;
@@ -15,7 +15,7 @@ impl Reconciler {
         let wanted = self.desired.attachments.iter().filter_map(|(id, sandbox)| {
             let netns = self.open_namespaces.get(&NamespaceId::Sandbox(id.clone()))?;
             let mut scope = Scope::of(sandbox, &self.desired.resolvers);
-            scope.servers.retain(|server| may_ask(&self.desired, id, *server));
+            scope.servers.retain(|server| may_forward_dns(&self.desired, id, *server));
             Some((id.clone(), netns.namespace.clone(), scope))
         });
         let wanted: Vec<_> = wanted.collect();

@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use skep_common::reach::{Destination, Reach};
 use skep_net_kernel::ns::Namespace;
-use skep_net_plan::{HostPort, Nodes, Protocol, may_ask};
+use skep_net_plan::{HostPort, Nodes, Protocol, may_forward_dns};
 use skep_net_testkit::{ANSWER_TIMEOUT, Server, eventually, http_get};
 
 use crate::common::*;
@@ -32,10 +33,13 @@ async fn confine(c: &mut Cluster, nodes: &[IpAddr], reach: Reach) -> Result<()> 
     });
     for server in ["10.99.60.2", "::ffff:10.99.60.1", "172.19.0.1", "fd73:6b65:7000::ac13:1", "169.254.169.254"] {
         let server = SocketAddr::new(server.parse()?, 53);
-        ensure!(!may_ask(&desired, "t1", server) && may_ask(&desired, "t0", server), "{server}");
+        ensure!(!may_forward_dns(&desired, "t1", server) && may_forward_dns(&desired, "t0", server), "{server}");
     }
     desired.resolvers = vec!["169.254.169.254:53".parse()?];
-    ensure!(may_ask(&desired, "t1", desired.resolvers[0]) && may_ask(&desired, "t1", "192.0.2.1:53".parse()?));
+    ensure!(
+        may_forward_dns(&desired, "t1", desired.resolvers[0])
+            && may_forward_dns(&desired, "t1", "192.0.2.1:53".parse()?)
+    );
     c.send(0, desired).await.map(drop)
 }
 
@@ -111,8 +115,11 @@ async fn a_confined_container_reaches_only_public_ports_of_nodes() -> Result<()>
             confine(&mut c, &nodes, Reach::new()).await?;
             for to in closed {
                 server(&free, to).await?;
-                let answer = http_get(&confined, to.into(), ANSWER_TIMEOUT).await;
-                ensure!(format!("{answer:?}").contains("refused"), "{to:?}, bridged {bridged}: {answer:?}");
+                // Bridge netfilter loses the reset for a port that leads back to the same bridge.
+                let (limit, error) =
+                    if bridged == "1" { (Duration::from_millis(300), "Err") } else { (ANSWER_TIMEOUT, "refused") };
+                let answer = http_get(&confined, to.into(), limit).await;
+                ensure!(format!("{answer:?}").contains(error), "{to:?}, bridged {bridged}: {answer:?}");
             }
             for to in [(own, PORT), (other, PORT), (own, PUBLIC), (other, PUBLIC), (outside, 80)] {
                 server(&confined, to).await?;

@@ -1,5 +1,6 @@
 //! Which tasks belong to the stacks of tokens, and what they reach of the nodes. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use skep_common::reach::{Destination, Reach};
@@ -20,16 +21,21 @@ pub(super) fn nodes(assignments: &Assignments, own_id: &NodeId) -> Nodes {
     let has_router = own.router && assignments.router().is_some();
     let is_stranger = assignments.node().is_some_and(|node| node.stranger_to_routers);
     let mut nodes = Nodes { own_ports: ports(own).collect(), ..Nodes::default() };
+    let mut open = BTreeMap::<IpAddr, BTreeSet<_>>::new();
     for machine in assignments.machines() {
-        for address in machine.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok()) {
-            nodes.addresses.insert(address);
-            nodes.open_ports.extend(ports(machine).map(|(protocol, port)| (address, protocol, port)));
-            if machine.router && has_router {
-                nodes.routers.insert(address);
-            } else if machine.router && is_stranger {
-                nodes.open_ports.extend(ROUTER_PORTS.map(|port| (address, Protocol::Tcp, port)));
-            }
+        let mut ports: BTreeSet<_> = ports(machine).collect();
+        if machine.router && !has_router && is_stranger {
+            ports.extend(ROUTER_PORTS.map(|port| (Protocol::Tcp, port)));
         }
+        for address in machine.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok()) {
+            // A node that reports the address of another one opens no port there.
+            open.entry(address).or_insert_with(|| ports.clone()).retain(|port| ports.contains(port));
+            nodes.routers.extend((machine.router && has_router).then_some(address));
+        }
+    }
+    for (address, ports) in open {
+        nodes.addresses.insert(address);
+        nodes.open_ports.extend(ports.into_iter().map(|(protocol, port)| (address, protocol, port)));
     }
     nodes
 }

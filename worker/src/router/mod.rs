@@ -20,8 +20,6 @@ use tokio::time::timeout;
 use crate::assignments::Assignments;
 use crate::facts::{Facts, FaultSource};
 
-/// The TCP ports of the router.
-pub(crate) const PORTS: [u32; 2] = [80, 443];
 /// Requests that end within this time only delay the acknowledgement. Longer ones cost two entries of the managers' log.
 const SHORT_REQUEST: Duration = Duration::from_millis(250);
 /// How long an acknowledgement waits for the facts before it. The managers wait five seconds for it.
@@ -116,7 +114,7 @@ impl RouterLoop {
     /// The kernel forwards the published port of a container before the router can accept a connection.
     fn taken_port(&self) -> Option<String> {
         self.assigned.borrow().router()?;
-        PORTS.into_iter().find_map(|port| {
+        skep_net_plan::ROUTER_PORTS.into_iter().map(u32::from).find_map(|port| {
             let config = PortConfig { published_port: port, target_port: port, ..PortConfig::default() };
             Some(format!("port {port} is published by {}", self.engine.publisher(&config)?))
         })

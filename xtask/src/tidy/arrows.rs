@@ -47,7 +47,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-net-kernel", &["skep-nftables"]),
     ("skep-tunnel", &["skep-net-kernel"]),
     ("skep-resolver", &["skep-net-plan", "skep-net-kernel"]),
-    ("skep-router", &["skep-net-kernel", "skep-resolver"]),
+    ("skep-router", &["skep-net-kernel", "skep-net-plan", "skep-resolver"]),
     ("skep-netdrv", &["skep-net-plan", "skep-net-kernel", "skep-resolver", "skep-tunnel"]),
     ("skep-net-testkit", &["skep-net-kernel"]),
     ("skep-doctor", &["skep-net-kernel"]),

@@ -7,14 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use skep_common::reach::{Destination, Reach, is_node_only};
 use skep_nftables::{Chain, ChainType, Family, Hook, Set, Type, Value};
 
-use super::{Facts, NODE_PREFIX, NODE_PREFIX_LENGTH, Topology};
-use crate::desired::{Desired, NodePort, Nodes, Protocol, ROUTER_PORTS, interfaces};
+use super::{Facts, INGRESS_SUBNET, NODE_PREFIX, NODE_PREFIX_LENGTH, Topology};
+use crate::desired::{Desired, NodePort, Nodes, Protocol, interfaces};
 use crate::namespace::NamespaceState;
 use crate::nft::rules::confinement as rules;
 use crate::nft::{key, table_id};
+
+const NODE_RANGE: IpNet = IpNet::new_assert(IpAddr::V6(NODE_PREFIX), NODE_PREFIX_LENGTH);
 
 type Ports = BTreeSet<(Protocol, u16)>;
 
@@ -54,7 +57,8 @@ impl Confinement {
     pub(super) fn write(&self, topology: &Topology, namespace: &mut NamespaceState) {
         for family in [Family::Ip, Family::Ip6] {
             let Some(table) = namespace.tables.get_mut(&table_id(family)) else { continue };
-            let (sets, chains) = (self.sets(family).into_iter(), chains(topology, family).into_iter());
+            let router = router_entry(topology, family).filter(|_| !self.nodes.routers.is_empty());
+            let (sets, chains) = (self.sets(family).into_iter(), chains(family, router).into_iter());
             if self.containers.is_empty() {
                 sets.for_each(|(name, _)| drop(table.sets.remove(name)));
                 chains.for_each(|(name, _)| table.chains.remove(name));
@@ -84,11 +88,8 @@ impl Confinement {
         };
         let open = self.nodes.open_ports.iter().filter(|(at, ..)| Family::of(*at) == family);
         let open = open.map(|&(at, protocol, port)| key::addr_proto_port(at, protocol, port));
-        // The proxy for IPv6 clients, tasks on the network `host`, and the router.
-        let mut served = if family == Family::Ip6 { self.own.clone() } else { &self.own & &self.nodes.own_ports };
-        if !self.nodes.routers.is_empty() {
-            served.extend(ROUTER_PORTS.map(|port| (Protocol::Tcp, port)));
-        }
+        // The proxy for IPv6 clients, and tasks on the network `host`.
+        let served = if family == Family::Ip6 { self.own.clone() } else { &self.own & &self.nodes.own_ports };
         [
             (rules::CONFINED, set(&[Type::Ipv4], self.containers.keys().map(|&it| key::addr(it.into())))),
             (rules::GRANTED_METADATA, set(&[Type::Ipv4], metadata)),
@@ -106,7 +107,7 @@ impl Confinement {
 /// Whether the resolver may forward the queries of a sandbox to a server. It sends them from the node's namespace,
 /// where the rules do not recognise the container.
 #[must_use]
-pub fn may_ask(desired: &Desired, sandbox: &str, server: SocketAddr) -> bool {
+pub fn may_forward_dns(desired: &Desired, sandbox: &str, server: SocketAddr) -> bool {
     let Some(reach) = desired.confined.get(sandbox).filter(|_| !desired.resolvers.contains(&server)) else {
         return true;
     };
@@ -114,13 +115,29 @@ pub fn may_ask(desired: &Desired, sandbox: &str, server: SocketAddr) -> bool {
     let bridges = desired.networks.values().filter_map(|network| network.bridge());
     let mut of_containers = bridges
         .flat_map(|bridge| interfaces(bridge.gateway, bridge.gateway.addr(), bridge.ipv6.as_ref()))
-        .chain([desired.gateway.into(), ipnet::IpNet::new_assert(NODE_PREFIX.into(), NODE_PREFIX_LENGTH)]);
+        .chain([desired.gateway.into(), NODE_RANGE]);
     let is_closed = is_node_only(address) || address.is_multicast() || of_containers.any(|it| it.contains(&address));
     let ports = Ports::from([Protocol::Tcp, Protocol::Udp].map(|protocol| (protocol, server.port())));
     !is_closed
         && (!desired.nodes.addresses.contains(&address)
             || ports.is_subset(&public(desired, mesh_ports(desired)))
             || reach.contains(&Destination::NodePort(server.port())))
+}
+
+/// Whether a connection to this address of the router comes from a confined container. No name leads others there.
+#[must_use]
+pub fn is_confined_entry(called: IpAddr) -> bool {
+    [INGRESS_SUBNET.into(), NODE_RANGE].iter().any(|range: &IpNet| range.contains(&called))
+}
+
+/// The address at which confined containers reach the router of this node.
+fn router_entry(topology: &Topology, family: Family) -> Option<IpAddr> {
+    let uplinks = topology.ingress.iter().flat_map(|(id, _)| topology.uplink(id)).map(|[own, _]| own);
+    topology
+        .gateways()
+        .chain(uplinks)
+        .map(|it| it.addr())
+        .find(|it| Family::of(*it) == family && is_confined_entry(*it))
 }
 
 fn mesh_ports(desired: &Desired) -> impl Iterator<Item = NodePort> {
@@ -141,7 +158,7 @@ fn set(key: &[Type], keys: impl IntoIterator<Item = Vec<u8>>) -> Set {
     Set { elements: keys.into_iter().map(|key| (key, Value::None)).collect(), ..Set::keys(key) }
 }
 
-fn chains(topology: &Topology, family: Family) -> [(&'static str, Chain); 8] {
+fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 8] {
     const INPUT: &str = "confined-input";
     const FORWARD: &str = "confined-forward";
     const ROUTER: &str = "confined-router";
@@ -149,15 +166,14 @@ fn chains(topology: &Topology, family: Family) -> [(&'static str, Chain); 8] {
     const REFUSE: &str = "confined-refuse";
     let base = |kind, hook, priority, to| Chain::base(kind, hook, priority, vec![rules::from_confined(to)]);
     let plain = |rules| Chain { base: None, rules };
-    let gateway = topology.gateways().map(|it| it.addr()).find(|it| Family::of(*it) == family);
     [
         ("confine-input", base(ChainType::Filter, Hook::Input, -1, INPUT)),
         ("confine-forward", base(ChainType::Filter, Hook::Forward, -1, FORWARD)),
         // After the chain of published ports.
         ("confine-router", base(ChainType::Nat, Hook::Prerouting, -99, ROUTER)),
-        (INPUT, plain(rules::input(family))),
+        (INPUT, plain(rules::input(family, router))),
         (FORWARD, plain(rules::forward(family, CLOSED, REFUSE))),
-        (ROUTER, plain(gateway.map(rules::to_own_router).unwrap_or_default())),
+        (ROUTER, plain(router.map(rules::to_own_router).unwrap_or_default())),
         (CLOSED, plain(rules::granted_only())),
         (REFUSE, plain(rules::refuse())),
     ]

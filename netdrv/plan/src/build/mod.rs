@@ -33,7 +33,7 @@ use crate::slots::Slots;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::{Ipv6Range, Subnet};
 
-pub use confinement::may_ask;
+pub use confinement::{is_confined_entry, may_forward_dns};
 pub use ipvs::Balancing;
 pub use planner::Planner;
 pub use ports::allocated_at;
@@ -80,6 +80,9 @@ pub fn outer_size(inner: u32, underlay: IpAddr, encrypted: bool) -> u32 {
     inner + VXLAN_OVERHEAD + extra_header(underlay) + tunnel
 }
 
+/// The default of [`Config::ingress_subnet`].
+const INGRESS_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 172, 0), 30);
+
 /// Prefix of IPv6 addresses that are used inside one node (unique local, RFC 4193). An IPv4 address follows it.
 const NODE_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x6b65, 0x7000, 0, 0, 0, 0, 0);
 const NODE_PREFIX_LENGTH: u8 = 96;
@@ -109,7 +112,7 @@ impl Default for Config {
         Self {
             prefix: "skep".into(),
             gateway_bridge: "skep-gw".into(),
-            ingress_subnet: Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 172, 0), 30),
+            ingress_subnet: INGRESS_SUBNET,
             balancing: Balancing::default(),
         }
     }

@@ -25,7 +25,7 @@ pub(super) enum Occasion {
 }
 
 /// The repository for a backup.
-struct Destination {
+struct BackupTarget {
     location: Location,
     /// Whether a missing one is created.
     create: bool,
@@ -60,7 +60,7 @@ impl Backups {
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
             let started_ns = now_ns();
-            let result = this.run_with_commands(volume, &plan, Destination { location, create }, context).await;
+            let result = this.run_with_commands(volume, &plan, BackupTarget { location, create }, context).await;
             let run = this.note(volume, &plan.target, started_ns, occasion, result).await?;
             if save {
                 let mut labels = this.0.engine.volumes().find(volume)?.labels.clone();
@@ -137,7 +137,7 @@ impl Backups {
         &self,
         volume: &str,
         plan: &BackupPlan,
-        to: Destination,
+        to: BackupTarget,
         context: Context,
     ) -> Result<Run> {
         let container = command::container(&self.0.engine, volume, plan)?;
@@ -193,7 +193,7 @@ impl Backups {
     async fn read_volume(
         &self,
         volume: &str,
-        Destination { location, create }: Destination,
+        BackupTarget { location, create }: BackupTarget,
         context: Context,
     ) -> Result<(Repository, Snapshot, Summary)> {
         let content = self.0.engine.volumes().content(volume).await?;

@@ -40,14 +40,17 @@ pub(crate) fn from_confined(chain: &str) -> Rule {
         .verdict(Verdict::Goto(chain.into()))
 }
 
-/// The rules for packets to a process of this node, at any address.
-pub(crate) fn input(family: Family) -> Vec<Rule> {
+/// The rules for packets to a process of this node, at any address. `router`: see [`to_own_router`].
+pub(crate) fn input(family: Family, router: Option<IpAddr>) -> Vec<Rule> {
     let neighbours = [SOLICITATION, ADVERTISEMENT].into_iter().filter(|_| family == Family::Ip6).map(|kind| {
         let rule = Rule::tagged(format!("accept-icmpv6 {kind}")).l4proto(ICMPV6);
         rule.payload(Base::Transport, 0, CmpOp::Eq, &[kind]).verdict(Verdict::Accept)
     });
     let served = accept_port(Rule::tagged("accept-served"), PUBLIC_SERVED);
-    neighbours.chain([accept_replies(), served]).chain(granted_only()).collect()
+    let router = router.into_iter().flat_map(|at| {
+        to_router(&format!("accept-router {at}")).map(|rule| rule.destination_in(at.into()).verdict(Verdict::Accept))
+    });
+    neighbours.chain([accept_replies(), served]).chain(router).chain(granted_only()).collect()
 }
 
 /// The rules for forwarded packets. Those for a port of a node that is not public go to the chain `closed`, and those
@@ -76,18 +79,18 @@ pub(crate) fn forward(family: Family, closed: &str, refuse: &str) -> Vec<Rule> {
     of_this_node.into_iter().chain(metadata).chain(of_other_nodes).collect()
 }
 
-/// To the router of a node in set `routers`: DNAT to this node's address `to`. Another node's router would see this
-/// node as the client, and give the container what `skep.allow-from` gives the node.
+/// To the router of this node or of one in set `routers`: DNAT to this node's address `to`, by which the router knows a
+/// confined container. Another node's router would see this node as the client.
 pub(crate) fn to_own_router(to: IpAddr) -> Vec<Rule> {
-    let redirect = |port| {
-        Rule::tagged(format!("own-router {port} {to}"))
-            .l4proto(Protocol::Tcp.number())
-            .destination_port(port)
-            .load_destination(Family::of(to), Reg(0))
-            .in_set(ROUTERS, Reg(0))
-            .dnat_to(to)
-    };
-    [accept_granted()].into_iter().chain(ROUTER_PORTS.map(redirect)).collect()
+    let own = to_router(&format!("own-router {to}")).map(Rule::to_local_address);
+    let others = to_router(&format!("other-router {to}"))
+        .map(|rule| rule.load_destination(Family::of(to), Reg(0)).in_set(ROUTERS, Reg(0)));
+    [accept_granted()].into_iter().chain(own.into_iter().chain(others).map(|rule| rule.dnat_to(to))).collect()
+}
+
+fn to_router(tag: &str) -> [Rule; 2] {
+    ROUTER_PORTS
+        .map(|port| Rule::tagged(format!("{tag} {port}")).l4proto(Protocol::Tcp.number()).destination_port(port))
 }
 
 /// Accepts the packets for granted ports, and refuses the others.

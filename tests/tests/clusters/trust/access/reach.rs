@@ -91,7 +91,7 @@ impl<'a> Scene<'a> {
         admin(self.cluster, "node update --label-add skep.router=false n2")?;
         self.expect(&format!("http://{n2}"), "refused")?;
         self.expect(&page, "200 OK")?;
-        admin(self.cluster, &format!("service update -d --label-add skep.allow-from={n2}/32 bank"))?;
+        admin(self.cluster, &format!("service update -d --label-add skep.allow-from={n2}/32,172.16.0.0/12 bank"))?;
         self.expect(&page, "refused")?;
         admin(self.cluster, "node update --label-rm skep.router n2")?;
         self.expect(&page, "403")
