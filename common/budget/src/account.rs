@@ -24,6 +24,12 @@ const BUILDS: usize = 2;
 const BUILD_TIME: Duration = Duration::from_secs(120);
 /// How long a build waits for its turn: the other images of a project are before it.
 const BUILD_WAIT: Duration = Duration::from_hours(2);
+/// The most streams and waiting requests: the connections of two tokens.
+const MAX_OPEN: usize = 256;
+
+/// The turns of all accounts. Their threads are fewer than the runtime's 512 for blocking work, which Raft needs, too.
+static ALL_REQUESTS: Semaphore = Semaphore::const_new(96);
+static ALL_BUILDS: Semaphore = Semaphore::const_new(24);
 
 /// The accounts that have work in progress.
 #[derive(Debug, Default)]
@@ -60,12 +66,12 @@ impl Account {
 
     /// Waits for the turn of a request.
     pub async fn request(self: &Arc<Self>) -> Result<Budget, Overrun> {
-        self.turn(&self.requests, REQUEST_WAIT, REQUEST_TIME).await
+        self.turn(&self.requests, &ALL_REQUESTS, REQUEST_WAIT, REQUEST_TIME).await
     }
 
     /// Waits for the turn of a build.
     pub async fn build(self: &Arc<Self>) -> Result<Budget, Overrun> {
-        self.turn(&self.builds, BUILD_WAIT, BUILD_TIME).await
+        self.turn(&self.builds, &ALL_BUILDS, BUILD_WAIT, BUILD_TIME).await
     }
 
     /// Awaits the next item of a stream. Streams have no end, so they have no budget; all of them share one thread.
@@ -73,10 +79,19 @@ impl Account {
         poll_aside(&self.streams, next).await
     }
 
-    async fn turn(self: &Arc<Self>, turns: &Arc<Semaphore>, wait: Duration, time: Duration) -> Result<Budget, Overrun> {
-        match tokio::time::timeout(wait, Arc::clone(turns).acquire_owned()).await {
-            Ok(Ok(turn)) => Ok(Budget::of(Arc::clone(self), time, Some(turn))),
-            Ok(Err(_)) | Err(_) => Err(Overrun::Busy),
+    async fn turn(
+        self: &Arc<Self>,
+        own: &Arc<Semaphore>,
+        all: &'static Semaphore,
+        wait: Duration,
+        time: Duration,
+    ) -> Result<Budget, Overrun> {
+        // Each request and each stream has a reference.
+        if Arc::strong_count(self) > MAX_OPEN {
+            return Err(Overrun::Busy);
         }
+        let turn = async { Some((Arc::clone(own).acquire_owned().await.ok()?, all.acquire().await.ok()?)) };
+        let turn = tokio::time::timeout(wait, turn).await.ok().flatten().ok_or(Overrun::Busy)?;
+        Ok(Budget::of(Arc::clone(self), time, Some(turn)))
     }
 }

@@ -11,11 +11,11 @@ mod scope;
 mod tests;
 mod threads;
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicIsize, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use account::{Account, Accounts};
 pub use scope::{Checked, check, checkpoint, count, exempt};
@@ -23,6 +23,13 @@ pub use threads::{aside, blocking, poll_aside};
 
 /// The most threads for the blocking work of one budget.
 const THREADS: usize = 4;
+/// While all budgets together have more memory than this, a client's work ends unless it is small.
+const MAX_ALL_BYTES: usize = 512 << 20;
+const SMALL_BYTES: usize = 4 << 20;
+static ALL_BYTES: AtomicIsize = AtomicIsize::new(0);
+
+/// A turn of an account, and one of the node.
+type Permits = (OwnedSemaphorePermit, SemaphorePermit<'static>);
 
 /// Why work has ended early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,8 +40,8 @@ pub enum Overrun {
     /// The limit of memory, in bytes.
     #[error("the work exceeds its budget of {} MiB of memory; make the input smaller or simpler", .0 >> 20)]
     Memory(usize),
-    /// Other work of the same account has all turns.
-    #[error("too many requests with the rights of this token are in progress; try again when they have ended")]
+    /// Other work has all turns, or the memory of the node.
+    #[error("too many requests of tokens are in progress; try again when they have ended")]
     Busy,
     /// Nobody waits for the result any more.
     #[error("the work was cancelled")]
@@ -62,11 +69,12 @@ struct Balance {
     polls: Semaphore,
     threads: Arc<Semaphore>,
     /// Released when the last thread has stopped, so a client gains nothing by disconnecting.
-    _turn: Option<OwnedSemaphorePermit>,
+    turn: Option<Permits>,
 }
 
 impl Drop for Balance {
     fn drop(&mut self) {
+        ALL_BYTES.fetch_sub(self.bytes.get_mut().cast_signed(), Relaxed);
         self.account.bytes.fetch_sub(self.bytes.get_mut().cast_signed(), Relaxed);
     }
 }
@@ -77,7 +85,7 @@ impl Budget {
         Self::of(Account::new(max_bytes), max_time, None)
     }
 
-    fn of(account: Arc<Account>, max_time: Duration, turn: Option<OwnedSemaphorePermit>) -> Self {
+    fn of(account: Arc<Account>, max_time: Duration, turn: Option<Permits>) -> Self {
         Self(Arc::new(Balance {
             account,
             max_time,
@@ -86,7 +94,7 @@ impl Budget {
             ended: OnceLock::new(),
             polls: Semaphore::new(1),
             threads: Arc::new(Semaphore::new(THREADS)),
-            _turn: turn,
+            turn,
         }))
     }
 
@@ -98,12 +106,16 @@ impl Budget {
 
     /// Adds costs. Freeing the memory of others gives no credit below zero.
     fn charge(&self, time: Duration, bytes: isize) {
-        let Balance { account, max_time, used_ns, bytes: own, ended, .. } = &*self.0;
+        let Balance { account, max_time, used_ns, bytes: own, ended, turn, .. } = &*self.0;
         let (Ok(before) | Err(before)) = own.try_update(Relaxed, Relaxed, |own| Some(own.saturating_add_signed(bytes)));
         let added = bytes.max(-before.cast_signed());
         let total = account.bytes.fetch_add(added, Relaxed) + added;
         if added > 0 && total > account.max_bytes.cast_signed() {
             ended.get_or_init(|| Overrun::Memory(account.max_bytes));
+        }
+        let is_short = ALL_BYTES.fetch_add(added, Relaxed) > MAX_ALL_BYTES.cast_signed();
+        if is_short && added > 0 && before > SMALL_BYTES && turn.is_some() {
+            ended.get_or_init(|| Overrun::Busy);
         }
         let earlier = used_ns.fetch_add(u64::try_from(time.as_nanos()).unwrap_or_default(), Relaxed);
         if Duration::from_nanos(earlier) + time > *max_time {

@@ -10,8 +10,8 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::{Budget, Overrun};
 
 /// A thread charges its costs after this time or this many bytes. Reading its clock is a system call.
-const SETTLE_INTERVAL: Duration = Duration::from_millis(5);
-const SETTLE_BYTES: isize = 256 << 10;
+const FLUSH_INTERVAL: Duration = Duration::from_millis(5);
+const FLUSH_BYTES: isize = 256 << 10;
 
 thread_local! {
     /// The bytes that are not charged yet. It has no destructor, so the allocator can use it.
@@ -21,15 +21,15 @@ thread_local! {
 
 struct Charging {
     budget: Budget,
-    settled_at: Instant,
+    flushed_at: Instant,
     /// The processor time of the thread at that moment.
     clock: Duration,
 }
 
 impl Charging {
-    fn settle(&mut self) {
+    fn flush(&mut self) {
         let before = std::mem::replace(&mut self.clock, thread_time());
-        self.settled_at = Instant::now();
+        self.flushed_at = Instant::now();
         self.budget.charge(self.clock.saturating_sub(before), BYTES.take());
     }
 }
@@ -40,9 +40,9 @@ fn thread_time() -> Duration {
 
 /// Changes the budget of this thread, and returns the previous one.
 fn switch(budget: Option<Budget>) -> Option<Budget> {
-    let next = budget.map(|budget| Charging { budget, settled_at: Instant::now(), clock: thread_time() });
+    let next = budget.map(|budget| Charging { budget, flushed_at: Instant::now(), clock: thread_time() });
     let mut previous = CURRENT.replace(next);
-    previous.iter_mut().for_each(Charging::settle);
+    previous.iter_mut().for_each(Charging::flush);
     BYTES.set(0);
     previous.map(|charging| charging.budget)
 }
@@ -78,8 +78,8 @@ pub fn count(bytes: isize) {
 pub fn check() -> Result<(), Overrun> {
     CURRENT.with_borrow_mut(|current| {
         let Some(charging) = current else { return Ok(()) };
-        if BYTES.get() > SETTLE_BYTES || charging.settled_at.elapsed() > SETTLE_INTERVAL {
-            charging.settle();
+        if BYTES.get() > FLUSH_BYTES || charging.flushed_at.elapsed() > FLUSH_INTERVAL {
+            charging.flush();
         }
         charging.budget.verdict()
     })

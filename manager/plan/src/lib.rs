@@ -18,6 +18,7 @@ mod constraint;
 pub mod defaults;
 pub mod facts;
 pub mod images;
+pub mod interrupt;
 pub mod moves;
 pub mod nodes;
 pub mod notifications;

@@ -80,7 +80,7 @@ pub struct Control {
     /// refuse each other.
     creating_network: Arc<tokio::sync::Mutex<()>>,
     /// Held while the leader stores a revision of a stack. Two requests would store their parts under the same ids.
-    storing_revision: Arc<tokio::sync::Mutex<()>>,
+    storing_revision: Arc<stacks::StackLocks>,
     /// Held from the check of a limited caller's command until it is applied. Two stacks could otherwise both claim a free name.
     checking_rights: Arc<tokio::sync::Mutex<()>>,
     /// Held while tokens are created or revoked: the log does not check their names and parents.
@@ -109,6 +109,7 @@ impl Control {
         dialer: Arc<dyn Dialer>,
         stop: CancellationToken,
     ) -> Self {
+        skep_plan::interrupt::set_hook(skep_budget::checkpoint);
         let leader = LeaderChannel::new(Arc::clone(&dialer));
         Self {
             raft,

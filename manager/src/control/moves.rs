@@ -52,7 +52,7 @@ pub(super) async fn forecast(control: &Control, request: DrainRequest) -> Result
     let (node, others) = drained_nodes(&state, &request)?;
     // It tries a node for each task.
     let forecast = skep_budget::blocking(move || moves::forecast(&state, &node, &others, now()));
-    forecast.await.map_err(|error| Status::internal(error.to_string()))
+    forecast.await.map_err(super::errors::overrun)
 }
 
 /// Starts the moves that a drain needs.

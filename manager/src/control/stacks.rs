@@ -1,5 +1,6 @@
 //! Calls for stacks. They store a revision or start a removal; the leader's loop does the rest.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -16,6 +17,18 @@ use tonic::{Code, Status};
 use super::{CALL_DEADLINE, Call, Control, MAX_ATTEMPTS, errors, health};
 use crate::store;
 
+/// A lock for each stack, so that an expensive deployment delays no other stack.
+#[derive(Default)]
+pub(super) struct StackLocks(parking_lot::Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>);
+
+impl StackLocks {
+    fn of(&self, stack: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.0.lock();
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(locks.entry(stack.to_owned()).or_default())
+    }
+}
+
 /// Validates a deployment or rollback, and stores its revision.
 pub(super) async fn deploy(
     control: &Control,
@@ -23,7 +36,8 @@ pub(super) async fn deploy(
     request: DeployStackRequest,
 ) -> Result<DeployStackResponse, Status> {
     let request = DeployStackRequest { rights: call.rights.clone(), ..request };
-    let storing = if request.dry_run { None } else { Some(control.storing_revision.lock().await) };
+    let storing =
+        if request.dry_run { None } else { Some(control.storing_revision.of(&request.name).lock_owned().await) };
     let mut attempts = 1;
     loop {
         let state = control.store.view().state;
@@ -62,12 +76,7 @@ pub(super) async fn deploy(
 
 /// The dry run of a large stack would block the other tasks of this thread.
 async fn prepare(state: Arc<State>, request: DeployStackRequest, author: String) -> Result<Prepared, Status> {
-    // The pure code knows no budget, but it asks for the id of each new object.
-    let mut new_id = || {
-        skep_budget::checkpoint();
-        skep_proto::id::new()
-    };
-    let run = move || stack::prepare(&state, &request, &author, super::now(), &mut new_id);
+    let run = move || stack::prepare(&state, &request, &author, super::now(), &mut skep_proto::id::new);
     skep_budget::blocking(run).await.map_err(errors::overrun)?.map_err(errors::stack)
 }
 

@@ -6,7 +6,7 @@ use std::io::{self, BufReader, Cursor, Read, Write};
 use skep_budget::Checked;
 
 use crate::digest::{Digest, Digester};
-use crate::limits::{Budget, LimitExceeded};
+use crate::limits::{LimitExceeded, LimitedCount};
 
 /// Maximum window size of a zstd frame: 2^27 bytes, the default limit of `zstd`.
 const ZSTD_WINDOW_LOG: u32 = 27;
@@ -125,7 +125,7 @@ impl<W: Write> Write for Hashing<W> {
 /// Counts read bytes against a budget. Fails with [`LimitExceeded`] in an I/O error if it is exceeded.
 pub(crate) struct Metered<'a, R> {
     pub(crate) inner: R,
-    pub(crate) budget: &'a mut Budget,
+    pub(crate) budget: &'a mut LimitedCount,
 }
 
 impl<R: Read> Read for Metered<'_, R> {

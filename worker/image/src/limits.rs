@@ -1,5 +1,5 @@
 //! Limits for archives, so that a decompression bomb causes an error and not a full disk. Pure; readers count against a
-//! [`Budget`].
+//! [`LimitedCount`].
 
 use std::sync::Weak;
 
@@ -68,13 +68,13 @@ impl LimitExceeded {
 
 /// A counter with a limit.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct LimitedCount {
     what: &'static str,
     used: u64,
     limit: u64,
 }
 
-impl Budget {
+impl LimitedCount {
     pub(crate) fn new(what: &'static str, limit: u64) -> Self {
         Self { what, used: 0, limit }
     }
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn exceeding_a_budget_is_an_error_with_advice() {
-        let mut budget = Budget::new("entries", 3);
+        let mut budget = LimitedCount::new("entries", 3);
         assert_eq!(budget.spend(2), Ok(()));
         assert_eq!(budget.could_spend(1), Ok(()));
         let why = "entries exceed the limit of 3, which can't be raised: build the image with fewer layers and files, or \

@@ -3,7 +3,7 @@
 use crate::world::World;
 
 /// All crates may use these.
-const COMMON: &[&str] = &["skep-budget", "skep-common", "skep-features"];
+const COMMON: &[&str] = &["skep-common", "skep-features"];
 
 /// The allowed dependencies of each crate. All crates of the workspace have to be listed.
 const ALLOWED: &[(&str, &[&str])] = &[
@@ -14,14 +14,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-state", &["skep-proto"]),
     ("skep-plan", &["skep-proto", "skep-state"]),
     ("skep-seeded", &[]),
-    ("skep-manager", &["skep-proto", "skep-state", "skep-plan"]),
+    ("skep-manager", &["skep-budget", "skep-proto", "skep-state", "skep-plan"]),
     ("skep-lifecycle", &["skep-proto"]),
-    ("skep-tree", &[]),
+    ("skep-tree", &["skep-budget"]),
     ("skep-transfer", &["skep-proto", "skep-tree"]),
-    ("skep-image", &["skep-tree"]),
+    ("skep-image", &["skep-budget", "skep-tree"]),
     ("skep-registry", &["skep-image"]),
-    ("skep-build", &["skep-image", "skep-tree"]),
-    ("skep-runtime", &["skep-tree"]),
+    ("skep-build", &["skep-budget", "skep-image", "skep-tree"]),
+    ("skep-runtime", &["skep-budget", "skep-tree"]),
     ("skep-backup", &["skep-proto", "skep-engine", "skep-runtime", "skep-tree"]),
     (
         "skep-engine",
@@ -30,6 +30,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "skep-worker",
         &[
+            "skep-budget",
             "skep-proto",
             "skep-lifecycle",
             "skep-transfer",
@@ -72,6 +73,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "skep-api",
         &[
+            "skep-budget",
             "skep-metrics",
             "skep-model",
             "skep-proto",

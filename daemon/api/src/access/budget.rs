@@ -1,16 +1,21 @@
 //! Gives each request of a limited caller a turn and a budget, whatever its route is.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody as _};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
-use skep_budget::{Account, Overrun};
+use skep_budget::{Account, Budget, Overrun};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::ApiError;
 use crate::protocol::lists::{CHUNK_BYTES, is_list};
 use crate::routes::route::Route;
+
+/// The time until an answer begins. It includes the upload of a build context.
+const ANSWER_TIMEOUT: Duration = Duration::from_hours(1);
 
 impl From<Overrun> for ApiError {
     fn from(overrun: Overrun) -> Self {
@@ -23,22 +28,38 @@ impl From<Overrun> for ApiError {
     }
 }
 
-/// Awaits `handler`. Its work is cancelled when the connection closes, which a revocation also does.
-pub(super) async fn answer(
+/// The permission of a request to run.
+pub(super) struct RequestTurn {
     account: Arc<Account>,
-    route: Option<Route>,
+    budget: Budget,
+    is_build: bool,
+    is_list: bool,
+}
+
+impl RequestTurn {
+    pub(super) async fn wait(account: Arc<Account>, route: Option<Route>) -> Result<Self, Overrun> {
+        let is_build = route.is_some_and(|route| route.path == "/build");
+        let budget = if is_build { account.build().await } else { account.request().await }?;
+        Ok(Self { account, budget, is_build, is_list: route.as_ref().is_some_and(is_list) })
+    }
+}
+
+/// Awaits `handler`. Its work is cancelled when the connection closes, which a revocation also does.
+/// `watch` runs as long as a build does.
+pub(super) async fn answer(
+    RequestTurn { account, budget, is_build, is_list }: RequestTurn,
     handler: impl Future<Output = Result<Response, ApiError>>,
+    watch: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Response, ApiError> {
-    let is_build = route.is_some_and(|route| route.path == "/build");
-    let budget = if is_build { account.build().await } else { account.request().await }?;
-    let cancellation = budget.cancel_on_drop();
-    let response = budget.meter(async { handler.await.into_response() }).await?;
+    let guards = (budget.cancel_on_drop(), is_build.then(|| AbortOnDropHandle::new(tokio::spawn(watch))));
+    let late = |_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "the request took more than an hour; send less data");
+    let response = tokio::time::timeout(ANSWER_TIMEOUT, budget.meter(handler)).await.map_err(late)???;
     let size = response.body().size_hint().upper();
     if size.is_some_and(|bytes| bytes <= CHUNK_BYTES as u64) {
         return Ok(response);
     }
     // A large answer takes memory until the client has read it. Other streams may stay open for ever.
-    let turn = (is_build || size.is_some() || route.as_ref().is_some_and(is_list)).then_some(cancellation);
+    let turn = (is_build || size.is_some() || is_list).then_some(guards);
     Ok(response.map(|body| {
         let parts = stream::unfold((body.into_data_stream(), account, turn), async |(mut body, account, turn)| {
             let part = account.stream(body.next()).await?;

@@ -12,18 +12,19 @@ use parking_lot::Mutex;
 use skep_budget::Accounts;
 use skep_common::Hinted;
 use skep_common::token::{self, TokenText};
-use skep_plan::access::tokens::{Credential, account_name};
+use skep_plan::access::tokens::Credential;
+use skep_plan::access::{Permit, is_unlimited};
 use tokio::sync::Notify;
 
 use super::attempts::{Attempts, WINDOW};
 use super::audit::AuditLog;
-use super::budget;
+use super::budget::{self, RequestTurn};
 use super::connection::ConnectionHandle;
 use super::limited::Limiter;
 use crate::facilities::Authority;
 use crate::protocol::caller::{Caller, ClientOrigin};
 use crate::protocol::lists::ListTurns;
-use crate::routes::route::On;
+use crate::routes::route::{On, Route};
 use crate::routes::target::Target;
 use crate::{ApiError, Swarm};
 
@@ -146,21 +147,21 @@ impl Gate {
         target: Option<Target>,
         mut request: Request,
     ) -> Response {
-        let on = target.as_ref().map(|target| target.route.access.needs().1);
-        let caller = self.authenticate(connection, request.headers(), on).await;
+        let (route, mut turn) = (target.as_ref().map(|target| target.route), None);
+        let caller = self.authenticate(connection, request.headers(), route, &mut turn).await;
         let record = self.audit.begin(&connection.origin, caller.as_ref().ok(), target.as_ref(), &request);
         let response = match caller {
             Ok(caller) => {
                 request.headers_mut().remove(header::AUTHORIZATION);
                 request.extensions_mut().insert(caller.clone());
-                let route = target.as_ref().map(|target| target.route);
-                match caller.permit() {
-                    Some(permit) => {
-                        let account = self.accounts.get(account_name(permit.rights(), &caller.name));
+                match (caller.permit(), turn) {
+                    (Some(_), None) => unauthenticated("the rights of the caller have changed").into_response(),
+                    (Some(permit), Some(turn)) => {
+                        let watch = Box::pin(self.watch_grants(permit.clone(), connection.clone()));
                         let handler = Box::pin(self.limiter.answer(router, &caller, permit, target, request));
-                        Box::pin(budget::answer(account, route, handler)).await.into_response()
+                        Box::pin(budget::answer(turn, handler, watch)).await.into_response()
                     }
-                    None => lists.answer(connection, route, router, request).await,
+                    (None, _) => lists.answer(connection, route, router, request).await,
                 }
             }
             Err(error) => {
@@ -172,12 +173,15 @@ impl Gate {
         response
     }
 
+    /// A limited caller also waits for its `turn`.
     async fn authenticate(
         &self,
         connection: &ConnectionHandle,
         headers: &HeaderMap,
-        on: Option<On>,
+        route: Option<Route>,
+        turn: &mut Option<RequestTurn>,
     ) -> Result<Caller, ApiError> {
+        let on = route.map(|route| route.access.needs().1);
         let credential = match (bearer(headers), &connection.origin) {
             (Bearer::Absent, ClientOrigin::User(name) | ClientOrigin::Certificate(name, _)) => {
                 return Ok(Caller::administrator(name));
@@ -200,12 +204,29 @@ impl Gate {
         if !is_known || !matches!(on, Some(On::Health | On::Nothing)) {
             self.authority.confirm().await?;
         }
-        let principal = self
-            .authority
-            .authenticate(&credential)
-            .ok_or_else(|| unauthenticated("the token is unknown, revoked or expired"))?;
+        let principal = || {
+            self.authority
+                .authenticate(&credential)
+                .ok_or_else(|| unauthenticated("the token is unknown, revoked or expired"))
+        };
+        // A request that waits keeps no state, and gets the rights that hold at its turn.
+        let account = Some(principal()?).filter(|it| !is_unlimited(it.permit.rights())).map(|it| it.account);
         self.register(connection, &credential)?;
-        Ok(Caller::proven(credential, principal))
+        if let Some(account) = account {
+            *turn = Some(RequestTurn::wait(self.accounts.get(account), route).await?);
+        }
+        Ok(Caller::proven(credential.clone(), principal()?))
+    }
+
+    /// Closes a connection when a grant is removed with which its request has begun.
+    fn watch_grants(&self, permit: Permit, connection: ConnectionHandle) -> impl Future<Output = ()> + use<> {
+        let authority = Arc::clone(&self.authority);
+        async move {
+            while authority.permit(permit.rights()).is_some_and(|now| now.keeps_grants_of(&permit)) {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+            connection.close();
+        }
     }
 
     fn register(&self, connection: &ConnectionHandle, credential: &Credential) -> Result<(), ApiError> {

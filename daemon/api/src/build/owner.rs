@@ -19,7 +19,7 @@ pub(super) struct BuildOwner {
     pub(super) stack: String,
     /// `None`: the client has no limits.
     pub(super) permit: Option<Permit>,
-    /// That of the request, if the client has limits.
+    /// The budget of the request, if the client has limits.
     pub(super) budget: Option<Budget>,
 }
 

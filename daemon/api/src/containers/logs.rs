@@ -277,7 +277,7 @@ fn render(
         let content = out.len();
         for line in lines {
             let time = if format.timestamps { clock::rfc3339_fixed(line.at_ns) + " " } else { String::new() };
-            let details = if format.details { origin(line) } else { String::new() };
+            let details = if format.details { shortened(origin(line)) } else { String::new() };
             [time.as_bytes(), details.as_bytes(), &line.data].iter().for_each(|part| out.extend_from_slice(part));
         }
         if is_framed {
@@ -288,6 +288,15 @@ fn render(
     }
     let failures = batch.failures.iter().map(|f| format!("task {}: {}", f.task_id, f.message)).collect();
     (Bytes::from(out), failures)
+}
+
+/// Leaves out the last attributes of a line if they are too long. A batch repeats them for hundreds of lines.
+fn shortened(details: String) -> String {
+    const MAX_BYTES: usize = 2048;
+    if details.len() <= MAX_BYTES {
+        return details;
+    }
+    format!("{} ", details[..details.floor_char_boundary(MAX_BYTES)].rsplit_once(',').unwrap_or_default().0)
 }
 
 /// Reports failures at the end of the stream, because the response headers were already sent.

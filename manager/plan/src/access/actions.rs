@@ -15,7 +15,18 @@ use super::owners::{Owners, has_prefix, possible_specs, possible_tasks};
 use super::permit::{Permit, socket_rights};
 use super::{fields, images};
 
+/// The most mounts of a service. Each is compared with those of other services.
+const MAX_MOUNTS: usize = 64;
+
 impl Permit {
+    /// Whether the caller's stacks still have all grants that they had in an earlier state.
+    pub fn keeps_grants_of(&self, earlier: &Self) -> bool {
+        earlier.state.all_stack_grants().filter(|old| self.sees(Some(&old.id))).all(|old| {
+            let new = self.state.all_stack_grants().find(|new| new.id == old.id);
+            old.grants.iter().all(|grant| new.is_some_and(|new| new.grants.contains(grant)))
+        })
+    }
+
     /// Gives an object without a stack to the caller's stack with which its name begins.
     pub fn assign_stack(&self, annotations: &mut Annotations) {
         let stacks = self.rights.stacks.iter().filter(|stack| has_prefix(&annotations.name, stack, "_"));
@@ -57,6 +68,9 @@ impl Permit {
             spec.annotations(),
             existing.as_ref().map(|it| it.spec().annotations()),
         )?;
+        if spec.task().container().mounts.len() > MAX_MOUNTS {
+            return Err(Denial::reserved(format_args!("a service with more than {MAX_MOUNTS} mounts"), "use fewer"));
+        }
         fields::service(spec, owners.stack)?;
         self.check_socket(&spec.annotations().labels, owners.stack)?;
         self.check_socket(&spec.task().container().labels, owners.stack)?;
@@ -97,17 +111,18 @@ impl Permit {
     fn check_fed_services(&self, owners: &Owners<'_>, task: &TaskSpec, own: &str) -> Result<(), Denial> {
         let written = task.container().mounts.iter().filter(|it| it.r#type() == MountType::Volume && !it.read_only);
         let is_granted = |name: &str| owners.is_granted(GrantKind::Volume, |granted| granted == name);
-        for name in written.map(|it| it.source.as_str()).filter(|name| !is_granted(name)) {
-            let is_fed = |service: &Service| {
-                let tasks = possible_tasks(&self.state, service);
-                let mut users = tasks.iter().filter(|it| volume_names(it).any(|used| may_be_equal(name, used)));
-                users.any(|it| {
-                    self.has_node_rights(it, owners.stack)
-                        || service.name() != own && owners.check_contents(it).is_err()
-                })
-            };
-            if self.state.services().any(|it| it.spec().annotations().stack() == Some(owners.stack) && is_fed(it)) {
-                return Err(missing(owners.stack, GrantKind::Volume, name));
+        let names: Vec<_> = written.map(|it| it.source.as_str()).filter(|name| !is_granted(name)).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        for service in self.state.services().filter(|it| it.spec().annotations().stack() == Some(owners.stack)) {
+            for other in &possible_tasks(&self.state, service) {
+                if let Some(name) = names.iter().find(|name| volume_names(other).any(|used| may_be_equal(name, used)))
+                    && (self.has_node_rights(other, owners.stack)
+                        || service.name() != own && owners.check_contents(other).is_err())
+                {
+                    return Err(missing(owners.stack, GrantKind::Volume, name));
+                }
             }
         }
         Ok(())

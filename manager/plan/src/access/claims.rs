@@ -61,6 +61,7 @@ impl Owners<'_> {
 
     /// Checks that an object is of the stack. If it is not `found`, the stack must be the one that may create it.
     pub(super) fn check_own(&self, kind: &str, reference: &str, found: Option<&Annotations>) -> Result<(), Denial> {
+        crate::interrupt::checkpoint();
         let stack = self.stack;
         if found.map_or_else(|| self.is_own_name(reference), |found| found.stack() == Some(stack)) {
             return Ok(());
@@ -168,6 +169,7 @@ impl Owners<'_> {
 
     /// Any path counts: a page can read the cookies of its whole host.
     pub(super) fn check_host(&self, host: &HostName) -> Result<(), Denial> {
+        crate::interrupt::checkpoint();
         let overlaps = |other: &HostName| other == host || other.covers(host) || host.covers(other);
         let is_used = self
             .foreign_specs()
@@ -191,6 +193,7 @@ impl Owners<'_> {
     }
 
     pub(super) fn check_volume(&self, source: &str) -> Result<(), Denial> {
+        crate::interrupt::checkpoint();
         if self.is_granted(GrantKind::Volume, |granted| granted == source) {
             return Ok(());
         }

@@ -38,6 +38,7 @@ pub enum ImageSource {
 impl Permit {
     /// Checks an image that a stack wants to run or to build on.
     pub fn check_image(&self, stack: &str, name: &str) -> Result<ImageSource, Denial> {
+        crate::interrupt::checkpoint();
         Owners::new(&self.state, stack)
             .check_image(&ContainerSpec { image: name.to_owned(), ..ContainerSpec::default() })
     }
@@ -81,6 +82,7 @@ impl Permit {
 impl Owners<'_> {
     /// Checks the image of a container.
     pub(super) fn check_image(&self, wanted: &ContainerSpec) -> Result<ImageSource, Denial> {
+        crate::interrupt::checkpoint();
         let (name, digest) = (repository(&wanted.image), image::digest(wanted));
         if wanted.image.trim().chars().all(|c| c.is_ascii_hexdigit()) && !wanted.image.is_empty() || name == "sha256" {
             return Err(Denial::reserved(format_args!("the image id {}", wanted.image), "use a name with a tag"));

@@ -78,6 +78,7 @@ impl<'a> Owners<'a> {
 
 /// The specification of a service, and the one to which the managers return if its present update fails.
 pub(super) fn possible_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
+    crate::interrupt::checkpoint();
     let may_return = |previous: &&ServiceSpec| match service.update_status().state() {
         // The update has not begun yet.
         UpdateState::Unknown => {
@@ -91,6 +92,7 @@ pub(super) fn possible_specs(service: &Service) -> impl Iterator<Item = &Service
 
 /// What the containers of a service have or may get. A task can outlive its specification for any time.
 pub(super) fn possible_tasks(state: &State, service: &Service) -> Vec<TaskSpec> {
+    crate::interrupt::checkpoint();
     let mut all: Vec<TaskSpec> = possible_specs(service).map(|spec| spec.task().clone()).collect();
     for task in state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal()) {
         all.extend(state.spec_of(task).filter(|spec| !all.contains(spec)).map(|spec| TaskSpec::clone(&spec)));

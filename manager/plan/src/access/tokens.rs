@@ -19,7 +19,7 @@ const MAX_STACKS: usize = 64;
 /// The longest name of a token, as of a stack.
 const MAX_NAME: usize = 63;
 
-/// Callers with the same result share a budget. Those of some stacks can make further tokens and sockets, so their names do not count.
+/// Callers with the same result share a budget. The name of a token for some stacks does not count.
 pub fn account_name(rights: &Rights, caller: &str) -> String {
     if rights.all_stacks {
         format!("{}/{caller}", rights.role)
@@ -60,6 +60,8 @@ pub enum Credential {
 pub struct Principal {
     /// `token:NAME` or `service:NAME`.
     pub name: String,
+    /// Whose budget it uses. Further tokens and sockets give no further budgets.
+    pub account: String,
     /// What it may do.
     pub permit: Permit,
     /// When its token expires.
@@ -71,7 +73,10 @@ pub fn authenticate(state: &State, credential: &Credential, now: UnixTime) -> Op
     match credential {
         Credential::Token(id) => {
             let token = state.access_token(id).filter(|token| now.as_ns() < token.expires_ns)?;
+            let parent = state.access_token(&OwnedAccessTokenId::from(token.parent_id.clone()));
+            let payer = Rights { role: token.rights().role, ..parent.as_ref().unwrap_or(&token).rights().clone() };
             Some(Principal {
+                account: account_name(&payer, &token.name),
                 name: format!("token:{}", token.name),
                 permit: Permit::new(state, token.rights()),
                 expires_at: Some(UnixTime::from_ns(token.expires_ns)),
@@ -84,8 +89,11 @@ pub fn authenticate(state: &State, credential: &Credential, now: UnixTime) -> Op
             })?;
             let rights =
                 socket_rights(&state.spec_of(&task)?.container().labels).filter(|_| has_routes_and_tokens(state))?;
+            let service = state.service(task.service_id())?;
+            let stacks = vec![service.spec().annotations().stack().unwrap_or(service.name()).to_owned()];
             Some(Principal {
-                name: format!("service:{}", state.service(task.service_id())?.name()),
+                account: account_name(&Rights { role: rights.role, stacks, ..Rights::default() }, ""),
+                name: format!("service:{}", service.name()),
                 permit: Permit::new(state, &rights),
                 expires_at: None,
             })

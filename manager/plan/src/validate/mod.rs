@@ -173,6 +173,7 @@ fn check_name(field: &str, name: &str, max_length: usize, inner: &str) -> Result
 }
 
 fn annotations(spec: Option<&Annotations>) -> Result<&Annotations, Error> {
+    crate::interrupt::checkpoint();
     spec.ok_or_else(|| invalid("Name", "a name is required"))
 }
 

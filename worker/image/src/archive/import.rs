@@ -8,7 +8,7 @@ use crate::change;
 use crate::codec::{Metered, decompress};
 use crate::config::{ConfigFile, History, ImageConfig, RootFs};
 use crate::error::{Error, Result};
-use crate::limits::{Budget, Limits};
+use crate::limits::{LimitedCount, Limits};
 use crate::load::{Candidate, stage_base_layer, stage_document};
 use crate::manifest::Platform;
 use crate::reference::Reference;
@@ -39,7 +39,7 @@ impl Store {
             change::apply(&mut config, change)?;
         }
         let mut staging = self.stage()?;
-        let mut budget = Budget::new("bytes of the archive", limits.archive_bytes);
+        let mut budget = LimitedCount::new("bytes of the archive", limits.archive_bytes);
         let stream = decompress(rootfs_tar).map_err(Error::reading)?;
         let (layer, dir) = stage_base_layer(Metered { inner: stream, budget: &mut budget }, &mut staging, limits)?;
         let unpacked = [(layer.digest.clone(), dir)].into();

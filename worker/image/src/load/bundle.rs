@@ -11,7 +11,7 @@ use rustix::io::Errno;
 
 use crate::codec::{Metered, decompress};
 use crate::error::{Error, Result, io_at};
-use crate::limits::{Budget, Limits};
+use crate::limits::{LimitedCount, Limits};
 use crate::manifest;
 use crate::store::blob::{self, Staged};
 use crate::store::staging::Staging;
@@ -30,8 +30,8 @@ pub(super) struct Bundle {
 
 impl Bundle {
     pub(super) fn from_tar(archive: impl Read, staging: &mut Staging, limits: &Limits) -> Result<Self> {
-        let mut bytes = Budget::new("bytes of the archive", limits.archive_bytes);
-        let mut members = Budget::new("members of the archive", limits.members);
+        let mut bytes = LimitedCount::new("bytes of the archive", limits.archive_bytes);
+        let mut members = LimitedCount::new("members of the archive", limits.members);
         let stream = decompress(archive).map_err(Error::reading)?;
         let stream = Metered { inner: stream, budget: &mut bytes };
         let options = tarstream::Options { header_bytes: limits.header_bytes, require_end: true };
@@ -66,8 +66,8 @@ impl Bundle {
     }
 
     pub(super) fn from_dir(layout: &Path, staging: &mut Staging, limits: &Limits) -> Result<Self> {
-        let mut bytes = Budget::new("bytes of the layout", limits.archive_bytes);
-        let mut members = Budget::new("members of the layout", limits.members);
+        let mut bytes = LimitedCount::new("bytes of the layout", limits.archive_bytes);
+        let mut members = LimitedCount::new("members of the layout", limits.members);
         let root = File::open(layout).map_err(io_at("open", layout))?;
         let open = |name: &str, flags: OFlags| {
             let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;

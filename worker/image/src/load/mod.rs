@@ -17,7 +17,7 @@ use crate::codec::{Compression, Hashing, Metered, decompress};
 use crate::config::ConfigFile;
 use crate::digest::{Digest, chain_ids};
 use crate::error::{Error, Result, io_at};
-use crate::limits::{Budget, LimitExceeded, Limits};
+use crate::limits::{LimitExceeded, LimitedCount, Limits};
 use crate::manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_MANIFEST, layer_media_type};
 use crate::parallel;
 use crate::reference::Reference;
@@ -146,7 +146,7 @@ impl Store {
             staging,
             limits,
             budgets: Budgets::new(limits),
-            raw: Budget::new("bytes of all layers", raw_limit(limits)),
+            raw: LimitedCount::new("bytes of all layers", raw_limit(limits)),
             unpacked,
             source,
         };
@@ -171,7 +171,7 @@ pub(crate) fn stage_base_layer(tar: impl Read, staging: &mut Staging, limits: &L
     let (path, dir) = (staging.fresh(), staging.fresh());
     let (target, mut budgets) = (new_layer(&dir)?, Budgets::new(limits));
     let unpack_from = |content: &mut dyn Read| {
-        let tar = Metered { inner: content, budget: &mut Budget::new("bytes of all layers", raw_limit(limits)) };
+        let tar = Metered { inner: content, budget: &mut LimitedCount::new("bytes of all layers", raw_limit(limits)) };
         // Without a given digest, only the end-of-archive mark shows that the tar is complete.
         unpack(tar, true, target, Vec::new(), limits, &mut budgets)
     };
@@ -200,7 +200,7 @@ struct Installer<'a, 'source> {
     limits: &'a Limits,
     budgets: Budgets,
     /// Size of the layers' tars, which also limits padding.
-    raw: Budget,
+    raw: LimitedCount,
     /// Chain id -> staged layer.
     unpacked: HashMap<Digest, PathBuf>,
     source: Option<&'a mut (dyn Source + 'source)>,

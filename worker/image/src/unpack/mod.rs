@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use skep_tree::root;
 
 use crate::codec::limit_of;
-use crate::limits::{Budget, LimitExceeded, Limits};
+use crate::limits::{LimitExceeded, LimitedCount, Limits};
 use crate::tarstream::{self, Entry, EntryKind, TarReader};
 
 mod attributes;
@@ -82,15 +82,15 @@ impl Owners {
 /// Limits for all layers of an archive together.
 #[derive(Debug)]
 pub(crate) struct Budgets {
-    pub(crate) bytes: Budget,
-    pub(crate) entries: Budget,
+    pub(crate) bytes: LimitedCount,
+    pub(crate) entries: LimitedCount,
 }
 
 impl Budgets {
     pub(crate) fn new(limits: &Limits) -> Self {
         Self {
-            bytes: Budget::new("unpacked bytes", limits.unpacked_bytes),
-            entries: Budget::new("files of all layers", limits.entries),
+            bytes: LimitedCount::new("unpacked bytes", limits.unpacked_bytes),
+            entries: LimitedCount::new("files of all layers", limits.entries),
         }
     }
 }

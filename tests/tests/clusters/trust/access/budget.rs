@@ -69,10 +69,17 @@ fn revocation(cluster: &Cluster, token: &str) -> Result<()> {
     let request = format!("POST /build?t=shop-x&q=1 HTTP/1.1\r\n{head}\r\n\r\n{endless}GET");
     let start = || {
         let mut stream = UnixStream::connect(cluster.lab.socket("n1"))?;
+        stream.set_read_timeout(Some(std::time::Duration::from_secs(60)))?;
         stream.write_all(request.as_bytes())?;
         stream.read_exact(&mut [0; 12])?;
         anyhow::Ok(stream)
     };
+    admin(cluster, "grant add shop --image tool")?;
+    let mut granted = start()?;
+    admin(cluster, "grant rm shop --image tool")?;
+    if let Err(error) = granted.read_to_end(&mut Vec::new()) {
+        ensure!(error.kind() == std::io::ErrorKind::ConnectionReset, "the build has outlived its grant: {error}");
+    }
     let _builds = [start()?, start()?];
     ensure!(open(cluster, "n1", token, "GET /_ping", "")?.0 == 200);
     admin(cluster, "token revoke ci")?;
