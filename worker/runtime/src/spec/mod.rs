@@ -399,7 +399,8 @@ pub struct Resources {
     pub cgroup_parent: String,
     /// The id of its service, whose containers share a ceiling. Empty: it has its own.
     pub service: String,
-    /// The stack of the token for which it runs without a service. It shares the limits of that stack.
+    /// The stack of the token for which it runs; the runtime sets it for a service. It shares the limits of that stack,
+    /// and gets a stricter seccomp filter.
     pub token_stack: Option<String>,
 }
 

@@ -160,6 +160,7 @@ impl Workloads {
         let mut path = self.root.clone();
         if stack.of_tokens {
             path.push(TOKENS);
+            resources.token_stack = Some(stack.name.clone());
         }
         let (score, reserved) = (&mut spec.process.oom_score_adj, self.reservations.lock().get(&spec.id).copied());
         *score = ceiling::oom_score(*score, stack.of_tokens, reserved.unwrap_or(0), self.allocatable_memory());

@@ -241,7 +241,6 @@ pub(crate) fn compile(caps: &[&str]) -> Result<Vec<u64>, Error> {
         };
     }
     let mut program = refuse_newer_calls();
-    program.extend(refuse_hidden_families());
     program.extend(export(&context)?);
     Ok(program)
 }
@@ -275,12 +274,12 @@ fn refuse_newer_calls() -> Vec<u64> {
     program
 }
 
-/// Instructions that refuse to create sockets through socketcall(2), where the family is behind a pointer. Each program
-/// on x86-64 can make that call, and the library would allow it for all families.
-fn refuse_hidden_families() -> [u64; 8] {
+/// Makes a filter refuse to create sockets through socketcall(2), where the family is behind a pointer. Each program on
+/// x86-64 can make that call. Only for the containers of tokens, because 32-bit glibc has no other way to a socket.
+pub(crate) fn without_hidden_families(program: &[u64]) -> Vec<u64> {
     const SOCKET: u32 = 1;
     const SOCKETPAIR: u32 = 8;
-    [
+    let first = [
         instruction(LOAD, 0, 0, 4),
         instruction(IF_EQUAL, 0, 6, X86),
         instruction(LOAD, 0, 0, 0),
@@ -289,7 +288,8 @@ fn refuse_hidden_families() -> [u64; 8] {
         instruction(IF_EQUAL, 1, 0, SOCKET),
         instruction(IF_EQUAL, 0, 1, SOCKETPAIR),
         instruction(RETURN, 0, 0, ERRNO | libc::ENOSYS.unsigned_abs()),
-    ]
+    ];
+    [&first, program].concat()
 }
 
 /// The format of linux/filter.h: code, instructions to skip if true and if false, operand.
@@ -384,6 +384,8 @@ mod tests {
         let admin = [1, 2, 10, 15, 16, 17, 24, 29, 31];
         for (caps, expected) in [(&caps::DEFAULT[..], &[1, 2, 10, 16, 17][..]), (&CAPABILITIES[..], &admin[..])] {
             let program = compile(caps).unwrap();
+            assert!(passes(&program, X86, SOCKETCALL, [1, 0]), "32-bit programs of administrators");
+            let program = without_hidden_families(&program);
             let allowed =
                 |arch, call, high| (0..64).filter(|low| passes(&program, arch, call, [*low, high])).collect::<Vec<_>>();
             // socket(2) and socketpair(2). The kernel ignores the upper half of the argument.
