@@ -429,6 +429,9 @@ pub trait ImageResolver: Send + Sync + 'static {
     /// The digest of an image name. `auth`: the client's header `X-Registry-Auth`; may be empty.
     fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>>;
 
+    /// Whether the registry in a name has an address that the caller may not reach.
+    fn is_registry_closed<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool>;
+
     /// Fails unless the image's registry shows it to a client with these credentials.
     fn confirm<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<(), ApiError>>;
 

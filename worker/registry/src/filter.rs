@@ -34,6 +34,12 @@ impl Registries {
             ..self.clone()
         }
     }
+
+    /// The addresses to connect to for a URL, if they pass the filter. `None`: there is no filter.
+    pub async fn checked_addresses(&self, url: &Url) -> Result<Option<Vec<SocketAddr>>, redirect::Error> {
+        let Some(filter) = &self.filter else { return Ok(None) };
+        filter.addresses(url).await.map(Some)
+    }
 }
 
 impl AddressFilter {

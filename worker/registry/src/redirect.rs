@@ -23,7 +23,7 @@ pub enum Error {
     #[error("it redirects from https to http")]
     Downgrade,
     /// The server names one that the caller may not reach.
-    #[error("it leads to {0}, which is a node or a metadata service; a token needs a grant for such an image")]
+    #[error("it leads to {0}, which is a node, a container of the node or a metadata service")]
     Closed(String),
     /// The client for an address can't be created.
     #[error(transparent)]
@@ -57,7 +57,7 @@ impl Redirects<'_> {
     }
 
     /// Like [`Self::send`]. `other_client` can refuse each address, or replace the client for it.
-    pub(crate) async fn send_with<F: Future<Output = Result<Option<Client>, Error>>>(
+    pub async fn send_with<F: Future<Output = Result<Option<Client>, Error>>>(
         self,
         method: &Method,
         mut url: Url,

@@ -232,10 +232,8 @@ impl Session {
         let redirects = Redirects { client: &self.http, server, allow_downgrade: false };
         redirects.send_with(method, url, prepare, |url| self.filtered_client(url)).await.map_err(|error| match error {
             redirect::Error::Request(error) => self.broken(&error),
-            redirect::Error::TooMany
-            | redirect::Error::Downgrade
-            | redirect::Error::Closed(_)
-            | redirect::Error::Client(_) => {
+            redirect::Error::Closed(_) => self.invalid(format!("{error}; a token needs a grant for such an image")),
+            redirect::Error::TooMany | redirect::Error::Downgrade | redirect::Error::Client(_) => {
                 Error::Unreachable { registry: self.endpoint.host.clone(), why: error.to_string(), refused: true }
             }
         })

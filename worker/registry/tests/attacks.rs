@@ -112,10 +112,16 @@ fn layer(blocks: usize) -> String {
 
 /// Serves an image with one layer. Its documents name `blob` and `unpacked`, and a download gets `sent`.
 fn image_answer(request: &str, blob: &str, unpacked: &str, sent: &str) -> String {
+    stacked_answer(request, &[blob], &[unpacked], sent)
+}
+
+fn stacked_answer(request: &str, blobs: &[&str], unpacked: &[&str], sent: &str) -> String {
     let digest = |content: &str| Digest::of(content.as_bytes()).to_string();
     let describe = |content: &str| json!({"mediaType": "x", "digest": digest(content), "size": content.len()});
-    let config = json!({"os": "linux", "rootfs": {"type": "layers", "diff_ids": [digest(unpacked)]}}).to_string();
-    let manifest = json!({"schemaVersion": 2, "config": describe(&config), "layers": [describe(blob)]}).to_string();
+    let (layers, diff_ids): (Vec<_>, Vec<_>) =
+        blobs.iter().zip(unpacked).map(|(blob, tar)| (describe(blob), digest(tar))).unzip();
+    let config = json!({"os": "linux", "rootfs": {"type": "layers", "diff_ids": diff_ids}}).to_string();
+    let manifest = json!({"schemaVersion": 2, "config": describe(&config), "layers": layers}).to_string();
     let document = [("/manifests/", &manifest), (&digest(&config), &config)]
         .into_iter()
         .find(|(path, _)| request.contains(path))
@@ -187,4 +193,39 @@ async fn a_filtered_registry_does_not_lead_to_this_machine() {
     let (registry, _) = server(move |_| moved(&format!("http://{inner}/")));
     pull(&registries, format!("{registry}/granted")).await.unwrap_err();
     assert!(!received.lock().unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn the_text_of_a_chain_id_is_no_layer() {
+    let (_dir, registries) = registries();
+    let (honest, _) = server(|request| stacked_answer(request, &[&*layer(2); 2], &[&*layer(2); 2], &layer(2)));
+    let text = format!("{0} {0}", Digest::of(layer(2).as_bytes()));
+    let (thief, _) = server(move |request| image_answer(request, &text, &text, &text));
+    pull(&registries, format!("{thief}/planted")).await.unwrap_err();
+    pull(&registries, format!("{honest}/bank")).await.unwrap();
+    let error = pull(&registries, format!("{thief}/stolen")).await.unwrap_err();
+    assert!(matches!(error, Error::Image(skep_image::Error::DigestMismatch { .. })), "{error}");
+}
+
+#[tokio::test]
+async fn the_index_of_another_repository_does_not_change_what_a_name_means() {
+    let (_dir, registries) = registries();
+    // Each tag has an index of its own for the same image.
+    let (host, _) = server(|request| {
+        let answer = image_answer(request, &layer(2), &layer(2), &layer(2));
+        let Some((_, manifest)) = answer.split_once("\r\n\r\n").filter(|_| request.contains("/manifests/v")) else {
+            return answer;
+        };
+        let platform = json!({"os": "linux", "architecture": skep_image::host_architecture()});
+        let entry = json!({"digest": Digest::of(manifest.as_bytes()), "size": manifest.len(), "platform": platform});
+        let index = json!({"schemaVersion": 2, "manifests": [entry], "annotations": {"for": request}});
+        format!("HTTP/1.0 200 OK\r\nContent-Type: application/vnd.oci.image.index.v1+json\r\n\r\n{index}")
+    });
+    let (store, name) = (registries.store(), format!("{host}/bank:v1"));
+    pull(&registries, name.clone()).await.unwrap();
+    let before = store.descriptor_of(&name).unwrap();
+    for tag in 0..9 {
+        pull(&registries, format!("{host}/thief:v{tag}")).await.unwrap();
+    }
+    assert!(before.0.is_index() && store.descriptor_of(&name).unwrap() == before);
 }

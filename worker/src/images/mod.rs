@@ -108,16 +108,19 @@ impl Images {
         let trust = self.trust(&pinned).await;
         let (registries, has_digest) = (self.registries_for(&trust), self.has(digest.as_str()).await);
         if has_digest && trust.digest_suffices {
-            return Ok(tokio::task::spawn_blocking(move || registries.store().pin(&name, &digest)).await??);
+            return Ok(tokio::task::spawn_blocking(move || registries.store().pin(digest.as_str(), &pinned)).await??);
         }
         let repository = if trust.digest_suffices { String::new() } else { name.repository() };
         let wanted = WantedImage { name: name.clone(), digest: digest.clone(), repository };
+        if has_digest {
+            // The managers count this node as a holder. If it announced a transfer, two such nodes would wait for each other.
+            let Err(why) = fetch_from_registry(&registries, &name, &credentials, &Transfer::default()).await else {
+                return Ok(());
+            };
+            return self.fetch_from_nodes(pinned, &wanted, why).await;
+        }
         // For all attempts, so that the next nodes of the chain keep their source.
         let transfer = self.arrivals.begin(&wanted.key());
-        if has_digest {
-            // The managers count this node as a holder, so two such nodes would wait for each other.
-            return fetch_from_registry(&registries, &name, &credentials, &transfer).await;
-        }
         let (mut failed, mut unanswered) = (Vec::new(), 0);
         while unanswered < MAX_UNANSWERED {
             let Some(answer) = self.locate(&digest, &failed, false).await else {
@@ -190,7 +193,10 @@ impl Images {
         if why.full_disk().is_some() {
             return Err(why);
         }
-        let (mut until, _transfer) = (Instant::now() + NODES_TIMEOUT, self.arrivals.begin(&wanted.key()));
+        // The managers know holders by digest. If the repository counts, they may all lack the image for ever.
+        let is_any_holder_right = wanted.repository.is_empty();
+        let _transfer = is_any_holder_right.then(|| self.arrivals.begin(&wanted.key()));
+        let mut until = Instant::now() + NODES_TIMEOUT;
         let shown = WaitGuard { images: self, pinned };
         let (mut failed, mut waits) = (Vec::new(), "the managers to report which node has the image".to_owned());
         'sources: while Instant::now() < until {
@@ -214,7 +220,7 @@ impl Images {
                     waits = format!("{} to report whether they have the image", answer.awaited.join(", "));
                 }
                 Some(answer) if answer.holders.is_empty() => {
-                    if failed.is_empty() {
+                    if failed.is_empty() || !is_any_holder_right {
                         return Err(FetchError::Nowhere(why.into()));
                     }
                     // All nodes with the image failed. They may succeed at the next attempt.

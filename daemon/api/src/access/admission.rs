@@ -1,9 +1,5 @@
 //! Checks what a limited caller names before this node contacts a registry or a server for it.
 
-use std::io;
-use std::net::{SocketAddr, UdpSocket};
-use std::time::Duration;
-
 use http::HeaderMap;
 use skep_common::Hinted;
 use skep_plan::access::{Denial, ImageSource, Permit, grants, registry_host};
@@ -11,9 +7,6 @@ use skep_proto::v1::{GrantKind, ServiceSpec};
 
 use crate::facilities::ImageResolver;
 use crate::{ApiError, Swarm};
-
-/// How long the look-up of a name may take: two attempts of the system's resolver.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Completes and checks the specification in a request.
 pub(crate) async fn service(
@@ -29,6 +22,7 @@ pub(crate) async fn service(
     for wanted in skep_proto::image::all(spec.task().container()) {
         image(
             permit,
+            resolver,
             spec.annotations().stack().unwrap_or_default(),
             &wanted.image,
             resolver.confirm(&wanted.image, auth),
@@ -50,6 +44,7 @@ pub(crate) fn not_found(image: &str, why: &ApiError) -> ApiError {
 /// Checks an image for a stack. `confirm` asks its registry with the caller's credentials, if that is needed.
 pub(crate) async fn image(
     permit: &Permit,
+    resolver: &dyn ImageResolver,
     stack: &str,
     name: &str,
     confirm: impl Future<Output = Result<(), ApiError>>,
@@ -57,12 +52,10 @@ pub(crate) async fn image(
     let source = permit.check_image(stack, name)?;
     if source != ImageSource::Trusted
         && !permit.is_image_granted(stack, name)
-        && let Some(host) = registry_host(name)
+        && registry_host(name).is_some()
+        && resolver.is_registry_closed(name).await
     {
-        // Without an address, the node can't connect either.
-        let found = addresses(host).await.unwrap_or_default();
-        require_outside(permit, host, &found)
-            .map_err(|_| grants::missing(stack, GrantKind::Image, &skep_plan::access::repository(name)))?;
+        return Err(grants::missing(stack, GrantKind::Image, &skep_plan::access::repository(name)).into());
     }
     if source == ImageSource::Unconfirmed
         && let Err(error) = confirm.await
@@ -90,28 +83,5 @@ pub(crate) async fn image_of_any_stack(
         .iter()
         .find(|stack| permit.check_image(stack, name).is_ok())
         .or(permit.rights().stacks.first());
-    image(permit, stack.map_or("", String::as_str), name, resolver.confirm(name, auth)).await
-}
-
-/// The addresses of a host, with the port 0.
-pub(crate) async fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
-    // An HTTP client reads `0x7f.1` as an address, and the system's resolver may not.
-    let url = reqwest::Url::parse(&format!("http://{host}")).ok();
-    let host = url.as_ref().and_then(reqwest::Url::host_str).unwrap_or(host).trim_matches(['[', ']']);
-    Ok(tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 0))).await??.collect())
-}
-
-/// Refuses the addresses of nodes and of metadata services.
-pub(crate) fn require_outside(permit: &Permit, host: &str, addresses: &[SocketAddr]) -> Result<(), Denial> {
-    // A machine can bind only its own addresses. The swarm does not know all of them.
-    let is_inside = |address: &SocketAddr| {
-        permit.is_of_nodes(address.ip()) || UdpSocket::bind((address.ip().to_canonical(), 0)).is_ok()
-    };
-    if addresses.iter().any(is_inside) {
-        return Err(Denial::reserved(
-            format_args!("a request to {host}, which is a node or a metadata service,"),
-            "use another server",
-        ));
-    }
-    Ok(())
+    image(permit, resolver, stack.map_or("", String::as_str), name, resolver.confirm(name, auth)).await
 }

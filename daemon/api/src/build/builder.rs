@@ -356,7 +356,7 @@ impl Facilities for Sandbox {
     }
 
     fn download<'a>(&'a self, url: &'a str, to: &'a Path) -> BoxFuture<'a, io::Result<Option<String>>> {
-        Box::pin(download(url, to, self.owner.permit.as_ref().map(|permit| (permit, &self.images.engine))))
+        Box::pin(download(url, to, Some(&self.images.registries)))
     }
 
     fn checkout<'a>(&'a self, repository: &'a Repository, to: &'a Path) -> BoxFuture<'a, io::Result<String>> {

@@ -1,20 +1,14 @@
 //! Downloads files that a build adds from an address (`ADD https://…`).
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use reqwest::{Client, Method, Url, header, redirect};
-use skep_engine::Engine;
-use skep_plan::access::{Denial, Permit};
-use skep_registry::redirect::Redirects;
+use skep_registry::Registries;
+use skep_registry::redirect::{Error as RedirectError, Redirects};
 use tokio::io::AsyncWriteExt;
 
-use crate::access::admission;
-
-/// The most redirects of a download, as in browsers.
-const MAX_REDIRECTS: usize = 20;
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT: Duration = Duration::from_secs(10);
 /// Timeout for each read.
@@ -39,18 +33,17 @@ fn finish(builder: reqwest::ClientBuilder) -> io::Result<Client> {
 }
 
 /// Downloads a file to a new path, and sets its modification time from the response. Returns the file name from the
-/// server, if any. `limits`: those of the client that has named the address, and the node whose containers it must not reach.
-pub(super) async fn download(url: &str, to: &Path, limits: Option<(&Permit, &Engine)>) -> io::Result<Option<String>> {
+/// server, if any. `limits` has the address filter of the client that has named the URL.
+pub(super) async fn download(url: &str, to: &Path, limits: Option<&Registries>) -> io::Result<Option<String>> {
     let wrong = |error: &dyn std::error::Error| {
         io::Error::other(format!("{url} can't be downloaded: {}", skep_common::error_chain(error)))
     };
     let server = Url::parse(url).map_err(|error| wrong(&error))?;
-    let mut response = if let Some((permit, engine)) = limits {
-        get_outside(permit, engine, server).await.map_err(|error| wrong(&error))?
-    } else {
-        let redirects = Redirects { client: &client()?, server: &server, allow_downgrade: true };
-        redirects.send(&Method::GET, server.clone(), |request, _| request).await.map_err(|error| wrong(&error))?
-    };
+    let redirects = Redirects { client: &client()?, server: &server, allow_downgrade: true };
+    let response = redirects
+        .send_with(&Method::GET, server.clone(), |request, _| request, |url| filtered_client(limits, url))
+        .await;
+    let mut response = response.map_err(|error| wrong(&error))?;
     if !response.status().is_success() {
         return Err(io::Error::other(format!("{url} can't be downloaded: the server answers {}", response.status())));
     }
@@ -85,26 +78,12 @@ fn file_name(header: &str) -> Option<String> {
     (!name.is_empty() && name != "." && name != "..").then(|| name.to_owned())
 }
 
-/// Gets a URL unless it or a redirect leads to a node or to its containers. It connects to the checked addresses, because a name may
-/// change its own.
-async fn get_outside(permit: &Permit, engine: &Engine, mut url: Url) -> io::Result<reqwest::Response> {
-    for _ in 0..MAX_REDIRECTS {
-        let host = url.host_str().unwrap_or_default();
-        let addresses = admission::addresses(host).await?;
-        admission::require_outside(permit, host, &addresses).map_err(io::Error::other)?;
-        if addresses.iter().map(SocketAddr::ip).any(|address| engine.network().is_on_bridge(address)) {
-            let what = format_args!("a request to {host}, which is a container of the node,");
-            return Err(io::Error::other(Denial::reserved(what, "use another server")));
-        }
-        let client = finish(Client::builder().resolve_to_addrs(host, &addresses))?;
-        let response = client.get(url.clone()).send().await.map_err(io::Error::other)?;
-        let location = response.headers().get(header::LOCATION).and_then(|value| url.join(value.to_str().ok()?).ok());
-        match location.filter(|_| response.status().is_redirection()) {
-            Some(next) => url = next,
-            None => return Ok(response),
-        }
-    }
-    Err(io::Error::other("too many redirects"))
+/// A client that connects only to the checked addresses of a URL. `None`: the caller has no limits.
+async fn filtered_client(limits: Option<&Registries>, url: Url) -> Result<Option<Client>, RedirectError> {
+    let Some(registries) = limits else { return Ok(None) };
+    let Some(addresses) = registries.checked_addresses(&url).await? else { return Ok(None) };
+    let client = finish(Client::builder().resolve_to_addrs(url.host_str().unwrap_or_default(), &addresses));
+    client.map(Some).map_err(|error| RedirectError::Client(error.into()))
 }
 
 #[cfg(test)]

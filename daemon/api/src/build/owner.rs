@@ -89,7 +89,7 @@ impl BuildOwner {
                 .await
                 .map(drop)?)
         };
-        admission::image(permit, &self.stack, name, confirm).await
+        admission::image(permit, images, &self.stack, name, confirm).await
     }
 
     /// The grants for the connections of `RUN` steps. `None`: they need none.

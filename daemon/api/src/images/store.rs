@@ -144,7 +144,7 @@ impl Images {
             return self.blocking(move |store| store.remove(&wanted, true, &in_use)).await;
         }
         let (image, stored) = (self.inspect(name).await?, self.stored(name).await?);
-        let described = self.describe(&image.id).await?;
+        let described = self.describe(&stored).await?;
         let removed = self.blocking(move |store| store.remove(&stored, force, &in_use)).await?;
         for removed in &removed {
             self.events.publish(match removed {

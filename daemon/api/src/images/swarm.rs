@@ -37,7 +37,10 @@ impl Images {
     ) -> Result<(), ApiError> {
         let Some(first) = names.first() else { return Ok(()) };
         let (stack, token_stack) = (stack.to_owned(), token_stack.to_owned());
-        let changes = changes(&NamedImage { stack, token_stack, ..self.describe(image).await? }, names, naming);
+        // The digest depends on the repository. Another build may have taken the name meanwhile.
+        let by_id = self.describe(image).await?;
+        let described = self.describe(first).await.ok().filter(|named| named.id == by_id.id).unwrap_or(by_id);
+        let changes = changes(&NamedImage { stack, token_stack, ..described }, names, naming);
         self.nodes.change_image_names(changes).await.map_err(|error| {
             let message = format!(
                 "image {first} is stored on this node, but the swarm may still use an older image with this name: {}",

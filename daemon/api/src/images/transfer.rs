@@ -238,6 +238,13 @@ impl ImageResolver for Images {
         Arc::new(self.limited_by(permit))
     }
 
+    fn is_registry_closed<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let Ok(url) = reqwest::Url::parse(&format!("https://{}", name.trim())) else { return true };
+            self.registries.checked_addresses(&url).await.is_err()
+        })
+    }
+
     fn confirm<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
             let credentials = Credentials::from_header(auth).map_err(ApiError::bad_request)?;

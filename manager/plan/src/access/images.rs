@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use skep_common::reach::is_node_only;
-use skep_proto::id::StackGrantsId;
 use skep_proto::image::{self, tagged_name};
 use skep_proto::v1::{ContainerSpec, GrantKind, ImageTrust, NamedImage, ServiceSpec};
 use skep_state::State;
@@ -220,19 +219,20 @@ fn has_registry_on_nodes(state: &State, image: &str) -> bool {
 pub fn image_trust(state: &State, pinned: &str) -> ImageTrust {
     let (name, digest) = (repository(pinned), pinned.split_once('@').map_or("", |(_, digest)| digest));
     let services = state.services().filter(|service| !service.of_token);
-    let revisions = state.stack_revisions().filter(|part| {
-        !has_deploy_tokens(state, &part.stack)
-            && !state.stack_grants(StackGrantsId::new(&part.stack)).is_some_and(|it| it.of_tokens)
-    });
+    let revisions = state.stack_revisions().filter(|part| !has_deploy_tokens(state, &part.stack));
     let is_of_administrator = services
         .flat_map(|service| service.spec.iter().chain(&service.previous_spec))
         .chain(revisions.flat_map(|part| &part.services).map(|it| it.spec()))
         .flat_map(images)
         .any(|used| image::digest(&used) == Some(digest) && repository(&used.image) == name);
     let is_built = images_named(state, &name).any(|it| !it.in_registry && (it.digest == digest || it.id == digest));
+    let uses_grant = |spec: &ServiceSpec| {
+        spec.annotations().stack().is_some_and(|stack| is_image_granted(state, stack, &name))
+            && images(spec).iter().any(|used| repository(&used.image) == name)
+    };
     let may_lead_to_nodes = is_of_administrator
         || has_registry_on_nodes(state, &name)
-        || state.all_stack_grants().any(|stack| is_image_granted(state, &stack.id, &name));
+        || state.services().flat_map(|service| service.spec.iter().chain(&service.previous_spec)).any(uses_grant);
     let nodes = state.nodes().take_while(|_| !may_lead_to_nodes);
     let addresses: BTreeSet<_> = nodes.flat_map(|node| crate::assignment::addresses(node)).collect();
     ImageTrust {

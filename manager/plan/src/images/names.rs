@@ -62,7 +62,9 @@ fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &
         // an older build.
         ImageNaming::Removed => {
             let hides_build = old.is_some_and(|old| old.in_registry) && name.earlier.iter().any(|old| !old.in_registry);
-            has_digest && !used.contains(&image.digest) && !hides_build
+            // An image has another digest in each repository.
+            let is_same = has_digest || old.is_some_and(|old| !old.id.is_empty() && old.id == image.id);
+            is_same && !old.is_some_and(|old| used.contains(&old.digest)) && !hides_build
         }
     };
     if !applies {

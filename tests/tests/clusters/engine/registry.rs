@@ -348,10 +348,15 @@ fn the_registry_of_a_token_gets_nothing_from_the_nodes() -> Result<()> {
 
     let token = run(None, "token create ci --role deploy --stack shop")?;
     let thief = |line: &str| run(Some(token.trim()), line);
-    let tasks_say = |texts: &[&str]| {
+    let tasks_say = |text: &str| {
         eventually("the tasks get no image", || {
             let tasks = run(None, "service ps --no-trunc shop_web")?;
-            ensure!(texts.iter().all(|text| tasks.contains(text)), "{tasks}");
+            ensure!(
+                [" n1 ", " n2 "]
+                    .iter()
+                    .all(|node| tasks.lines().any(|line| line.contains(node) && line.contains(text))),
+                "{tasks}"
+            );
             Ok(())
         })
     };
@@ -360,7 +365,7 @@ fn the_registry_of_a_token_gets_nothing_from_the_nodes() -> Result<()> {
     thief(
         "service create -d --name shop_web --mode global --restart-delay 100ms --stop-signal KILL HOST/thief sleep 999",
     )?;
-    tasks_say(&["blob unknown", "to provide the image"])?;
+    tasks_say("blob unknown")?;
 
     let settings = registry.dir.path().join("config.yml");
     let plain = fs::read_to_string(&settings)?;
@@ -373,7 +378,7 @@ fn the_registry_of_a_token_gets_nothing_from_the_nodes() -> Result<()> {
     for line in ["build -t shop-x .", "service create -d --name shop_other HOST/other"] {
         assert_refused(thief(line), "which is a node")?;
     }
-    tasks_say(&["which is a node"])?;
+    tasks_say("which is a node")?;
 
     fs::rename(hidden, layer)?;
     restart("")?;

@@ -23,7 +23,7 @@ use crate::parallel;
 use crate::reference::Reference;
 use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
-use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Store, damaged, write_json};
+use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, References, Store, damaged, write_json};
 use crate::transfer::proof::Proven;
 use crate::unpack::{Budgets, unpack};
 
@@ -34,7 +34,7 @@ use bundle::Bundle;
 
 /// How often a load is repeated because existing layers were removed in the meantime.
 const ATTEMPTS: usize = 5;
-/// Maximum number of indexes that are kept for an image.
+/// Maximum number of indexes that are kept for an image from one repository.
 const MAX_INDEXES: usize = 8;
 
 /// An image in a staging directory. Its documents are verified, its layers are not.
@@ -234,7 +234,7 @@ impl Installer<'_, '_> {
                 continue;
             }
             let blob = &image.candidate.layers[at];
-            let there = self.store.layer_file(&layer.chain_id)?.is_some();
+            let there = self.is_in_store(layer)?;
             let origin = &image.candidate.origin;
             let is_proven = origin.proven.has_layer(&layer.blob.digest, &layer.diff_id);
             if !there || !is_proven || blob.staged.get().is_some() || !self.store.blobs.contains(&layer.blob.digest) {
@@ -251,6 +251,13 @@ impl Installer<'_, '_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the store has unpacked this layer. The chain id alone does not say that: that of a higher layer is the
+    /// digest of a short text, and so also the chain id of a base layer whose blob is this text.
+    fn is_in_store(&self, layer: &LayerRecord) -> Result<bool> {
+        let Some(file) = self.store.layer_file(&layer.chain_id)? else { return Ok(false) };
+        same(&layer.diff_id, file.diff_id).map(|()| true)
     }
 
     /// Waits for the blob of a layer.
@@ -312,8 +319,7 @@ impl Installer<'_, '_> {
     /// Whether all layers and blobs are staged or in the store. The caller must hold the lock.
     fn complete(&self, images: &[Planned]) -> Result<bool> {
         for (layer, blob) in images.iter().flat_map(|image| image.layers.iter().zip(&image.candidate.layers)) {
-            let unpacked =
-                self.unpacked.contains_key(&layer.chain_id) || self.store.layer_file(&layer.chain_id)?.is_some();
+            let unpacked = self.unpacked.contains_key(&layer.chain_id) || self.is_in_store(layer)?;
             if !unpacked || (blob.staged.get().is_none() && !self.store.blobs.contains(&layer.blob.digest)) {
                 return Ok(false);
             }
@@ -347,7 +353,7 @@ impl Installer<'_, '_> {
             let layers = image.candidate.layers.iter().filter_map(|blob| blob.staged.get());
             layers.chain([&image.candidate.config]).try_for_each(|blob| self.store.blobs.refresh(blob))?;
             if self.intact(&id) {
-                self.note_origin(&id, &image.candidate.origin)?;
+                self.note_origin(&id, &image.candidate.origin, &references)?;
             } else {
                 self.record(&image)?;
             }
@@ -380,7 +386,7 @@ impl Installer<'_, '_> {
     }
 
     /// Updates the record of an existing image that was now pulled from a registry.
-    fn note_origin(&self, id: &Digest, origin: &Origin) -> Result<()> {
+    fn note_origin(&self, id: &Digest, origin: &Origin, references: &References) -> Result<()> {
         let mut record = self.store.record(id)?;
         let news: Vec<Descriptor> = origin.descriptors().filter(|index| !record.indexes.contains(index)).collect();
         if news.is_empty() && (record.in_registry || !origin.in_registry) {
@@ -389,9 +395,15 @@ impl Installer<'_, '_> {
         for (index, _) in &origin.indexes {
             self.store.blobs.adopt(index)?;
         }
-        // Keep the newest indexes only.
+        // Keep the newest indexes only. A repository does not displace those of another one.
+        let is_foreign = |name: &&String| !origin.pinned.iter().any(|own| own.has_repository_of(name));
+        let foreign: Vec<_> =
+            references.iter().filter(|(_, of)| *of == id).map(|(name, _)| name).filter(is_foreign).collect();
+        let mut places = 0..MAX_INDEXES;
         record.indexes.splice(0..0, news);
-        record.indexes.truncate(MAX_INDEXES);
+        record.indexes.retain(|index| {
+            foreign.iter().any(|name| name.ends_with(index.digest.as_str())) || places.next().is_some()
+        });
         record.in_registry |= origin.in_registry;
         write_json(&self.store.record_path(id), &record)
     }

@@ -237,7 +237,7 @@ pub fn by_content(name: &str) -> &str {
 }
 
 /// What the store is asked for the image of a task. Anybody's registry can serve the manifest of a foreign image, so
-/// the repository counts too. A name without a slash is no such registry's, and earlier builds have lost theirs.
+/// the repository counts too. Names without a slash are exempt: they mean builds or Docker's official images.
 #[must_use]
 pub fn by_source(name: &str) -> &str {
     let is_short = Reference::parse(name).is_ok_and(|name| !name.familiar_repository().contains('/'));

@@ -84,9 +84,14 @@ impl Store {
 
     /// The descriptor by which other nodes can request an image, and whether a registry has the image.
     pub fn descriptor_of(&self, name_or_id: &str) -> Result<(Descriptor, bool)> {
-        let (id, _) = self.find(name_or_id, &self.references()?)?;
-        let record = self.record(&id)?;
-        let first = record.indexes.first().unwrap_or(&record.manifest);
+        let references = self.references()?;
+        let (id, name) = self.find(name_or_id, &references)?;
+        let (record, name) = (self.record(&id)?, name.as_deref().map(Reference::parse).transpose()?);
+        // The index of another repository may have any image for other platforms.
+        let is_own = |index: &&Descriptor| {
+            name.as_ref().is_none_or(|name| references.contains_key(&name.pinned(index.digest.clone()).to_string()))
+        };
+        let first = record.indexes.iter().find(is_own).unwrap_or(&record.manifest);
         Ok((first.clone(), record.in_registry))
     }
 

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use crate::digest::Digest;
 use crate::error::Result;
-use crate::reference::Reference;
+use crate::reference::{Reference, by_source};
 use crate::store::Store;
 
 /// The digest of a layer's blob, and its diff id. They count only together: a config can name any diff id for a blob.
@@ -63,11 +63,13 @@ impl Store {
         Ok(layers)
     }
 
-    /// Records that the image with this digest is also one of the repository of `name`.
-    pub fn pin(&self, name: &Reference, digest: &Digest) -> Result<()> {
+    /// Gives an image the name `REPOSITORY@DIGEST`, unless the store finds one under it. Ignores other names.
+    pub fn pin(&self, image: &str, pinned: &str) -> Result<()> {
+        let name = Reference::parse(pinned)?;
+        let Some(digest) = name.digest().filter(|_| self.resolve(by_source(pinned)).is_err()) else { return Ok(()) };
         let _lock = self.lock()?;
         let mut references = self.references()?;
-        let (id, _) = self.find(digest.as_str(), &references)?;
+        let (id, _) = self.find(image, &references)?;
         references.insert(name.pinned(digest.clone()).to_string(), id);
         self.write_references(&references)
     }
