@@ -1,8 +1,8 @@
 //! Gives managers access to this node's Engine API: to its containers, images and volumes.
 //!
-//! This is root access, so a manager's certificate is not enough: it stays valid after a demotion, and this node may have missed a
-//! removal. This node's manager confirms that the caller is a manager. Only while none answers, the proof that the
-//! caller has the cluster's state is enough. Its connections end when it is demoted.
+//! This is root access, so a manager's certificate is not enough: it stays valid after a demotion, and this node may
+//! have missed a removal. This node's manager confirms that the caller is a manager. Only while none answers, the proof
+//! that the caller has the cluster's state is enough. Its connections end when it is demoted.
 
 use std::io;
 use std::pin::Pin;

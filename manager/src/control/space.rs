@@ -15,8 +15,8 @@ impl Control {
         }
         let state = self.store.view().state;
         let is_full = |node: &Node| hindrance(&state, node.id()) == Some(Hindrance::DiskExhausted);
-        let full: Vec<_> = state.managers().filter(|node| is_full(node)).filter_map(|node| node.raft_id()).collect();
-        if self.raft.is_space_scarce() || needs_unknown_reserves(self.raft.id(), &full, state.managers().count()) {
+        let full = state.managers().filter(|node| is_full(node)).count();
+        if self.raft.is_space_scarce() || needs_unknown_reserves(full, state.managers().count()) {
             return Err(Status::failed_precondition(Hinted::new(
                 "the disks of the managers are full, so only administrators can change the swarm",
                 "ask an administrator to free space; \"skep status\" names the nodes",
@@ -26,9 +26,9 @@ impl Control {
     }
 }
 
-/// Whether each quorum has a manager with a full disk, and the leader's own reserve does not show how much is left there.
-fn needs_unknown_reserves(leader: u64, full: &[u64], managers: usize) -> bool {
-    !full.is_empty() && !full.contains(&leader) && 2 * full.len() >= managers
+/// Whether each quorum has a manager with a full disk. The leader knows only its own reserve.
+fn needs_unknown_reserves(full: usize, managers: usize) -> bool {
+    managers > 1 && 2 * full >= managers
 }
 
 #[cfg(test)]
@@ -37,10 +37,8 @@ mod tests {
 
     #[test]
     fn a_minority_with_full_disks_refuses_no_token() {
-        for (full, managers, expected) in
-            [(&[][..], 1, false), (&[2], 3, false), (&[2], 2, true), (&[2, 3], 3, true), (&[1, 2, 3], 3, false)]
-        {
-            assert_eq!(needs_unknown_reserves(1, full, managers), expected, "{full:?} of {managers}");
+        for (full, managers, expected) in [(1, 1, false), (1, 3, false), (1, 2, true), (2, 3, true)] {
+            assert_eq!(needs_unknown_reserves(full, managers), expected, "{full} of {managers}");
         }
     }
 }

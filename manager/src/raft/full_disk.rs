@@ -6,15 +6,18 @@ use super::Inner;
 use super::propose::{Deadline, RETRY_DELAY};
 use super::types::Metrics;
 
-/// How long new entries wait for a compaction. They go on after that, because the compaction may need their commit.
+/// How long new entries wait for a compaction. Less than a leader waits for a follower.
 const COMPACTION_WAIT: Duration = Duration::from_secs(3);
+/// Entries up to this size in bytes go on after that wait: a removal may be needed before a snapshot fits.
+const SMALL_ENTRIES: usize = 32 << 10;
 
 impl Inner {
-    /// Allocates space that has become free, and frees the blocks of the log for reuse. The monitor calls this in each round.
+    /// Allocates space that has become free, and frees the blocks of the log for reuse. The monitor calls this in each
+    /// round.
     pub(super) async fn make_room(&self, metrics: &Metrics) {
         let room = self.log.room();
         if room.is_short() {
-            self.log.reserve();
+            self.log.allocate();
         }
         if !room.needs_compaction() {
             return;
@@ -27,16 +30,22 @@ impl Inner {
         }
     }
 
-    /// Slows new entries down to the speed of the compaction. They wait here, because in the writer's queue they would block
-    /// the purge and the votes behind them.
-    pub(super) async fn wait_for_room(&self, within: Option<Duration>) {
-        let deadline = Deadline::after(within.map_or(COMPACTION_WAIT, |within| COMPACTION_WAIT.min(within / 2)));
+    /// Slows new entries down to the speed of the compaction. They wait here, because in the writer's queue they would
+    /// block the purge and the votes behind them. Returns whether entries of this size may be written.
+    pub(super) async fn wait_for_room(&self, bytes: usize) -> bool {
+        let deadline = Deadline::after(COMPACTION_WAIT);
         let pending = || {
             let proposed = self.config.commands.in_flight_bytes - self.in_flight_bytes.available_permits();
             proposed.max(self.log.unsynced_bytes()) as u64
         };
-        while self.log.room().delays_entries(pending()) && !deadline.has_passed() {
+        while self.log.room().delays_entries(pending()) {
+            if deadline.has_passed() {
+                // The log may consist of entries that only later ones can commit.
+                let metrics = self.metrics();
+                return bytes <= SMALL_ENTRIES || metrics.purged >= metrics.last_applied;
+            }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+        true
     }
 }

@@ -68,7 +68,9 @@ impl Inner {
         }
         let deadline = Deadline::after(within);
         self.wait_for_leader(&deadline).await?;
-        self.wait_for_room(Some(within)).await;
+        if tokio::time::timeout_at(deadline.end, self.wait_for_room(command.len())).await != Ok(true) {
+            return Err(deadline.timeout("waiting for space in the raft log; check the disk of the leader"));
+        }
         let _permits = self.acquire_in_flight(command.len(), &deadline).await?;
         let (command, mut backoff) = (Blob(command.into()), Backoff::default());
         loop {

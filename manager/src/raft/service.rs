@@ -25,7 +25,7 @@ use super::network::SUPERSEDED_KEY;
 use super::offload::offload;
 use super::propose::QUORUM_LOST_KEY;
 use super::snapshot::{CHUNK_BYTES, FrameWriter, Snapshot, SnapshotData, SnapshotFile};
-use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+use super::types::{LogId, SnapshotMeta, TypeConfig, Vote, entry_bytes};
 use super::{Authorizer, Inner, codec};
 use crate::raft::log::anchor::LogPosition;
 use crate::raft::membership::admission::LocalState;
@@ -213,8 +213,10 @@ impl raft_server::Raft for RaftService {
                 };
                 match this.check_streamed(&caller, request) {
                     Ok(request) => {
-                        if !request.entries.is_empty() {
-                            this.inner.wait_for_room(None).await;
+                        let bytes = request.entries.iter().map(entry_bytes).sum();
+                        if bytes > 0 && !this.inner.wait_for_room(bytes).await {
+                            let _ = refused.set(Status::unavailable("the raft log of this manager has no space"));
+                            return None;
                         }
                         Some((request, requests))
                     }

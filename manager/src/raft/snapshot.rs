@@ -1,9 +1,9 @@
 //! Snapshots: the compressed state of the state machine, in encrypted frames in the block file.
 //!
-//! Format: magic, a random file id, an encrypted header (last log id and membership), then a zstd stream in frames of at most
-//! 1 MiB. The associated data of a frame contains the file id, the frame's number, and whether it is the last one, so that a
-//! missing, moved or foreign frame is detected. A snapshot is written to free blocks and synced, and then the root
-//! lists it. The blocks of the previous one are reused when its last reader has ended.
+//! Format: magic, a random file id, an encrypted header (last log id and membership), then a zstd stream in frames of
+//! at most 1 MiB. The associated data of a frame contains the file id, the frame's number, and whether it is the last
+//! one, so that a missing, moved or foreign frame is detected. A snapshot is written to free blocks and synced, and
+//! then the superblock lists it. The blocks of the previous one are reused when its last reader has ended.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -54,7 +54,7 @@ impl SnapshotStore {
     /// # Errors
     /// Its header is damaged.
     pub(crate) fn open(file: Arc<BlockFile>) -> io::Result<Self> {
-        let chain = Some(file.root().snapshot).filter(|chain| chain.size() > 0);
+        let chain = Some(file.superblock().snapshot).filter(|chain| chain.size() > 0);
         let current = chain.map(|chain| SnapshotFile::open(Arc::clone(&file), chain)).transpose()?;
         Ok(Self { file, current: Mutex::new(current.map(Arc::new)) })
     }
@@ -69,6 +69,11 @@ impl SnapshotStore {
 
     pub(crate) fn current(&self) -> Option<Arc<SnapshotFile>> {
         self.current.lock().clone()
+    }
+
+    /// Whether new entries may soon wait for the next snapshot.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.file.room().is_short()
     }
 
     /// A snapshot without content, which is older than all others.
@@ -117,7 +122,7 @@ impl SnapshotStore {
         {
             return Ok(Arc::clone(old));
         }
-        self.file.commit(Part::Snapshot, |root| root.snapshot = file.chain.clone())?;
+        self.file.commit(Part::Snapshot, |superblock| superblock.snapshot = file.chain.clone())?;
         *current = Some(Arc::clone(&file));
         Ok(file)
     }

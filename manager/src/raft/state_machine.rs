@@ -77,7 +77,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let encode = encode.ok_or_else(|| io::Error::other("a snapshot builder can be used only once"))?;
         let (meta, snapshots) = (self.meta.clone(), Arc::clone(&self.snapshots));
         let write = move || snapshots.write(&meta, encode).and_then(|file| snapshots.set_current(file, true));
-        let file = match offload_low_priority("raft-snapshot", write).await? {
+        let written = if self.snapshots.is_urgent() {
+            offload(write).await?
+        } else {
+            offload_low_priority("raft-snapshot", write).await?
+        };
+        let file = match written {
             // An error would stop openraft. It ignores a snapshot that is not newer than its own.
             Err(error) if is_full(&error) => {
                 tracing::warn!(%error, "the disk has no space for a snapshot; the raft log keeps its entries");

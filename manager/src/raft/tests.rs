@@ -309,7 +309,7 @@ async fn a_second_process_and_another_key_are_refused() {
     close(log, closer).await;
 }
 
-/// Offset of the first block after the root's slots.
+/// Offset of the first block after the superblock's slots.
 const CONTENT: usize = 2 * BLOCK as usize;
 
 /// The start of the block file. Tests that use this write no more.
@@ -400,7 +400,7 @@ fn a_power_failure_loses_no_acknowledged_entry_and_brings_no_removed_one_back() 
                 .step_by(SECTOR)
                 .filter(|at| before[*at..][..SECTOR] != after[*at..][..SECTOR])
                 .collect();
-            // The first one is the root, if that has changed.
+            // The first one is the superblock, if that has changed.
             let lost = changed[changed.len() * usize::from(dice[3] % 4) / 4];
             write_blocks(dir.path(), lost, &before[lost..][..SECTOR]);
             std::fs::write(dir.path().join("position"), anchor).unwrap();

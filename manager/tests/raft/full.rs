@@ -6,6 +6,7 @@ use std::fs::File;
 use std::process::Command;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use rustix::fs::{FallocateFlags, fallocate};
 use skep_net_testkit::until;
@@ -34,6 +35,14 @@ fn fill() -> (Sender<()>, JoinHandle<()>) {
     (stop, thread)
 }
 
+/// Repeats a command after an election, and while a compaction is slow.
+async fn write(cluster: &Cluster, command: Vec<u8>) {
+    let end = Instant::now() + 60 * SECOND;
+    while let Err(error) = cluster.raft(cluster.leader().await).propose(command.clone(), 20 * SECOND).await {
+        assert!(Instant::now() < end, "{error}");
+    }
+}
+
 /// Does nothing when the suite runs it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child() {
@@ -49,9 +58,15 @@ async fn child() {
     let away = cluster.leader().await;
     cluster.kill(away).await;
     for number in 0..writes {
-        cluster.propose_anywhere(put("large", &value), 60 * SECOND).await;
-        cluster.propose_anywhere(put(&number.to_string(), ""), 60 * SECOND).await;
+        write(&cluster, put("large", &value)).await;
+        write(&cluster, put(&number.to_string(), "")).await;
     }
+    // Clients that give up and repeat must not take the blocks of the next snapshot.
+    let leader = cluster.raft(cluster.leader().await);
+    for _ in 0..2 * writes {
+        leader.propose(put("large", &value), SECOND / 500).await.ok();
+    }
+    write(&cluster, put("large", &value)).await;
     let has_all = |cluster: &Cluster, id| (0..writes).all(|number| cluster.get(id, &number.to_string()).is_some());
     cluster.restart(away).await;
     until("the manager has received a snapshot", || has_all(&cluster, away) && cluster.restores(away) > 0).await;
@@ -61,16 +76,16 @@ async fn child() {
     for id in 1..=3 {
         cluster.restart(id).await;
     }
-    cluster.propose_anywhere(put("restarted", ""), 60 * SECOND).await;
+    write(&cluster, put("restarted", "")).await;
     until("no write is lost", || (1..=3).all(|id| has_all(&cluster, id))).await;
 
     // A state that grows uses up the reserve, which returns with free space.
     let is_scarce = || (1..=3).any(|id| cluster.raft(id).is_space_scarce());
     while !is_scarce() {
         let unique: String = (0..500_000).map(|_| char::from(rand::random::<u8>() % 64 + b'?')).collect();
-        cluster.propose_anywhere(put(&unique[..9], &unique), 60 * SECOND).await;
+        write(&cluster, put(&unique[..9], &unique)).await;
     }
-    cluster.propose_anywhere(put("large", ""), 60 * SECOND).await;
+    write(&cluster, put("large", "")).await;
     drop(stop);
     filler.join().unwrap();
     until("the reserve is back", || !is_scarce()).await;

@@ -79,11 +79,12 @@ pub(super) async fn run(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let (seconds, path) = (timeout.as_secs_f64(), &before.path);
+    let (seconds, path, disk) = (timeout.as_secs_f64(), &before.path, before.version.disk_version);
     let message = format!("the upgrade has stopped: {name} did not come back within {seconds} s: {missing}");
     let hint = format!(
-        "the log of its daemon shows why. To go back to the old program, run on {name}: mv {path}.previous {path} && \
-         systemctl reset-failed skep && systemctl restart skep"
+        "the log of its daemon shows why. If `skep --version` of the new program shows disk {disk} too, you can go \
+         back to the old one. Run on {name}: mv {path}.previous {path} && systemctl reset-failed skep && \
+         systemctl restart skep"
     );
     bail!(Hinted::new(message, hint))
 }

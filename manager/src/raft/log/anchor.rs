@@ -1,11 +1,11 @@
 //! A small file that stores the last durable position of the log, to detect a log that has lost entries.
 //!
-//! The log ends before its first unreadable record. This is correct after a crash during
-//! a write, but not if a disk has lost acknowledged entries: the node would forget its votes and acknowledgements. So a log
-//! or vote that is older than this file is refused.
+//! The log ends before its first unreadable record. This is correct after a crash during a write, but not if a disk has
+//! lost acknowledged entries: the node would forget its votes and acknowledgements. So a log or vote that is older than
+//! this file is refused.
 //!
-//! The file has two slots, which are written alternately after each sync of the log. This write is not synced: after a power
-//! failure the file may be older than the log, but never newer. Before the log is truncated, the file is synced.
+//! The file has two slots, which are written alternately after each sync of the log. This write is not synced: after a
+//! power failure the file may be older than the log, but never newer. Before the log is truncated, the file is synced.
 
 use std::fs::File;
 use std::io;
@@ -70,8 +70,8 @@ pub(crate) struct Anchor {
 }
 
 impl Anchor {
-    /// Opens or creates the file, and returns the newest position in it. A slot that can't be read is ignored, because a
-    /// crash may have interrupted its write.
+    /// Opens or creates the file, and returns the newest position in it. A slot that can't be read is ignored, because
+    /// a crash may have interrupted its write.
     pub(crate) fn open(path: &Path, cipher: Arc<Cipher>) -> io::Result<(Self, Option<LogPosition>)> {
         let file = open_in_place(path)?;
         if file.metadata()?.len() == 0 {

@@ -1,9 +1,10 @@
-//! The file that contains the log and the snapshots. Its blocks are allocated before they are needed, and are written in
-//! place again and again. So a manager needs no free block and no free inode of the file system, which tasks can use up.
+//! The file that contains the log and the snapshots. Its blocks are allocated before they are needed, and are written
+//! in place again and again. So a manager needs no free block and no free inode of the file system, which tasks can use
+//! up.
 //!
-//! The first two blocks are slots for the [`Root`], which lists the blocks of the log and of the current snapshot. The slots
-//! are written alternately, so a crash leaves one intact. A block is free when neither the durable root nor a reader or writer
-//! has a [`Chain`] with it. [`super::room`] decides the size of the file.
+//! The first two blocks are slots for the [`Superblock`], which lists the blocks of the log and of the current
+//! snapshot. The slots are written alternately, so a crash leaves one intact. A block is free when neither the durable
+//! superblock nor a reader or writer has a [`Chain`] with it. [`super::room`] decides the size of the file.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -23,10 +24,10 @@ use super::crypt::Cipher;
 use super::error::{DiskError, invalid};
 use super::room::{BLOCK, Room};
 
-const ROOT_SLOTS: u64 = 2;
-const ROOT_AAD: &[u8] = b"root";
+const SLOTS: u64 = 2;
+const AAD: &[u8] = b"superblock";
 
-/// The number of a block after the root's slots. The block is in use while a clone exists.
+/// The number of a block after the superblock's slots. The block is in use while a clone exists.
 type Block = Arc<u64>;
 
 /// The blocks of a stream of bytes.
@@ -39,17 +40,17 @@ pub(crate) struct Chain {
 
 /// What the file contains.
 #[derive(Clone, Default)]
-pub(crate) struct Root {
+pub(crate) struct Superblock {
     pub(crate) log: Chain,
     /// Without blocks if there is no snapshot.
     pub(crate) snapshot: Chain,
-    pub(crate) values: RootValues,
+    pub(crate) values: SuperblockValues,
 }
 
-/// The values that are stored in the root itself, so that they need no free block.
+/// The values that are stored in the superblock itself, so that they need no free block.
 #[derive(Clone, Message)]
-pub(crate) struct RootValues {
-    /// Counts the writes of the root.
+pub(crate) struct SuperblockValues {
+    /// Counts the writes of the superblock.
     #[prost(uint64, tag = "1")]
     sequence: u64,
     #[prost(message, optional, tag = "2")]
@@ -66,9 +67,9 @@ pub(crate) struct RootValues {
 /// A slot has the length of this message after encryption, a checksum, and the encrypted message. The checksum tells a
 /// damaged slot from a wrong key.
 #[derive(Message)]
-struct StoredRoot {
+struct StoredSuperblock {
     #[prost(message, required, tag = "1")]
-    values: RootValues,
+    values: SuperblockValues,
     #[prost(uint64, tag = "2")]
     log_dropped: u64,
     #[prost(uint64, repeated, tag = "3")]
@@ -92,7 +93,7 @@ pub(crate) struct BlockFile {
     files: RwLock<Option<[File; 2]>>,
     /// Held from a part's sync until the file is closed because of its failure.
     syncing: [Mutex<()>; 2],
-    root: Mutex<Root>,
+    superblock: Mutex<Superblock>,
     blocks: Mutex<Vec<Block>>,
     /// Never held during I/O.
     room: Mutex<Room>,
@@ -142,7 +143,7 @@ impl BlockFile {
     /// Creates a file without content. `reserve`: see [`Room`].
     pub(crate) fn create(path: &Path, cipher: Arc<Cipher>, reserve: u64) -> io::Result<Self> {
         allocate(&open_in_place(path)?, 0..block_offset(0))?;
-        let file = Self::without_root(path, cipher, reserve)?;
+        let file = Self::without_content(path, cipher, reserve)?;
         file.commit(Part::Log, |_| {})?;
         Ok(file)
     }
@@ -151,54 +152,57 @@ impl BlockFile {
     pub(crate) fn open(path: &Path, cipher: Arc<Cipher>, reserve: u64) -> Result<Self, DiskError> {
         let dir = path.parent().unwrap_or(path);
         let failed = |error| DiskError::of(dir, error);
-        let file = Self::without_root(path, cipher, reserve).map_err(failed)?;
+        let file = Self::without_content(path, cipher, reserve).map_err(failed)?;
         // A killed process may have left writes that can be read, but are not durable.
         file.sync(Part::Log).map_err(failed)?;
-        let mut roots = Vec::new();
-        for slot in 0..ROOT_SLOTS {
+        let mut superblocks = Vec::new();
+        for slot in 0..SLOTS {
             let mut bytes = vec![0; BLOCK as usize];
             file.with(Part::Log, |file| file.read_exact_at(&mut bytes, slot * BLOCK)).map_err(failed)?;
             let Some(sealed) = slot_content(&bytes) else { continue };
-            let plain = file.cipher.open(ROOT_AAD, sealed, String::new);
+            let plain = file.cipher.open(AAD, sealed, String::new);
             let plain = plain.map_err(|_| DiskError::WrongKey { dir: dir.into() })?;
-            roots.push(StoredRoot::decode(&plain[..]).map_err(|error| failed(invalid(error)))?);
+            superblocks.push(StoredSuperblock::decode(&plain[..]).map_err(|error| failed(invalid(error)))?);
         }
-        let newest = roots.into_iter().max_by_key(|root| root.values.sequence);
-        newest.ok_or_else(|| invalid("its root is unreadable")).and_then(|root| file.load(root)).map_err(failed)?;
+        let newest = superblocks.into_iter().max_by_key(|superblock| superblock.values.sequence);
+        newest
+            .ok_or_else(|| invalid("its superblock is unreadable"))
+            .and_then(|superblock| file.load(superblock))
+            .map_err(failed)?;
         Ok(file)
     }
 
-    fn without_root(path: &Path, cipher: Arc<Cipher>, reserve: u64) -> io::Result<Self> {
+    fn without_content(path: &Path, cipher: Arc<Cipher>, reserve: u64) -> io::Result<Self> {
         let files = [open_in_place(path)?, open_in_place(path)?];
         let size = files[0].metadata()?.len();
         // A copy of the file may have holes. On a full disk this can fail although it has none.
         fallocate(&files[0], FallocateFlags::empty(), 0, size).ok();
-        let count = (size / BLOCK).saturating_sub(ROOT_SLOTS);
+        let count = (size / BLOCK).saturating_sub(SLOTS);
         Ok(Self {
             path: path.into(),
             cipher,
             files: RwLock::new(Some(files)),
             syncing: Default::default(),
-            root: Mutex::default(),
+            superblock: Mutex::default(),
             blocks: Mutex::new((0..count).map(Arc::new).collect()),
             room: Mutex::new(Room { reserve, ..Room::default() }),
         })
     }
 
-    fn load(&self, stored: StoredRoot) -> io::Result<()> {
+    fn load(&self, stored: StoredSuperblock) -> io::Result<()> {
         let chain = |dropped, numbers: &[u64]| {
             let all = self.blocks.lock();
             let blocks: Option<_> = numbers.iter().map(|number| all.get(*number as usize).cloned()).collect();
             blocks.map(|blocks| Chain { dropped, blocks: Arc::new(blocks) }).ok_or(io::ErrorKind::UnexpectedEof)
         };
         let (log, snapshot) = (chain(stored.log_dropped, &stored.log)?, chain(0, &stored.snapshot)?);
-        *self.root.lock() = Root { log, snapshot, values: stored.values };
+        *self.superblock.lock() = Superblock { log, snapshot, values: stored.values };
         self.resize(Part::Log)
     }
 
-    /// The durable root.
-    pub(crate) fn root(&self) -> Root {
-        self.root.lock().clone()
+    /// The durable superblock.
+    pub(crate) fn superblock(&self) -> Superblock {
+        self.superblock.lock().clone()
     }
 
     /// Does not wait for the disk.
@@ -231,32 +235,34 @@ impl BlockFile {
         self.with(part, |file| chain.each_part(offset, bytes.len(), |range, at| file.write_all_at(&bytes[range], at)))
     }
 
-    /// Makes all writes durable. A failure closes the file, because a repeated sync could succeed although data is lost.
+    /// Makes all writes durable. A failure closes the file, because a repeated sync could succeed although data is
+    /// lost.
     pub(crate) fn sync(&self, part: Part) -> io::Result<()> {
         let _syncing = self.syncing[part as usize].lock();
         self.with(part, File::sync_data).inspect_err(|_| self.close()).map_err(io::Error::other)
     }
 
-    /// Changes the root, and makes it and all writes durable. After a crash during this call, the new root may be on disk
-    /// without the writes since the last sync.
-    pub(crate) fn commit(&self, part: Part, change: impl FnOnce(&mut Root)) -> io::Result<()> {
-        let mut durable = self.root.lock();
-        let mut root = durable.clone();
-        change(&mut root);
-        root.values.sequence += 1;
-        let slot = self.encode(&root)?;
-        self.with(part, |file| file.write_all_at(&slot, root.values.sequence % ROOT_SLOTS * BLOCK))?;
+    /// Changes the superblock, and makes it and all writes durable. After a crash during this call, the new superblock
+    /// may be on disk without the writes since the last sync.
+    pub(crate) fn commit(&self, part: Part, change: impl FnOnce(&mut Superblock)) -> io::Result<()> {
+        let mut durable = self.superblock.lock();
+        let mut superblock = durable.clone();
+        change(&mut superblock);
+        superblock.values.sequence += 1;
+        let slot = self.encode(&superblock)?;
+        self.with(part, |file| file.write_all_at(&slot, superblock.values.sequence % SLOTS * BLOCK))?;
         self.sync(part)?;
-        *durable = root;
+        *durable = superblock;
         drop(durable);
         self.resize(part)
     }
 
-    fn encode(&self, root: &Root) -> io::Result<Vec<u8>> {
+    fn encode(&self, superblock: &Superblock) -> io::Result<Vec<u8>> {
         let numbers = |chain: &Chain| chain.blocks.iter().map(|block| **block).collect();
-        let (log, snapshot) = (numbers(&root.log), numbers(&root.snapshot));
-        let stored = StoredRoot { values: root.values.clone(), log_dropped: root.log.dropped, log, snapshot };
-        let sealed = self.cipher.seal(ROOT_AAD, &stored.encode_to_vec()).map_err(io::Error::other)?;
+        let (log, snapshot) = (numbers(&superblock.log), numbers(&superblock.snapshot));
+        let stored =
+            StoredSuperblock { values: superblock.values.clone(), log_dropped: superblock.log.dropped, log, snapshot };
+        let sealed = self.cipher.seal(AAD, &stored.encode_to_vec()).map_err(io::Error::other)?;
         let len = u32::try_from(sealed.len()).map_err(io::Error::other)?.to_be_bytes();
         let slot = [&len[..], digest(&SHA256, &sealed).as_ref(), &sealed].concat();
         if slot.len() as u64 > BLOCK { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(slot) }
@@ -275,9 +281,9 @@ impl BlockFile {
 
     /// Gives the file the size of [`Room::target`], as far as the disk allows.
     pub(crate) fn resize(&self, part: Part) -> io::Result<()> {
-        let (root, mut blocks) = (self.root.lock(), self.blocks.lock());
+        let (superblock, mut blocks) = (self.superblock.lock(), self.blocks.lock());
         let capacity = blocks.len() as u64 * BLOCK;
-        let room = Room { capacity, log: root.log.size(), snapshot: root.snapshot.size(), ..self.room() };
+        let room = Room { capacity, log: superblock.log.size(), snapshot: superblock.snapshot.size(), ..self.room() };
         let used = blocks.iter().rfind(|block| !is_free(block)).map_or(0, |last| **last + 1);
         let count = room.target().div_ceil(BLOCK).max(used);
         // A full disk may refuse even to shorten a file.
@@ -292,11 +298,10 @@ impl BlockFile {
     /// Adds blocks until there are `count`, or until the file system refuses one.
     fn grow(&self, part: Part, blocks: &mut Vec<Block>, count: u64) -> io::Result<()> {
         let before = blocks.len();
-        let is_allocated = |number: &u64| {
-            self.with(part, |file| allocate(file, block_offset(*number)..block_offset(number + 1))).is_ok()
-        };
-        blocks.extend((before as u64..count).take_while(is_allocated).map(Arc::new));
-        // A root must not become durable before the blocks that it lists exist.
+        let has = |from, to| self.with(part, |file| allocate(file, block_offset(from)..block_offset(to))).is_ok();
+        let has_all = count <= before as u64 || has(before as u64, count);
+        blocks.extend((before as u64..count).take_while(|number| has_all || has(*number, number + 1)).map(Arc::new));
+        // A superblock must not become durable before the blocks that it lists exist.
         if blocks.len() > before { self.sync(part) } else { Ok(()) }
     }
 }
@@ -311,11 +316,14 @@ pub(super) fn open_in_place(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Allocates a range at the end of a file.
+/// Allocates a range at the end of a file: less than a block, or whole blocks.
 pub(super) fn allocate(file: &File, range: Range<u64>) -> io::Result<()> {
     let len = range.end - range.start;
     match rustix::io::retry_on_intr(|| fallocate(file, FallocateFlags::empty(), range.start, len)) {
-        Err(Errno::OPNOTSUPP) => file.write_all_at(&vec![0; len as usize], range.start),
+        Err(Errno::OPNOTSUPP) => {
+            let zeros = vec![0; len.min(BLOCK) as usize];
+            range.step_by(zeros.len()).try_for_each(|at| file.write_all_at(&zeros, at))
+        }
         result => Ok(result?),
     }
 }
@@ -325,10 +333,10 @@ fn is_free(block: &Block) -> bool {
 }
 
 fn block_offset(number: u64) -> u64 {
-    (ROOT_SLOTS + number) * BLOCK
+    (SLOTS + number) * BLOCK
 }
 
-/// The encrypted root in a slot. `None`: the slot is unused or damaged.
+/// The encrypted superblock in a slot. `None`: the slot is unused or damaged.
 fn slot_content(slot: &[u8]) -> Option<&[u8]> {
     let (len, rest) = slot.split_first_chunk()?;
     let (sum, rest) = rest.split_at_checked(SHA256_OUTPUT_LEN)?;

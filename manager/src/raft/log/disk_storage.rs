@@ -1,5 +1,5 @@
-//! The directory of the log: locks it, creates or opens the block file, and checks with the anchor that no acknowledged entry
-//! is missing. Opening an existing directory needs no free space.
+//! The directory of the log: locks it, creates or opens the block file, and checks with the anchor that no acknowledged
+//! entry is missing. Opening an existing directory needs no free space.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -40,18 +40,19 @@ impl DiskStorage {
             TryLockError::WouldBlock => DiskError::Locked { dir: dir.into() },
             TryLockError::Error(error) => failed(error),
         })?;
+        version1::remove_reserve(dir).map_err(failed)?;
         let (mut anchor, anchored) = Anchor::open(&dir.join(ANCHOR_FILE), Arc::clone(&cipher)).map_err(failed)?;
         let path = dir.join(BLOCKS_FILE);
         if !path.try_exists().map_err(failed)? {
             create(dir, &path, &cipher)?;
         }
-        version1::remove(dir).map_err(failed)?;
         let size = rustix::fs::statvfs(dir).map_or(0, |fs| fs.f_blocks.saturating_mul(fs.f_frsize));
         let file = Arc::new(BlockFile::open(&path, cipher, room::reserve(size))?);
         let (records, loaded) = LogRecords::open(Arc::clone(&file)).map_err(failed)?;
         let position = LogPosition { last: loaded.last, vote: loaded.vote };
         position.check_complete(&anchored.unwrap_or_default()).map_err(|loss| failed(invalid(loss)))?;
         anchor.write(&position, true).map_err(failed)?;
+        version1::remove(dir).map_err(failed)?;
         Ok((Self { file, records, anchor: Mutex::new((anchor, position)), locked_dir }, loaded))
     }
 
@@ -69,8 +70,12 @@ fn create(dir: &Path, path: &Path, cipher: &Arc<Cipher>) -> Result<(), DiskError
     let failed = |error| DiskError::of(dir, error);
     let unfinished = dir.join(format!("{BLOCKS_FILE}{UNFINISHED}"));
     remove_durably(&unfinished).map_err(failed)?;
-    let file = Arc::new(BlockFile::create(&unfinished, Arc::clone(cipher), 0).map_err(failed)?);
-    version1::import(dir, &file, &LogRecords::create(Arc::clone(&file)).map_err(failed)?)?;
+    let fill = || {
+        let file = Arc::new(BlockFile::create(&unfinished, Arc::clone(cipher), 0).map_err(failed)?);
+        version1::import(dir, &file, &LogRecords::create(Arc::clone(&file)).map_err(failed)?)
+    };
+    // The file may have taken the last space of the disk.
+    fill().inspect_err(|_| drop(remove_durably(&unfinished)))?;
     std::fs::rename(&unfinished, path).and_then(|()| sync_parent(path)).and_then(|()| sync_parent(dir)).map_err(failed)
 }
 
@@ -104,7 +109,7 @@ impl Storage for DiskStorage {
         self.file.room()
     }
 
-    fn reserve(&self) -> io::Result<()> {
+    fn allocate(&self) -> io::Result<()> {
         self.file.resize(Part::Log)
     }
 }

@@ -1,7 +1,8 @@
 //! The entries of the log, as a stream of records in the block file. One thread changes them; any thread reads them.
 //!
-//! A record is a length and an encrypted entry. Its associated data is the authentication tag of the record before it. So the
-//! former content of a block, and whatever follows an incomplete or removed record, can't be decrypted: the log ends there.
+//! A record is a length and an encrypted entry. Its associated data is the authentication tag of the record before it.
+//! So the former content of a block, and whatever follows an incomplete or removed record, can't be decrypted: the log
+//! ends there.
 
 use std::collections::VecDeque;
 use std::io;
@@ -73,17 +74,18 @@ impl LogRecords {
     pub(super) fn create(file: Arc<BlockFile>) -> io::Result<Self> {
         let (mut chain, end) = (Chain::default(), TAG as u64);
         file.write(Part::Log, &mut chain, 0, &random::<TAG>().map_err(io::Error::other)?)?;
-        file.commit(Part::Log, |root| (root.log, root.values.log_start) = (chain.clone(), end))?;
+        file.commit(Part::Log, |superblock| (superblock.log, superblock.values.log_start) = (chain.clone(), end))?;
         Ok(Self { file, offsets: Mutex::new(Offsets { chain, end, ..Offsets::default() }) })
     }
 
     /// Reads all records.
     pub(super) fn open(file: Arc<BlockFile>) -> io::Result<(Self, Loaded)> {
-        let root = file.root();
-        let [committed, purged] = [root.values.committed, root.values.purged].map(|id| id.map(codec::log_id_of));
+        let superblock = file.superblock();
+        let [committed, purged] =
+            [superblock.values.committed, superblock.values.purged].map(|id| id.map(codec::log_id_of));
         let first = purged.map_or(0, |id| id.index + 1);
         let mut offsets =
-            Offsets { chain: root.log, first, end: root.values.log_start, committed, ..Offsets::default() };
+            Offsets { chain: superblock.log, first, end: superblock.values.log_start, committed, ..Offsets::default() };
         let mut last = purged;
         while let Some((record, end)) = read_record(&file, &offsets.chain, offsets.end)? {
             let id = codec::decode_entry(record.entry).map_err(invalid)?.log_id;
@@ -94,7 +96,7 @@ impl LogRecords {
             offsets.committed = offsets.committed.max(record.committed.map(codec::log_id_of));
             last = Some(id);
         }
-        let vote = root.values.vote.map(codec::vote_of);
+        let vote = superblock.values.vote.map(codec::vote_of);
         let loaded = Loaded { vote, committed: offsets.committed, purged, first: offsets.first, last };
         Ok((Self { file, offsets: Mutex::new(offsets) }, loaded))
     }
@@ -122,11 +124,11 @@ impl LogRecords {
         if chain.size() == size && changes.vote.is_none() && last.is_some() {
             self.file.sync(Part::Log)?;
         } else {
-            self.file.commit(Part::Log, |root| {
-                root.log = chain.clone();
-                root.values.vote = changes.vote.as_ref().map(codec::vote_to).or(root.values.vote);
+            self.file.commit(Part::Log, |superblock| {
+                superblock.log = chain.clone();
+                superblock.values.vote = changes.vote.as_ref().map(codec::vote_to).or(superblock.values.vote);
                 // Not together with entries, which a crash may lose.
-                root.values.committed = committed.filter(|_| last.is_none()).or(root.values.committed);
+                superblock.values.committed = committed.filter(|_| last.is_none()).or(superblock.values.committed);
             })?;
         }
         let mut offsets = self.offsets.lock();
@@ -149,7 +151,9 @@ impl LogRecords {
         self.file.sync(Part::Log)?;
         let chain = chain.slice(chain.end() - chain.size()..end);
         let committed = committed.as_ref().map(codec::log_id_to);
-        self.file.commit(Part::Log, |root| (root.log, root.values.committed) = (chain.clone(), committed))?;
+        self.file.commit(Part::Log, |superblock| {
+            (superblock.log, superblock.values.committed) = (chain.clone(), committed)
+        })?;
         let mut offsets = self.offsets.lock();
         offsets.starts.truncate(count);
         (offsets.chain, offsets.end) = (chain, end);
@@ -163,10 +167,10 @@ impl LogRecords {
             let (count, start) = offsets.before(upto.index + 1);
             (offsets.chain.slice(start - TAG as u64..offsets.end), count, start, offsets.committed)
         };
-        self.file.commit(Part::Log, |root| {
-            (root.log, root.values.log_start) = (chain.clone(), start);
-            root.values.purged = Some(codec::log_id_to(upto));
-            root.values.committed = committed.as_ref().map(codec::log_id_to);
+        self.file.commit(Part::Log, |superblock| {
+            (superblock.log, superblock.values.log_start) = (chain.clone(), start);
+            superblock.values.purged = Some(codec::log_id_to(upto));
+            superblock.values.committed = committed.as_ref().map(codec::log_id_to);
         })?;
         let mut offsets = self.offsets.lock();
         offsets.starts.drain(..count);

@@ -1,11 +1,11 @@
 //! Decides how large the block file has to be, and what a manager does while a full disk keeps it smaller. Pure.
 //!
-//! A new snapshot is written before the old one and the log are dropped, and may be as large as both. So the file has twice
-//! the size of its content, and a reserve. The less of the reserve is left, the more the manager does: it compacts the log
-//! early, then it refuses the changes of tokens, and then all entries wait for the compaction.
+//! A new snapshot is written before the old one and the log are dropped, and may be as large as both. So the file has
+//! twice the size of its content, and a reserve. The less of the reserve is left, the more the manager does: it
+//! compacts the log early, then it refuses the changes of tokens, and then all entries wait for the compaction.
 
-/// Size of a block in bytes. The log writes the root once per block, and the root's list of blocks limits the content to
-/// about 20 GB.
+/// Size of a block in bytes. The log writes the superblock once per block, and the superblock's list of blocks limits
+/// the content to about 20 GB.
 pub(crate) const BLOCK: u64 = 256 << 10;
 /// Half of the reserve is the amount by which the state can grow on a full disk.
 const MAX_RESERVE: u64 = 64 << 20;
@@ -44,9 +44,10 @@ impl Room {
         self.capacity < self.needed() + self.reserve
     }
 
-    /// Whether a snapshot has to replace the whole log now.
+    /// Whether a snapshot has to replace the whole log now. Also with free space: large entries must not fill the disk.
     pub(crate) fn needs_compaction(&self) -> bool {
-        self.capacity < self.needed() + self.reserve / 2 && self.log > EMPTY_LOG
+        let is_large = self.log > self.reserve + 2 * self.snapshot;
+        (is_large || self.capacity < self.needed() + self.reserve / 2) && self.log > EMPTY_LOG
     }
 
     /// Whether the rest is kept for administrators and for the managers themselves.
@@ -54,7 +55,8 @@ impl Room {
         self.capacity < self.needed() + self.reserve / 4
     }
 
-    /// Whether more entries would take the blocks of the next snapshot. `pending`: bytes that are on their way to the log.
+    /// Whether more entries would take the blocks of the next snapshot. `pending`: bytes that are on their way to the
+    /// log.
     pub(crate) fn delays_entries(&self, pending: u64) -> bool {
         self.reserve > 0 && self.capacity < self.needed() + 2 * pending && self.log + pending > EMPTY_LOG
     }
@@ -63,6 +65,12 @@ impl Room {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_log_is_compacted_although_the_disk_has_space() {
+        let room = |log| Room { capacity: 1 << 30, reserve: MAX_RESERVE, log, snapshot: BLOCK };
+        assert_eq!([60 << 20, 70 << 20].map(|log| room(log).needs_compaction()), [false, true]);
+    }
 
     #[test]
     fn a_manager_does_more_as_its_reserve_shrinks() {

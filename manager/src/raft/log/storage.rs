@@ -53,7 +53,7 @@ pub(crate) trait Storage: Send + Sync + 'static {
     }
 
     /// Tries again to allocate the space that a full disk has refused.
-    fn reserve(&self) -> io::Result<()> {
+    fn allocate(&self) -> io::Result<()> {
         Ok(())
     }
 }

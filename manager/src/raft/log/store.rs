@@ -112,10 +112,10 @@ impl LogStore {
         self.shared.state().storage.as_ref().map(|storage| storage.room()).unwrap_or_default()
     }
 
-    /// See [`Storage::reserve`]. Does nothing while other jobs wait.
-    pub(crate) fn reserve(&self) {
+    /// See [`Storage::allocate`]. Does nothing while other jobs wait.
+    pub(crate) fn allocate(&self) {
         if self.jobs.capacity() == MAX_JOBS {
-            self.jobs.try_send(Job::Reserve).ok();
+            self.jobs.try_send(Job::Allocate).ok();
         }
     }
 

@@ -1,5 +1,5 @@
-//! Copies the data of disk version 1 into a new block file. That version has the log in tables of the storage engine fjall, and
-//! each snapshot in a file.
+//! Copies the data of disk version 1 into a new block file. That version has the log in tables of the storage engine
+//! fjall, and each snapshot in a file. Delete this module and that dependency when upgrades from version 1 end.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -35,7 +35,6 @@ pub(super) fn import(dir: &Path, file: &BlockFile, records: &LogRecords) -> Resu
     if !dir.join(TABLES).try_exists().map_err(failed)? || dir.join(INCOMPLETE).exists() {
         return Ok(());
     }
-    remove_durably(&dir.join(RESERVE)).map_err(failed)?;
     let (_database, log, meta) = open_tables(dir).map_err(failed)?;
     if let Some(check) = meta.get("check").map_err(|error| failed(table_error(error)))?
         && file.cipher.open(b"meta/check", &check, String::new).is_err()
@@ -46,6 +45,11 @@ pub(super) fn import(dir: &Path, file: &BlockFile, records: &LogRecords) -> Resu
     let (_, anchored) = Anchor::open(&dir.join(ANCHOR), Arc::clone(&file.cipher)).map_err(failed)?;
     position.check_complete(&anchored.unwrap_or_default()).map_err(|loss| failed(invalid(loss)))?;
     copy_snapshot(&dir.join(SNAPSHOTS), file).map_err(failed)
+}
+
+/// Frees space for [`import`].
+pub(super) fn remove_reserve(dir: &Path) -> io::Result<()> {
+    remove_durably(&dir.join(RESERVE))
 }
 
 /// Removes the data that [`import`] has copied.
@@ -119,5 +123,5 @@ fn copy_snapshot(dir: &Path, file: &BlockFile) -> io::Result<()> {
         file.write(Part::Snapshot, &mut chain, at, &buffer[..len])?;
         at += len as u64;
     }
-    file.commit(Part::Snapshot, |root| root.snapshot = chain)
+    file.commit(Part::Snapshot, |superblock| superblock.snapshot = chain)
 }

@@ -53,8 +53,8 @@ pub(crate) enum Job {
         upto: LogId,
         end: Option<LogId>,
     },
-    /// See [`Storage::reserve`].
-    Reserve,
+    /// See [`Storage::allocate`].
+    Allocate,
     /// Stops the writer.
     Close,
 }
@@ -140,7 +140,7 @@ impl BatchWriter {
             Work::Batch(batch) => self.storage.write(&batch.changes),
             Work::Single(Job::Truncate { first, last, end, .. }) => self.storage.truncate(*first, *last, *end),
             Work::Single(Job::Purge { upto, end }) => self.storage.purge(upto, *end),
-            Work::Single(Job::Reserve) => self.storage.reserve(),
+            Work::Single(Job::Allocate) => self.storage.allocate(),
             // Not reachable: `Self::batch` handles these jobs.
             Work::Single(Job::Append { .. } | Job::Vote { .. } | Job::Committed { .. } | Job::Close) => Ok(()),
         }

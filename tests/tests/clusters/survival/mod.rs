@@ -273,7 +273,7 @@ fn no_change_is_lost_when_a_manager_loses_its_log() -> Result<()> {
 
 /// Changes bytes in the first records of a Raft log.
 fn damage(log: &Path) -> Result<()> {
-    // The records begin after the two slots of the root.
+    // The records begin after the two slots of the superblock.
     Ok(std::fs::OpenOptions::new().write(true).open(log)?.write_all_at(&[0xa5; 64], (512 << 10) + 1000)?)
 }
 
