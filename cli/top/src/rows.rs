@@ -349,7 +349,7 @@ fn node_row(node: &Node, condition: Option<&Condition>) -> ListRow {
     let mut row = ListRow {
         id: node.id().to_owned(),
         name: if node.hostname().is_empty() { node.id() } else { node.hostname() }.to_owned(),
-        detail: format!("{role} at {}; CPUs: {cpus}; memory: {memory}", node.address()),
+        detail: format!("{role} at {}; CPUs: {cpus}; memory for tasks: {memory}", node.address()),
         ..ListRow::default()
     };
     match (condition, node.state()) {

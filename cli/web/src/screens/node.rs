@@ -89,7 +89,7 @@ fn facts(node: &Node, ca: Option<&TlsInfo>, certificate: Option<NodeCertificate>
         dt { "Platform" } dd { (platform.os.unwrap_or_default()) "/" (platform.architecture.unwrap_or_default()) }
         dt { "Size" } dd {
             (count(resources.nano_cpus.unwrap_or_default() / 1_000_000_000, "CPU")) ", "
-            (Unit::Memory.format(resources.memory_bytes.unwrap_or_default() as f32))
+            (Unit::Memory.format(resources.memory_bytes.unwrap_or_default() as f32)) " for tasks"
         }
         dt { "Certificate" } dd {
             @if let Some(certificate) = certificate { "expires " (ago(&certificate.expires_at)) } @else { (nothing()) }

@@ -13,6 +13,7 @@ use http::{StatusCode, header};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use skep_engine::spec::SERVICE_LABEL;
 use skep_model::history::History;
 use skep_model::volume::{Volume, VolumeList};
 use skep_plan::access::{HIDDEN, Permit, Right, hide_variable};
@@ -28,8 +29,6 @@ use crate::facilities::Authority;
 const MAX_DOCUMENT: usize = 128 << 20;
 /// Size limit of an event in bytes: that of the request with the labels of its container.
 const MAX_EVENT: usize = 8 << 20;
-/// The label of a task's container with the id of its service.
-const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 
 /// Declares a part of a JSON object. Its other members pass unchanged.
 macro_rules! partial {

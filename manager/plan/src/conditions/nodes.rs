@@ -359,7 +359,7 @@ fn add_fault(
 fn limit(state: &State, node: &Node, fault: &LimitFault) -> Option<Finding> {
     let (kind, predicate) = match fault.processes {
         true => (ConditionKind::OutOfProcesses, "has started too many processes or threads: further ones were refused"),
-        false => (ConditionKind::OutOfMemory, "has run out of memory: a process of it was killed"),
+        false => (ConditionKind::OutOfMemory, "has run out of memory: one of its processes was killed"),
     };
     let (subject, name) = if fault.task_id.is_empty() {
         (subjects::node(node), format!("container {:.12}", fault.container_id))

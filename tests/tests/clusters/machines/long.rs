@@ -68,7 +68,7 @@ fn run_culprits(cluster: &Cluster) -> Result<()> {
     for (name, script, predicate) in CULPRITS {
         create(cluster, name, &["--mount", "type=tmpfs,target=/memory,tmpfs-size=2g", "busybox", "sh", "-c", script])?;
         patiently("the status to name the task", || {
-            let status = String::from_utf8(cluster.lab.exec("n2", "docker")?.arg("status").output()?.stdout)?;
+            let status = String::from_utf8(cluster.lab.skep("n2", &["status"])?.stdout)?;
             ensure!(status.contains(&format!("task {name}.1 on n1 {predicate}")), "{status}");
             println!("{status}");
             Ok(())

@@ -1,6 +1,6 @@
 //! Decides how much memory and how many processes a cgroup may have. Pure.
 //!
-//! When a shared limit is reached, the kernel refuses whoever forks next, and kills the largest process. So each cgroup
+//! When a shared limit is reached, the kernel refuses the next fork, and kills the largest process. So each cgroup
 //! has a ceiling: what its neighbours leave, less a margin. A cgroup that grows reaches its own ceiling first, however
 //! fast it is, and the neighbours keep the margin.
 
@@ -15,16 +15,16 @@ pub enum Resource {
 
 /// A resource that neighbouring cgroups share.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pool {
+pub(super) struct SharedCapacity {
     pub(super) resource: Resource,
     pub(super) capacity: u64,
     /// By all of them.
     pub(super) used: u64,
 }
 
-/// One of the cgroups that share a [`Pool`].
+/// One of the cgroups that share a [`SharedCapacity`].
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Member {
+pub(super) struct Consumer {
     pub(super) used: u64,
     /// Its ceiling so far.
     pub(super) current: u64,
@@ -51,7 +51,7 @@ impl Resource {
     }
 }
 
-impl Pool {
+impl SharedCapacity {
     pub(super) fn free(self) -> u64 {
         self.capacity.saturating_sub(self.used)
     }
@@ -71,7 +71,7 @@ impl Pool {
     }
 
     /// The next ceiling of a member.
-    pub(super) fn ceiling(self, Member { used, current, reserved, withheld, revocable }: Member) -> u64 {
+    pub(super) fn ceiling(self, Consumer { used, current, reserved, withheld, revocable }: Consumer) -> u64 {
         let room = self.capacity.saturating_sub(self.used.saturating_sub(used + revocable));
         // Containers without a reservation must also work on a node that is fully reserved, and idle.
         let room = room - withheld.min(room / 3 * 2);
@@ -103,9 +103,9 @@ mod tests {
             for (steady, step) in [(10, 1), (10, capacity), (6000, 1), (6000, 700), (6000, capacity), (9000, 10)] {
                 let (mut leaked, mut ceilings) = (0, [u64::MAX; 2]);
                 for _ in 0..2 * capacity {
-                    let pool = Pool { resource, capacity, used: steady + leaked };
+                    let pool = SharedCapacity { resource, capacity, used: steady + leaked };
                     ceilings = [(steady, ceilings[0]), (leaked, ceilings[1])]
-                        .map(|(used, current)| pool.ceiling(Member { used, current, ..Member::default() }));
+                        .map(|(used, current)| pool.ceiling(Consumer { used, current, ..Consumer::default() }));
                     leaked = (leaked + step).min(ceilings[1]);
                 }
                 let case = format!("{resource:?} {steady} {step}: {ceilings:?}");
@@ -116,11 +116,12 @@ mod tests {
 
     #[test]
     fn reservations_are_kept_free_and_always_permitted() {
-        let ceiling = |used, member| Pool { resource: Resource::Memory, capacity: 1400, used }.ceiling(member);
-        let new = Member { current: u64::MAX, ..Member::default() };
-        assert_eq!(ceiling(200, Member { withheld: 600, ..new }), 530);
-        assert_eq!(ceiling(200, Member { withheld: 1200, ..new }), 330, "the node is fully reserved");
-        assert_eq!(ceiling(1300, Member { used: 200, reserved: 800, ..new }), 800);
+        let ceiling =
+            |used, member| SharedCapacity { resource: Resource::Memory, capacity: 1400, used }.ceiling(member);
+        let new = Consumer { current: u64::MAX, ..Consumer::default() };
+        assert_eq!(ceiling(200, Consumer { withheld: 600, ..new }), 530);
+        assert_eq!(ceiling(200, Consumer { withheld: 1200, ..new }), 330, "the node is fully reserved");
+        assert_eq!(ceiling(1300, Consumer { used: 200, reserved: 800, ..new }), 800);
     }
 
     #[test]

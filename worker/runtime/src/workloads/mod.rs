@@ -1,4 +1,4 @@
-//! The cgroups above containers. They keep a reserve for the node's own programs, and services from starving each other.
+//! The cgroups above containers. They keep a reserve for the node's programs, and room for each service.
 //!
 //! ```text
 //! PARENT/shims
@@ -24,7 +24,7 @@ use crate::cgroup::{Cgroups, Error, SHIMS, WORKLOADS};
 use crate::limits::{self, Setting};
 use crate::spec::{ContainerSpec, Resources};
 pub use ceiling::Resource;
-use ceiling::{Member, Pool};
+use ceiling::{Consumer, SharedCapacity};
 
 // No id of a container begins with an underscore.
 const TOKENS: &str = "_tokens";
@@ -53,6 +53,15 @@ pub struct StackLimits {
     pub nano_cpus: Option<u64>,
 }
 
+/// What containers get of one resource.
+#[derive(Clone, Copy)]
+struct MachineShare {
+    /// The machine's total without the reserve.
+    size: u64,
+    /// What must stay available on the machine.
+    spare: u64,
+}
+
 /// The memory that a running container has reserved.
 #[derive(Clone)]
 struct Claim {
@@ -68,8 +77,8 @@ pub(crate) struct Workloads {
     /// `PARENT/workloads`
     root: PathBuf,
     run_dir: PathBuf,
-    /// For each resource: what must stay available on the machine, and the machine's size without the reserve.
-    sizes: [(u64, u64); 2],
+    /// For each resource.
+    sizes: [MachineShare; 2],
     /// By the id of a service.
     stacks: Mutex<BTreeMap<String, StackLimits>>,
     /// Bytes of memory by the id of a container.
@@ -89,7 +98,7 @@ impl Workloads {
             let limits = parent.ancestors().map(|above| cgroups.limit_of(resource, above));
             let total = limits.fold(resource.total().unwrap_or(i64::MAX.cast_unsigned()), u64::min);
             let reserve = wanted.unwrap_or_else(|| resource.default_reserve(total)).min(total - total / 100);
-            (reserve.min(resource.default_reserve(total)) / 4, total - reserve)
+            MachineShare { size: total - reserve, spare: reserve.min(resource.default_reserve(total)) / 4 }
         };
         let workloads = Self {
             sizes: [size(Resource::Memory, reserve.memory_bytes), size(Resource::Processes, reserve.pids)],
@@ -104,13 +113,13 @@ impl Workloads {
             counters: Mutex::default(),
         };
         workloads.paths.lock().extend(workloads.containers().into_iter().map(|path| (name(&path).to_owned(), path)));
-        // What happened before this daemon started is not news.
+        // What happened before this daemon started is not reported.
         workloads.new_hits();
         workloads
     }
 
     pub(crate) fn allocatable_memory(&self) -> u64 {
-        self.sizes[Resource::Memory as usize].1
+        self.sizes[Resource::Memory as usize].size
     }
 
     pub(crate) fn set_stacks(&self, stacks: BTreeMap<String, StackLimits>) {
@@ -271,13 +280,13 @@ impl Workloads {
         let is_earlier = |path: &&PathBuf| path.parent() == Some(&self.parent);
         let earlier: Vec<PathBuf> = self.paths.lock().values().filter(is_earlier).cloned().collect();
         for resource in Resource::ALL {
-            let (spare, size) = self.sizes[resource as usize];
+            let MachineShare { size, spare } = self.sizes[resource as usize];
             let outside: u64 = earlier.iter().map(|path| self.cgroups.used(resource, path)).sum();
             let used = outside + self.cgroups.used(resource, &self.root);
             // Shims, other programs and the other nodes of a lab may use more than the reserve.
             let available = resource.available().filter(|_| spare > 0);
             let capacity = available.map_or(size, |available| (used + available).saturating_sub(spare));
-            let pool = Pool { resource, capacity: capacity.clamp(size / 8, size), used };
+            let pool = SharedCapacity { resource, capacity: capacity.clamp(size / 8, size), used };
 
             let last = &mut last_free[resource as usize];
             let is_current = last.is_some_and(|last| last.abs_diff(pool.free()) <= pool.margin(pool.free()) / 4);
@@ -314,7 +323,7 @@ impl Workloads {
     }
 
     /// Sets the ceilings of the members of a pool, and of the groups below them. `claims`: those within the pool.
-    fn divide(&self, mut pool: Pool, members: &[PathBuf], claims: &[Claim], only: Option<&Path>) {
+    fn divide(&self, mut pool: SharedCapacity, members: &[PathBuf], claims: &[Claim], only: Option<&Path>) {
         let (resource, tokens) = (pool.resource, self.root.join(TOKENS));
         let usage: Vec<u64> = members.iter().map(|path| self.cgroups.used(resource, path)).collect();
         // A member may have grown since the pool was read.
@@ -331,7 +340,7 @@ impl Workloads {
         for (path, used) in members.iter().zip(usage) {
             let (own, current) = (below(path), self.cgroups.limit_of(resource, path));
             let withheld = unused(claims) - unused(&own);
-            let mut member = Member { used, current, reserved: reserved(&own), withheld, revocable: 0 };
+            let mut member = Consumer { used, current, reserved: reserved(&own), withheld, revocable: 0 };
             if *path != tokens && path.parent().is_some_and(|above| self.root.starts_with(above)) {
                 member.revocable = revocable;
             }
@@ -355,7 +364,12 @@ impl Workloads {
                 self.write(path, &[self.cgroups.limit_setting(resource, ceiling)]);
             }
             if is_stack || *path == tokens {
-                self.divide(Pool { resource, capacity: ceiling, used }, &self.members(path, only), &own, only);
+                self.divide(
+                    SharedCapacity { resource, capacity: ceiling, used },
+                    &self.members(path, only),
+                    &own,
+                    only,
+                );
             }
         }
     }
@@ -364,7 +378,7 @@ impl Workloads {
         self.stacks.lock().values().find(|stack| component(STACK, &stack.name) == cgroup_name).cloned()
     }
 
-    /// Whether the limit of an earlier version's container serves as its ceiling. Moving the container into a group would
+    /// Whether the limit of an earlier version's container serves as its ceiling. A move into a group would
     /// leave its memory behind.
     fn adopt(&self, resource: Resource, path: &Path) -> bool {
         let marker = self.marker(resource, path);

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use procfs::{Current as _, Meminfo};
+
 use super::Resource;
 use crate::cgroup::{Cgroups, keyed, within};
 use crate::limits::Setting;
@@ -21,7 +23,7 @@ impl Resource {
     /// What the machine has.
     pub(super) fn total(self) -> Option<u64> {
         match self {
-            Self::Memory => meminfo("MemTotal:"),
+            Self::Memory => Some(Meminfo::current().ok()?.mem_total),
             Self::Processes => {
                 let setting = |name| number(&fs::read_to_string(Path::new("/proc/sys/kernel").join(name)).ok()?);
                 // By default, a user gets half of the threads, and the containers of many services have the same user.
@@ -34,9 +36,7 @@ impl Resource {
     pub(super) fn available(self) -> Option<u64> {
         match self {
             // The kernel's estimate lacks the cache of ZFS, which shrinks on demand.
-            Self::Memory => {
-                Some(meminfo("MemAvailable:")? + column("/proc/spl/kstat/zfs/arcstats", "size ", 2).unwrap_or(0))
-            }
+            Self::Memory => Some(Meminfo::current().ok()?.mem_available? + zfs_cache_bytes().unwrap_or(0)),
             Self::Processes => {
                 let load = fs::read_to_string("/proc/loadavg").ok()?;
                 Some(self.total()?.saturating_sub(number(load.split(['/', ' ']).nth(4)?)?))
@@ -99,11 +99,7 @@ fn number(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
 
-fn meminfo(key: &str) -> Option<u64> {
-    column("/proc/meminfo", key, 1)?.checked_mul(1024)
-}
-
-/// A number in the line that begins with `key`.
-fn column(file: &str, key: &str, index: usize) -> Option<u64> {
-    number(fs::read_to_string(file).ok()?.lines().find(|line| line.starts_with(key))?.split_whitespace().nth(index)?)
+fn zfs_cache_bytes() -> Option<u64> {
+    let figures = fs::read_to_string("/proc/spl/kstat/zfs/arcstats").ok()?;
+    number(figures.lines().find(|line| line.starts_with("size "))?.split_whitespace().nth(2)?)
 }
