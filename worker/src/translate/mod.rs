@@ -131,7 +131,9 @@ pub(crate) fn reservations(tasks: &[Arc<TaskContainer>]) -> BTreeMap<String, u64
 /// The limits of the assigned tasks' stacks, by the ids of their services.
 pub(crate) fn stack_limits(assignments: &Assignments) -> BTreeMap<String, StackLimits> {
     let of_task = |assigned: &TaskAssignment| {
-        let policy = assigned.policy.as_ref()?;
+        // A stack has no policy after its last quota was reset, and its cgroup has to lose the limits.
+        let stack = assigned.service_labels.get(skep_proto::STACK_LABEL).cloned();
+        let policy = assigned.policy.clone().or(stack.map(|stack| v1::StackPolicy { stack, ..Default::default() }))?;
         let limits = StackLimits {
             name: policy.stack.clone(),
             of_tokens: policy.of_tokens,

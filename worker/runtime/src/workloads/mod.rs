@@ -17,6 +17,7 @@ mod readings;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -81,6 +82,8 @@ pub(crate) struct Workloads {
     sizes: [MachineShare; 2],
     /// By the id of a service.
     stacks: Mutex<BTreeMap<String, StackLimits>>,
+    /// The ceilings do not reflect `stacks` yet.
+    has_new_stacks: AtomicBool,
     /// Bytes of memory by the id of a container.
     reservations: Mutex<BTreeMap<String, u64>>,
     /// The cgroups of containers by their ids. Saves reading their records.
@@ -107,6 +110,7 @@ impl Workloads {
             parent,
             run_dir,
             stacks: Mutex::default(),
+            has_new_stacks: AtomicBool::default(),
             reservations: Mutex::default(),
             paths: Mutex::default(),
             last_free: Mutex::default(),
@@ -123,7 +127,9 @@ impl Workloads {
     }
 
     pub(crate) fn set_stacks(&self, stacks: BTreeMap<String, StackLimits>) {
-        *self.stacks.lock() = stacks;
+        let mut known = self.stacks.lock();
+        self.has_new_stacks.fetch_or(*known != stacks, Ordering::Relaxed);
+        *known = stacks;
     }
 
     pub(crate) fn set_reservations(&self, reservations: BTreeMap<String, u64>) {
@@ -228,10 +234,10 @@ impl Workloads {
         }
     }
 
-    /// Adjusts the ceilings if the free amounts have changed, or if `is_forced`.
+    /// Adjusts the ceilings if the free amounts or the quotas have changed, or if `is_forced`.
     pub(crate) fn balance(&self, is_forced: bool) {
         let mut last_free = self.last_free.lock();
-        if is_forced {
+        if self.has_new_stacks.swap(false, Ordering::Relaxed) || is_forced {
             *last_free = [None; 2];
         }
         self.set_ceilings(&mut last_free, None);
