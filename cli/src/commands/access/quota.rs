@@ -7,7 +7,7 @@ use skep_model::access::{QuotaChange, QuotaSummary};
 
 use crate::flags::parse;
 use crate::ui::human;
-use crate::ui::output::{line, warning};
+use crate::ui::output::{line, note, warning};
 use crate::ui::table::Table;
 
 /// Limit what a stack takes of the swarm
@@ -98,6 +98,9 @@ async fn set(client: &Client, flags: QuotaFlags) -> Result<()> {
         if quota.limit.is_some() && quota.used > quota.limit {
             warning(&format!("stack {stack} exceeds its quota \"{}\" already, and can't grow", quota.kind));
         }
+    }
+    if ["memory", "cpus"].iter().any(|kind| matches!(change.set.get(*kind), Some(Some(_)))) {
+        note("A task that is older than the stack's first quota or token is limited when it is replaced.");
     }
     line(stack)
 }

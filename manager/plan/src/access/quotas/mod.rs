@@ -127,7 +127,8 @@ fn check_kind(
     }
     let needed = usage::total(kind, peak.into_values());
     if needed > limit {
-        return refuse(format!("stack {stack} would need {}, and {quota}", amount(kind, needed)));
+        let kept = if kind == QuotaKind::Bytes { " with what its revisions keep for rollbacks" } else { "" };
+        return refuse(format!("stack {stack} would need {}{kept}, and {quota}", amount(kind, needed)));
     }
     let has_default = |name: &str| is_of_tokens(name) && explicit_quota(before, name, kind).is_none();
     // Other stacks can't take the first part of the quota from a stack that an administrator has named in a token.

@@ -109,7 +109,7 @@ fn slow_removal(state: &State, now: UnixTime, service: &Service) -> Option<Findi
     let message =
         format!("service {} was removed, but a task still runs on {}", service.name(), node_name(state, task));
     let found = Finding::new(&subjects::service(service), ConditionKind::Removing, message).since(task.drained_at());
-    Some(found.hint(format!("wait for the end of its grace period, or: skep kill {}", task.name)))
+    Some(found.hint(format!("wait for the end of its grace period, or as an administrator: skep kill {}", task.name)))
 }
 
 /// A service, with all that its conditions depend on.
