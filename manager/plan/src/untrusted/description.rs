@@ -195,14 +195,13 @@ impl Claimant<'_> {
             description.data_path_address.parse().is_ok_and(|known: IpAddr| known.to_canonical() == canonical)
         };
         let is_proven = self.source.address.is_some_and(|source| source.to_canonical() == canonical);
-        if self.is_manager() || has_it(self.node.description()) {
+        // The former owner of the address may not count as down yet, because this machine answers its probes.
+        if is_proven || self.is_manager() || has_it(self.node.description()) {
             return Ok(address);
         }
-        // A node that connects from an address gets it from one that has only claimed it.
-        let connects_from_it = |other: &&Arc<Node>| other.status().address.parse() == Ok(canonical);
-        match self.rival(self.source.state.nodes_at(reported).filter(|other| !is_proven || connects_from_it(other))) {
+        match self.rival(self.source.state.nodes_at(reported)) {
             Some(owner) => Err(Error::AddressInUse { address, owner: owner.id().to_owned() }),
-            None if canonical.is_loopback() && !is_proven => Err(invalid()),
+            None if canonical.is_loopback() => Err(invalid()),
             None => Ok(address),
         }
     }

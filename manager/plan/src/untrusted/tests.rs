@@ -74,8 +74,8 @@ fn only_its_machine_gets_the_address_and_key_of_a_node() {
         (1, 1, 2, false, false),
         (1, 1, 3, false, false),
         (4, 4, 2, false, false),
-        // Both are behind the same NAT.
-        (1, 2, 2, false, false),
+        // Both are behind the same NAT, or the other one has just gone off.
+        (1, 2, 2, true, false),
         // The machine has got the address of one that is off.
         (1, 3, 3, true, true),
         // The machine has joined again.
