@@ -65,8 +65,10 @@ pub(super) async fn forward(
     headers.insert("x-forwarded-uri", value(target));
     let is_http2 = routing.routes.sites[index].1.h2c;
     let how = Delivery { balancer: &routing.balancers[index], limits, thread, is_http2, preferred: None };
-    let (mut response, mut lease) =
-        timeout(limits.client_stall, deliver(how, question, |_, _| {})).await.map_err(|_| Rejection::SlowTask)??;
+    let lease = how.balancer.lease(thread, None, &[]).ok_or(Rejection::NoTask)?;
+    let (mut response, mut lease) = timeout(limits.client_stall, deliver(how, lease, question, |_, _| {}))
+        .await
+        .map_err(|_| Rejection::SlowTask)??;
     remove_hop_by_hop(response.headers_mut());
     if response.status().is_informational() {
         return Err(Rejection::TaskFailed);

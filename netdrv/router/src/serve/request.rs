@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::error::Error;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,7 +25,7 @@ use crate::rules::decide::{Decision, Passage, decide, is_grpc};
 use crate::rules::framing::Framing;
 use crate::rules::headers::{self, Provenance, Sender, has_item, media_type, value};
 use crate::rules::rejection::Rejection;
-use crate::tasks::{Delivery, Lease, Upload, deliver};
+use crate::tasks::{Balancer, Delivery, Lease, Upload, deliver};
 
 /// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has the response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,6 +41,20 @@ pub(super) struct Visitor {
     pub(super) websocket: Mutex<Option<Upgraded>>,
     /// The tasks that read the bodies of refused HTTP/2 requests. Each keeps its stream open, so the limit of streams applies.
     pub(super) discarded: Mutex<Vec<AbortOnDropHandle<()>>>,
+}
+
+/// A request that has passed the rules of its service, with its task and the settings of that service.
+struct AdmittedRequest {
+    head: Parts,
+    passage: Passage,
+    from: Provenance,
+    balancer: Arc<Balancer>,
+    lease: Lease,
+    /// The tag of the task that the client's cookie names.
+    preferred: Option<Vec<u8>>,
+    sticky: bool,
+    compress: bool,
+    h2c: bool,
 }
 
 /// Answers a request. The future is boxed, because an idle connection would keep the space for it.
@@ -101,11 +116,37 @@ impl Visitor {
     /// Takes the body if the request is admitted.
     async fn respond(
         &self,
-        mut head: Parts,
+        head: Parts,
         body: &mut Option<Incoming>,
         open: &mut OpenRequest,
     ) -> Result<Response<Payload>, Rejection> {
-        let routing = self.state.routing.read().clone();
+        let (routing, mut upload) = (self.state.routing.read().clone(), None);
+        let first = Arc::downgrade(&routing);
+        let admission = match self.admit(routing, head.clone(), body, &mut upload, open).await {
+            // The route may have passed to another service, with other rules, before the request had a task.
+            Err(Rejection::NoTask) if !first.ptr_eq(&Arc::downgrade(&self.state.routing.read())) => {
+                let routing = self.state.routing.read().clone();
+                open.share = None;
+                Box::pin(self.admit(routing, head.clone(), body, &mut upload, open)).await
+            }
+            admission => admission,
+        };
+        drop(head);
+        match admission? {
+            Break(response) => Ok(response),
+            Continue(admitted) => self.pass(admitted, upload.ok_or(Rejection::Framing)?, open).await,
+        }
+    }
+
+    /// Applies the rules of one configuration, turns `body` into `upload`, and chooses a task. Or answers the request.
+    async fn admit(
+        &self,
+        routing: Arc<Routing>,
+        mut head: Parts,
+        body: &mut Option<Incoming>,
+        upload: &mut Option<Upload>,
+        open: &mut OpenRequest,
+    ) -> Result<ControlFlow<Response<Payload>, AdmittedRequest>, Rejection> {
         let from = Provenance::of(&self.sender, &head.headers, &routing.routes.trusted_proxies);
         open.line = self.state.log.begin(&head, from.client);
         if self.framing(|framing| framing.refuses(open.number)) {
@@ -116,14 +157,15 @@ impl Visitor {
         if is_outdated && head.version == Version::HTTP_2 {
             return Err(Rejection::NoTask);
         }
-        let length = body.as_ref().and_then(|body| body.size_hint().exact());
+        let length =
+            body.as_ref().map(Body::size_hint).or(upload.as_ref().map(Body::size_hint)).and_then(|size| size.exact());
         let passage = match decide(&routing.routes, &self.sender, from, &mut head, length)? {
             Decision::Pass(passage) => passage,
-            Decision::Challenge(text) => return Ok(page(StatusCode::OK, text.to_owned())),
+            Decision::Challenge(text) => return Ok(Break(page(StatusCode::OK, text.to_owned()))),
             Decision::Redirect(location) => {
                 let mut response = page(StatusCode::PERMANENT_REDIRECT, String::new());
                 response.headers_mut().insert(LOCATION, value(location));
-                return Ok(response);
+                return Ok(Break(response));
             }
         };
         if passage.is_websocket && !self.framing(|framing| framing.ends_with(open.number)) {
@@ -149,38 +191,39 @@ impl Visitor {
             ))
             .await?
         {
-            return Ok(denial);
+            return Ok(Break(denial));
         }
-        self.pass(routing, &passage, from, head, body.take().ok_or(Rejection::Framing)?, open).await
+        let balancer = routing.balancers[passage.site].clone();
+        let crate::config::Site { sticky, compress, h2c, max_body, .. } = *site;
+        // A long request must not keep a replaced configuration in memory.
+        drop(routing);
+        if let Some(body) = body.take() {
+            // A gRPC stream may be silent for any time.
+            let stall = (!passage.is_grpc).then_some(self.state.limits.client_stall);
+            *upload = Some(Upload::new(body, head.version, max_body, stall).await?);
+        }
+        let preferred = sticky.then(|| headers::cookie(&head.headers, &balancer.cookie)).flatten().map(Vec::from);
+        let lease = balancer.lease(self.thread, preferred.as_deref(), &[]).ok_or(Rejection::NoTask)?;
+        Ok(Continue(AdmittedRequest { head, passage, from, balancer, lease, preferred, sticky, compress, h2c }))
     }
 
     /// Passes an admitted request to a task.
     async fn pass(
         &self,
-        routing: Arc<Routing>,
-        passage: &Passage,
-        from: Provenance,
-        mut head: Parts,
-        body: Incoming,
+        request: AdmittedRequest,
+        upload: Upload,
         open: &mut OpenRequest,
     ) -> Result<Response<Payload>, Rejection> {
-        let (limits, balancer) = (&self.state.limits, routing.balancers[passage.site].clone());
-        let crate::config::Site { sticky, compress, h2c, max_body, .. } = routing.routes.sites[passage.site].1;
-        // A long request must not keep a replaced configuration in memory.
-        drop(routing);
-        let preferred = sticky.then(|| headers::cookie(&head.headers, &balancer.cookie)).flatten().map(Vec::from);
+        let AdmittedRequest { mut head, passage, from, balancer, lease, preferred, sticky, compress, h2c } = request;
         let accepts_gzip = compress && compress::is_accepted(&head.headers);
         if passage.is_websocket {
             set_upgrade(&mut head.headers);
         }
-        // A gRPC stream may be silent for any time.
-        let upload =
-            Upload::new(body, head.version, max_body, (!passage.is_grpc).then_some(limits.client_stall)).await?;
-        let is_http2 = (h2c || passage.is_grpc) && !passage.is_websocket;
+        let (limits, is_http2) = (&self.state.limits, (h2c || passage.is_grpc) && !passage.is_websocket);
         let how =
             Delivery { balancer: &balancer, limits, thread: self.thread, is_http2, preferred: preferred.as_deref() };
         let note = |task: &str, error: &dyn Error| open.line.iter_mut().for_each(|line| line.note_failure(task, error));
-        let (mut response, lease) = deliver(how, Request::from_parts(head, upload), note).await?;
+        let (mut response, lease) = deliver(how, lease, Request::from_parts(head, upload), note).await?;
         if let Some(line) = &mut open.line {
             line.task = Some(lease.task.id.clone());
         }

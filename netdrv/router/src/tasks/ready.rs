@@ -115,7 +115,7 @@ pub(crate) struct Balancer {
 
 impl Balancer {
     /// Chooses the task with the tag `preferred`, or else the next in turn.
-    pub(super) fn lease(&self, thread: usize, preferred: Option<&[u8]>, failed: &[SocketAddr]) -> Option<Lease> {
+    pub(crate) fn lease(&self, thread: usize, preferred: Option<&[u8]>, failed: &[SocketAddr]) -> Option<Lease> {
         // The lock is held until the request is counted, so a removed task can't become busy later.
         let tasks = self.tasks.read();
         let mut untried = tasks.iter().filter(|task| !failed.contains(&task.address));

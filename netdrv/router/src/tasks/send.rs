@@ -36,15 +36,17 @@ pub(crate) struct Delivery<'a> {
 /// gives no response, and the reason.
 pub(crate) async fn deliver(
     how: Delivery<'_>,
+    first: Lease,
     mut request: Request<Upload>,
     mut on_failure: impl FnMut(&str, &dyn Error),
 ) -> Result<(Response<Incoming>, Lease), Rejection> {
     set_protocol(&mut request, how.is_http2).ok_or(Rejection::Host)?;
     let (progress, mut failed, mut sent) = (request.body().progress(), Vec::new(), 0);
     let is_repeatable = request.method().is_idempotent() && progress.is_none();
+    let mut first = Some(first);
     for attempt in 0..MAX_ATTEMPTS {
-        let none = if attempt == 0 { Rejection::NoTask } else { Rejection::TaskFailed };
-        let mut lease = how.balancer.lease(how.thread, how.preferred, &failed).ok_or(none)?;
+        let next = || how.balancer.lease(how.thread, how.preferred, &failed);
+        let mut lease = first.take().or_else(next).ok_or(Rejection::TaskFailed)?;
         // A task that has closed one idle connection has often closed all.
         let pooled = if attempt == 0 { lease.pooled(how.is_http2, is_repeatable) } else { None };
         let is_new = pooled.is_none();

@@ -9,6 +9,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use super::rig::{ManualTask, OK, Rig, Wire, config, get, has, head, limits, mirror, site};
+use crate::Site;
 use crate::limits::Limits;
 use crate::tasks::Stall;
 
@@ -39,6 +40,19 @@ async fn a_request_passes_tasks_that_refuse_it_or_whose_node_is_dead() -> Result
         );
     }
     has(&rig.ask(get("c", "")).await?, "1.1 502");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_waiting_request_follows_its_route_to_another_service_and_its_rules() -> Result<()> {
+    for (allow_from, expected) in [(None, "new: |body"), (Some(Vec::new()), "1.1 403")] {
+        let rig = Rig::new(config([site("other", &[]), site("a", &[mirror("old").await?.0])]))?;
+        let mut client = rig.send(head("POST", "a", "Content-Length: 4\r\nExpect: 100-continue\r\n")).await?;
+        has(&client.message().await?, "1.1 100");
+        rig.server.configure(config([Site { allow_from, ..site("a", &[mirror("new").await?.0]) }]), &[]);
+        client.send("body").await?;
+        has(&client.message().await?, expected);
+    }
     Ok(())
 }
 
