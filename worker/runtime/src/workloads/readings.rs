@@ -52,6 +52,8 @@ impl Cgroups {
     }
 
     /// What a cgroup and its children use. Caches don't count, and files in a tmpfs do.
+    ///
+    /// The totals are exact, but `memory.stat` can be 2 s old. So it only provides what is subtracted.
     pub(super) fn used(&self, resource: Resource, path: &Path) -> u64 {
         let current = |file| number(&self.read(resource, path, file)).unwrap_or(0);
         let sum = |keys: &[&str]| {
@@ -64,7 +66,9 @@ impl Cgroups {
                 current("memory.current").saturating_sub(sum(&["active_file", "inactive_file", "slab_reclaimable"]))
             }
             // Version 1 does not tell which part of the kernel's memory is a cache.
-            Resource::Memory => sum(&["total_active_anon", "total_inactive_anon", "total_unevictable"]),
+            Resource::Memory => current("memory.usage_in_bytes")
+                .saturating_sub(current("memory.kmem.usage_in_bytes"))
+                .saturating_sub(sum(&["total_active_file", "total_inactive_file"])),
         }
     }
 
