@@ -54,6 +54,14 @@ pub struct StackLimits {
     pub nano_cpus: Option<u64>,
 }
 
+impl StackLimits {
+    /// Whether its reservations count against other stacks. The scheduler does not know what services without
+    /// reservations use, so a token could claim their memory. A quota is an administrator's consent to that.
+    fn may_reserve(&self) -> bool {
+        !self.of_tokens || self.memory_bytes.is_some()
+    }
+}
+
 /// What containers get of one resource.
 #[derive(Clone, Copy)]
 struct MachineShare {
@@ -69,6 +77,8 @@ struct Claim {
     path: PathBuf,
     reserved: u64,
     unused: u64,
+    /// Whether it counts against the neighbours in the current pool; see [`StackLimits::may_reserve`].
+    is_binding: bool,
 }
 
 /// The cgroups of one runtime.
@@ -178,7 +188,8 @@ impl Workloads {
             resources.token_stack = Some(stack.name.clone());
         }
         let (score, reserved) = (&mut spec.process.oom_score_adj, self.reservations.lock().get(&spec.id).copied());
-        *score = ceiling::oom_score(*score, stack.of_tokens, reserved.unwrap_or(0), self.allocatable_memory());
+        let reserved = reserved.filter(|_| stack.may_reserve()).unwrap_or(0);
+        *score = ceiling::oom_score(*score, stack.of_tokens, reserved, self.allocatable_memory());
         if stack.of_tokens || stack.memory_bytes.is_some() || stack.nano_cpus.is_some() {
             path.push(component(STACK, &stack.name));
         }
@@ -323,7 +334,10 @@ impl Workloads {
             if resource == Resource::Memory { self.reservations.lock().clone() } else { BTreeMap::new() };
         let claim = |(id, reserved): (String, u64)| {
             let (path, reserved) = (self.path_of(&id)?, reserved.min(self.allocatable_memory()));
-            Some(Claim { unused: reserved.saturating_sub(self.cgroups.used(resource, &path)), path, reserved })
+            let stack = stack_of(&path).and_then(|stack| self.stack(name(stack)));
+            let is_binding = stack.map_or(!path.starts_with(self.root.join(TOKENS)), |stack| stack.may_reserve());
+            let unused = reserved.saturating_sub(self.cgroups.used(resource, &path));
+            Some(Claim { path, reserved, unused, is_binding })
         };
         reservations.into_iter().filter_map(claim).collect()
     }
@@ -335,16 +349,16 @@ impl Workloads {
         // A member may have grown since the pool was read.
         pool.used = pool.used.max(usage.iter().sum());
         let below = |path: &Path| claims.iter().filter(|it| it.path.starts_with(path)).cloned().collect::<Vec<_>>();
-        let reserved = |claims: &[Claim]| claims.iter().map(|it| it.reserved).sum::<u64>();
-        let unused = |claims: &[Claim]| claims.iter().map(|it| it.unused).sum::<u64>();
+        let reserved = |claims: &[Claim]| claims.iter().filter(|it| it.is_binding).map(|it| it.reserved).sum::<u64>();
+        let unused = |claims: &[Claim]| claims.iter().filter(|it| it.is_binding).map(|it| it.unused).sum::<u64>();
         // The others may take what tokens use beyond their reservations and half of the memory.
-        let protected = reserved(&below(&tokens)).max(pool.capacity / 2);
+        let protected = below(&tokens).iter().map(|it| it.reserved).sum::<u64>().max(pool.capacity / 2);
         let revocable = match resource {
             Resource::Memory => self.cgroups.used(resource, &tokens).saturating_sub(protected),
             Resource::Processes => 0,
         };
         for (path, used) in members.iter().zip(usage) {
-            let (own, current) = (below(path), self.cgroups.limit_of(resource, path));
+            let (mut own, current) = (below(path), self.cgroups.limit_of(resource, path));
             let withheld = unused(claims) - unused(&own);
             let mut member = Consumer { used, current, reserved: reserved(&own), withheld, revocable: 0 };
             if *path != tokens && path.parent().is_some_and(|above| self.root.starts_with(above)) {
@@ -370,6 +384,7 @@ impl Workloads {
                 self.write(path, &[self.cgroups.limit_setting(resource, ceiling)]);
             }
             if is_stack || *path == tokens {
+                own.iter_mut().for_each(|claim| claim.is_binding |= is_stack);
                 self.divide(
                     SharedCapacity { resource, capacity: ceiling, used },
                     &self.members(path, only),
@@ -403,6 +418,11 @@ impl Workloads {
             Err(error) => tracing::warn!(%error, "a limit that containers share can't be set"),
         }
     }
+}
+
+/// The cgroup of a container's stack.
+fn stack_of(container: &Path) -> Option<&Path> {
+    container.ancestors().find(|above| name(above).starts_with(STACK))
 }
 
 /// The last part of a cgroup's path.

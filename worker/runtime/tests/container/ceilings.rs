@@ -95,12 +95,29 @@ async fn a_stack_shares_its_quota_and_tokens_are_killed_first() -> Result<()> {
 async fn reserved_memory_is_kept_free_and_is_not_taken_from_a_token() -> Result<()> {
     let Some(fixture) = small_node().await? else { return Ok(()) };
     fixture.runtime.set_reservations([("database".to_owned(), 68 << 20)].into());
+    let shop = StackLimits { name: "shop".into(), of_tokens: true, memory_bytes: Some(MEMORY), nano_cpus: None };
+    fixture.runtime.set_stacks([("database".to_owned(), shop)].into());
     let mut database = holder(&fixture, "database", 50);
     database.resources.token_stack = Some("shop".into());
     start_ready(&fixture, &database).await?;
     assert!(fixture.run(&holder(&fixture, "unreserved", 18)).await?.0.oom_killed);
     assert!(fixture.run(&fixture.shell("leak", LEAK)).await?.0.oom_killed);
     assert!(matches!(fixture.runtime.state("database").await?, State::Running { .. }));
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_reservation_of_a_token_without_a_quota_takes_nothing_from_others() -> Result<()> {
+    let Some(fixture) = small_node().await? else { return Ok(()) };
+    fixture.runtime.set_reservations([("idle".to_owned(), 76 << 20), ("greedy".to_owned(), 76 << 20)].into());
+    let of_token = |mut spec: ContainerSpec| {
+        spec.resources.token_stack = Some("shop".into());
+        spec
+    };
+    start_ready(&fixture, &of_token(holder(&fixture, "idle", 1))).await?;
+    start_ready(&fixture, &holder(&fixture, "unreserved", 45)).await?;
+    assert!(fixture.run(&of_token(fixture.shell("greedy", LEAK))).await?.0.oom_killed);
+    assert!(matches!(fixture.runtime.state("unreserved").await?, State::Running { .. }));
     Ok(())
 }
 
