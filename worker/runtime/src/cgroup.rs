@@ -330,16 +330,16 @@ impl Cgroups {
         }
     }
 
-    /// Whether the cgroup is frozen. A process that joins it would freeze as well.
+    /// Whether the cgroup itself is frozen, and not only one above it. A process that joins it would freeze as well.
     pub(crate) fn frozen(&self, path: &Path) -> bool {
         // Lists of containers ask this for each one, so only the files that can exist are read.
         self.hierarchies.iter().any(|hierarchy| {
-            let (file, thawed) = match hierarchy.unified {
-                true => ("cgroup.freeze", "0"),
-                false if hierarchy.controllers.contains(&"freezer") => ("freezer.state", "THAWED"),
+            let file = match hierarchy.unified {
+                true => "cgroup.freeze",
+                false if hierarchy.controllers.contains(&"freezer") => "freezer.self_freezing",
                 false => return false,
             };
-            fs::read_to_string(within(&hierarchy.mount, path).join(file)).is_ok_and(|text| text.trim() != thawed)
+            fs::read_to_string(within(&hierarchy.mount, path).join(file)).is_ok_and(|text| text.trim() != "0")
         })
     }
 

@@ -8,6 +8,10 @@ use super::error::{Error, Result};
 use crate::spec::Resources;
 use crate::usage::Usage;
 
+// From kcmp(2).
+const KCMP_FILES: i32 = 2;
+const KCMP_FS: i32 = 3;
+
 impl Runtime {
     /// The current resource usage of a running container.
     pub async fn stats(&self, id: &str) -> Result<Usage> {
@@ -21,9 +25,24 @@ impl Runtime {
         self.blocking(move |inner| Ok(inner.cgroups.processes(&group))).await
     }
 
-    /// Like [`Runtime::processes`], in any state of the container. Blocks.
-    pub fn processes_now(&self, id: &str) -> Vec<i32> {
-        self.inner.cgroups.processes(&self.inner.group(id))
+    /// The ids of a container's processes, and of threads with their own descriptors or working directory. Blocks.
+    pub fn file_holders(&self, id: &str) -> Vec<i32> {
+        let holders = |process: i32| {
+            // SAFETY: the call only compares two processes.
+            let differs = move |thread: i32, kind: i32| unsafe {
+                libc::syscall(libc::SYS_kcmp, process, thread, kind, 0, 0) != 0
+            };
+            let entries = std::fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+            let threads = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+            threads.filter(move |&thread| thread == process || differs(thread, KCMP_FILES) || differs(thread, KCMP_FS))
+        };
+        self.inner.cgroups.processes(&self.inner.group(id)).into_iter().flat_map(holders).collect()
+    }
+
+    /// Runs `work` while these containers and the rest of their stacks are frozen. They don't count as paused, and
+    /// other calls for them wait. Blocks.
+    pub fn while_frozen<'a, T>(&self, ids: impl Iterator<Item = &'a str>, work: impl FnOnce() -> T) -> T {
+        self.inner.workloads.while_frozen(ids, work)
     }
 
     /// Sends SIGKILL to all processes of a container, also during its creation. Blocks, but not until they have ended.

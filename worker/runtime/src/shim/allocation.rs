@@ -42,6 +42,10 @@ fn load(on_fallocate: ScmpAction) -> Result<ScmpFilterContext, seccomp::Error> {
     };
     add(on_fallocate, "fallocate", FallocateFlags::PUNCH_HOLE.bits().into(), 0)?;
     IOCTLS.into_iter().try_for_each(|request| add(UNSUPPORTED, "ioctl", 0xffff, request))?;
+    // A rule keeps a removed file, and /proc does not show that. The error says that Landlock is turned off.
+    if let Ok(call) = ScmpSyscall::from_name("landlock_create_ruleset") {
+        filter.add_rule(UNSUPPORTED, call)?;
+    }
     filter.set_ctl_nnp(false)?;
     filter.load()?;
     Ok(filter)

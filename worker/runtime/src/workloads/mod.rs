@@ -14,7 +14,7 @@
 mod ceiling;
 mod readings;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -129,6 +129,9 @@ impl Workloads {
         workloads.paths.lock().extend(workloads.containers().into_iter().map(|path| (name(&path).to_owned(), path)));
         // What happened before this daemon started is not reported.
         workloads.new_hits();
+        // The earlier daemon may have ended in `while_frozen`.
+        let ids: Vec<String> = workloads.paths.lock().keys().cloned().collect();
+        workloads.freeze(&workloads.above(ids.iter().map(String::as_str)), false);
         workloads
     }
 
@@ -167,6 +170,30 @@ impl Workloads {
 
     fn earlier_containers(&self) -> Vec<PathBuf> {
         self.cgroups.below(&self.parent).into_iter().filter(|path| ![SHIMS, WORKLOADS].contains(&name(path))).collect()
+    }
+
+    pub(crate) fn while_frozen<'a, T>(&self, ids: impl Iterator<Item = &'a str>, work: impl FnOnce() -> T) -> T {
+        let groups = self.above(ids);
+        self.freeze(&groups, true);
+        let result = work();
+        self.freeze(&groups, false);
+        result
+    }
+
+    /// The cgroups of the stacks of containers, or else of their services. Users pause only the containers' own.
+    fn above<'a>(&self, ids: impl Iterator<Item = &'a str>) -> BTreeSet<PathBuf> {
+        let paths = ids.filter_map(|id| self.path_of(id));
+        paths.filter_map(|path| stack_of(&path).or(self.group_of(&path)).map(Path::to_owned)).collect()
+    }
+
+    fn freeze(&self, groups: &BTreeSet<PathBuf>, frozen: bool) {
+        for group in groups.iter().filter(|group| self.cgroups.frozen(group) != frozen) {
+            if let Err(error) = self.cgroups.freeze(group, frozen)
+                && self.cgroups.exists(group)
+            {
+                tracing::warn!(%error, frozen, "the freezer of a stack can't be set");
+            }
+        }
     }
 
     /// Chooses the parent cgroup of a container that names none, and applies the rules of its stack.

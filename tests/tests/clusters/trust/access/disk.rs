@@ -16,7 +16,7 @@ const BANK: &str = "head -c 110000000 /dev/zero > /data/old; touch /ready; \
 fn a_token_does_not_fill_the_disk_of_its_neighbours() -> Result<()> {
     let cluster = Cluster::with_disks("fill", 2, 1, 256 << 20)?;
     cluster.load_shell("n1")?;
-    let token = admin(&cluster, "token create ci --role deploy --stack bank,open,inodes,quota,volume")?;
+    let token = admin(&cluster, "token create ci --role deploy --stack bank,open,hidden,inodes,quota,volume")?;
     let skep = |args: &[&str]| {
         let mut command = cluster.lab.exec("n1", "skep")?;
         let host = format!("unix://{}", cluster.lab.socket("n1").display());
@@ -57,6 +57,17 @@ fn a_token_does_not_fill_the_disk_of_its_neighbours() -> Result<()> {
         shows(&format!("service ps --no-trunc {stack}_app"), &format!("stack {stack} is filling the disk"))?;
         admin(&cluster, &format!("service rm {stack}_app"))?;
     }
+    let files = project("")?;
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/hide.c");
+    output(std::process::Command::new("cc").args(["-static", "-o", "hide", source]).current_dir(&files))?;
+    start("hidden", "until test -x /hide; do sleep 0.1; done; take 28 | /hide")?;
+    eventually("the task", || admin(&cluster, "exec hidden_app true"))?;
+    let mut copy = cluster.lab.exec("n1", "skep")?;
+    copy.args(["exec", "-i", "hidden_app", "sh", "-c", "cat > /hide; chmod +x /hide"]);
+    copy.stdin(std::fs::File::open(files.path().join("hide"))?).output()?;
+    shows("service ps --no-trunc hidden_app", "stack hidden keeps files in a socket")?;
+    admin(&cluster, "service rm hidden_app")?;
+
     start("volume", "take 40 >> /data/file")?;
     shows("status", "stack volume is filling the disk")?;
     shows("service ps volume_app", "Rejected")?;
@@ -64,7 +75,6 @@ fn a_token_does_not_fill_the_disk_of_its_neighbours() -> Result<()> {
     ensure!(admin(&cluster, "service ps -q bank_app")?.lines().count() == 1, "the neighbour was restarted");
     admin(&cluster, "exec bank_app true")?;
 
-    let files = project("")?;
     std::fs::write(files.path().join("Dockerfile"), format!("FROM busybox\nRUN {TAKE}; take 28 > /file\n"))?;
     let built = skep(&["build", "--stack", "open", "-t", "open-app", &files.path().to_string_lossy()]);
     refused(built, "too full for the images of tokens")?;

@@ -1,8 +1,11 @@
 //! Measures what a stack has on this node: writable layers, logs, volumes, and removed files that are still open.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, open, openat, stat, statat, statfs};
 use skep_proto::STACK_LABEL;
@@ -15,21 +18,61 @@ use crate::{Containers, TaskContainer};
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 /// The type of files in memory, in statfs(2).
 const TMPFS: i64 = 0x0102_1994;
+/// Milliseconds between attempts to freeze a stack while no descriptor is in a socket. Servers pass connections so.
+const SOCKET_PAUSES: [u64; 10] = [2, 2, 5, 5, 10, 10, 20, 50, 100, 200];
 
 /// The result of a measurement. Files that disappear meanwhile are left out.
 #[derive(Debug, Default)]
 pub(super) struct Footprint {
     pub(super) used: PerUnit<u64>,
-    /// What its processes have written since their start. The kernel counts no inodes.
-    pub(super) written: PerUnit<u64>,
+    /// Whether descriptors wait in its sockets. The kernel does not tell their files.
+    pub(super) has_hidden_files: bool,
     /// Fractions that are not in `used` yet, with 64 bits after the point.
     fractions: PerUnit<u128>,
 }
 
 impl Footprint {
-    /// Blocks until all directories are read, or until `stop`.
-    pub(super) fn of(node: &Containers, stack: &str, tasks: &[Arc<TaskContainer>], stop: &CancellationToken) -> Self {
-        let (runtime, volumes, mut found) = (&node.0.runtime, &node.0.volumes, Self::default());
+    /// Blocks until all directories are read, or until `stop`. Only a measurement that `freezes` finds hidden files.
+    pub(super) fn of(
+        node: &Containers,
+        stack: &str,
+        tasks: &[Arc<TaskContainer>],
+        freezes: bool,
+        stop: &CancellationToken,
+    ) -> Self {
+        let (runtime, ids) = (&node.0.runtime, tasks.iter().map(|task| task.container.id.as_str()));
+        let measure = |awaits_sockets: bool| {
+            let (mut found, mut seen) = (Self::default(), BTreeSet::new());
+            for thread in ids.clone().flat_map(|id| runtime.file_holders(id)).take_while(|_| !stop.is_cancelled()) {
+                found.add_thread(thread, &mut seen);
+            }
+            found.has_hidden_files &= freezes;
+            if !(found.has_hidden_files && awaits_sockets) {
+                found.add_directories(node, stack, tasks, stop);
+            }
+            found
+        };
+        if !freezes {
+            return measure(false);
+        }
+        for pause in SOCKET_PAUSES {
+            let found = runtime.while_frozen(ids.clone(), || measure(true));
+            if !found.has_hidden_files {
+                return found;
+            }
+            std::thread::sleep(Duration::from_millis(pause));
+        }
+        runtime.while_frozen(ids.clone(), || measure(false))
+    }
+
+    fn add_directories(
+        &mut self,
+        node: &Containers,
+        stack: &str,
+        tasks: &[Arc<TaskContainer>],
+        stop: &CancellationToken,
+    ) {
+        let (runtime, volumes) = (&node.0.runtime, &node.0.volumes);
         let ids: BTreeSet<&str> = tasks.iter().map(|task| task.container.id.as_str()).collect();
         let mounts = tasks.iter().flat_map(|task| &task.container.spec).flat_map(|spec| &spec.mounts);
         let writable: BTreeSet<&String> = mounts.filter(|it| !it.read_only).map(|it| &it.source).collect();
@@ -41,14 +84,9 @@ impl Footprint {
         let of_containers = ids.iter().map(|id| runtime.state_dir().join(id));
         for path in own.map(|volume| volumes.mountpoint(&volume.name)).chain(of_containers) {
             if let Ok(top) = open(path, DIRECTORY, Mode::empty()) {
-                found.add_tree(&top, 0, stop);
+                self.add_tree(&top, 0, stop);
             }
         }
-        let mut seen = BTreeSet::new();
-        for pid in ids.iter().flat_map(|id| runtime.processes_now(id)).take_while(|_| !stop.is_cancelled()) {
-            found.add_process(pid, &mut seen);
-        }
-        found
     }
 
     fn add_tree(&mut self, directory: &OwnedFd, depth: usize, stop: &CancellationToken) {
@@ -71,12 +109,17 @@ impl Footprint {
     }
 
     /// `seen`: the devices and inodes of the removed files that are counted.
-    fn add_process(&mut self, pid: i32, seen: &mut BTreeSet<(u64, u64)>) {
-        self.written[0] += procfs::process::Process::new(pid).and_then(|it| it.io()).map_or(0, |io| io.write_bytes);
-        let lists = ["fd", "map_files"].into_iter().flat_map(|list| std::fs::read_dir(format!("/proc/{pid}/{list}")));
-        for link in lists.flatten().map_while(Result::ok).map(|entry| entry.path()) {
-            if let Ok(file) = stat(&link)
-                && file.st_nlink == 0
+    fn add_thread(&mut self, thread: i32, seen: &mut BTreeSet<(u64, u64)>) {
+        let top = PathBuf::from(format!("/proc/{thread}"));
+        let lists = ["fd", "map_files"].into_iter().flat_map(|list| fs::read_dir(top.join(list)));
+        let listed = lists.flatten().map_while(Result::ok).map(|entry| entry.path());
+        for link in listed.chain(["exe", "cwd", "root"].map(|name| top.join(name))) {
+            let Ok(file) = stat(&link) else { continue };
+            if FileType::from_raw_mode(file.st_mode).is_socket() {
+                let info = fs::read_to_string(top.join("fdinfo").join(link.file_name().unwrap_or_default()));
+                let is_waiting = |line: &str| line.strip_prefix("scm_fds:").is_some_and(|count| count.trim() != "0");
+                self.has_hidden_files |= info.is_ok_and(|info| info.lines().any(is_waiting));
+            } else if file.st_nlink == 0
                 && statfs(&link).is_ok_and(|disk| disk.f_type != TMPFS)
                 && seen.insert((file.st_dev, file.st_ino))
             {

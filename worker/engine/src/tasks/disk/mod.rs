@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use skep_common::Hinted;
 use tokio::task::{JoinHandle, spawn_blocking, unconstrained};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{TaskContainer, TaskContext, Wanted};
 use crate::{Containers, Error};
@@ -33,9 +33,10 @@ struct StackUsage {
     limit: DiskLimit,
     tasks: Vec<Arc<TaskContainer>>,
     shares: Option<PerUnit<UnitUsage>>,
-    /// The measurement in progress, with the space and the time at its start.
-    measurement: Option<(JoinHandle<Footprint>, PerUnit<FreeSpace>, Instant)>,
-    /// The next regular measurement, for a stack that has a quota or is stopped.
+    measurement: Option<DiskMeasurement>,
+    /// Whether the latest measurement freezes the stack, or did.
+    has_frozen: bool,
+    /// The earliest time for a regular measurement.
     due: Instant,
     /// Why it is stopped, and when that was last true.
     excess: Option<(Excess, Instant)>,
@@ -43,10 +44,18 @@ struct StackUsage {
     kill: Option<(JoinHandle<()>, Instant)>,
 }
 
+/// A measurement in progress. Dropping it ends its work.
+struct DiskMeasurement {
+    job: JoinHandle<Footprint>,
+    /// At its start.
+    space: PerUnit<FreeSpace>,
+    begun: Instant,
+    _stop: DropGuard,
+}
+
 /// Runs until it is dropped.
 pub(super) async fn guard(node: Containers, wanted: Arc<Mutex<Wanted>>, context: Arc<TaskContext>) {
     let mut usages: BTreeMap<String, StackUsage> = BTreeMap::new();
-    let mut marks = [0; 2];
     loop {
         usages.values_mut().for_each(|usage| usage.tasks.clear());
         for task in wanted.lock().values().map(|task| Arc::clone(&task.borrow())) {
@@ -62,13 +71,6 @@ pub(super) async fn guard(node: Containers, wanted: Arc<Mutex<Wanted>>, context:
         usages.retain(|_, it| !it.tasks.is_empty() || it.shares.iter().flatten().any(|share| share.taken > 0));
         let space = node.disk_space();
         usages.values_mut().for_each(|usage| usage.update(&node, space, &context.stop));
-        for (unit, mark) in marks.iter_mut().enumerate() {
-            let stacks: Vec<_> = usages.values().map(|usage| usage.estimate(unit, space[unit])).collect();
-            let suspect = rules::next_suspect(mark, space[unit], &stacks);
-            if let Some(usage) = suspect.and_then(|index| usages.values_mut().nth(index)) {
-                usage.stop(Excess::Suspected);
-            }
-        }
         *context.disk_refusals.lock() = usages.values().filter_map(StackUsage::refusal).collect();
         usages.values_mut().for_each(|usage| usage.enforce(&node));
         if usages.is_empty() {
@@ -87,18 +89,20 @@ fn pause([bytes, inodes]: PerUnit<FreeSpace>) -> Duration {
 impl StackUsage {
     fn new(limit: DiskLimit) -> Self {
         let (tasks, shares, measurement, excess, kill) = Default::default();
-        Self { limit, tasks, shares, measurement, due: Instant::now(), excess, kill }
+        Self { limit, tasks, shares, measurement, has_frozen: false, due: Instant::now(), excess, kill }
     }
 
     /// Takes the result of a measurement, judges the stack, and starts the next measurement. Never waits for one.
     fn update(&mut self, node: &Containers, space: PerUnit<FreeSpace>, stop: &CancellationToken) {
         let now = Instant::now();
-        if let Some((job, then, begun)) = self.measurement.take_if(|(job, ..)| job.is_finished())
-            && let Some(Ok(Footprint { used, written, .. })) = unconstrained(job).now_or_never()
+        if let Some(DiskMeasurement { job, space, begun, .. }) = self.measurement.take_if(|it| it.job.is_finished())
+            && let Some(Ok(Footprint { used, has_hidden_files, .. })) = unconstrained(job).now_or_never()
         {
-            let share =
-                |unit: usize| UnitUsage::after(self.shares.map(|it| it[unit]), then[unit], used[unit], written[unit]);
+            let share = |unit: usize| UnitUsage::after(self.shares.map(|it| it[unit]), space[unit], used[unit]);
             self.shares = Some([0, 1].map(share));
+            if has_hidden_files {
+                self.stop(Excess::Hidden);
+            }
             self.due = now + MAX_PAUSE.max(begun.elapsed() * PAUSE_PER_WORK);
         }
         let excess = rules::judge(&self.limit, self.shares.unwrap_or_default(), space);
@@ -106,28 +110,30 @@ impl StackUsage {
             Some(excess) => self.stop(excess),
             None => self.excess = self.excess.filter(|(_, at)| at.elapsed() < HOLD),
         }
-        let is_due = self.due <= now && (self.limit.quota.is_some() || excess.is_some());
-        let is_outdated = self.shares.is_none_or(|it| it[0].is_outdated(space[0]) || it[1].is_outdated(space[1]));
-        if self.measurement.is_none() && (is_due || is_outdated) {
-            let (node, stack, tasks, stop) = (node.clone(), self.limit.stack.clone(), self.tasks.clone(), stop.clone());
-            self.measurement = Some((spawn_blocking(move || Footprint::of(&node, &stack, &tasks, &stop)), space, now));
+        let freezes = self.limit.of_tokens && space.into_iter().any(FreeSpace::is_low);
+        let any = |test: fn(UnitUsage, FreeSpace) -> bool| {
+            self.shares.is_none_or(|it| test(it[0], space[0]) || test(it[1], space[1]))
+        };
+        let is_due = self.due <= now && (self.limit.quota.is_some() || excess.is_some() || any(UnitUsage::is_outdated));
+        let is_needed = match &self.measurement {
+            // A stack can make its measurement slow, and write meanwhile.
+            Some(_) => freezes && !self.has_frozen,
+            None => is_due || any(if self.has_frozen { UnitUsage::is_urgent } else { UnitUsage::is_outdated }),
+        };
+        if is_needed {
+            let (node, stack, tasks, stop) =
+                (node.clone(), self.limit.stack.clone(), self.tasks.clone(), stop.child_token());
+            let _stop = stop.clone().drop_guard();
+            let job = spawn_blocking(move || Footprint::of(&node, &stack, &tasks, freezes, &stop));
+            self.measurement = Some(DiskMeasurement { job, space, begun: now, _stop });
+            self.has_frozen = freezes;
         }
-    }
-
-    /// For [`rules::next_suspect`]. What was lost during a measurement counts, because a stack can make that slow.
-    fn estimate(&self, unit: usize, space: FreeSpace) -> (u64, Option<u64>) {
-        let share = self.shares.unwrap_or_default()[unit];
-        let lost = self.measurement.as_ref().map_or(0, |(_, then, _)| then[unit].free.saturating_sub(space.free));
-        let can_stop = self.limit.of_tokens && self.excess.is_none() && !self.tasks.is_empty();
-        (share.taken, can_stop.then_some(share.suspected + lost))
     }
 
     fn stop(&mut self, excess: Excess) {
         if self.excess.replace((excess, Instant::now())).is_none() {
             tracing::warn!(stack = self.limit.stack, ?excess, "the stack is stopped for its disk usage");
         }
-        // Hidden files end with their processes.
-        self.shares.iter_mut().flatten().for_each(|share| share.suspected = 0);
     }
 
     /// The name of a stopped stack, and the error of its tasks.
@@ -153,7 +159,7 @@ impl Containers {
     pub async fn disk_shortage(&self) -> Error {
         loop {
             let space = self.disk_space();
-            if !space.into_iter().all(FreeSpace::takes_images) {
+            if space.into_iter().any(FreeSpace::is_low) {
                 let why = "the disk of this node is too full for the images of tokens";
                 return Error::Invalid(Hinted::new(why, "ask an administrator to free space there").into());
             }

@@ -2,7 +2,9 @@
 //!
 //! The last part of a disk is its *reserve*. A stack of tokens may take only as much of it as it leaves free. So the
 //! stack that fills the disk stops in the middle of the reserve, and one that is only large continues.
-//! If space keeps disappearing and no measurement explains it, [`next_suspect`] tries one stack after the other.
+//!
+//! A stack is only stopped for its own files. Running processes can move them away from a measurement, so in the last
+//! third of the reserve a stack is frozen while it is measured.
 
 use std::time::Duration;
 
@@ -59,19 +61,14 @@ impl FreeSpace {
         self.free.saturating_mul(100).checked_div(self.reserve()).unwrap_or(u64::MAX)
     }
 
-    /// Whether tokens may pull and build. They still can after a stack has taken its half.
-    pub(super) fn takes_images(self) -> bool {
-        self.percent() >= 33
-    }
-
-    /// Half of what [`skep_tree::check_room`] leaves, so that images never reach it.
-    fn floor(self) -> u64 {
-        (self.reserve() / 8).min(self.max_reserve / 64)
+    /// Whether more than one stack's half is gone. Then tokens can't pull or build, and their stacks are measured frozen.
+    pub(super) fn is_low(self) -> bool {
+        self.percent() < 33
     }
 
     /// An amount for which no stack is stopped.
     fn noise(self) -> u64 {
-        self.floor() / 8
+        (self.reserve() / 64).min(self.max_reserve / 512)
     }
 
     /// A time in which no writer reaches the middle of the reserve.
@@ -88,25 +85,23 @@ pub(super) struct UnitUsage {
     free: u64,
     /// The largest value: it can't be measured.
     used: u64,
-    written: u64,
     /// The part of the reserve that its files have taken.
     pub(super) taken: u64,
-    /// The part that its writes may have taken. A process can hold files that no measurement finds.
-    pub(super) suspected: u64,
 }
 
 impl UnitUsage {
-    /// Adds a measurement that began with `space`. `written`: the counter of the stack's processes.
-    pub(super) fn after(last: Option<Self>, space: FreeSpace, used: u64, written: u64) -> Self {
-        let first = Self { free: space.free, used, written, taken: 0, suspected: 0 };
+    /// Adds a measurement that began with `space`.
+    pub(super) fn after(last: Option<Self>, space: FreeSpace, used: u64) -> Self {
+        let first = Self { free: space.free, used, taken: 0 };
         let (last, gone) = (last.unwrap_or(first), space.reserve().saturating_sub(space.free));
-        let explained = written.saturating_sub(last.written).min(last.free.saturating_sub(space.free));
         let before = if last.used == u64::MAX { 0 } else { last.used.saturating_sub(last.taken) };
-        Self {
-            taken: used.saturating_sub(before).min(gone),
-            suspected: (last.suspected + explained).saturating_sub(space.free.saturating_sub(last.free)).min(gone),
-            ..first
-        }
+        Self { taken: used.saturating_sub(before).min(gone), ..first }
+    }
+
+    /// Whether a measurement can't wait for its regular time. Each time needs a new minimum of the free space, so one
+    /// stack can't keep another one frozen.
+    pub(super) fn is_urgent(self, space: FreeSpace) -> bool {
+        self.free.saturating_sub(space.free) > (self.free / 4).max(space.noise())
     }
 
     /// Whether the free space has changed enough for a new measurement.
@@ -122,8 +117,8 @@ pub(super) enum Excess {
     Quota,
     #[error("is filling the disk of this node")]
     Filling,
-    #[error("may be filling the disk of this node")]
-    Suspected,
+    #[error("keeps files in a socket, and the disk of this node is nearly full")]
+    Hidden,
 }
 
 /// Judges a stack by its measured files.
@@ -134,22 +129,6 @@ pub(super) fn judge(limit: &DiskLimit, shares: PerUnit<UnitUsage>, space: PerUni
     } else {
         (limit.of_tokens && (fills(0) || fills(1))).then_some(Excess::Filling)
     }
-}
-
-/// Chooses one stack each time that the last quarter of the reserve has shrunk again. A disk that only stays full stops
-/// none. `mark`: the most free space since the last such time. `stacks`: what each has taken, and, if it can be
-/// stopped, what it may have taken.
-pub(super) fn next_suspect(mark: &mut u64, space: FreeSpace, stacks: &[(u64, Option<u64>)]) -> Option<usize> {
-    *mark = space.free.max(*mark);
-    if space.percent() >= 25 || *mark - space.free <= (space.free / 4).max(space.noise()) {
-        return None;
-    }
-    let was_below_floor = std::mem::replace(mark, space.free) < space.floor();
-    let (index, &(own, suspected)) = stacks.iter().enumerate().max_by_key(|(_, (_, suspected))| *suspected)?;
-    // Images may have taken all but a third.
-    let of_others = stacks.iter().map(|(taken, _)| taken).sum::<u64>() - own;
-    let is_unexplained = space.free + space.free / 4 + of_others < space.reserve() / 3;
-    (suspected? > space.free.max(space.noise()) && is_unexplained || was_below_floor).then_some(index)
 }
 
 #[cfg(test)]
@@ -170,23 +149,23 @@ mod tests {
 
     #[test]
     fn only_the_stack_that_fills_the_disk_is_stopped() {
-        // Each measurement: free, used and written.
+        // Each measurement: free and used.
         for (what, measurements, expected) in [
-            ("it grows outside of the reserve", &[(900, 0, 0), (400, 500, 500)][..], None),
-            ("it takes half of the reserve", &[(900, 0, 0), (200, 700, 700)], None),
-            ("it takes more", &[(900, 0, 0), (300, 600, 0), (199, 701, 0)], Some(Filling)),
-            ("its files are removed", &[(900, 0, 0), (150, 750, 750), (300, 600, 0)], None),
-            ("it is large and busy", &[(900, 0, 0), (400, 500, 500), (150, 510, 9000)], None),
-            ("another one fills the disk", &[(400, 500, 0), (60, 510, 10)], None),
-            ("it takes most of the rest", &[(180, 0, 0), (80, 100, 0)], Some(Filling)),
-            ("it shrinks first", &[(400, 500, 0), (400, 0, 0), (150, 250, 0)], Some(Filling)),
-            ("it can't be measured", &[(900, u64::MAX, 0), (199, u64::MAX, 0)], Some(Filling)),
-            ("it has logged a line on a full disk", &[(400, 0, 0), (0, 1, 1)], None),
+            ("it grows outside of the reserve", &[(900, 0), (400, 500)][..], None),
+            ("it takes half of the reserve", &[(900, 0), (200, 700)], None),
+            ("it takes more", &[(900, 0), (300, 600), (199, 701)], Some(Filling)),
+            ("its files are removed", &[(900, 0), (150, 750), (300, 600)], None),
+            ("it is large", &[(900, 0), (400, 500), (150, 510)], None),
+            ("another one fills the disk", &[(400, 500), (60, 510)], None),
+            ("it takes most of the rest", &[(180, 0), (80, 100)], Some(Filling)),
+            ("it shrinks first", &[(400, 500), (400, 0), (150, 250)], Some(Filling)),
+            ("it can't be measured", &[(900, u64::MAX), (199, u64::MAX)], Some(Filling)),
+            ("it has logged a line on a full disk", &[(400, 0), (0, 1)], None),
         ] {
             for unit in [0, 1] {
                 let mut shares = [None; 2];
-                for &(free, used, written) in measurements {
-                    shares[unit] = Some(UnitUsage::after(shares[unit], space(unit, free)[unit], used, written));
+                for &(free, used) in measurements {
+                    shares[unit] = Some(UnitUsage::after(shares[unit], space(unit, free)[unit], used));
                 }
                 let shares = shares.map(Option::unwrap_or_default);
                 let now = space(unit, shares[unit].free);
@@ -198,19 +177,13 @@ mod tests {
     }
 
     #[test]
-    fn suspects_are_stopped_one_at_a_time_while_space_disappears() {
-        for (what, mut mark, free, stacks, expected) in [
-            ("enough is left", 900, 100, [(0, Some(300)), (0, Some(0))], None),
-            ("hidden files", 900, 99, [(0, Some(300)), (0, Some(200))], Some(0)),
-            ("the stop has helped", 99, 95, [(0, None), (0, Some(200))], None),
-            ("it has not helped", 99, 70, [(0, None), (0, Some(200))], Some(1)),
-            ("the files of another stack explain it", 900, 70, [(63, None), (0, Some(300))], None),
-            ("another program fills the disk at once", 900, 0, [(0, Some(1)), (0, Some(0))], None),
-            ("the last space disappears", 45, 30, [(0, Some(1)), (0, Some(0))], Some(0)),
-            ("the disk stays full", 3, 0, [(0, Some(300)), (0, Some(0))], None),
-            ("all are stopped", 45, 30, [(0, None), (0, None)], None),
-        ] {
-            assert_eq!(next_suspect(&mut mark, space(0, free)[0], &stacks), expected, "{what}");
+    fn free_space_that_rises_and_falls_causes_few_urgent_measurements() {
+        let (mut share, mut count) = (UnitUsage::after(None, space(0, 130)[0], 0), 0);
+        for now in (0..130).rev().cycle().take(10_000).map(|free| space(0, free)[0]) {
+            if share.is_urgent(now) {
+                (share, count) = (UnitUsage::after(Some(share), now, 0), count + 1);
+            }
         }
+        assert!((5..12).contains(&count), "{count}");
     }
 }
