@@ -68,9 +68,6 @@ async fn greet(
     peer: IpAddr,
     has_tls: bool,
 ) -> io::Result<(Box<dyn Duplex>, Sender, bool)> {
-    // The address of a token's container is in the usual lists of private networks, and must give it no access.
-    let is_confined = skep_net_plan::is_confined_entry(stream.local_addr()?.ip());
-    let peer = if is_confined { IpAddr::from([0_u8; 4]) } else { peer };
     let mut socket = ClientSocket::new(stream)?;
     let proxied = if state.trusts(peer) { socket.proxied_client().await? } else { None };
     let sender = Sender::new(proxied.unwrap_or(peer), has_tls);

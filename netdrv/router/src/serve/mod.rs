@@ -19,7 +19,7 @@ mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::net::{SocketAddr, TcpListener as StdListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -129,7 +129,11 @@ impl HttpServer {
                     sleep(Duration::from_millis(20)).await;
                     continue;
                 };
-                let peer = peer.ip().to_canonical();
+                // The containers of tokens count as one client without an address. They are many, and their
+                // addresses are in the usual lists of private networks.
+                let Ok(called) = stream.local_addr() else { continue };
+                let is_confined = skep_net_plan::is_confined_entry(called.ip());
+                let peer = if is_confined { Ipv4Addr::UNSPECIFIED.into() } else { peer.ip().to_canonical() };
                 let least_used = threads.iter().enumerate().min_by_key(|(_, thread)| thread.connections.len());
                 let share = state.connections.take(Some(peer).filter(|peer| !state.trusts(*peer)));
                 if let (Some(share), Some((number, thread)), Ok(stream)) = (share, least_used, stream.into_std()) {
