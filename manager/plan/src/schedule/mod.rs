@@ -110,7 +110,10 @@ fn place_due(draft: &mut Draft<'_>, parked: &mut ParkedTasks, nodes: &mut Candid
     let mounters = &Mounters::new(view);
     Triage { view, mounters, parked, nodes, pools }.run(draft);
     let mut groups = groups(view, parked.due_tasks(view));
-    groups.sort_by_cached_key(|group| (!has_successors(view, group), !data::returns_to_data(view, mounters, group)));
+    groups.sort_by_cached_key(|group| {
+        let restarts = group.tasks().any(|task| task.not_before_ns != 0 && !is_refused(task));
+        (!has_successors(view, group), !data::returns_to_data(view, mounters, group), !restarts)
+    });
     for mut group in groups {
         let full = group.full_networks(view, pools);
         nodes.table.select_service(view, group.service_id);

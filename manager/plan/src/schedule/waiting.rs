@@ -62,7 +62,8 @@ impl Triage<'_, '_> {
         } else {
             return;
         }
-        let holds = nodes_to_hold(self.view, site).into_iter().filter_map(|id| Some((id, hold.clone()?))).collect();
+        let holds =
+            nodes_to_hold(self.view, task, site).into_iter().filter_map(|id| Some((id, hold.clone()?))).collect();
         self.parked.park(self.view, task, Wait { triggers, holds });
     }
 
@@ -198,15 +199,21 @@ fn queue_of(view: &State, group: &Group<'_>, full: &[&NetworkId], task: &Task) -
     Queue { needs: group.needs(full), message: task.status().message.clone(), counts_nodes }
 }
 
-/// A task that can only run on the node of its data keeps its capacity there. A move may fail, so it needs both nodes.
-fn nodes_to_hold(view: &State, site: Site) -> Vec<OwnedNodeId> {
+/// A task keeps its capacity where it has run, or else a waiting task of another stack could take it for good. A move
+/// may fail, so it needs both nodes.
+fn nodes_to_hold(view: &State, task: &Task, site: Site) -> Vec<OwnedNodeId> {
     match site {
         Site::Node(node_id, _) => vec![node_id],
         Site::Moving(name) => {
             let record = view.volume(VolumeId::new(&name)).and_then(|volume| volume.moving.clone());
             record.into_iter().flat_map(|it| [it.source_node_id.into(), it.target_node_id.into()]).collect()
         }
-        Site::Anywhere | Site::First(_) | Site::Blocked(_) => Vec::new(),
+        Site::Anywhere => {
+            let earlier = || view.tasks_of_slot(task.service_id(), task.slot).filter(|it| it.node_id().is_some());
+            let last_node = || earlier().max_by_key(|it| it.meta().created_ns)?.node_id();
+            task.node_id().or_else(last_node).map(ToOwned::to_owned).into_iter().collect()
+        }
+        Site::First(_) | Site::Blocked(_) => Vec::new(),
     }
 }
 

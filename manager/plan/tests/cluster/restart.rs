@@ -23,6 +23,26 @@ fn a_failed_task_is_replaced_in_its_slot_after_the_delay() {
 }
 
 #[test]
+fn a_waiting_task_does_not_take_the_capacity_of_one_that_restarts() {
+    for delay in [0, 2 * SECOND] {
+        let (mut w, mut wanted) = (world(1), web(0));
+        wanted.endpoint = None;
+        let whole_node = *w.state.nodes().next().unwrap().description().resources();
+        task(&mut wanted).resources.get_or_insert_default().reservations = Some(whole_node);
+        task(&mut wanted).restart.get_or_insert_default().delay_ns = Some(delay);
+        for name in ["victim", "attacker"] {
+            wanted.annotations.get_or_insert_default().name = name.to_owned();
+            w.start(name, wanted.clone());
+            w.update(name, |spec| scale(spec, 1));
+            w.rest(3);
+        }
+        w.fail(&w.ready("victim")[0].id.clone());
+        w.rest(10);
+        assert_eq!([w.ready("victim").len(), w.ready("attacker").len()], [1, 0], "{delay}");
+    }
+}
+
+#[test]
 fn a_long_restart_delay_is_reported_and_ends_when_it_is_shortened() {
     let (mut w, mut wanted) = (world(1), web(1));
     task(&mut wanted).restart.get_or_insert_default().delay_ns = Some(3600 * SECOND);
