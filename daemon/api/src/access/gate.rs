@@ -33,8 +33,10 @@ use crate::{ApiError, Swarm};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a manager with such connections makes sure that it would learn of a revocation.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(15);
-/// The most connections of one credential: half of the build sessions of a node.
+/// The most connections of one credential, so that one task leaves some for the others of its stack.
 const MAX_CONNECTIONS: usize = 128;
+/// The most connections of one account: several for each task of a global service on 100 nodes.
+const MAX_OF_ACCOUNT: usize = 512;
 /// The most connections that have not shown a token yet.
 const MAX_ANONYMOUS: usize = 512;
 /// The delay of each answer to a source that has used up its attempts.
@@ -57,7 +59,25 @@ struct Clients {
     attempts: Attempts,
     /// The oldest first.
     anonymous: VecDeque<ConnectionHandle>,
-    proven: BTreeMap<Credential, Vec<ConnectionHandle>>,
+    /// By account and credential.
+    proven: BTreeMap<(String, Credential), Vec<ConnectionHandle>>,
+}
+
+impl Clients {
+    fn register(&mut self, connection: &ConnectionHandle, key: (String, Credential)) -> Result<(), ApiError> {
+        let is_other = |other: &ConnectionHandle| other.is_open() && !other.is(connection);
+        let shared = self.proven.iter().filter(|((account, _), _)| *account == key.0);
+        let of_account = shared.flat_map(|(_, open)| open).filter(|other| is_other(other)).count();
+        let open = self.proven.entry(key).or_default();
+        open.retain(is_other);
+        if open.len() >= MAX_CONNECTIONS || of_account >= MAX_OF_ACCOUNT {
+            let text = format!("the tokens and sockets of these stacks have {of_account} open connections");
+            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, Hinted::new(text, "close some of them")));
+        }
+        open.push(connection.clone());
+        self.anonymous.retain(|other| !other.is(connection));
+        Ok(())
+    }
 }
 
 impl std::fmt::Debug for Gate {
@@ -106,10 +126,9 @@ impl Gate {
         while !self.clients.lock().proven.is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let proven = &mut self.clients.lock().proven;
-            invalid.iter().filter_map(|credential| proven.remove(credential)).flatten().for_each(|it| it.close());
+            invalid.iter().filter_map(|key| proven.remove(key)).flatten().for_each(|it| it.close());
             proven.retain(|_, connections| connections.iter().any(ConnectionHandle::is_open));
-            invalid =
-                proven.keys().filter(|credential| self.authority.authenticate(credential).is_none()).cloned().collect();
+            invalid = proven.keys().filter(|key| self.authority.authenticate(&key.1).is_none()).cloned().collect();
         }
     }
 
@@ -210,9 +229,10 @@ impl Gate {
                 .ok_or_else(|| unauthenticated("the token is unknown, revoked or expired"))
         };
         // A request that waits keeps no state, and gets the rights that hold at its turn.
-        let account = Some(principal()?).filter(|it| !is_unlimited(it.permit.rights())).map(|it| it.account);
-        self.register(connection, &credential)?;
-        if let Some(account) = account {
+        let (is_limited, account) = principal().map(|it| (!is_unlimited(it.permit.rights()), it.account))?;
+        self.clients.lock().register(connection, (account.clone(), credential.clone()))?;
+        self.connected.notify_one();
+        if is_limited {
             *turn = Some(RequestTurn::wait(self.accounts.get(account), route).await?);
         }
         Ok(Caller::proven(credential.clone(), principal()?))
@@ -227,22 +247,6 @@ impl Gate {
             }
             connection.close();
         }
-    }
-
-    fn register(&self, connection: &ConnectionHandle, credential: &Credential) -> Result<(), ApiError> {
-        let mut clients = self.clients.lock();
-        let open = clients.proven.entry(credential.clone()).or_default();
-        open.retain(|other| other.is_open() && !other.is(connection));
-        if open.len() >= MAX_CONNECTIONS {
-            return Err(ApiError::new(
-                StatusCode::TOO_MANY_REQUESTS,
-                Hinted::new(format!("this token has {MAX_CONNECTIONS} open connections"), "close some of them"),
-            ));
-        }
-        open.push(connection.clone());
-        clients.anonymous.retain(|other| !other.is(connection));
-        self.connected.notify_one();
-        Ok(())
     }
 }
 
@@ -282,4 +286,25 @@ fn refusal(error: ApiError) -> Response {
         (header::RETRY_AFTER, WINDOW.as_secs().into())
     };
     ([advice, (header::CONNECTION, HeaderValue::from_static("close"))], error).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::connection::Closable;
+
+    #[test]
+    fn more_sockets_give_no_more_connections() {
+        let mut clients = Clients::default();
+        let mut connect = |account: &str, task: usize| {
+            let (stream, handle) = Closable::new((), ClientOrigin::Task(task.to_string().into()));
+            let key = (account.to_owned(), Credential::Task(task.to_string().into()));
+            clients.register(&handle, key).ok().map(|()| stream)
+        };
+        let open: Vec<_> = (0..600).filter_map(|task| connect("shop", task)).collect();
+        assert_eq!(open.len(), MAX_OF_ACCOUNT);
+        assert!(connect("bank", 600).is_some());
+        drop(open);
+        assert!(connect("shop", 601).is_some());
+    }
 }

@@ -22,8 +22,10 @@ use crate::facilities::Upload;
 /// How long a call waits for its build or session, which are registered over other connections.
 const SESSION_WAIT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum number of builds, and of sessions: each uses a connection and files.
-pub(super) const MAX_ACTIVE: usize = 256;
+/// The most builds, sessions of administrators, and sessions of all others: each uses a connection and files.
+const MAX_ACTIVE: usize = 256;
+/// The most sessions of one account: one for each image of a large project.
+const MAX_OF_ACCOUNT: usize = 32;
 
 /// Running builds and open sessions, by the ids that the clients chose.
 #[derive(Clone, Default)]
@@ -33,6 +35,8 @@ pub(crate) struct ActiveBuilds(Arc<Mutex<Maps>>);
 pub(super) struct Maps {
     pub(super) builds: HashMap<String, Arc<Build>>,
     pub(super) sessions: HashMap<String, Session>,
+    /// The account of each [`SessionSlot`]. Ids can't be counted, because a client may repeat one.
+    slots: Vec<Arc<Option<String>>>,
     /// Builds that wait for a build context from another request.
     pub(super) uploads: HashMap<String, oneshot::Sender<Upload>>,
     pub(super) history: BuildHistory,
@@ -77,13 +81,33 @@ impl ActiveBuilds {
         self.wait("session", id, |maps| maps.sessions.get(id).cloned()).await
     }
 
+    /// Reserves a session. `account`: that of a limited caller.
+    pub(super) fn reserve_session(&self, account: Option<&str>, id: String) -> Result<SessionSlot, Status> {
+        let account = Arc::new(account.map(str::to_owned));
+        let mut maps = self.maps();
+        let alike = maps.slots.iter().filter(|other| other.is_some() == account.is_some()).count();
+        let own = maps.slots.iter().filter(|other| other.is_some() && **other == account).count();
+        if alike >= MAX_ACTIVE || own >= MAX_OF_ACCOUNT {
+            return Err(Status::resource_exhausted("too many build sessions are open; wait until one has ended"));
+        }
+        maps.slots.push(Arc::clone(&account));
+        drop(maps);
+        Ok(SessionSlot { active: self.clone(), account, id })
+    }
+
     /// Opens a session on a connection of its client. It is registered until the connection closes.
-    pub(super) async fn open_session<T>(&self, connection: T, id: String) -> Result<(), tonic::transport::Error>
+    pub(super) async fn open_session<T>(&self, connection: T, slot: SessionSlot) -> Result<(), tonic::transport::Error>
     where
         T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let session = Session::open(connection, Unregister { active: self.clone(), id: id.clone() }).await?;
-        self.maps().sessions.insert(id, session);
+        let (id, account) = (slot.id.clone(), Arc::clone(&slot.account));
+        let session = Session::open(connection, slot).await?;
+        let mut maps = self.maps();
+        // The connection may have closed already.
+        if maps.slots.iter().any(|other| Arc::ptr_eq(other, &account)) {
+            maps.sessions.insert(id, session);
+        }
+        drop(maps);
         Ok(())
     }
 
@@ -100,15 +124,18 @@ impl ActiveBuilds {
     }
 }
 
-/// Unregisters a session on drop.
-struct Unregister {
+/// The right to one session. Dropping it unregisters the session.
+pub(super) struct SessionSlot {
     active: ActiveBuilds,
+    account: Arc<Option<String>>,
     id: String,
 }
 
-impl Drop for Unregister {
+impl Drop for SessionSlot {
     fn drop(&mut self) {
-        self.active.maps().sessions.remove(&self.id);
+        let mut maps = self.active.maps();
+        maps.slots.retain(|other| !Arc::ptr_eq(other, &self.account));
+        maps.sessions.remove(&self.id);
     }
 }
 
@@ -192,5 +219,23 @@ impl HistoryEntry {
 impl Drop for HistoryEntry {
     fn drop(&mut self) {
         self.finish(Some(Status::cancelled("the client has cancelled the build")), HashMap::new());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_account_leaves_sessions_for_others() {
+        let active = ActiveBuilds::default();
+        let fill = |account: Option<&str>| -> Vec<SessionSlot> {
+            (0..300).filter_map(|_| active.reserve_session(account, String::new()).ok()).collect()
+        };
+        let held = ["a", "b", "c", "d", "e", "f", "g", "h", "i"].map(|account| fill(Some(account)));
+        assert_eq!(held.each_ref().map(Vec::len), [32, 32, 32, 32, 32, 32, 32, 32, 0]);
+        assert_eq!(fill(None).len(), MAX_ACTIVE);
+        drop(held);
+        assert_eq!(fill(Some("a")).len(), MAX_OF_ACCOUNT);
     }
 }

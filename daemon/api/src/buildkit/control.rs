@@ -16,7 +16,7 @@ use futures::{StreamExt, TryStreamExt};
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::active::{BuildRegistration, HistoryEntry, MAX_ACTIVE};
+use super::active::{BuildRegistration, HistoryEntry};
 use super::export;
 use super::progress::timestamp;
 use super::session::SESSION_HEADER;
@@ -158,17 +158,14 @@ impl Control for ControlService {
         let id = request.metadata().get(SESSION_HEADER).and_then(|id| id.to_str().ok()).map(str::to_owned);
         let id = id.ok_or_else(|| Status::invalid_argument(format!("the header {SESSION_HEADER} is missing")))?;
         let active = &self.builder.active;
-        if active.maps().sessions.len() >= MAX_ACTIVE {
-            let text = format!("{MAX_ACTIVE} build sessions are open; wait until one has ended");
-            return Err(Status::resource_exhausted(text));
-        }
+        let slot = active.reserve_session(None, id.clone())?;
         // The messages of both directions are the bytes of a connection, like that of `POST /session`.
         let received = request
             .into_inner()
             .map(|message| message.map(|message| Bytes::from(message.data)).map_err(std::io::Error::other));
         let (writer, sent) = tokio::io::duplex(SESSION_BUFFER);
         let connection = tokio::io::join(StreamReader::new(received.boxed()), writer);
-        let opened = active.open_session(connection, id.clone()).await;
+        let opened = active.open_session(connection, slot).await;
         opened.map_err(|error| Status::unavailable(format!("session {id} can't be opened: {error}")))?;
         let sent = ReaderStream::new(sent).map_ok(|data| BytesMessage { data: data.into() }).map_err(Status::from);
         Ok(Response::new(Box::pin(sent)))

@@ -33,7 +33,6 @@ use crate::build::builder::Builder;
 use crate::protocol::body;
 use crate::protocol::caller::Caller;
 use crate::protocol::stream::upgraded;
-use active::MAX_ACTIVE;
 use session::{MAX_MESSAGE, SESSION_HEADER};
 
 /// Upgrades the connection. After the returned response the client speaks HTTP/2 without TLS.
@@ -83,14 +82,13 @@ pub(crate) async fn open_session(
     let id = request.headers().get(SESSION_HEADER).and_then(|id| id.to_str().ok());
     let id = id.filter(|id| !id.is_empty()).map(|id| caller.own_id(id));
     let id = id.ok_or_else(|| ApiError::bad_request("the header X-Docker-Expose-Session-Uuid is missing"))?;
-    if builder.active.maps().sessions.len() >= MAX_ACTIVE {
-        return Err(ApiError::unavailable(format!("{MAX_ACTIVE} build sessions are open; wait until one has ended")));
-    }
+    let slot = builder.active.reserve_session(caller.account(), id);
+    let slot = slot.map_err(|status| ApiError::unavailable(status.message()))?;
     let (upgrade, answer) = upgrade(request).await?;
     let ending = builder.ending.clone();
     tokio::spawn(ending.run_until_cancelled_owned(async move {
         let Ok(connection) = upgrade.await else { return };
-        if let Err(error) = builder.active.open_session(TokioIo::new(connection), id).await {
+        if let Err(error) = builder.active.open_session(TokioIo::new(connection), slot).await {
             tracing::warn!(%error, "a build session could not be opened");
         }
     }));

@@ -70,6 +70,11 @@ impl Caller {
         self.proof.as_deref().map(|(_, principal)| &principal.permit).filter(|permit| !is_unlimited(permit.rights()))
     }
 
+    /// Whose budget the caller uses. `None`: it has no limits.
+    pub(crate) fn account(&self) -> Option<&str> {
+        self.permit().and(self.proof.as_deref()).map(|(_, principal)| principal.account.as_str())
+    }
+
     /// Whether the caller sees all stacks, and what belongs to none.
     pub(crate) fn sees_all(&self) -> bool {
         self.permit().is_none_or(|permit| permit.sees(None))

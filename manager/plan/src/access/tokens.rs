@@ -18,13 +18,17 @@ const MAX_CHILDREN: usize = 100;
 const MAX_STACKS: usize = 64;
 /// The longest name of a token, as of a stack.
 const MAX_NAME: usize = 63;
+/// How the name of a caller with a socket begins.
+const SOCKET_PREFIX: &str = "service:";
 
 /// Callers with the same result share a budget. The name of a token for some stacks does not count.
+/// A token chooses the roles of its sockets, so all of them count for the role `deploy`.
 pub fn account_name(rights: &Rights, caller: &str) -> String {
     if rights.all_stacks {
         format!("{}/{caller}", rights.role)
     } else {
-        format!("{} {}", rights.role, rights.stacks.join(" "))
+        let role = if caller.starts_with(SOCKET_PREFIX) { i32::from(AccessRole::Deploy) } else { rights.role };
+        format!("{role} {}", rights.stacks.join(" "))
     }
 }
 
@@ -92,8 +96,8 @@ pub fn authenticate(state: &State, credential: &Credential, now: UnixTime) -> Op
             let service = state.service(task.service_id())?;
             let stacks = vec![service.spec().annotations().stack().unwrap_or(service.name()).to_owned()];
             Some(Principal {
-                account: account_name(&Rights { role: rights.role, stacks, ..Rights::default() }, ""),
-                name: format!("service:{}", service.name()),
+                account: account_name(&Rights { stacks, ..Rights::default() }, SOCKET_PREFIX),
+                name: format!("{SOCKET_PREFIX}{}", service.name()),
                 permit: Permit::new(state, &rights),
                 expires_at: None,
             })
@@ -177,4 +181,18 @@ pub(super) fn check_name(kind: &str, name: &str) -> Result<(), AccessError> {
         format!("invalid name of a {kind}: {name:?}"),
         format!("use at most {MAX_NAME} letters, digits, \"-\", \"_\" and \".\""),
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_socket_uses_the_budget_of_those_who_deploy_it() {
+        let name = |role: AccessRole, caller: &str| {
+            account_name(&Rights { role: role.into(), stacks: vec!["shop".to_owned()], ..Rights::default() }, caller)
+        };
+        assert_eq!(name(AccessRole::View, "service:shop_web"), name(AccessRole::Deploy, "token:ci"));
+        assert_ne!(name(AccessRole::View, "token:guest"), name(AccessRole::Deploy, "token:ci"));
+    }
 }
