@@ -58,6 +58,12 @@ impl<'a> AcmeClient<'a> {
 
     /// Begins or continues an order, and stores its result.
     pub(super) async fn order(&self, host: &HostName) -> Result<(), store::Error> {
+        // Orders and the registration change the same record.
+        let registering = self.registering.lock().await;
+        if !self.store.count_order(host).await? {
+            return Ok(());
+        }
+        drop(registering);
         let (store, routing) = (self.store, settings::stored(&self.store.state()));
         let (result, retry_after) = match AcmeTransport::new(&routing.settings().acme().roots_pem) {
             Ok(transport) => (Box::pin(self.obtain(host, &routing, &transport)).await, transport.retry_after()),

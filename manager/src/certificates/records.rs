@@ -51,6 +51,18 @@ impl CertificateStore<'_> {
         .await
     }
 
+    /// Counts an order for its stack. Returns whether it may begin.
+    pub(super) async fn count_order(self, host: &HostName) -> Result<bool, store::Error> {
+        let mut is_allowed = false;
+        self.retry(|state| {
+            let actions = certificates::count_order(state, host, self.now());
+            is_allowed = actions.is_some();
+            actions?.pop()
+        })
+        .await?;
+        Ok(is_allowed)
+    }
+
     /// Stores the account, unless the settings for the CA differ from `used` by now.
     pub(super) async fn set_account(self, used: &Routing, account: &str) -> Result<(), store::Error> {
         self.retry(|state| {
@@ -60,7 +72,7 @@ impl CertificateStore<'_> {
         .await
     }
 
-    async fn retry(self, plan: impl Fn(&State) -> Option<Action>) -> Result<(), store::Error> {
+    async fn retry(self, mut plan: impl FnMut(&State) -> Option<Action>) -> Result<(), store::Error> {
         let mut attempts = 1;
         loop {
             let Some(action) = plan(&self.state()) else { return Ok(()) };

@@ -26,5 +26,6 @@ pub(crate) use claims::restrict_volumes;
 pub use denial::{Denial, Right};
 pub use images::{ImageSource, image_trust, registry_host, repository};
 pub use lookup::Resolved;
+pub(crate) use owners::has_deploy_tokens;
 pub use permit::{Permit, is_unlimited};
 pub use visible::{HIDDEN, Visible, hide_variable};

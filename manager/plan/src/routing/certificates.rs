@@ -5,6 +5,7 @@
 //! requests of users too.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ use skep_state::{Difference, State};
 
 use super::table::{RouteTable, Signer, routers};
 use super::{assignments, settings};
+use crate::access::has_deploy_tokens;
+use crate::cluster::wire_version::has_isolation;
 
 /// How many failures in [`FAILURE_WINDOW`], and how many certificates in [`SIGNING_WINDOW`], a name may have.
 const MAX_IN_WINDOW: usize = 5;
@@ -24,6 +27,10 @@ const FAILURE_WINDOW: Duration = Duration::from_hours(1);
 const SIGNING_WINDOW: Duration = Duration::from_hours(7 * 24);
 /// The minutes after each failure in a row; the last one repeats. The first hour has four orders, which leaves one for a user.
 const BACKOFF_MINUTES: [u64; 6] = [1, 5, 15, 45, 120, 360];
+/// The orders that a stack of tokens may begin at once: more than its default quota of host names.
+const STACK_BURST: u32 = 60;
+/// The time between its further orders. So it has at most 78 of the 300 that the CA allows an account in three hours.
+const STACK_INTERVAL: Duration = Duration::from_mins(10);
 /// The longest pause that a CA can demand.
 const MAX_REFUSAL: Duration = SIGNING_WINDOW;
 /// The limits for the time between two questions about a renewal (RFC 9773, 4.3.2).
@@ -39,7 +46,7 @@ const MAX_ERROR: usize = 400;
 pub struct CertificateWork {
     /// Names for which the local CA signs.
     pub local: Vec<HostName>,
-    /// Names with an order to continue or to begin, the longest overdue first.
+    /// Names with an order to continue or to begin. Renewals are first, and stacks take turns.
     pub orders: Vec<HostName>,
     /// Names for which the CA is asked when to renew.
     pub questions: Vec<HostName>,
@@ -63,17 +70,63 @@ pub fn plan(state: &State, now: UnixTime) -> CertificateWork {
     for (host, signer) in &table.hosts {
         let record = record(state, host);
         let Some(at) = next_order(&record, signer, &routing) else { continue };
+        let stack = table.ordering_stack(host);
+        let at = at.max(stack_allowed_from(&routing, stack));
         let ask_ns = record.signed.as_ref().map_or(0, |signed| signed.ask_ns);
         match is_due(at) {
             true if *signer == Signer::LocalCa => work.local.push(host.clone()),
-            true if can_answer => orders.push((at, host.clone())),
+            true if can_answer => orders.push((record.signed.is_none(), at, stack, host.clone())),
             false if ask_ns != 0 && is_due(UnixTime::from_ns(ask_ns)) => work.questions.push(host.clone()),
             true | false => {}
         }
     }
-    orders.sort();
-    work.orders = orders.into_iter().map(|(_, host)| host).collect();
+    work.orders = in_turns(orders, &routing, now);
     work
+}
+
+/// Sorts orders, each given as: whether its name is new, when it was due, its stack, and its name.
+fn in_turns<T: Ord>(mut orders: Vec<(bool, UnixTime, Option<&str>, T)>, routing: &Routing, now: UnixTime) -> Vec<T> {
+    orders.sort();
+    let mut turns = BTreeMap::new();
+    for (_, at, stack, _) in &mut orders {
+        let turn = turns.entry(*stack).or_insert_with(|| counted_until(routing, *stack).max(now));
+        *at = *turn;
+        *turn = *at + STACK_INTERVAL;
+    }
+    orders.sort();
+    orders.into_iter().map(|(.., host)| host).collect()
+}
+
+fn counted_until(routing: &Routing, stack: Option<&str>) -> UnixTime {
+    UnixTime::from_ns(stack.and_then(|stack| routing.orders_counted_until_ns.get(stack)).copied().unwrap_or(0))
+}
+
+/// From when a stack may begin another order.
+pub(super) fn stack_allowed_from(routing: &Routing, stack: Option<&str>) -> UnixTime {
+    UnixTime::EPOCH + counted_until(routing, stack).since(UnixTime::EPOCH + STACK_INTERVAL * (STACK_BURST - 1))
+}
+
+/// The record with one more order of a stack. `None`: it has to wait.
+fn with_order(routing: &Routing, stack: &str, now: UnixTime) -> Option<Routing> {
+    (stack_allowed_from(routing, Some(stack)) <= now).then(|| {
+        let until = counted_until(routing, Some(stack)).max(now) + STACK_INTERVAL;
+        let mut routing = routing.clone();
+        routing.orders_counted_until_ns.retain(|_, other| *other > now.as_ns());
+        routing.orders_counted_until_ns.insert(stack.to_owned(), until.as_ns());
+        routing
+    })
+}
+
+/// The actions that count an order before the CA is asked. `None`: the name is gone, or its stack has to wait.
+pub fn count_order(state: &State, host: &HostName, now: UnixTime) -> Option<Vec<Action>> {
+    let table = RouteTable::of(state);
+    if table.hosts.get(host) != Some(&Signer::Acme) {
+        return None;
+    }
+    match table.ordering_stack(host).filter(|stack| has_isolation(state) && has_deploy_tokens(state, stack)) {
+        Some(stack) => Some(vec![Action::put(with_order(&settings::stored(state), stack, now)?)]),
+        None => Some(Vec::new()),
+    }
 }
 
 /// Whether a change of the state may change the result of [`plan`].
@@ -283,10 +336,12 @@ pub enum RenewalError {
 /// # Errors
 /// The managers get no certificates for the name, or not yet.
 pub fn request_renewal(state: &State, name: &str, now: UnixTime) -> Result<Action, RenewalError> {
-    let found = HostName::parse(name).ok().and_then(|host| RouteTable::of(state).hosts.remove_entry(&host));
+    let (mut table, routing) = (RouteTable::of(state), settings::stored(state));
+    let found = HostName::parse(name).ok().and_then(|host| table.hosts.remove_entry(&host));
     let (host, signer) = found.ok_or_else(|| RenewalError::Unknown(text::line(name, MAX_ERROR)))?;
     let requested = HostCertificate { renewal_requested: true, ..Arc::unwrap_or_clone(record(state, &host)) };
-    match next_order(&requested, &signer, &settings::stored(state)) {
+    let of_stack = stack_allowed_from(&routing, table.ordering_stack(&host));
+    match next_order(&requested, &signer, &routing).map(|at| at.max(of_stack)) {
         None => Err(RenewalError::NotManaged(host)),
         Some(at) if at > now => Err(RenewalError::TooSoon { host, minutes: at.since(now).as_secs().div_ceil(60) }),
         Some(_) => Ok(Action::put(requested)),
@@ -315,6 +370,21 @@ mod tests {
             now.as_secs() / 60
         };
         (0..count).map(order).collect()
+    }
+
+    #[test]
+    fn a_stack_neither_uses_up_the_orders_nor_delays_others() {
+        let (mut routing, mut count, now) = (Routing::default(), 0, minute(1180));
+        for at in (1000..=1180).map(minute) {
+            while let Some(counted) = with_order(&routing, "busy", at) {
+                (routing, count) = (counted, count + 1);
+            }
+        }
+        assert_eq!((count, stack_allowed_from(&routing, Some("busy"))), (78, minute(1190)));
+        assert!(with_order(&routing, "shop", now).is_some());
+        let new = |stack, name| (true, minute(0), Some(stack), name);
+        let orders = vec![new("busy", 1), new("shop", 2), new("shop", 3), new("wiki", 4), (false, now, None, 5)];
+        assert_eq!(in_turns(orders, &routing, now), [5, 2, 4, 3, 1]);
     }
 
     #[test]

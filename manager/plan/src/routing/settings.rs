@@ -96,6 +96,7 @@ pub fn updated(state: &State, request: UpdateRoutingRequest) -> Result<Routing, 
     if acme != *routing.settings().acme() {
         routing.acme_version += 1;
         routing.acme_account.clear();
+        routing.orders_counted_until_ns.clear();
     }
     let settings = routing.settings.get_or_insert_default();
     settings.acme = Some(acme);

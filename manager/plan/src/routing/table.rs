@@ -48,6 +48,8 @@ pub(crate) struct RouteTable {
     /// The service to which each address leads.
     pub(super) owners: BTreeMap<HttpAddress, RoutedService>,
     pub(super) hosts: BTreeMap<HostName, Signer>,
+    /// The oldest service that needs a certificate of the ACME server for each name.
+    ordered_by: BTreeMap<HostName, Arc<Service>>,
 }
 
 impl RouteTable {
@@ -64,11 +66,19 @@ impl RouteTable {
             for address in routed.http.addresses() {
                 let signer = table.hosts.entry(address.host.clone()).or_insert(Signer::Nobody);
                 *signer = Signer::of(&routed.http, &address.host).max(signer.clone());
+                if *signer == Signer::Acme {
+                    table.ordered_by.entry(address.host.clone()).or_insert_with(|| Arc::clone(&routed.service));
+                }
                 table.owners.entry(address).or_insert_with(|| routed.clone());
             }
             table.services.insert(routed.service.name().to_owned(), routed);
         }
         table
+    }
+
+    /// The stack for which the orders of a name count.
+    pub(super) fn ordering_stack(&self, host: &HostName) -> Option<&str> {
+        self.ordered_by.get(host)?.spec().annotations().stack()
     }
 
     /// Whether no service has a host name, so that no router runs.
