@@ -346,4 +346,19 @@ mod tests {
             assert!(is_expected, "{facts:?}: {found:?}, not {expected:?}");
         }
     }
+
+    #[test]
+    #[allow(clippy::unwrap_used)]
+    fn the_unit_raises_limits_of_the_kernel_and_lowers_none() {
+        let script = UNIT_TEXT.split_once("ExecStartPre=").unwrap().1.split('\'').nth(1).unwrap();
+        let script = script.replace("$$", "$").replace("/proc/sys", ".");
+        let root = tempfile::tempdir().unwrap();
+        let limit = root.path().join("fs/aio-max-nr");
+        std::fs::create_dir(root.path().join("fs")).unwrap();
+        for (before, after) in [("65536\n", "1048576\n"), ("2000000\n", "2000000\n")] {
+            std::fs::write(&limit, before).unwrap();
+            std::process::Command::new("sh").args(["-c", &script]).current_dir(root.path()).output().unwrap();
+            assert_eq!(std::fs::read_to_string(&limit).unwrap(), after);
+        }
+    }
 }
