@@ -61,6 +61,7 @@ const MODULES: &[&str] = &[
     "nft_chain_nat",
     "nft_masq",
     "nft_redir",
+    "nft_connlimit",
     "nft_numgen",
     "nft_hash",
     "nft_log",

@@ -328,6 +328,8 @@ pub enum Expr {
     },
     /// Counts packets and bytes.
     Counter,
+    /// Matches if more than this many of the connections that have reached it are still open (`ct count over`).
+    ConnectionsOver(u32),
     /// Rejects the packet and notifies the sender.
     Reject(Reject),
 }

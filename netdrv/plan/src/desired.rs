@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
-use skep_common::reach::Reach;
 use skep_common::{Ipv6Range, Mac, Subnet};
+
+use crate::ConfinedSandbox;
 
 /// The desired network configuration of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,8 +46,8 @@ pub struct Desired {
     pub callers: BTreeMap<String, Callers>,
     /// What the routers of host names may connect to; `None` = the swarm has no routes.
     pub router: Option<RouterAccess>,
-    /// The sandboxes that reach metadata services and the nodes' own ports only with these grants, by id.
-    pub confined: BTreeMap<String, Reach>,
+    /// The sandboxes of tokens, by id.
+    pub confined: BTreeMap<String, ConfinedSandbox>,
     /// The nodes of the swarm. Needed only for `confined`.
     pub nodes: Arc<Nodes>,
 }

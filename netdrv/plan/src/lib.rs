@@ -19,8 +19,8 @@ mod owners;
 mod slots;
 
 pub use build::{
-    Balancing, Config, DNS_ADDRESS, DNS_PORT, Facts, NodePlan, PlannedNamespace, Planner, allocated_at,
-    is_confined_entry, may_forward_dns, outer_size, plan, tunnel_mtu,
+    Balancing, Config, ConfinedSandbox, DNS_ADDRESS, DNS_PORT, Facts, NodePlan, PlannedNamespace, Planner,
+    allocated_at, is_confined_entry, may_forward_dns, outer_size, plan, tunnel_mtu,
 };
 pub use desired::{
     Attachment, BoundPort, Bridge, BridgeLink, Callers, Desired, Direct, Endpoint, HostPort, Ipv6, IpvlanMode,

@@ -196,13 +196,12 @@ impl Reconciler {
         Ok(router)
     }
 
-    /// Whether bridged packets pass the node's IP hooks.
-    pub(super) async fn is_bridged(&self) -> Result<bool> {
+    /// A sysctl of the node; 0 if its module is not loaded.
+    pub(super) async fn setting(&self, name: &'static str) -> Result<u32> {
         let Some(node) = self.open_namespaces.get(&NamespaceId::Host) else { return Err(Error::Stopped) };
         let namespace = node.namespace.clone();
-        // Without br_netfilter, this sysctl doesn't exist.
-        let setting = spawn_blocking(move || namespace.sysctl("net/bridge/bridge-nf-call-iptables")).await?;
-        Ok(setting.is_ok_and(|value| value == "1"))
+        let setting = spawn_blocking(move || namespace.sysctl(name)).await?;
+        Ok(setting.ok().and_then(|value| value.parse().ok()).unwrap_or(0))
     }
 }
 

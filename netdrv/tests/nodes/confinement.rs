@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use skep_common::reach::{Destination, Reach};
 use skep_net_kernel::ns::Namespace;
-use skep_net_plan::{HostPort, Nodes, Protocol, may_forward_dns};
+use skep_net_plan::{ConfinedSandbox, HostPort, Nodes, Protocol, may_forward_dns};
 use skep_net_testkit::{ANSWER_TIMEOUT, Server, eventually, http_get};
 
 use crate::common::*;
@@ -21,7 +21,7 @@ const LIMITED: u16 = 9001;
 async fn confine(c: &mut Cluster, nodes: &[IpAddr], reach: Reach) -> Result<()> {
     c.generation += 1;
     let mut desired = c.desired(0);
-    desired.confined.insert("t1".into(), reach);
+    desired.confined.insert("t1".into(), ConfinedSandbox { stack: "shop".into(), reach });
     desired
         .sources
         .insert((Protocol::Tcp, LIMITED), vec!["0.0.0.0/1".parse()?, "128.0.0.0/1".parse()?, "fd00::/8".parse()?]);
@@ -132,5 +132,36 @@ async fn a_confined_container_reaches_only_public_ports_of_nodes() -> Result<()>
     server(&here.namespace, (c.gateway_address("t1")?.into(), 80)).await?;
     c.apply().await?;
     server(&confined, (there.address.into(), PROGRAM)).await?;
+    c.leaves_nothing().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stack_takes_only_its_share_of_the_tracked_connections() -> Result<()> {
+    if !privileged() {
+        return Ok(());
+    }
+    let mut c = Cluster::new(2, &[("t0", 0), ("t1", 0)]).await?;
+    let (here, client) = (c.machines[0].node.clone(), c.topology.client.clone());
+    let (nodes, outside) = ([here.address.into(), c.machines[1].node.address.into()], IpAddr::from(client.address));
+    let _server = Server::http(&client.namespace, 80, &client.name)?;
+    c.apply().await?;
+    confine(&mut c, &nodes, Reach::new()).await?;
+    here.sysctls(&[("net/netfilter/nf_conntrack_udp_timeout", "600")])?;
+    let tracked = || anyhow::Ok(here.namespace.sysctl("net/netfilter/nf_conntrack_count")?.parse::<u32>()?);
+    server(&c.inside("t1")?, (outside, 80)).await?;
+    let socket = c.inside("t1")?.udp_socket("0.0.0.0:0".parse()?)?;
+    socket.set_nonblocking(false)?;
+    for port in 10_000..46_000 {
+        socket.send_to(&[0], (outside, port))?;
+    }
+    drop(socket);
+    ensure!((500..33_000).contains(&tracked()?), "{} connections", tracked()?);
+    server(&c.inside("t0")?, (outside, 80)).await?;
+    c.apply().await?;
+    eventually("the removal of its connections", || async {
+        ensure!(tracked()? < 100);
+        Ok(())
+    })
+    .await?;
     c.leaves_nothing().await
 }

@@ -3,17 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use skep_common::reach::{Destination, Reach};
-use skep_net_plan::{Nodes, Protocol, ROUTER_PORTS};
+use skep_common::reach::Destination;
+use skep_net_plan::{ConfinedSandbox, Nodes, Protocol, ROUTER_PORTS};
 use skep_proto::id::NodeId;
 use skep_proto::v1::{MachineAssignment, PortConfig, TaskAssignment};
 
 use crate::assignments::Assignments;
 
 /// `None`: the task is not confined.
-pub(super) fn reach(assigned: &TaskAssignment) -> Option<Reach> {
+pub(super) fn sandbox(assigned: &TaskAssignment) -> Option<ConfinedSandbox> {
     let policy = assigned.policy.as_ref().filter(|policy| policy.of_tokens)?;
-    Some(policy.reach.iter().filter_map(|text| Destination::parse(text)).collect())
+    let reach = policy.reach.iter().filter_map(|text| Destination::parse(text)).collect();
+    Some(ConfinedSandbox { stack: policy.stack.clone(), reach })
 }
 
 pub(super) fn nodes(assignments: &Assignments, own_id: &NodeId) -> Nodes {

@@ -101,7 +101,7 @@ impl ConfigBuilder {
             sources: self.sources(assignments, sandboxes),
             callers: self.callers(assignments, sandboxes),
             confined: open_tasks(assignments, sandboxes)
-                .filter_map(|(id, assigned)| Some((id.to_string(), confinement::reach(assigned)?)))
+                .filter_map(|(id, assigned)| Some((id.to_string(), confinement::sandbox(assigned)?)))
                 .collect(),
             nodes: Arc::new(confinement::nodes(assignments, &self.facts.node_id)),
             router: (assignments.router().is_some() || !self.groups.routed.is_empty()).then(|| RouterAccess {

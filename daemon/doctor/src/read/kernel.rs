@@ -76,7 +76,8 @@ fn filters(namespace: &Namespace) -> Missing {
         Err(error) => return Missing::from([(Feature::Nftables, error.to_string())]),
     };
     let base = |kind, hook| Chain::base(kind, hook, 0, Vec::new());
-    let new_connections = Rule::new().ct_bits(CtKey::State, ct_state::NEW).verdict(Verdict::Accept);
+    let new_connections =
+        Rule::new().ct_bits(CtKey::State, ct_state::NEW).expr(Expr::ConnectionsOver(1)).verdict(Verdict::Accept);
     let balance = Expr::Numgen { to: Reg(0), kind: Numgen::Incremental, modulus: 2, offset: 0 };
     let egress = base(ChainType::Filter, Hook::Egress("lo".to_owned()));
     let frames = base(ChainType::Filter, Hook::Prerouting);

@@ -115,6 +115,7 @@ fn expression_name(expr: &Expr) -> &'static str {
         Expr::FibType { .. } | Expr::FibLink { .. } => "fib",
         Expr::Jhash { .. } => "hash",
         Expr::Counter => "counter",
+        Expr::ConnectionsOver(_) => "connlimit",
         Expr::Reject(_) => "reject",
     }
 }
@@ -208,6 +209,11 @@ fn write_expression(w: &mut Writer, expr: &Expr) {
         Expr::Counter => {
             w.be64(1, 0);
             w.be64(2, 0);
+        }
+        Expr::ConnectionsOver(count) => {
+            w.be32(1, *count);
+            // NFT_CONNLIMIT_F_INV
+            w.be32(2, 1);
         }
         Expr::Reject(Reject::TcpReset) => {
             w.be32(1, 1);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_common::reach::{Destination, Reach, is_node_only};
-use skep_nftables::{Chain, ChainType, Family, Hook, Set, Type, Value};
+use skep_nftables::{Chain, ChainType, Family, Hook, Set, Type, Value, Verdict};
 
 use super::{Facts, INGRESS_SUBNET, NODE_PREFIX, NODE_PREFIX_LENGTH, Topology};
 use crate::desired::{Desired, NodePort, Nodes, Protocol, interfaces};
@@ -21,11 +21,25 @@ const NODE_RANGE: IpNet = IpNet::new_assert(IpAddr::V6(NODE_PREFIX), NODE_PREFIX
 
 type Ports = BTreeSet<(Protocol, u16)>;
 
+/// The chain of a stack has this name, and then that of the stack.
+const COUNT: &str = "count-";
+
+/// A sandbox of a token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfinedSandbox {
+    /// The sandboxes of a stack share a limit of connections.
+    pub stack: String,
+    /// The metadata services and the nodes' own ports that it may call.
+    pub reach: Reach,
+}
+
 /// The content of the sets.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Confinement {
     /// By address on the gateway bridge or on a bridge network.
-    containers: BTreeMap<Ipv4Addr, Reach>,
+    containers: BTreeMap<Ipv4Addr, ConfinedSandbox>,
+    /// For each stack and address family.
+    max_connections: u32,
     nodes: Arc<Nodes>,
     /// The ports that all nodes publish to everybody.
     mesh: Ports,
@@ -36,10 +50,10 @@ pub(super) struct Confinement {
 impl Confinement {
     pub(super) fn of(topology: &Topology, desired: &Desired, facts: &Facts) -> Self {
         let mut containers = BTreeMap::new();
-        for (id, reach) in &desired.confined {
+        for (id, sandbox) in &desired.confined {
             let bridges = desired.attachments.get(id).into_iter().flat_map(|it| super::sandbox::bridges(topology, it));
             let addresses = bridges.map(|(_, at)| at.address).chain(facts.sandboxes.get(id).copied().flatten());
-            containers.extend(addresses.map(|address| (address, reach.clone())));
+            containers.extend(addresses.map(|address| (address, sandbox.clone())));
         }
         if containers.is_empty() {
             return Self::default();
@@ -50,7 +64,15 @@ impl Confinement {
         let of_tasks =
             desired.nodes.own_ports.iter().map(|&(protocol, port)| NodePort { address: None, protocol, port });
         let own = public(desired, mesh_ports(desired).chain(unbound).chain(bound).chain(of_tasks));
-        Self { containers, nodes: Arc::clone(&desired.nodes), mesh: public(desired, mesh_ports(desired)), own }
+        // The kernel searches the counted connections for each new one: 0.2 ms at the upper limit.
+        let max_connections = (facts.max_tracked_connections / 8).clamp(512, 32_768);
+        Self {
+            containers,
+            max_connections,
+            nodes: Arc::clone(&desired.nodes),
+            mesh: public(desired, mesh_ports(desired)),
+            own,
+        }
     }
 
     /// Replaces the sets and chains in the node's tables.
@@ -59,6 +81,12 @@ impl Confinement {
             let Some(table) = namespace.tables.get_mut(&table_id(family)) else { continue };
             let router = router_entry(topology, family).filter(|_| !self.nodes.routers.is_empty());
             let (sets, chains) = (self.sets(family).into_iter(), chains(family, router).into_iter());
+            let counters: Vec<_> = table.chains.tags().keys().filter(|name| name.starts_with(COUNT)).cloned().collect();
+            counters.iter().for_each(|name| table.chains.remove(name));
+            for ConfinedSandbox { stack, .. } in self.containers.values() {
+                let rules = vec![rules::drop_above(self.max_connections)];
+                table.chains.insert(counter(stack), Chain { base: None, rules });
+            }
             if self.containers.is_empty() {
                 sets.for_each(|(name, _)| drop(table.sets.remove(name)));
                 chains.for_each(|(name, _)| table.chains.remove(name));
@@ -69,9 +97,9 @@ impl Confinement {
         }
     }
 
-    fn sets(&self, family: Family) -> [(&'static str, Set); 9] {
+    fn sets(&self, family: Family) -> [(&'static str, Set); 10] {
         let (mut metadata, mut granted) = (Vec::new(), Vec::new());
-        for (&container, reach) in &self.containers {
+        for (&container, ConfinedSandbox { reach, .. }) in &self.containers {
             for destination in reach {
                 match *destination {
                     Destination::Metadata => metadata.push(key::addr(container.into())),
@@ -90,7 +118,11 @@ impl Confinement {
         let open = open.map(|&(at, protocol, port)| key::addr_proto_port(at, protocol, port));
         // The proxy for IPv6 clients, and tasks on the network `host`.
         let served = if family == Family::Ip6 { self.own.clone() } else { &self.own & &self.nodes.own_ports };
+        let counters = self.containers.iter().map(|(&container, ConfinedSandbox { stack, .. })| {
+            (key::addr(container.into()), Value::Verdict(Verdict::Goto(counter(stack))))
+        });
         [
+            (rules::COUNTERS, Set { elements: counters.collect(), ..Set::verdicts(&[Type::Ipv4]) }),
             (rules::CONFINED, set(&[Type::Ipv4], self.containers.keys().map(|&it| key::addr(it.into())))),
             (rules::GRANTED_METADATA, set(&[Type::Ipv4], metadata)),
             (rules::GRANTED_PORTS, set(&[Type::Ipv4, Type::Port], granted)),
@@ -108,7 +140,9 @@ impl Confinement {
 /// where the rules do not recognise the container.
 #[must_use]
 pub fn may_forward_dns(desired: &Desired, sandbox: &str, server: SocketAddr) -> bool {
-    let Some(reach) = desired.confined.get(sandbox).filter(|_| !desired.resolvers.contains(&server)) else {
+    let Some(ConfinedSandbox { reach, .. }) =
+        desired.confined.get(sandbox).filter(|_| !desired.resolvers.contains(&server))
+    else {
         return true;
     };
     let address = server.ip().to_canonical();
@@ -154,11 +188,16 @@ fn public(desired: &Desired, ports: impl Iterator<Item = NodePort>) -> Ports {
     &open - &limited
 }
 
+/// The name of a stack's chain. `stack` may come from a label.
+fn counter(stack: &str) -> String {
+    COUNT.chars().chain(stack.chars().filter(char::is_ascii_graphic).take(100)).collect()
+}
+
 fn set(key: &[Type], keys: impl IntoIterator<Item = Vec<u8>>) -> Set {
     Set { elements: keys.into_iter().map(|key| (key, Value::None)).collect(), ..Set::keys(key) }
 }
 
-fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 8] {
+fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 9] {
     const INPUT: &str = "confined-input";
     const FORWARD: &str = "confined-forward";
     const ROUTER: &str = "confined-router";
@@ -167,6 +206,7 @@ fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 8] 
     let base = |kind, hook, priority, to| Chain::base(kind, hook, priority, vec![rules::from_confined(to)]);
     let plain = |rules| Chain { base: None, rules };
     [
+        ("confine-count", Chain::base(ChainType::Filter, Hook::Prerouting, -150, vec![rules::count_new()])),
         ("confine-input", base(ChainType::Filter, Hook::Input, -1, INPUT)),
         ("confine-forward", base(ChainType::Filter, Hook::Forward, -1, FORWARD)),
         // After the chain of published ports.

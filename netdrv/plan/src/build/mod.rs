@@ -33,7 +33,7 @@ use crate::slots::Slots;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::{Ipv6Range, Subnet};
 
-pub use confinement::{is_confined_entry, may_forward_dns};
+pub use confinement::{ConfinedSandbox, is_confined_entry, may_forward_dns};
 pub use ipvs::Balancing;
 pub use planner::Planner;
 pub use ports::allocated_at;
@@ -84,7 +84,7 @@ pub fn outer_size(inner: u32, underlay: IpAddr, encrypted: bool) -> u32 {
 const INGRESS_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 172, 0), 30);
 
 /// Prefix of IPv6 addresses that are used inside one node (unique local, RFC 4193). An IPv4 address follows it.
-const NODE_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x6b65, 0x7000, 0, 0, 0, 0, 0);
+pub(crate) const NODE_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x6b65, 0x7000, 0, 0, 0, 0, 0);
 const NODE_PREFIX_LENGTH: u8 = 96;
 
 /// The IPv6 addresses for an IPv4 subnet that is used inside one node.
@@ -192,6 +192,8 @@ pub struct Facts {
     /// port, or back through the same port. Isolated ports prevent that, so rules separate the containers instead, and
     /// ports have hairpin mode.
     pub bridged: bool,
+    /// `nf_conntrack_max`; the kernel refuses further connections. 0: it is not known.
+    pub max_tracked_connections: u32,
     /// The node was a router before Skep enabled forwarding. It continues to forward packets between other links.
     pub router: bool,
     /// MTU for containers on networks where the path between two nodes has a smaller MTU than the underlay, by network

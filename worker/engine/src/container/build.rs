@@ -188,7 +188,8 @@ impl Containers {
     async fn attach_step(&self, id: &str, step: &BuildStep) -> Result<PathBuf> {
         let network = &self.0.networks.node;
         if let Some(reach) = &step.reach {
-            network.attach_confined(id, reach.clone())?;
+            let stack = step.limits.resources.token_stack.clone().unwrap_or_default();
+            network.attach_confined(id, skep_net_plan::ConfinedSandbox { stack, reach: reach.clone() })?;
         } else {
             let bridge = if step.bridge.is_empty() { DEFAULT_NETWORK } else { &step.bridge };
             let network_id = self.0.networks.local.find(bridge)?.id.clone();

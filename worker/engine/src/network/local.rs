@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use skep_common::reach::Reach;
-use skep_net_plan::{Attachment, BoundPort, HostPort, Network, Protocol, Sandbox};
+use skep_net_plan::{Attachment, BoundPort, ConfinedSandbox, HostPort, Network, Protocol, Sandbox};
 use skep_proto::id::{OwnedNetworkId, OwnedServiceId, OwnedTaskId};
 
 use crate::network::ipv6;
@@ -22,7 +21,7 @@ pub(crate) struct Local {
     /// The allowed client subnets of published ports, by container id.
     pub(crate) sources: BTreeMap<String, skep_net_plan::Sources>,
     /// The grants of confined build steps, by container id.
-    pub(crate) confined: BTreeMap<String, Reach>,
+    pub(crate) confined: BTreeMap<String, ConfinedSandbox>,
     /// For containers on overlay networks: the hidden services that hold their addresses, by container id.
     pub(crate) swarm_attachments: BTreeMap<String, BTreeMap<OwnedNetworkId, OwnedServiceId>>,
     /// Attachments of tasks to networks whose addresses this node chooses, by task id and network id.

@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_common::Subnet as _;
-use skep_common::reach::Reach;
 use skep_net_plan::{
-    Attachment, Bridge, Desired, Direct, Network, Overlay, Protocol, PublishedPort, Sandbox, Service, Underlay,
-    Upstream,
+    Attachment, Bridge, ConfinedSandbox, Desired, Direct, Network, Overlay, Protocol, PublishedPort, Sandbox, Service,
+    Underlay, Upstream,
 };
 use skep_netdrv::{Config, Driver, Namespace, NamespaceError, SandboxState};
 use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedServiceId, OwnedTaskId};
@@ -395,7 +394,7 @@ impl NodeNetwork {
     }
 
     /// Attaches a confined container to the gateway bridge, whose containers do not reach each other.
-    pub(crate) fn attach_confined(&self, id: &str, reach: Reach) -> Result<()> {
+    pub(crate) fn attach_confined(&self, id: &str, sandbox: ConfinedSandbox) -> Result<()> {
         self.change(|parts| {
             if !matches!(&parts.swarm, SwarmPart::Known(desired) if !desired.nodes.addresses.is_empty()) {
                 let text = "a token's build step can't run before this node knows the addresses of all nodes";
@@ -403,7 +402,7 @@ impl NodeNetwork {
             }
             let local = parts.local.get_or_insert_default();
             local.sandboxes.insert(id.to_owned(), Arc::new(Sandbox { gateway: true, ..Sandbox::default() }));
-            local.confined.insert(id.to_owned(), reach);
+            local.confined.insert(id.to_owned(), sandbox);
             Ok(())
         })
     }
