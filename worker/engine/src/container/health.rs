@@ -86,11 +86,14 @@ async fn run(
         let status = health.borrow().status;
         pause = check.pause(status, started.elapsed(), pause);
         tokio::time::sleep(pause).await;
-        // The probe would not start before the container is unpaused.
-        if runtime.is_paused(id) {
+        // A frozen container neither starts a probe nor answers one.
+        if runtime.is_frozen(id) {
             continue;
         }
         let probe = probe(runtime, id, check).await;
+        if runtime.is_frozen(id) {
+            continue;
+        }
         health.send_modify(|health| health.after(probe, check, started.elapsed()));
         let now = health.borrow().status;
         if now != status {

@@ -100,6 +100,11 @@ impl Runtime {
         self.blocking(move |inner| Ok(inner.cgroups.freeze(&group, frozen)?)).await
     }
 
+    /// Whether a container is paused, or in [`Runtime::while_frozen`].
+    pub fn is_frozen(&self, id: &str) -> bool {
+        self.is_paused(id) || self.inner.workloads.is_frozen(id)
+    }
+
     /// Whether a container is paused.
     pub fn is_paused(&self, id: &str) -> bool {
         self.inner.cgroups.frozen(&self.inner.group(id))

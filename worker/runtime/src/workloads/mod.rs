@@ -180,6 +180,10 @@ impl Workloads {
         result
     }
 
+    pub(crate) fn is_frozen(&self, id: &str) -> bool {
+        self.above([id].into_iter()).iter().any(|group| self.cgroups.frozen(group))
+    }
+
     /// The cgroups of the stacks of containers, or else of their services. Users pause only the containers' own.
     fn above<'a>(&self, ids: impl Iterator<Item = &'a str>) -> BTreeSet<PathBuf> {
         let paths = ids.filter_map(|id| self.path_of(id));

@@ -33,6 +33,8 @@ struct StackUsage {
     limit: DiskLimit,
     tasks: Vec<Arc<TaskContainer>>,
     shares: Option<PerUnit<UnitUsage>>,
+    /// The first of the latest measurements in a row that have found hidden files.
+    first_hidden: Option<PerUnit<UnitUsage>>,
     measurement: Option<DiskMeasurement>,
     /// Whether the latest measurement freezes the stack, or did.
     has_frozen: bool,
@@ -89,7 +91,17 @@ fn pause([bytes, inodes]: PerUnit<FreeSpace>) -> Duration {
 impl StackUsage {
     fn new(limit: DiskLimit) -> Self {
         let (tasks, shares, measurement, excess, kill) = Default::default();
-        Self { limit, tasks, shares, measurement, has_frozen: false, due: Instant::now(), excess, kill }
+        Self {
+            limit,
+            tasks,
+            shares,
+            measurement,
+            first_hidden: None,
+            has_frozen: false,
+            due: Instant::now(),
+            excess,
+            kill,
+        }
     }
 
     /// Takes the result of a measurement, judges the stack, and starts the next measurement. Never waits for one.
@@ -100,7 +112,9 @@ impl StackUsage {
         {
             let share = |unit: usize| UnitUsage::after(self.shares.map(|it| it[unit]), space[unit], used[unit]);
             self.shares = Some([0, 1].map(share));
-            if has_hidden_files {
+            self.first_hidden = self.first_hidden.or(self.shares).filter(|_| has_hidden_files);
+            // A busy server may be slow to take a connection from its socket, so space has to disappear too.
+            if self.first_hidden.is_some_and(|first| first[0].is_urgent(space[0]) || first[1].is_urgent(space[1])) {
                 self.stop(Excess::Hidden);
             }
             self.due = now + MAX_PAUSE.max(begun.elapsed() * PAUSE_PER_WORK);
@@ -114,7 +128,8 @@ impl StackUsage {
         let any = |test: fn(UnitUsage, FreeSpace) -> bool| {
             self.shares.is_none_or(|it| test(it[0], space[0]) || test(it[1], space[1]))
         };
-        let is_due = self.due <= now && (self.limit.quota.is_some() || excess.is_some() || any(UnitUsage::is_outdated));
+        let is_due = self.due <= now
+            && (self.limit.quota.is_some() && !freezes || excess.is_some() || any(UnitUsage::is_outdated));
         let is_needed = match &self.measurement {
             // A stack can make its measurement slow, and write meanwhile.
             Some(_) => freezes && !self.has_frozen,
