@@ -209,9 +209,14 @@ fn nodes_to_hold(view: &State, task: &Task, site: Site) -> Vec<OwnedNodeId> {
             record.into_iter().flat_map(|it| [it.source_node_id.into(), it.target_node_id.into()]).collect()
         }
         Site::Anywhere => {
-            let earlier = || view.tasks_of_slot(task.service_id(), task.slot).filter(|it| it.node_id().is_some());
-            let last_node = || earlier().max_by_key(|it| it.meta().created_ns)?.node_id();
-            task.node_id().or_else(last_node).map(ToOwned::to_owned).into_iter().collect()
+            let earlier: Vec<_> = match task.node_id() {
+                Some(node) => view.tasks_of_node(node).filter(|it| it.service_id == task.service_id).collect(),
+                None => view.tasks_of_slot(task.service_id(), task.slot).collect(),
+            };
+            let last = earlier.into_iter().filter(|it| it.id != task.id).max_by_key(|it| it.meta().created_ns);
+            // Another specification may need more than the node has.
+            let node = last.filter(|it| it.spec_version == task.spec_version).and_then(|it| it.node_id());
+            node.map(ToOwned::to_owned).into_iter().collect()
         }
         Site::First(_) | Site::Blocked(_) => Vec::new(),
     }
