@@ -12,6 +12,6 @@ mkdir "$shell/bin"
 cp "$(command -v busybox)" "$shell/bin"
 for name in sh sleep nslookup uptime; do ln -s busybox "$shell/bin/$name"; done
 tar -C "$shell" -c bin | target/skep -H "unix:///run/skep-lab/$lab/n1/skep.sock" image import - busybox
-unshare --net sh -c 'ip link set lo up && exec "$@"' - node cli/web/browser/screenshots.mjs target/skep "$lab" "$out/screenshots"
+unshare --net sh -c 'ip link set lo up && exec "$@"' - node web/browser/screenshots.mjs target/skep "$lab" "$out/screenshots"
 cp "$out/screenshots/broken-overview-1024-dark.png" docs/images/page-overview.png
 cp "$out/screenshots/healthy-service-1024-light.png" docs/images/page-service.png

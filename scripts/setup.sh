@@ -19,9 +19,9 @@ traefik=3.7.1
 setup_build() {
     packages ca-certificates curl gcc libc6-dev libseccomp-dev libzstd-dev make pkg-config
     has npm || packages npm
-    if [ ! cli/web/node_modules/.package-lock.json -nt cli/web/package-lock.json ]; then
+    if [ ! web/node_modules/.package-lock.json -nt web/package-lock.json ]; then
         echo "installing the libraries of the web page"
-        (cd cli/web && npm ci --include=dev --loglevel=error)
+        (cd web && npm ci --include=dev --loglevel=error)
     fi
     if ! has "$cargo"; then
         install="curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain none"

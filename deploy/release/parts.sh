@@ -16,7 +16,7 @@ libzstd-dev BSD-3-Clause OR GPL-2.0-only'
 # Name, version and licence of each npm package that is embedded.
 page_libraries() {
     jq --raw-output '.packages | to_entries[] | select(.key != "" and (.value.dev | not))
-        | "\(.key | ltrimstr("node_modules/")) \(.value.version) \(.value.license)"' cli/web/package-lock.json
+        | "\(.key | ltrimstr("node_modules/")) \(.value.version) \(.value.license)"' web/package-lock.json
 }
 
 version_of() {
@@ -60,7 +60,7 @@ licences() {
     done
     page_libraries | while read -r name version licence; do
         heading "$name $version: $licence"
-        cat "cli/web/node_modules/$name/LICENSE"
+        cat "web/node_modules/$name/LICENSE"
     done
     jq --raw-output '.licenses[] | "", "=" * 80, "\([.used_by[].crate | "\(.name) \(.version)"] | join(", ")): \(.id)", "", .text' \
         "$parts/licences.json"

@@ -1,4 +1,4 @@
-//! Chromium uses the web page of a cluster. The steps are in `cli/web/browser/flows.mjs`.
+//! Chromium uses the web page of a cluster. The steps are in `web/browser/flows.mjs`.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use skep_lab::layout::OUTSIDE;
 use skep_tests::{Cluster, program};
 
-const FLOWS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/web/browser/flows.mjs");
+const FLOWS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/browser/flows.mjs");
 
 #[test]
 #[expect(clippy::print_stdout, reason = "tells what the test leaves out")]

@@ -116,7 +116,7 @@ fn measure_speed(testbed: &Testbed) -> Result<()> {
          and responses of 1 kB, on a loopback link. The proxy has {} of the cores; the client and the server behind the proxy share as \
          many others. HTTP/1.1: `wrk` with 64 connections; its percentile comes from one load of {PERCENTILE_SECONDS} s. HTTP/2: `h2load` \
          with 16 connections of 8 streams. Skep is the router's process as a program of its own \
-         (`netdrv/router/examples/standalone.rs`).\n\n{}\nSkep's rate divided by that of nginx in the same round: {} with HTTP/1.1, \
+         (`router/examples/standalone.rs`).\n\n{}\nSkep's rate divided by that of nginx in the same round: {} with HTTP/1.1, \
          and {} with HTTP/2. A new route beside 1,000 others answers {:.2} s after the node has it.\n",
         testbed.half,
         table(&SPEED_ROWS, &columns),

@@ -9,7 +9,7 @@ import { chromium } from "playwright-core";
 
 /** The deadline of each wait. The machine may be busy with other tests. */
 export const DEADLINE_MS = 90_000;
-const STACK = fileURLToPath(new URL("../../../deploy/lab/demo.yaml", import.meta.url));
+const STACK = fileURLToPath(new URL("../../deploy/lab/demo.yaml", import.meta.url));
 const [program, labName] = [resolve(process.argv[2]), process.argv[3]];
 const host = `--host=unix:///run/skep-lab/${labName}/n1/skep.sock`;
 

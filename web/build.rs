@@ -8,8 +8,6 @@ const INSTALLED: &str = "node_modules/.package-lock.json";
 fn main() {
     println!("cargo::rerun-if-changed={INSTALLED}");
     if !Path::new(INSTALLED).exists() {
-        println!(
-            "cargo::error=the libraries of the web page are missing; run `make setup-build`, or `npm ci` in cli/web"
-        );
+        println!("cargo::error=the libraries of the web page are missing; run `make setup-build`, or `npm ci` in web");
     }
 }
