@@ -1,8 +1,9 @@
 //! `skep secret` and `skep config`, which have the same commands.
 
 use std::io::Read;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
@@ -11,6 +12,7 @@ use skep_client::services::{ContainerSpecExt, ServiceSpecExt};
 use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
+use skep_common::labels::{HTTP_BASIC_AUTH, HTTP_CERTIFICATE};
 use skep_model::docker::{Secret, SecretSpec};
 
 use crate::flags::parse;
@@ -21,6 +23,9 @@ use crate::ui::{batch, human};
 
 /// Maximum bytes that are read. This is above the node's limits, so that the node reports the exact limit.
 const MAX_BYTES: u64 = 2 << 20;
+/// Longer than the managers need to notice that the daemon of a router is gone.
+const ROUTER_TIMEOUT: Duration = Duration::from_mins(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The commands of both groups. Their help texts must fit secrets and configs.
 #[derive(Debug, Subcommand)]
@@ -82,7 +87,11 @@ pub(crate) async fn run(client: &Client, api: Secrets<'_>, command: Command) -> 
             let users = if detach { Vec::new() } else { users_of(client, api.kind(), &current).await? };
             api.update(&current, &spec).await?;
             line(name)?;
-            wait_for(client, api.kind(), &users).await
+            wait_for(client, api.kind(), &users).await?;
+            if !detach && api.kind() == ObjectKind::Secret {
+                Box::pin(wait_for_routers(client, spec.name.as_deref().unwrap_or_default())).await?;
+            }
+            Ok(())
         }
         Command::Ls(args) => ls(api, &args).await,
         Command::Inspect { format, names } => batch::inspect(client, api.kind(), &names, format.as_deref()).await,
@@ -146,6 +155,33 @@ async fn wait_for(client: &Client, kind: ObjectKind, users: &[UsingService]) -> 
     }
     failed.extend(progress::wait_for_all(client, &changed).await?);
     progress::join_errors(&failed)
+}
+
+/// Waits for the services whose labels name a secret. They get no new revision, but converge only when all routers have
+/// the new content.
+async fn wait_for_routers(client: &Client, secret: &str) -> Result<()> {
+    let labels = [HTTP_BASIC_AUTH.name, HTTP_CERTIFICATE.name];
+    let mut services = client.services().list(&Filters::default()).await?;
+    services.retain(|service| labels.iter().any(|label| service.spec.label(label) == Some(secret)));
+    let started = Instant::now();
+    for service in services {
+        loop {
+            let progress = client.services().progress(&service.id).await?;
+            if progress.converged {
+                break;
+            }
+            if !progress.stopped.is_empty() {
+                bail!("secret {secret} is stored, but may not be in effect: {}", progress.stopped);
+            }
+            if started.elapsed() > ROUTER_TIMEOUT {
+                let name = service.spec.name();
+                let message = format!("secret {secret} is stored, but service {name} or its routers are not ready");
+                bail!(Hinted::new(message, "\"skep status\" shows why"));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
 }
 
 /// The content of a file or of standard input, in Base64.

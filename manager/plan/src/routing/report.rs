@@ -102,7 +102,10 @@ impl<'a> RouteReport<'a> {
         let mut found = self.problems(routed);
         found.retain(|problem| problem.severity != Severity::Warning);
         // The end of a long update changes the service too.
-        let may_wait = self.now < since.max(routed.service.meta().updated_at()) + FIRST_CERTIFICATE_TIMEOUT;
+        let since = since.max(routed.service.meta().updated_at());
+        let stored = routed.http.secrets().filter_map(|secret| secrets::named(self.state, secret).ok());
+        let changed = stored.map(|secret| secret.meta().updated_at()).fold(since, Ord::max);
+        let may_wait = self.now < changed + FIRST_CERTIFICATE_TIMEOUT;
         if may_wait && found.first().map_or(applied.ready < version, |worst| worst.severity == Severity::Notice) {
             return None;
         }

@@ -128,9 +128,13 @@ fn a_router_without_its_daemon_is_reported(cluster: &Cluster, visitor: &Visitor<
     let restrict = |subnet| format!("service update --label-add skep.allow-from={subnet} shop_api");
     let file = visitor.read("compose.yml")?.replace("shop_users}", "shop_users, skep.allow-from: 203.0.113.0/24}");
     let deploy = format!("stack deploy -c {} shop", visitor.write("compose.yml", &file)?);
+    let admit = |user: &str| {
+        let path = visitor.write(user, &[USERS, &USERS.replace("ann", user)].concat());
+        path.map(|path| format!("secret update shop_users {path}"))
+    };
     // Before the managers have noticed it.
     cluster.lab.kill_daemon("n2")?;
-    for line in [&restrict("198.51.100.0/24"), &deploy, &deploy] {
+    for line in [&restrict("198.51.100.0/24"), &deploy, &deploy, &admit("bob")?] {
         refused(cluster, "n1", line, "keeps its former rules and tasks on node n2")?;
     }
     visitor.expect("n1", "https://shop.test/api/", 403, "")?;
@@ -140,6 +144,8 @@ fn a_router_without_its_daemon_is_reported(cluster: &Cluster, visitor: &Visitor<
     eventually("n2 has the rule", || visitor.expect("n2", "https://shop.test/api/", 403, ""))?;
     eventually("the swarm is healthy", || skep(cluster, "n1", "status"))?;
     skep(cluster, "n1", &restrict("0.0.0.0/0"))?;
+    skep(cluster, "n1", &admit("eve")?)?;
+    visitor.expect("n2", "-u eve:secret https://shop.test/api/", 200, "")?;
     visitor.expect("n2", "https://shop.test/api/", 401, "")
 }
 
