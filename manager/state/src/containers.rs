@@ -1,4 +1,6 @@
 //! Finds tasks by the ids of their containers. A manager does that for each event and each answer of another node's Engine API.
+//!
+//! Cost: the index is merged when its changes reach half of its size. That copies 16 bytes for each task.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

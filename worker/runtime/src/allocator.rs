@@ -2,6 +2,8 @@
 //!
 //! That of the C library needs the least memory in a small process, such as a shim or the daemon of a small cluster. With the millions of
 //! objects of a large cluster, it takes a fifth of a manager's time. So a daemon that has grown gets its small blocks from mimalloc.
+//!
+//! That costs memory: 150 log clients that do not read took 113 MiB after the change, and less than 75 MiB before.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;

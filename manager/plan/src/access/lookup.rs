@@ -1,4 +1,7 @@
 //! Finds the object that a request names among those that its caller sees. The request then goes on with the object's id.
+//!
+//! Cost: an unknown container id reads the tasks of the caller's services that are not fully ready. A list of
+//! containers reads all tasks that the caller sees.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

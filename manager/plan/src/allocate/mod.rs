@@ -2,6 +2,8 @@
 //!
 //! The state knows the owner of each address and refuses a second one. A task keeps its addresses until it has ended. Addresses
 //! of services are allocated before those of their tasks. A task can be scheduled (`PENDING`) when it has all its addresses.
+//!
+//! Cost: each change reads one task of each service that waits for addresses, and each node that waits for one.
 
 mod growth;
 pub(crate) mod host_ports;

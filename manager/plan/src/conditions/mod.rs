@@ -3,6 +3,9 @@
 //!
 //! Nodes come first, then volumes, services and stacks: each step can name a finding of an earlier one as the cause of its own.
 //! What is not known is a condition too.
+//!
+//! Cost: each call reads all nodes, and the tasks of global services, jobs and services with a problem. Of a replicated
+//! service that always restarts, it reads the tasks up to the first one without a node.
 
 pub mod failures;
 mod finding;

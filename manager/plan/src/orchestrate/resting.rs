@@ -2,6 +2,10 @@
 //! reads only the others. So a report costs the same in a service of any size, also during an update.
 //!
 //! This only saves time: a round that reads all slots comes to the same result.
+//!
+//! Cost: a change of a service reads all its tasks, as do the start and the end of an update or of a job's run. A
+//! report reads those that are stopping or being replaced. A step of an update reads the waiting tasks of all updates.
+//! Each round reads the tasks that leave the balancers, and those whose monitoring only lacks a heartbeat.
 
 use std::collections::BTreeSet;
 

@@ -3,6 +3,10 @@
 //!
 //! This only saves time: a step that looks at all objects comes to the same result. An object stays dirty for the next round
 //! if the step decided something, because the managers' log may refuse the action, or if the step waits for a point in time.
+//!
+//! These still read all nodes once: the stop of a task with a published port, a new network or published port, the
+//! first placement of a directory or shared volume, a change of a global service, and each choice for `rebalance`. An
+//! update that adds a network of fixed size reads all services, and all nodes if few addresses are free.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! Keeps the table of nodes and its indexes from round to round, so that placing a task reads only the nodes that have changed.
 //!
 //! This only saves time: indexes that are computed from the state lead to the same choice.
+//!
+//! Cost: the last 32 sets of constraints, preferences and reservations have indexes; a further one reads all nodes.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,10 @@
 //! triggers occurs. `waiting` decides which triggers a task gets.
 //!
 //! This only saves time: a new scheduler parks the same tasks before it places any.
+//!
+//! Cost: tasks with the same requirements form a queue. A change reads the first task of each queue, and as many more
+//! as the nodes can take. A new reason rewrites all messages of its queue. The message of a task whose data has no node
+//! yet counts nodes, so all nodes are read again when one changes or gets another reason to refuse it.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};

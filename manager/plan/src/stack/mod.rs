@@ -6,6 +6,9 @@
 //!
 //! Each command of [`plan`] is atomic, and records its steps in the stack. So a new leader continues where the last one has stopped,
 //! and no step is taken twice, which would undo what a user has changed since.
+//!
+//! Cost: the start and the end of a deployment read all volumes, and the waiting tasks whose data has no node. Between
+//! them, all nodes and the stack's tasks are read at intervals: twice a second with 10,000 nodes.
 
 mod apply;
 mod batch;

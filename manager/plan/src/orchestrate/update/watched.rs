@@ -1,6 +1,9 @@
 //! Remembers the updates that wait for capacity, data or images, so that a round reads their tasks only if they may continue.
 //!
 //! This only saves time: an orchestrator that tries each of them in each round comes to the same result.
+//!
+//! Cost: each one is checked against the changed nodes and volumes. Its tasks are read after a change of one of them,
+//! of their nodes or data, of a node that may have room or gets its images, or of more than 64 nodes at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -80,7 +80,8 @@ pub(crate) fn compare_memory() -> Result<()> {
     }
     let text = format!(
         "the resident peak in MB, with TLS 1.3. A mostly idle connection sends a request \
-         every 20 s; active connections all receive a slow response at the same time. [Limits](limits.md#the-routers-process) \
+         every 20 s; active connections all receive a slow response at the same time. \
+         [The reference](reference/router.md#timeouts-and-limits) \
          compares the figures with their budget.\n\n{}",
         table(&MEMORY_ROWS, &columns)
     );
