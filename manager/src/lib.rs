@@ -3,6 +3,30 @@
 //!
 //! Decisions are pure functions in `skep-state` and `skep-plan`. This crate calls them and does the input and output. Only the
 //! daemon uses it.
+//!
+//! # Walk: a change in a large cluster
+//!
+//! 1. Commands that arrive during a commit share the next one (`manager/src/raft/group_commit.rs`). Each manager
+//!    applies them together to one copy of its state (`manager/state/src/batch.rs`).
+//! 2. Each step of the planner compares the state with that of the last round (`manager/state/src/since.rs`), and reads
+//!    only the slots and nodes that have changed. A task that waits is parked until one of its triggers occurs
+//!    (`manager/plan/src/schedule/parked.rs`).
+//! 3. A change of a network is encoded once, and all sessions of nodes on that network send the same bytes
+//!    (`manager/src/dispatch/feed.rs`). The other sessions are not woken.
+//! 4. Nodes may be redirected to followers (`manager/src/dispatch/redirect.rs`), and their manager chooses the times of
+//!    their heartbeats. Their connections have a runtime of their own, so that they do not delay Raft
+//!    (`manager/src/side_runtime.rs`).
+//!
+//! # Walk: a notification, and a step of autoscaling
+//!
+//! 1. Every five seconds, the leader derives the conditions as for `skep status`. `manager/plan/src/notifications/`
+//!    reduces them to causes, and compares these with what each target knows. One command stores that knowledge and the
+//!    new messages.
+//! 2. `manager/src/notifications/` sends the oldest message of each target, and stores the result. Without a quorum,
+//!    one manager does the same in its memory (`manager/src/notifications/outage.rs`).
+//! 3. Every ten seconds, the leader's daemon reads the history of all nodes (`daemon/src/autoscaling.rs`), and
+//!    `manager/plan/src/autoscaling.rs` changes the number of replicas in a service's specification. Requests keep that
+//!    number (`manager/plan/src/validate/scaling.rs`).
 #![forbid(unsafe_code)]
 
 pub mod backup;

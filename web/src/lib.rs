@@ -1,7 +1,15 @@
 //! The web page: a client of the API that renders on the server. It has no rights and decides nothing.
 //!
-//! A handler in `screens` reads the API and returns markup. The browser holds one stream for each tab (`live`), fetches its screen
-//! again after a change, and merges it into the document. `actions` has all that changes the swarm.
+//! # Walk: a screen of the web page
+//!
+//! 1. A guard gives the request a client of the API: that of `skep ui`, or one with the token of the cookie
+//!    (`web/src/login/`).
+//! 2. A handler in `web/src/screens/` makes its calls at the same time, and renders the answers with `web/src/view/`. A
+//!    part that fails or is slow is replaced by its error.
+//! 3. The tab holds one stream (`web/src/live.rs`). After an event it fetches the same address again, and merges the
+//!    result into its document (`web/assets/page.js`). The server keeps no state for a tab.
+//! 4. A button names an `Action` (`web/src/actions/mod.rs`). `GET` returns its preview and its command, and `POST`
+//!    sends it.
 #![forbid(unsafe_code)]
 
 mod actions;

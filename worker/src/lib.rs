@@ -3,6 +3,37 @@
 //!
 //! It makes no decisions about placement, and continues without a manager. The translation is pure: [`network_config`]
 //! for networks, `translate` for containers. Only the daemon uses this crate.
+//!
+//! # Walk: a fault of a node
+//!
+//! 1. The monitor (`worker/src/facts/monitor.rs`) checks disks, memory, certificate and network driver every 5 s, more
+//!    often after a first sign of a fault, and probes other nodes through the overlay (`netdrv/src/peer_probe.rs`). It
+//!    shares a thread with the session, on which nothing waits for a disk. Measurements become levels with hysteresis.
+//! 2. When a level or another fact changes (`worker/src/facts/mod.rs`), the next report carries all facts.
+//! 3. The manager validates them (`manager/plan/src/untrusted/facts.rs`), compares them with the state at each
+//!    heartbeat, and forwards them to the leader until they are stored (`manager/src/dispatch/facts.rs`).
+//! 4. `manager/plan/src/facts/hindrance.rs` says what a fault means for tasks: the scheduler chooses the node last or
+//!    never, and a task that waits there is replaced.
+//!
+//! # Walk: an image of a service
+//!
+//! 1. `docker service create web` asks the node for the digest of `web` (`daemon/api/src/services/image.rs`). The image
+//!    that last got this name on any manager counts (`manager/plan/src/images/names.rs`), else the registry's, else the
+//!    one that a service already uses under that name. The digest becomes part of the specification.
+//! 2. A node that gets a task and lacks the image asks its manager where it is (`worker/src/images/mod.rs`).
+//! 3. The leader remembers which nodes have an image (`manager/src/images/locator.rs`). If it knows none, all nodes are
+//!    asked. If none has the image, one of those that need it fetches it from the registry, and the others copy it
+//!    meanwhile. Receivers form chains (`manager/src/images/chains.rs`): each passes on what it has.
+//! 4. The node gets the documents and layers from another node (`daemon/src/servers/image.rs`), which asks a manager
+//!    whether the first one has a task with the image. The first document must have the requested digest, and each
+//!    document contains the digest of the next one, so a node can't send a different image.
+//! 5. Layers go through `worker/registry/src/transfer.rs` into the store, like those from a registry, and are unpacked
+//!    while others arrive (`worker/image/src/transfer/fetched.rs`).
+//! 6. An update asks the scheduler where the next task will run, and stops the old one when that node has the image
+//!    (`manager/plan/src/orchestrate/update/preparation.rs`). The node finds the request in its assignments, and
+//!    answers in its facts (`worker/src/images/requests.rs`).
+//! 7. Two nodes keep each used image that no registry has (`manager/plan/src/images/copies.rs`). Before a prune or the
+//!    clean-up (`daemon/src/image_cleaner.rs`) removes images, the node asks a manager which of them are in use.
 #![forbid(unsafe_code)]
 
 pub mod assignments;

@@ -5,6 +5,16 @@
 //!
 //! The reference is `docker compose config`: the tests give both programs the same files. The published crates for Compose files have
 //! types for the final document only, and variables, merging and `extends` come before that.
+//!
+//! # Walk: a Compose file
+//!
+//! 1. `cli/compose/src/load/` finds the files, replaces their variables, writes short forms as long ones, and merges
+//!    them. `cli/compose/src/syntax/` has the rules of Compose for scalars, variables and command lines.
+//! 2. `cli/compose/src/model/read.rs` reads the result into types. Each key is a field, a row of
+//!    `cli/compose/src/model/other_keys.rs`, or an error.
+//! 3. `cli/compose/src/convert/` makes the document of the stack, with notes for the plan.
+//!    `cli/compose/src/convert/binds.rs` decides which files travel with it.
+//! 4. `cli/compose/src/tests/reference/` compares the result of step 2 with `docker compose config`.
 #![forbid(unsafe_code)]
 
 mod budget;

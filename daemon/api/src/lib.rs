@@ -3,6 +3,20 @@
 //! [`routes`] has the table of all routes. Each other module has the handlers of one resource. Handlers call the container engine and
 //! the image store directly, and the daemon through the traits in [`facilities`]. [`convert`] converts between the API's objects and
 //! the cluster's messages. The daemon mounts [`routes`] in an [`Api`], and passes it to [`serve`].
+//!
+//! # Walk: a request with a token
+//!
+//! 1. The gate finds the token's digest in the manager's state, after a read barrier (`daemon/api/src/access/gate.rs`).
+//!    A task's socket is relayed by its node, and the task stands for the token (`worker/src/sockets.rs`).
+//! 2. The route's row names a right and a kind of object. The object is resolved among those that the caller sees, and
+//!    the request goes on with its id (`daemon/api/src/access/limited.rs`).
+//! 3. Each call of a handler to the cluster API carries the rights. Answers are filtered by their type
+//!    (`manager/plan/src/access/visible.rs`).
+//! 4. The leader checks the objects of a command just before it proposes them (`manager/plan/src/access/actions.rs`),
+//!    against the allow-list (`manager/plan/src/access/fields.rs`). A deployment keeps its author's rights, and each
+//!    step is checked when it is taken. `manager/plan/src/access/admission.rs` adds the quotas, and marks the stack as
+//!    one of tokens. Nodes get that mark with its tasks.
+//! 5. The manager adds an entry to the replicated audit log (`daemon/api/src/access/audit.rs`).
 #![forbid(unsafe_code)]
 
 mod access;

@@ -9,6 +9,18 @@
 //! [`skep_budget::checkpoint`].
 //!
 //! Commands only run in the sandbox, and links in a build context or an image never lead out of it.
+//!
+//! # Walk: `docker build`
+//!
+//! 1. `daemon/api/src/build/` receives the build context into a workspace of the image store, and
+//!    `worker/build/src/dockerfile/` reads the Dockerfile.
+//! 2. `worker/build/src/plan.rs` decides which stages the target needs. `worker/build/src/solve.rs` carries them out,
+//!    independent ones at the same time.
+//! 3. The inputs of a step are hashed: the layers below, its values, and the content of its source files. If the cache
+//!    has a result under that digest (`worker/image/src/cache/mod.rs`), the step is done.
+//! 4. A command runs in an unlisted container (`worker/engine/src/container/build.rs`). Files are copied through an
+//!    overlay mount that is attached nowhere.
+//! 5. The changes of a step become a layer (`worker/image/src/snapshot.rs`), the last state an image.
 #![forbid(unsafe_code)]
 
 mod commit;

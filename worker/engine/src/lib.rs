@@ -3,6 +3,41 @@
 //! It starts and ends with the daemon, whether the node is in a swarm or not. Containers outlive it: the next engine
 //! finds them and supervises them again. It knows no manager: the agent (`skep-worker`) tells it which containers the
 //! tasks of the swarm want ([`Tasks`]), and the swarm's part of the node's network ([`NodeNetwork`]).
+//!
+//! # Walk: `docker run`
+//!
+//! 1. `daemon/api/src/containers/lifecycle.rs` receives `POST /containers/create`, and
+//!    `daemon/api/src/convert/local_container.rs` turns the JSON into a `LocalContainer`. A field that has no effect
+//!    yet is refused by name. Under systemd, the API's sockets stay open while the daemon restarts
+//!    (`daemon/src/listeners/api_socket.rs`).
+//! 2. `worker/engine/src/container/mod.rs` checks image, name and networks and writes the record to disk. The container
+//!    gets the same supervisor as a task, and waits for `POST /containers/{id}/start`.
+//!    `worker/engine/src/container/supervisor/requests.rs` passes that request to the supervisor.
+//! 3. To start it, `worker/engine/src/network/attach.rs` chooses the container's ports, and requests a free address
+//!    from each network (`worker/engine/src/network/bridges.rs`). `worker/engine/src/network/node.rs` merges them with
+//!    the swarm's part of the node's network configuration, and the network driver applies the result: a Linux bridge,
+//!    a pair of links, one element of the map of published ports. On an attachable overlay network, the managers
+//!    allocate the address: `worker/engine/src/container/networking/swarm.rs` requests it, and
+//!    `manager/src/dispatch/attachments.rs` keeps it as a hidden service with one task, so that every node learns the
+//!    container's address and names.
+//! 4. The runtime creates the container, as it does for a task, and starts its process.
+//! 5. When the process ends, `worker/lifecycle/src/restart.rs` decides from the container's restart policy whether it
+//!    starts again. The supervisor releases its addresses and ports, waits for the delay, and continues with step 3.
+//! 6. A daemon that starts reads the records, asks the runtime for the state of each container, and supervises it again
+//!    (`worker/engine/src/container/recover/mod.rs`). The recovered state is decided in
+//!    `worker/lifecycle/src/recovery.rs`.
+//! 7. On a manager, a request about a container of another node goes to that node (`daemon/api/src/forward/`). The
+//!    nodes' certificates protect the connection, and a node accepts it from managers only
+//!    (`daemon/src/servers/engine.rs`).
+//!
+//! # Who allocates a container's address
+//!
+//! | network | who | where |
+//! |---|---|---|
+//! | overlay, for tasks and for users' containers | the leader | `manager/plan/src/allocate/mod.rs` |
+//! | the gateway bridge of containers on overlays | the node's network driver | `netdrv/src/gateway.rs` |
+//! | bridge, macvlan or ipvlan of one node | the node's engine | `worker/engine/src/network/attach.rs` |
+//! | a swarm network with `--config-from` | the node's engine | `worker/engine/src/network/node_ipam.rs` |
 #![forbid(unsafe_code)]
 
 mod container;

@@ -6,6 +6,17 @@
 //!
 //! Cost: each call reads all nodes, and the tasks of global services, jobs and services with a problem. Of a replicated
 //! service that always restarts, it reads the tasks up to the first one without a node.
+//!
+//! # Walk: `skep status`
+//!
+//! 1. The manager that is asked waits briefly for the leader's list of nodes, and checks that its log is stored
+//!    (`manager/src/control/health.rs`). Without an answer it goes on with the state that it has, and says so.
+//! 2. `manager/plan/src/conditions/` derives the conditions of nodes, volumes, services and stacks, in this order, so
+//!    that each can name an earlier one as its cause. Nothing is stored.
+//! 3. `cli/src/commands/status/` and the columns of lists (`cli/src/ui/table/health.rs`) only show that result.
+//! 4. Failures are stored: a worker adds the end of the log to a task's final status
+//!    (`worker/src/statuses/last_output.rs`), and the leader proposes it with that status, at a limited rate
+//!    (`manager/plan/src/conditions/failures.rs`).
 
 pub mod failures;
 mod finding;

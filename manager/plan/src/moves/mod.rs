@@ -5,6 +5,20 @@
 //!
 //! The change of a volume's node is the point of no return: until then every failure ends the move, and the tasks start on the
 //! source again.
+//!
+//! # Walk: a move of a volume
+//!
+//! 1. `skep volume move db n3` stores one record in each volume that services tie together
+//!    (`manager/plan/src/moves/request.rs`). The client only watches it.
+//! 2. Both nodes get their orders from that record (`manager/plan/src/moves/orders.rs`). The target pulls one pass for
+//!    each order (`worker/src/moves/`), syncs its disk, and reports in its facts.
+//! 3. A pass reads the files whose change time does not prove that they are unchanged (`worker/transfer/src/stamp.rs`),
+//!    and sends their changed blocks.
+//! 4. When passes no longer shrink, the planner stops the users (`manager/plan/src/moves/machine.rs`). The source
+//!    freezes its copy on disk (`worker/engine/src/volumes/moves.rs`), and sends the last pass. The target compares the
+//!    entries and lengths of its copy with those that the source has counted.
+//! 5. One log entry changes the volume's node. The target installs its copy, the tasks start there, and the source
+//!    retires its own. After a failure before that entry, the source thaws its copy instead.
 
 mod drain;
 mod group;

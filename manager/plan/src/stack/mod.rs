@@ -9,6 +9,23 @@
 //!
 //! Cost: the start and the end of a deployment read all volumes, and the waiting tasks whose data has no node. Between
 //! them, all nodes and the stack's tasks are read at intervals: twice a second with 10,000 nodes.
+//!
+//! # Walk: a stack
+//!
+//! 1. `skep stack deploy` reads the files, builds the images, and sends one document
+//!    (`cli/src/commands/stack/deploy.rs`). The node resolves the images (`daemon/api/src/stacks/mod.rs`).
+//! 2. The leader takes all steps of the deployment on a copy of its state (`manager/plan/src/stack/preview.rs`). That
+//!    validates the request, and what differs afterwards is the plan. One command stores the revision; parts that
+//!    exceed a log entry go first (`manager/plan/src/stack/request.rs`).
+//! 3. After each round of the planner, the leader takes the steps that are due (`manager/plan/src/stack/deploy.rs`),
+//!    with the same functions (`manager/plan/src/stack/apply.rs`). The command that takes a step also records it in the
+//!    stack, so a new leader continues, and a change by a user is noticed. A step waits for a job that it would
+//!    interrupt (`manager/plan/src/stack/jobs.rs`). A new task counts as working only up to the last heartbeats of the
+//!    nodes.
+//! 4. Each service gets a verdict within a limited time (`manager/plan/src/stack/verdict.rs`). The command that records
+//!    a failure also stores the rollback: a revision with the content of the last good one
+//!    (`manager/plan/src/stack/history.rs`).
+//! 5. The client polls the stack and prints its result (`cli/src/commands/stack/watch.rs`).
 
 mod apply;
 mod batch;

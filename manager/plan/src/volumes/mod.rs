@@ -6,6 +6,21 @@
 //!
 //! The scheduler asks where a task has to run, and the planner's step keeps the objects up to date. [`check`] gives the same
 //! answers for a plan, before anything changes.
+//!
+//! # Walk: a volume
+//!
+//! 1. Each node reports its named volumes (`worker/src/volumes/mod.rs`). The state indexes them by name
+//!    (`manager/state/src/volumes.rs`).
+//! 2. The scheduler asks where a task's data is (`manager/plan/src/volumes/site.rs`): on the node of its `Volume`
+//!    object; without one, on the only node that reports the name; else on a node that suits all services that mount
+//!    it.
+//! 3. The round that assigns the task stores the object (`manager/plan/src/volumes/records.rs`). From then on, only
+//!    reports of that node count.
+//! 4. The node gets a claim for the volume (`manager/plan/src/volumes/claims.rs`). It keeps the volume from prunes,
+//!    applies its plan for backups, and creates no empty directory in the place of lost data
+//!    (`worker/engine/src/volumes/swarm.rs`).
+//! 5. The object ends when the node reports that a user has removed the volume (`manager/plan/src/volumes/upkeep.rs`).
+//!    If it is gone without that, it is missing, and tasks wait.
 
 mod binding;
 mod check;

@@ -8,6 +8,15 @@
 //! A slot whose new task has no node does not hold up the others. That is safe because a task that works is only stopped if its
 //! successor will have a node. Otherwise it is *kept*, and the update pauses after all other slots until a node is available.
 //! It is also only stopped when that node has the image: see `preparation`.
+//!
+//! # Walk: an update
+//!
+//! 1. `manager/plan/src/orchestrate/canonical.rs` decides which tasks differ from the new specification. It compares
+//!    canonical forms, which are never stored.
+//! 2. `manager/plan/src/orchestrate/update/` replaces some of them at a time. Before it stops a task that works,
+//!    `manager/plan/src/schedule/places.rs` tells whether the successor will have a node. If not, the task is kept and
+//!    the next one follows.
+//! 3. `manager/plan/src/progress.rs` gives clients the result, with the tasks that have no node.
 
 mod preparation;
 mod status;
