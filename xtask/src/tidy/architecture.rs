@@ -1,4 +1,4 @@
-//! Checks that ARCHITECTURE.md lists all crates, and that all paths in it exist.
+//! Checks that ARCHITECTURE.md lists all crates, and that all paths in it and in the walks of crates exist.
 
 use crate::world::World;
 
@@ -8,20 +8,36 @@ pub(super) fn check(world: &World) -> Vec<String> {
     let Some(text) = world.text(MAP) else {
         return vec![format!("{MAP} is missing")];
     };
-    let mut wrong = Vec::new();
-    for (number, line) in text.lines().enumerate() {
-        for path in named(line) {
-            let relative = path.trim_end_matches('/');
-            if !world.paths.iter().any(|p| p == relative) {
-                wrong.push(format!("{MAP}:{}: {path} does not exist", number + 1));
-            }
-        }
-    }
+    let mut wrong = missing_paths(world, MAP, text.lines().enumerate());
     for krate in &world.crates {
         let on_map =
             |path: &str| path == krate.dir || path.strip_prefix(&krate.dir).is_some_and(|p| p.starts_with('/'));
         if !text.lines().flat_map(named).any(on_map) {
             wrong.push(format!("{MAP}: crate {} ({}) is missing", krate.name, krate.dir));
+        }
+    }
+    wrong
+}
+
+/// Checks the paths in the documentation of each module, from its first walk on.
+pub(super) fn walks(world: &World) -> Vec<String> {
+    let mut wrong = Vec::new();
+    for (_, file) in world.rust() {
+        let documentation = file.text.lines().enumerate().take_while(|(_, line)| line.starts_with("//!"));
+        let walks = documentation.skip_while(|(_, line)| !line.starts_with("//! # Walk"));
+        wrong.extend(missing_paths(world, &file.path, walks));
+    }
+    wrong
+}
+
+fn missing_paths<'a>(world: &World, file: &str, lines: impl Iterator<Item = (usize, &'a str)>) -> Vec<String> {
+    let mut wrong = Vec::new();
+    for (number, line) in lines {
+        for path in named(line) {
+            let relative = path.trim_end_matches('/');
+            if !world.paths.iter().any(|p| p == relative) {
+                wrong.push(format!("{file}:{}: {path} does not exist", number + 1));
+            }
         }
     }
     wrong
@@ -58,6 +74,18 @@ mod tests {
         assert_eq!(named(line).collect::<Vec<_>>(), ["q/r.rs", "y/z", "q/r.rs"]);
         let line = "`a/b.rs` and `lib.rs`, `a/`, not `fn(&View) -> X`, `2377/tcp`, `/etc/skep`, `skep daemon`, `.proto` nor `SWMTKN-1-x`";
         assert_eq!(named(line).collect::<Vec<_>>(), ["a/b.rs", "lib.rs", "a/"]);
+    }
+
+    #[test]
+    fn walks_name_existing_paths() {
+        for (text, errors) in [
+            ("//! # Walk: x\n//! `x/src/a.rs`", 0),
+            ("//! # Walk: x\n//! `x/src/gone.rs`", 1),
+            ("//! `linux/arm64`\n//! # Walk: x\n\n/// `linux/arm64`", 0),
+        ] {
+            let wrong = walks(&world(vec![krate("skep", "x", &[])], &[("x/src/a.rs", text)]));
+            assert_eq!(wrong.len(), errors, "{text}: {wrong:?}");
+        }
     }
 
     #[test]

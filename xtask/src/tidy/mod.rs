@@ -8,6 +8,7 @@ mod layers;
 mod places;
 mod purity;
 mod security;
+mod sizes;
 mod type_names;
 mod unsafety;
 mod words;
@@ -33,6 +34,9 @@ pub(crate) fn check(world: &World) -> Findings {
     errors.extend(unsafety::check(world));
     errors.extend(docs::missing(world));
     errors.extend(architecture::check(world));
+    errors.extend(architecture::walks(world));
+    errors.extend(sizes::documents(world));
+    errors.extend(sizes::comments(world));
     errors.extend(security::check(world));
     errors.extend(places::check(world));
     errors.extend(words::check(world));
