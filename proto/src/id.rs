@@ -12,7 +12,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use arrayvec::ArrayString;
-use rand::Rng;
+use rand::RngExt;
 use ref_cast::{RefCastCustom, ref_cast_custom};
 use sha2::{Digest as _, Sha256};
 

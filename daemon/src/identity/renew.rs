@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use rand::Rng as _;
+use rand::RngExt as _;
 use skep_manager::ca::{Issuer, Reason, certificate};
 use skep_proto::v1::IssueCertificateRequest;
 use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;

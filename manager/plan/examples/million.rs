@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use skep_plan::assignment::{Delta, NodeAssignments};
 use skep_plan::{Heartbeat, Inputs, Planner};
 use skep_proto::id::OwnedNodeId;

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::ffi::{c_uint, c_void};
 
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 thread_local! {
     /// The seed for the next call in this thread. `None`: this thread uses the kernel's random numbers.

@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
 use cluster::{Cluster, Running, until};

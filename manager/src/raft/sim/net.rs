@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use skep_proto::v1::raft_server::RaftServer;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};

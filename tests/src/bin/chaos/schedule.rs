@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Faults pause once in this period. A request that still fails at the end of the pause is explained by no fault.
 const CALM_INTERVAL: Duration = Duration::from_secs(100);
@@ -121,7 +121,7 @@ pub(crate) fn schedule(seed: u64, length: Duration, nodes: usize, managers: usiz
     let networks = lane(&mut random, length, 10_000..60_000, |random| {
         let fault = match random.random_range(0..5) {
             0 => Fault::Isolate(vec![random.random_range(1..=nodes)]),
-            1 => Fault::Isolate((1..=nodes).choose_multiple(random, nodes / 2)),
+            1 => Fault::Isolate((1..=nodes).sample(random, nodes / 2)),
             2 => Fault::DropSent(target(random, nodes)),
             3 => Fault::BlockOverlay(target(random, nodes)),
             _ => {
