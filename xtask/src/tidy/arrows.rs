@@ -189,7 +189,7 @@ pub(super) fn check(world: &World) -> Vec<String> {
                 wrong.push(format!("{}/Cargo.toml: {} must not depend on {dependency}", krate.dir, krate.name));
             }
         }
-        for dependency in krate.dev_dependencies.iter().filter(ours) {
+        for dependency in krate.dev_dependencies.iter().filter(ours).filter(|name| !COMMON.contains(&name.as_str())) {
             if !allowed.contains(&dependency.as_str()) && !FOR_TESTS.contains(&dependency.as_str()) {
                 wrong
                     .push(format!("{}/Cargo.toml: tests of {} must not depend on {dependency}", krate.dir, krate.name));
