@@ -528,14 +528,16 @@ impl Worker {
     }
 
     /// Tells a manager that this node leaves, so that the managers don't wait for it, and ends the session. Without a
-    /// session, it waits only briefly for one: people also leave because the managers are gone.
-    pub async fn announce_leave(&self, within: Duration) {
+    /// session, it waits only briefly for one: people also leave because the managers are gone. Returns whether a
+    /// manager has acknowledged it.
+    pub async fn announce_leave(&self, within: Duration) -> bool {
         let within = if self.0.link.connected.borrow().is_some() { within } else { within.min(LAST_SESSION_TIMEOUT) };
         self.0.link.leave_requested.cancel();
         if tokio::time::timeout(within, self.0.link.leave_acknowledged.cancelled()).await.is_err() {
             tracing::info!("no manager acknowledged that this node leaves; the managers will report it as down");
         }
         self.0.link.session.cancel();
+        self.0.link.leave_acknowledged.is_cancelled()
     }
 
     /// Asks all tasks of this node to end, and disconnects them from the swarm's networks, where other tasks may soon

@@ -194,8 +194,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Joins a swarm. Returns when the node is a member, or when joining has failed.
     fn join(&self, request: Join) -> BoxFuture<'_, Result<(), ApiError>>;
 
-    /// Leaves the swarm. A manager needs `force`.
-    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>>;
+    /// Leaves the swarm. A manager needs `force`. Returns a warning for the user, if there is one.
+    fn leave(&self, force: bool) -> BoxFuture<'_, Result<Option<String>, ApiError>>;
 
     /// Asks the nodes about ports that a service wants to publish on all of them.
     fn survey_ports(&self, ports: Vec<PortConfig>) -> BoxFuture<'_, PortSurvey>;

@@ -64,7 +64,7 @@ impl Cluster for ClusterFacility {
         Box::pin(self.0.run_to_completion(Arc::clone(&self.0).join(request)))
     }
 
-    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn leave(&self, force: bool) -> BoxFuture<'_, Result<Option<String>, ApiError>> {
         let node = Arc::clone(&self.0);
         Box::pin(self.0.run_to_completion(async move { node.leave(force).await }))
     }

@@ -19,9 +19,18 @@ const LEAVE_GROUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Member {
     /// Leaves the swarm and deletes its state from the disk. Asks the tasks to stop; [`Member::finish`] waits for them.
-    pub(crate) async fn leave(&self) -> Result<()> {
+    /// Returns a warning if the swarm goes on without knowing it.
+    pub(crate) async fn leave(&self) -> Result<Option<String>> {
         self.dismiss_tasks().await;
-        self.worker.announce_leave(LEAVE_TIMEOUT).await;
+        let is_acknowledged = self.worker.announce_leave(LEAVE_TIMEOUT).await;
+        let is_last_manager = self.manager().is_some_and(|manager| manager.other_managers().is_empty());
+        let warning = (!is_acknowledged && !is_last_manager).then(|| {
+            format!(
+                "no manager has confirmed that this node leaves, so requests to its tasks may fail for a minute; \
+                 on a manager, run: skep node rm --force {}",
+                self.node_id()
+            )
+        });
         if let Some(manager) = self.manager()
             && !manager.other_managers().is_empty()
         {
@@ -44,7 +53,8 @@ impl Member {
         remove_dir(data.join(DAMAGED_LOG))?;
         remove_dir(data.join("identity"))?;
         swarm_record::forget_keys(data);
-        swarm_record::forget(data).context("swarm.json can't be removed")
+        swarm_record::forget(data).context("swarm.json can't be removed")?;
+        Ok(warning)
     }
 
     /// Stops this member because the swarm has removed the node: other tasks may get the addresses of its tasks. The state on disk

@@ -303,9 +303,9 @@ impl Node {
         started
     }
 
-    pub(crate) async fn leave(&self, force: bool) -> Result<(), ApiError> {
+    pub(crate) async fn leave(&self, force: bool) -> Result<Option<String>, ApiError> {
         if self.cancel_join() {
-            return Ok(());
+            return Ok(None);
         }
         let _guard = self.changes.exclusive.lock().await;
         let member = self.member();
@@ -313,7 +313,7 @@ impl Node {
         let Some(member) = member else {
             // A node without a Raft log has no state that could be lost.
             if is_stopped && (force || !self.config.data_dir.join("raft").exists()) {
-                return self.forget_failed_swarm();
+                return self.forget_failed_swarm().map(|()| None);
             }
             if self.is_locked() {
                 return Err(ApiError::unavailable(

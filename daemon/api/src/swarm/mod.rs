@@ -83,12 +83,12 @@ pub(crate) async fn join(swarm: Swarm, JsonBody(body): JsonBody<JoinRequest>) ->
     Ok(with_warning(StatusCode::OK, swarm.node.address_warning().as_deref()))
 }
 
-pub(crate) async fn leave(swarm: Swarm, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn leave(swarm: Swarm, params: Params) -> Result<Response, ApiError> {
     if swarm.node.facts().await.swarm.state == SwarmState::Inactive {
         return Err(ApiError::unavailable("This node is not part of a swarm"));
     }
-    swarm.cluster.leave(params.flag("force")).await?;
-    Ok(StatusCode::OK)
+    let warning = swarm.cluster.leave(params.flag("force")).await?;
+    Ok(with_warning(StatusCode::OK, warning.as_deref()))
 }
 
 pub(crate) async fn update(

@@ -109,7 +109,7 @@ impl Cluster for Membership {
         })
     }
 
-    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn leave(&self, force: bool) -> BoxFuture<'_, Result<Option<String>, ApiError>> {
         Box::pin(async move {
             if !force {
                 let text =
@@ -117,7 +117,7 @@ impl Cluster for Membership {
                 return Err(ApiError::unavailable(text));
             }
             *self.0.state() = State::default();
-            Ok(())
+            Ok(None)
         })
     }
 
