@@ -50,7 +50,7 @@ const REJOIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) const OTHER_SWARM: &str =
     "it is still a manager of the swarm that this one has replaced; run \"skep swarm follow\" on it";
 /// Why a node that has announced its leave is down.
-pub(crate) const LEFT: &str = "left the swarm";
+const LEFT: &str = "left the swarm";
 /// The message with which the leader lists a node whose state is still the one that the last leader knew.
 pub const NO_HEARTBEAT_YET: &str = "no heartbeat since the leader changed";
 
@@ -348,6 +348,11 @@ pub(crate) fn is_silent(node: &Node) -> bool {
 pub(crate) fn is_unconfirmed(state: &State, task: &Task, monitor: Duration) -> bool {
     let noticed_by = || task.meta().updated_at() + monitor + first_reports_within(state);
     state.node_of(task).is_some_and(|node| is_silent(&node) && node.meta().updated_at() < noticed_by())
+}
+
+/// Whether the node has announced that it leaves. It has stopped its tasks, and does not come back.
+pub(crate) fn has_left(node: &Node) -> bool {
+    node_state(node) == NodeState::Down && node.status().message == LEFT
 }
 
 /// Whether the node's containers can't be reached: the node is down, and its host does not answer.

@@ -21,7 +21,7 @@ use super::{Observations, explained, names, subjects};
 use crate::allocate::uses_ingress;
 use crate::defaults;
 use crate::facts::{NodeReport, hindrance_of, report};
-use crate::nodes::{LEFT, NO_HEARTBEAT_YET, OTHER_SWARM};
+use crate::nodes::{NO_HEARTBEAT_YET, OTHER_SWARM, has_left};
 
 /// How a condition of a node harms the tasks that run there.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -178,7 +178,7 @@ fn absence(node: &Node) -> Option<(Finding, Option<Danger>)> {
             let hint = match &node.manager {
                 // The message says what to do.
                 _ if status.message == OTHER_SWARM => String::new(),
-                _ if status.message == LEFT => format!("skep node rm {}", node.id),
+                _ if has_left(node) => format!("skep node rm {}", node.id),
                 _ if status.machine_answers => on(node, "systemctl status skep; skep info"),
                 _ if is_drained => format!("start {name} when its maintenance is over"),
                 Some(_) => format!("start {name}; only if it is lost: skep node demote {name}; skep node rm {name}"),
@@ -186,7 +186,7 @@ fn absence(node: &Node) -> Option<(Finding, Option<Danger>)> {
             };
             (
                 finding(node, kind, &explained("is down", &status.message))
-                    .critical_if(!is_drained && status.message != LEFT)
+                    .critical_if(!is_drained && !has_left(node))
                     .hint(hint),
                 None,
             )

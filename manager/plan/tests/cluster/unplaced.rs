@@ -221,6 +221,19 @@ fn one_node_does_not_block_the_update_of_a_global_service() {
 }
 
 #[test]
+fn a_node_that_has_left_does_not_make_a_global_update_incomplete() {
+    let mut w = world(3);
+    w.start("web", ServiceSpec { mode: Some(service_spec::Mode::Global(Global {})), ..web(1) });
+    let now = w.now;
+    let worker = w.worker("node0");
+    (worker.connected, worker.left, worker.last_beat) = (false, true, now);
+    w.rest(3);
+    w.update("web", new_image);
+    run_update(&mut w);
+    assert_eq!((updated(&w), unplaced(&w).len(), state(&w)), (2, 0, Completed));
+}
+
+#[test]
 fn an_update_waits_for_a_daemon_that_restarts() {
     let mut w = world(1);
     w.start("web", web(1));

@@ -8,7 +8,7 @@ use skep_state::State;
 use super::target::Target;
 use super::{on_nodes, waits_for_nodes};
 use crate::constraint::Class;
-use crate::nodes::{is_lost, node_problem, node_state};
+use crate::nodes::{has_left, is_lost, node_problem, node_state};
 use crate::orchestrate::restart;
 use crate::orchestrate::slots::{self, Slot};
 use crate::round::slot_key::SlotKey;
@@ -91,12 +91,13 @@ fn standing<'a>(target: &mut Target<'_>, slot: &Slot<'a>) -> Standing<'a> {
     let (state, service) = (target.state, target.service);
     let mut is_outdated = |task: &Task| !service.is_job() && target.is_outdated(task);
     let is_global = matches!(slot.key, SlotKey::Node(_));
+    let may_return = |task: &Task| state.node_of(task).is_some_and(|node| !has_left(&node));
     let Some(task) = slot.live.last().copied() else {
         let ended = slot.newest.filter(|task| task.drain_version == 0 && task.observed().is_terminal());
         return match (slot.stopping.last().copied(), ended) {
             (Some(task), _) if !is_lost(state, task) => Standing::Changing,
             // The container of the former specification may still run.
-            (Some(task), _) if is_global && state.node_of(task).is_some() && is_outdated(task) => Standing::Lost(task),
+            (Some(task), _) if is_global && may_return(task) && is_outdated(task) => Standing::Lost(task),
             (_, Some(task)) if restart::delay_if_allowed(service.spec().task().restart(), task).is_none() => {
                 if is_outdated(task) {
                     Standing::Changing
