@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::Ipv4Net;
 use jiff::{SignedDuration, Timestamp};
 use skep_common::phrases::NodeProblem;
 use skep_proto::id::{NodeId, OwnedNodeId, ServiceId, TaskId, VolumeId};
@@ -15,6 +16,7 @@ use skep_proto::v1::{
     Availability, ConditionKind, DiskFault, DiskState, LimitFault, Node, NodeFault, NodeState, OverlayFault, Severity,
 };
 use skep_state::State;
+use skep_state::subnet::{parse_subnet, subnets_of};
 
 use super::finding::{Finding, FindingId, Findings};
 use super::{Observations, explained, names, subjects};
@@ -106,6 +108,8 @@ pub(super) fn derive(
     let mut causes = NodeCauses::default();
     let isolated = isolated_nodes(state);
     let has_ingress_users = LazyCell::new(|| state.services().any(|it| !it.removing && uses_ingress(it.spec())));
+    let subnets: BTreeMap<Ipv4Net, &str> =
+        state.networks().flat_map(|it| subnets_of(it).map(move |subnet| (subnet, it.name()))).collect();
     for stored in state.nodes() {
         let node = observed.listed_nodes.get(stored.id()).unwrap_or(stored);
         if let Some((found, danger)) = absence(node) {
@@ -135,6 +139,7 @@ pub(super) fn derive(
                 .into_iter()
                 .chain(shared_name(state, stored))
                 .chain(unusable_address(state, stored))
+                .chain(overlapping_subnet(&subnets, stored))
                 .chain(outside_of_ingress(state, stored).filter(|_| *has_ingress_users))
                 .chain(unreachable(node, observed).map(|found| found.caused_by(causes.harm(node.id()))))
             {
@@ -250,6 +255,20 @@ fn unusable_address(state: &State, node: &Node) -> Option<Finding> {
     let predicate = format!("can't be reached at its data path address {address}: {problem}");
     let hint = on(node, "set data-path-addr in its settings, and restart its daemon");
     Some(finding(node, ConditionKind::Misconfigured, &predicate).critical().hint(hint))
+}
+
+/// Finds an interface or a route of a node that overlaps with a network. `subnets` has the names of the networks.
+fn overlapping_subnet(subnets: &BTreeMap<Ipv4Net, &str>, node: &Node) -> Option<Finding> {
+    let own = node.description().networks.iter().filter_map(|subnet| parse_subnet(subnet).ok());
+    // The allocator accepts a machine whose network is as large as the default pool.
+    own.filter(|own| own.prefix_len() > 8).find_map(|own| {
+        // Networks do not overlap each other, so one candidate is enough.
+        let last = subnets.range(..=Ipv4Net::from(own.broadcast())).next_back();
+        let (subnet, name) = last.filter(|(subnet, _)| subnet.broadcast() >= own.network())?;
+        let predicate = format!("has a route to {own}, which overlaps with {subnet} of network {name}");
+        let hint = "if containers have to reach the machines there, create that network again with another subnet";
+        Some(finding(node, ConditionKind::Misconfigured, &predicate).hint(hint))
+    })
 }
 
 /// Only the leader knows which managers follow its log.

@@ -122,6 +122,17 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "has the host name of node node0",
         ),
         (
+            "a machine gets a route into the subnet of a network",
+            |w| {
+                let subnet = w.state.ingress().unwrap().subnet.clone();
+                let harmless = vec!["10.0.0.0/8".to_owned(), "203.0.113.0/24".to_owned()];
+                change_node(w, "node1", |node| node.description.as_mut().unwrap().networks = harmless);
+                change_node(w, "node2", |node| node.description.as_mut().unwrap().networks = vec![subnet]);
+            },
+            &["node2 misconfigured"],
+            "of network ingress",
+        ),
+        (
             "two nodes have one address",
             |w| {
                 change_node(w, "node0", |node| node.status.as_mut().unwrap().address = "192.0.2.1".into());
