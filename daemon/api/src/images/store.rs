@@ -139,21 +139,16 @@ impl Images {
     /// An image that is unknown or in use.
     pub async fn remove(&self, name: &str, force: bool) -> Result<Vec<Removed>, ApiError> {
         let (wanted, in_use) = (name.to_owned(), self.in_use().await?);
-        if force && self.is_damaged(name).await? {
+        if force && let Some(id) = self.damaged_id(name).await? {
             // The swarm keeps its names, because other nodes may have an intact copy.
-            return self.blocking(move |store| store.remove(&wanted, true, &in_use)).await;
+            let removed = self.blocking(move |store| store.remove(&wanted, true, &in_use)).await?;
+            self.emit_removal(&id, &BTreeMap::new(), &removed);
+            return Ok(removed);
         }
         let (image, stored) = (self.inspect(name).await?, self.stored(name).await?);
         let described = self.describe(&stored).await?;
         let removed = self.blocking(move |store| store.remove(&stored, force, &in_use)).await?;
-        for removed in &removed {
-            self.events.publish(match removed {
-                Removed::Untagged(_) => event("untag", &image.id, &image.id, image.config.labels.clone()),
-                Removed::Deleted(id) if *id == image.id => event("delete", id, id, BTreeMap::new()),
-                // The removal of a layer has no event.
-                Removed::Deleted(_) => continue,
-            });
-        }
+        self.emit_removal(&image.id, &image.config.labels, &removed);
         let untagged =
             |removed: &Removed| if let Removed::Untagged(name) = removed { Some(name.clone()) } else { None };
         let names: Vec<String> = removed.iter().filter_map(untagged).collect();
@@ -161,9 +156,20 @@ impl Images {
         Ok(removed)
     }
 
-    async fn is_damaged(&self, name: &str) -> Result<bool, ApiError> {
+    fn emit_removal(&self, image_id: &str, labels: &BTreeMap<String, String>, removed: &[Removed]) {
+        for removed in removed {
+            self.events.publish(match removed {
+                Removed::Untagged(_) => event("untag", image_id, image_id, labels.clone()),
+                Removed::Deleted(id) if id == image_id => event("delete", id, id, BTreeMap::new()),
+                // The removal of a layer has no event.
+                Removed::Deleted(_) => continue,
+            });
+        }
+    }
+
+    async fn damaged_id(&self, name: &str) -> Result<Option<String>, ApiError> {
         let name = name.to_owned();
-        self.blocking(move |store| Ok(store.is_damaged(&name))).await
+        self.blocking(move |store| Ok(store.damaged_id(&name))).await
     }
 
     /// The images that containers of this node use, including stopped ones: the image's id, and the id of one of its containers.

@@ -195,10 +195,10 @@ impl Store {
         self.image(&self.record(&id)?, &references)
     }
 
-    /// Whether the store has an image whose record, configuration or manifest can't be read.
-    pub fn is_damaged(&self, name_or_id: &str) -> bool {
-        self.references().is_ok_and(|references| self.find(name_or_id, &references).is_ok())
-            && (self.resolve(name_or_id).is_err() || self.descriptor_of(name_or_id).is_err())
+    /// The id of an image, if its record, configuration or manifest can't be read.
+    pub fn damaged_id(&self, name_or_id: &str) -> Option<String> {
+        let (id, _) = self.find(name_or_id, &self.references().ok()?).ok()?;
+        (self.resolve(name_or_id).is_err() || self.descriptor_of(name_or_id).is_err()).then(|| id.to_string())
     }
 
     /// Adds a name to the image `source`. If another image has the name, it loses it.

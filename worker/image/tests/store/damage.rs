@@ -183,10 +183,10 @@ fn a_load_restores_lost_files_and_an_unreadable_image_can_be_removed() {
     place.load(&archive).unwrap();
     assert_eq!(std::fs::read(place.store.layers("x:1").unwrap()[0].join("d/small")).unwrap(), b"x");
 
-    assert!(!place.store.is_damaged("x:1") && !place.store.is_damaged("unknown"));
+    assert_eq!((place.store.damaged_id("x:1"), place.store.damaged_id("unknown")), (None, None));
     let id = Digest::parse(&place.store.resolve("x:1").unwrap().id).unwrap();
     std::fs::write(place.path("store/blobs/sha256").join(id.hex()), "{").unwrap();
-    assert!(place.store.is_damaged("x:1"));
+    assert_eq!(place.store.damaged_id("x:1"), Some(id.to_string()));
     place.store.remove("x:1", true, &Default::default()).unwrap();
     assert_eq!(place.left(), Vec::<String>::new());
 }
