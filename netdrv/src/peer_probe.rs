@@ -3,6 +3,9 @@
 //! The balancers of two nodes exchange an ICMP echo, which takes the path of the containers' packets: VXLAN, and the tunnel for an
 //! encrypted network. The other kernel answers, so a slow daemon causes no alarm. Only nodes with ready tasks are probed: they are
 //! known to have the network, and are not down. A round costs the same in a cluster of any size.
+//!
+//! For each other node, one network is probed, and one more with encryption; none that has only IPv6. A round has 16
+//! paths, so in a larger cluster a fault between just two nodes is found later than others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
