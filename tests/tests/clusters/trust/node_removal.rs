@@ -131,6 +131,15 @@ fn a_leaving_node_is_down_immediately() -> Result<()> {
     let tasks = cluster.wait_for_tasks("n1", "web", 4)?;
     ensure!(tasks.values().all(|node| node == "n1"), "{tasks:?}");
     cluster.assert_node_count("n1", 1)?;
+
+    // Without a manager, the node leaves with a warning.
+    let token = cluster.skep("n1", &["swarm", "join-token", "--quiet", "worker"])?;
+    cluster.skep("n2", &["swarm", "join", "--token", token.trim(), &format!("{}:2377", cluster.lab.address("n1")?)])?;
+    cluster.lab.kill_daemon("n1")?;
+    let left = cluster.lab.skep("n2", &["swarm", "leave"])?;
+    let has_warned = String::from_utf8_lossy(&left.stderr).contains("no manager has confirmed");
+    ensure!(left.status.success() && has_warned, "{left:?}");
+    cluster.lab.restart("n1")?;
     cluster.down()
 }
 
