@@ -55,6 +55,7 @@ fn decode(stored: &[u8]) -> Result<&[u8], Damage> {
         return match (stored, MARK.starts_with(stored)) {
             ([], _) => Err(Damage::Empty),
             (_, true) => Err(Damage::Truncated),
+            // Disk version 1 may have inherited such records. As damaged ones, they would be removed.
             (earlier, false) => Ok(earlier),
         };
     };

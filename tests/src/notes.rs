@@ -67,10 +67,9 @@ impl<'a> Notes<'a> {
         self.cluster.skep("n1", &["stack", "ps", "--quiet", "--filter", "desired-state=running", NAME])
     }
 
-    /// Deploys the stack with this version, from a file with another order of the volumes. That gives it a revision.
+    /// Deploys the stack with this version, from a file with another order of the volumes.
     pub fn adopt(&self) -> Result<()> {
-        // The managers agree on the new version a moment after the last one has it.
-        eventually("a complete upgrade", || self.run(&program("skep")?, "diff", ["data:/data", "logs:/logs"]))?;
+        eventually("a leader that answers", || self.run(&program("skep")?, "diff", ["data:/data", "logs:/logs"]))?;
         self.deploy(&program("skep")?, ["logs:/logs", "data:/data"])?;
         let results = self.cluster.skep("n1", &["stack", "history", "--format", "{{.Result}}", NAME])?;
         ensure!(results.lines().next() == Some("deployed"), "{results}");

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use skep_common::file::replace_durably;
 
-/// The file with the version. Directories of older programs have none.
+use super::ENGINE_ID;
+
+/// The file with the version. It is written before all other data.
 const FILE: &str = "disk-version";
 
 /// Why the data directory can't be used.
@@ -16,8 +18,14 @@ pub(crate) enum Error {
          version again"
     )]
     Newer { dir: PathBuf, found: u32, known: u32 },
+    /// The directory has data, but no version.
+    #[error(
+        "{dir} has no file disk-version, so its data is too old for this program, and was not changed; run Skep of \
+         commit 17684ca1 on all nodes first, or use an empty data directory"
+    )]
+    Older { dir: PathBuf },
     /// The file contains no number.
-    #[error("{path} is damaged; remove it, and start the newest version of Skep that has run on this node")]
+    #[error("{path} is damaged; write 1 into it, and start the newest version of Skep that has run on this node")]
     Damaged { path: PathBuf },
     /// The file can't be read or written.
     #[error("{path} can't be used")]
@@ -34,8 +42,9 @@ pub(crate) fn check(dir: &Path, known: u32) -> Result<(), Error> {
     let io = |source| Error::Io { path: path.clone(), source };
     let found = match std::fs::read(&path) {
         Ok(text) => String::from_utf8_lossy(&text).trim().parse().map_err(|_| Error::Damaged { path: path.clone() })?,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
-        Err(error) => return Err(io(error)),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(io(error)),
+        Err(_) if dir.join(ENGINE_ID).exists() => return Err(Error::Older { dir: dir.to_owned() }),
+        Err(_) => 0,
     };
     if found > known {
         return Err(Error::Newer { dir: dir.to_owned(), found, known });
@@ -49,6 +58,16 @@ pub(crate) fn check(dir: &Path, known: u32) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn data_without_a_version_is_refused_and_not_changed() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        std::fs::write(dir.path().join(ENGINE_ID), "id")?;
+        assert!(matches!(check(dir.path(), 2), Err(Error::Older { .. })));
+        assert_eq!(std::fs::read_dir(dir.path())?.count(), 1);
+        std::fs::write(dir.path().join(FILE), "1")?;
+        Ok(check(dir.path(), 2)?)
+    }
 
     #[test]
     fn an_older_program_does_not_use_a_newer_directory() -> anyhow::Result<()> {

@@ -4,3 +4,6 @@ pub(crate) mod disk_version;
 pub(crate) mod lock;
 pub(crate) mod seal;
 pub(crate) mod swarm_record;
+
+/// The file with the id of this installation.
+pub(crate) const ENGINE_ID: &str = "engine-id";

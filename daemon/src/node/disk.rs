@@ -7,12 +7,9 @@ use skep_proto::id::OwnedNodeId;
 use skep_worker::netdrv;
 
 use crate::config::Config;
-use crate::data_dir::swarm_record;
+use crate::data_dir::{ENGINE_ID, swarm_record};
 use crate::identity::{Clock, Identity};
 use skep_api::facilities::{SwarmFacts, SwarmState};
-
-/// The file with the id of this installation.
-pub(super) const ENGINE_ID: &str = "engine-id";
 
 /// The settings of encrypted networks; `None` if this node has no TUN devices.
 pub(super) fn encryption(config: &Config) -> Result<Option<netdrv::Encryption>> {

@@ -37,6 +37,7 @@ use tokio_util::task::TaskTracker;
 use self::standing::Standing;
 use crate::addresses::{self, Addresses};
 use crate::config::Config;
+use crate::data_dir::ENGINE_ID;
 use crate::data_dir::seal::{self, Seal};
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::host::dns as host_dns;
@@ -250,7 +251,7 @@ impl Node {
             removed: self.removed.clone(),
             manager_started: self.started.clone(),
             failed_backups: self.failed_backups.subscribe(),
-            disk_probe: self.config.data_dir.join(disk::ENGINE_ID),
+            disk_probe: self.config.data_dir.join(ENGINE_ID),
         };
         let member = Member::start(dependencies, identity, membership, listener, manager_start).await?;
         self.set_standing(Standing::Member(member));
