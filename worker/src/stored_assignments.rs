@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message;
-use skep_common::{file, record};
+use skep_common::record;
 use skep_proto::v1::AssignmentChange;
 use skep_proto::v1::assignment::Kind;
 use tokio::sync::watch;
@@ -26,28 +26,7 @@ pub(crate) fn load_assignments(file: &Path) -> Assignments {
         None
     });
     let loaded = change.and_then(|change| Assignments::default().take(change).ok());
-    if let Err(error) = remove_stored_credentials(file, loaded.as_ref()) {
-        tracing::warn!(%error, file = %file.display(), "credentials that an earlier version has stored can't be removed");
-    }
     loaded.unwrap_or_default().unconfirmed()
-}
-
-/// Earlier versions stored credentials for registries. Rewrites the file, or removes it if it is damaged, and removes the
-/// temporary files of interrupted writes.
-fn remove_stored_credentials(path: &Path, loaded: Option<&Assignments>) -> std::io::Result<()> {
-    let (Some(directory), Some(own)) = (path.parent().filter(|parent| parent.exists()), path.file_name()) else {
-        return Ok(());
-    };
-    for entry in std::fs::read_dir(directory)? {
-        let name = entry?.file_name();
-        let suffix = name.as_encoded_bytes().strip_prefix(own.as_encoded_bytes());
-        if suffix.is_some_and(|suffix| {
-            suffix.ends_with(file::UNFINISHED.as_bytes()) || (suffix.is_empty() && loaded.is_none())
-        }) {
-            std::fs::remove_file(directory.join(name))?;
-        }
-    }
-    loaded.map_or(Ok(()), |loaded| save_assignments(path, loaded))
 }
 
 /// Stores the assignments after a change. Writes are limited, because each one contains all assignments.
@@ -97,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_that_an_earlier_version_stored_are_removed() -> std::io::Result<()> {
+    fn credentials_are_not_stored() -> std::io::Result<()> {
         let container = ContainerSpec { registry_auth: "password".to_owned(), ..ContainerSpec::default() };
         let task = TaskAssignment {
             task: Some(Task { id: "t".to_owned(), ..Task::default() }),
@@ -105,18 +84,13 @@ mod tests {
             ..TaskAssignment::default()
         };
         let put = vec![Assignment { kind: Some(Kind::Task(Box::new(task))) }];
-        let old = AssignmentChange { generation: 7, complete: true, put, ..AssignmentChange::default() };
+        let change = AssignmentChange { generation: 7, complete: true, put, ..AssignmentChange::default() };
         let directory = tempfile::tempdir()?;
         let path = directory.path().join("assignments");
-        for name in ["assignments", "assignments.12-3.new"] {
-            record::write(&directory.path().join(name), &old.encode_to_vec())?;
-        }
-        for _ in 0..2 {
-            let loaded = load_assignments(&path);
-            assert_eq!((loaded.generation, loaded.tasks().count()), (7, 1));
-            assert!(!String::from_utf8_lossy(&std::fs::read(&path)?).contains("password"));
-            assert_eq!(std::fs::read_dir(directory.path())?.count(), 1);
-        }
+        save_assignments(&path, &Assignments::default().take(change).map_err(std::io::Error::other)?)?;
+        let loaded = load_assignments(&path);
+        assert_eq!((loaded.generation, loaded.tasks().count()), (7, 1));
+        assert!(!String::from_utf8_lossy(&std::fs::read(&path)?).contains("password"));
         Ok(())
     }
 }

@@ -121,16 +121,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_an_earlier_version_is_read() -> anyhow::Result<()> {
-        let text = r#"{"addresses": {"listen": "0.0.0.0:2377", "advertise": "10.0.0.1:2377", "data_path": "10.0.0.1"},
-                       "raft_id": 7, "managers": []}"#;
-        let read: SwarmRecord = serde_json::from_str(text)?;
-        assert_eq!((read.raft_id, read.forcing, read.former_raft_ids.len()), (7, false, 0));
-        assert!(!read.founding);
-        Ok(())
-    }
-
-    #[test]
     fn a_forced_cluster_keeps_a_limited_number_of_former_raft_ids() -> anyhow::Result<()> {
         let addresses = Addresses {
             listen: "0.0.0.0:2377".parse()?,

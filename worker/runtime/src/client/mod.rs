@@ -85,7 +85,7 @@ impl Config {
 pub struct Started {
     /// Process id of process 1 on the host.
     pub pid: i32,
-    /// When it was started; `None` if the shim is from an older version.
+    /// When it was started.
     pub started_at: Option<Timestamp>,
 }
 
@@ -98,7 +98,7 @@ pub enum State {
     Running {
         /// Process id of process 1 on the host.
         pid: i32,
-        /// When it was started; `None` if the shim is from an older version.
+        /// When it was started.
         started_at: Option<Timestamp>,
     },
     /// The process has ended. The record, writable layer and logs exist until the container is removed.

@@ -75,12 +75,10 @@ mod tests {
     const TAG: usize = 16;
     const DAMAGED: &str = "the file is damaged or incomplete";
 
-    /// `sample.age` was made with `age --passphrase`, `earlier.age` with a version of Skep that had its own implementation.
+    /// `sample.age` was made with `age --passphrase`.
     #[test]
-    fn files_of_the_program_age_and_of_earlier_versions_are_decrypted() -> Result<()> {
+    fn files_of_the_program_age_are_decrypted() -> Result<()> {
         assert_eq!(decrypt(include_bytes!("sample.age"), "open sesame")?, b"made by age\n");
-        skep_daemon::backup::read(&decrypt(include_bytes!("earlier.age"), "open sesame")?)
-            .map_err(anyhow::Error::msg)?;
         Ok(())
     }
 
