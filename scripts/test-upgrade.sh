@@ -3,8 +3,8 @@
 # shellcheck source=scripts/common.sh
 . "$(dirname "$0")/common.sh"
 
-from=${1:-$(git describe --tags --abbrev=0 2>/dev/null || true)}
-[ -n "$from" ] || fail "there is no tag yet: give FROM=commit"
+# Without a tag: the oldest version whose formats Skep reads.
+from=${1:-$(git describe --tags --abbrev=0 2>/dev/null || echo 17684ca1)}
 
 # Outside of the checkout, because cargo would apply both configurations.
 sources=${TMPDIR:-/tmp}/skep-earlier

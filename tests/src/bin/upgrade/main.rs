@@ -1,24 +1,22 @@
-//! `make test-upgrade`: upgrades a cluster of an earlier version node by node, the leader last, while clients write and
-//! send requests. No acknowledged change may be lost, no task replaced, and no request may fail. If the earlier version has
-//! `skep upgrade`, that command does it. A stack of the earlier version keeps its tasks and the data in its volume.
+//! `make test-upgrade`: upgrades a cluster of an earlier version with `skep upgrade`, while clients write and send
+//! requests. No acknowledged change may be lost, no task replaced, and no request may fail. A stack of the earlier
+//! version keeps its tasks and the data in its volume.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the report is what it is for")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use serde_json::json;
-use skep_lab::layout::Layout;
 use skep_lab::{Lab, Plan, Stage};
 use skep_tests::lookups::Lookups;
 use skep_tests::notes::{self, Notes};
-use skep_tests::{Cluster, Load, eventually, program, request};
+use skep_tests::{Cluster, Load, program, request};
 
 const NODES: usize = 5;
 const MANAGERS: usize = 3;
@@ -26,7 +24,7 @@ const MANAGERS: usize = 3;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 /// The pause between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
-/// The number of requests that must succeed after each upgraded node.
+/// The number of requests that must succeed after the upgrade.
 const REQUESTS: usize = 100;
 
 /// Replaces the nodes of a cluster of an earlier version one by one
@@ -43,10 +41,7 @@ fn main() -> Result<()> {
     let beside = args.from.parent().context("the earlier program has no directory")?;
     let files = tempfile::Builder::new().prefix("nodes").tempdir_in(beside)?;
     let cluster = earlier_cluster(&args.from, files.path())?;
-    let has_command = Command::new(&args.from).args(["upgrade", "--help"]).output()?.status.success();
-    let done = with_stack(&cluster, &args.from, || {
-        upgrade(&cluster.lab, &cluster, if has_command { by_command } else { by_hand })
-    });
+    let done = with_stack(&cluster, &args.from, || upgrade(&cluster.lab, &cluster));
     let down = cluster.down();
     done.and(down)
 }
@@ -112,23 +107,20 @@ fn containers(lab: &Lab) -> BTreeMap<String, i32> {
     processes.map(|process| (process.container, process.pid)).collect()
 }
 
-fn upgrade(lab: &Lab, cluster: &Cluster, nodes: fn(&Lab, &Cluster, &Load) -> Result<()>) -> Result<()> {
+fn upgrade(lab: &Lab, cluster: &Cluster) -> Result<()> {
     let managers: Vec<PathBuf> = lab.nodes().iter().take(MANAGERS).map(|node| lab.socket(node)).collect();
     let addresses: Vec<_> = lab.nodes().iter().map(|node| cluster.published_address(node)).collect::<Result<_>>()?;
     let load = Load::start(lab, &addresses);
-    // A version that answers DNS queries in its daemon loses them while the daemon restarts.
-    let has_resolver = Layout::new(cluster.name())?.node_run_dir("n1").join("net/resolver").exists();
-    let during = has_resolver.then(|| Lookups::of_service(lab, "web")).transpose()?;
+    let lookups = Lookups::of_service(lab, "web")?;
     let (done, written) = std::thread::scope(|scope| {
         let (running, stop) = mpsc::channel();
         let writer = scope.spawn(move || write(&managers, &stop));
-        let done = nodes(lab, cluster, &load);
+        let done = replace_programs(lab, cluster, &load);
         drop(running);
         (done, writer.join())
     });
     let (sent, failed) = load.stop();
     done?;
-    let lookups = during.map_or_else(|| Lookups::of_service(lab, "web"), Ok)?;
     lookups.more(REQUESTS)?;
     lookups.stop()?;
     let written = written.ok().context("the writer panicked")?;
@@ -145,68 +137,12 @@ fn upgrade(lab: &Lab, cluster: &Cluster, nodes: fn(&Lab, &Cluster, &Load) -> Res
 }
 
 /// Upgrades the nodes with `skep upgrade`.
-fn by_command(lab: &Lab, cluster: &Cluster, load: &Load) -> Result<()> {
+fn replace_programs(lab: &Lab, cluster: &Cluster, load: &Load) -> Result<()> {
     let (tasks, processes) = (cluster.wait_for_tasks("n1", "web", NODES)?, containers(lab));
     print!("{}", cluster.upgrade(&program("skep")?, &[])?);
     load.more(REQUESTS)?;
     ensure!(cluster.wait_for_tasks("n1", "web", NODES)? == tasks, "tasks were replaced");
     ensure!(containers(lab) == processes, "containers did not outlive the daemons");
-    scale(cluster, "n1", 1)
-}
-
-/// Replaces the programs of all nodes and restarts their daemons, and checks the cluster after each.
-fn by_hand(lab: &Lab, cluster: &Cluster, load: &Load) -> Result<()> {
-    let (tasks, processes) = (cluster.wait_for_tasks("n1", "web", NODES)?, containers(lab));
-    let (new, mut lab) = (program("skep")?, lab.clone());
-    let mut managers = lab.nodes();
-    let workers = managers.split_off(MANAGERS);
-    for count in 1..=NODES {
-        let node = match workers.get(count - 1) {
-            Some(worker) => worker.clone(),
-            None => {
-                let leader = eventually("a leader", || cluster.leader("n1"))?;
-                let next = managers.iter().position(|manager| *manager != leader).unwrap_or_default();
-                managers.remove(next)
-            }
-        };
-        let begun = Instant::now();
-        lab.set_program(&node, &new)?;
-        lab.restart_daemon(&node)?;
-        let other = if node == "n1" { "n2" } else { "n1" };
-        eventually(&format!("{node} ready again"), || ready(cluster, other, &node))?;
-        load.more(REQUESTS)?;
-        let now = eventually("the same tasks", || {
-            let now = cluster.wait_for_tasks(other, "web", NODES)?;
-            if now == tasks { Ok(now) } else { bail!("{tasks:?} became {now:?}") }
-        })?;
-        ensure!(now == tasks, "tasks were replaced");
-        let lost: Vec<String> = processes
-            .iter()
-            .filter(|(id, pid)| containers(&lab).get(*id) != Some(*pid))
-            .map(|(id, _)| id.clone())
-            .collect();
-        ensure!(lost.is_empty(), "containers did not outlive the daemon of {node}: {lost:?}");
-        // Managers and workers of both versions take part in this.
-        scale(cluster, other, count)?;
-        println!("{node} replaced after {:.1} s", begun.elapsed().as_secs_f64());
-    }
-    Ok(())
-}
-
-fn ready(cluster: &Cluster, asked: &str, node: &str) -> Result<()> {
-    let list = cluster.skep(asked, &["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"])?;
-    let of_node = |line: &&str| line.split(' ').next() == Some(node);
-    let line = list.lines().find(of_node).with_context(|| format!("{node} is not in {list}"))?;
-    ensure!(line.contains(" Ready") && !line.contains("Unreachable"), "{line}");
-    Ok(())
-}
-
-/// Adds a task to a service.
-fn scale(cluster: &Cluster, asked: &str, tasks: usize) -> Result<()> {
-    if tasks == 1 {
-        cluster.skep(asked, &["service", "create", "--detach", "--name", "mixed", "--network", "net", "whoami"])?;
-    } else {
-        cluster.skep(asked, &["service", "scale", "--detach", &format!("mixed={tasks}")])?;
-    }
-    cluster.wait_for_tasks(asked, "mixed", tasks).map(drop)
+    cluster.skep("n1", &["service", "create", "--detach", "--name", "new", "--network", "net", "whoami"])?;
+    cluster.wait_for_tasks("n1", "new", 1).map(drop)
 }
