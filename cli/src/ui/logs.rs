@@ -175,9 +175,14 @@ struct Line {
 }
 
 impl Line {
+    /// The message without its line break. The last line of a log may lack one, and another task's line follows it.
+    fn text(&self) -> &str {
+        self.message.strip_suffix('\n').unwrap_or(&self.message)
+    }
+
     /// The line for a pipe.
     fn plain(&self) -> String {
-        format!("{}{}    | {}", self.time, self.origin.name, self.message)
+        format!("{}{}    | {}\n", self.time, self.origin.name, self.text())
     }
 
     /// The line for a terminal. `width`: that of the longest origin.
@@ -188,9 +193,7 @@ impl Line {
         };
         let origin = format!("{} |", pad_str(&self.origin.name, width, Alignment::Left, None));
         let time = paint(Tone::Faint, if with_time { &self.time } else { "" });
-        // The last line of a log may lack its end, and another task's line follows it.
-        let message = self.message.strip_suffix('\n').unwrap_or(&self.message);
-        format!("{time}{} {message}\n", paint(self.origin.tone, &origin))
+        format!("{time}{} {}\n", paint(self.origin.tone, &origin), self.text())
     }
 }
 
@@ -290,6 +293,8 @@ mod tests {
         let text: String = lines.iter().map(|line| line.aligned(waiting.width, false)).collect();
         assert_eq!(text, "web.1@n1     | start\nweb.10@node2 | no end\nweb.1@n1     | b\nweb.1@n1     | a\n");
         assert_eq!(lines[0].aligned(waiting.width, true), "01 web.1@n1     | start\n");
+        assert_eq!(lines[0].plain(), "01 web.1@n1    | start\n");
+        assert_eq!(lines[1].plain(), "02 web.10@node2    | no end\n");
         assert_eq!(waiting.deadline(), None);
     }
 }
