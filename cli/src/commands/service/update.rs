@@ -2,14 +2,14 @@
 
 use std::collections::HashMap;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use skep_client::Client;
 use skep_client::services::ContainerSpecExt;
 use skep_model::docker::{EndpointPortConfig, ServiceSpec, TaskSpecContainerSpec};
 
 use super::change::Additions;
 use super::flags::CommonFlags;
-use super::spec::{container_mut, remove, replace_ports, set, text, variable_name, words};
+use super::spec::{container_mut, remove, replace_ports, set, signed, text, variable_name, words};
 use super::{WaitFlags, rollback, update_with_retry, wait};
 use crate::flags::parse;
 use crate::ui::output::line;
@@ -28,6 +28,9 @@ pub(crate) struct Args {
     /// Service image tag
     #[arg(long)]
     image: Option<String>,
+    /// Tasks of a replicated job that run at the same time
+    #[arg(long)]
+    max_concurrent: Option<u64>,
     /// Force update even if no changes require it
     #[arg(long)]
     force: bool,
@@ -130,6 +133,10 @@ async fn new_spec(client: &Client, args: &Args, mut spec: ServiceSpec) -> Result
         *count = count.wrapping_add(1);
     }
     args.shared.apply(&mut spec)?;
+    if let Some(limit) = args.max_concurrent {
+        let job = spec.mode.as_mut().and_then(|mode| mode.replicated_job.as_mut());
+        job.context("max-concurrent can only be used with replicated-job mode")?.max_concurrent = Some(signed(limit));
+    }
     args.remove.apply(client, &mut spec).await?;
     args.add.0.add(client, &mut spec).await?;
     Ok(spec)

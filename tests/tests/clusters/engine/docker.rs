@@ -196,6 +196,9 @@ fn jobs_work(docker: &Docker<'_>) -> Result<()> {
     assert_eq!(shown()?.trim(), "0/2 (5/5 completed)");
     docker.run("n1", &["service", "update", "--force", "many"])?;
     assert_eq!(shown()?.trim(), "0/2 (5/5 completed)");
+    docker.lab.skep_ok("n1", &["service", "update", "--detach", "--max-concurrent", "3", "many"])?;
+    let limit = ["service", "inspect", "--format", "{{.Spec.Mode.ReplicatedJob.MaxConcurrent}}", "many"];
+    assert_eq!(docker.lab.skep_ok("n1", &limit)?.trim(), "3");
     docker.run("n1", &[&create[..], &["each", "--mode", "global-job"], &program].concat())?;
     let tasks = docker.run("n1", &["service", "ps", "--format", "{{.Node}} {{.CurrentState}}", "each"])?;
     assert_eq!(tasks.lines().filter(|task| task.contains("Complete")).count(), 3, "{tasks}");
