@@ -122,6 +122,11 @@ async fn merge(
         (Merged::Usage | Merged::History, _) => is_manager,
         (_, Some((scopes, without_scope))) => {
             if is_list {
+                let known = ["local", "swarm", CLUSTER_SCOPE];
+                if let Some(scope) = scopes.iter().find(|scope| !known.contains(&scope.as_str())) {
+                    let text = format!("invalid filter 'scope={scope}': give one of {}", known.join(", "));
+                    return Err(ApiError::bad_request(text));
+                }
                 *request.uri_mut() = without_scope;
             }
             scopes.iter().any(|scope| scope == CLUSTER_SCOPE || is_list && scope == "swarm")

@@ -86,6 +86,7 @@ fn all_commands_fail(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> R
     });
     use_sdk(cluster, "db.1", "away")?;
     ensure!(!run(cluster, "ps --filter scope=swarm")?.contains("n3/"));
+    ensure!(run(cluster, "ps --filter scope=swram").is_err(), "an unknown scope was accepted");
     for line in ["ps --filter scope=swarm", "events --filter scope=cluster --since 1s --until 0s"] {
         let output = lab.skep("n1", &line.split(' ').collect::<Vec<_>>())?;
         ensure!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("node n3 "), "{output:?}");
