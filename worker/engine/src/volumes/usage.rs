@@ -1,5 +1,6 @@
 //! Measures a directory that containers write to.
 
+use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -14,13 +15,15 @@ use crate::error::{Error, Result};
 
 /// Deeper directories are not measured.
 const MAX_DEPTH: usize = 256;
+/// The most files with several names that a measurement remembers, in about 9 MB. Further ones count for each name.
+const MAX_LINKED: usize = 400_000;
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
 /// The content of a directory in numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ContentUsage {
-    /// The size of all files in bytes, without their holes.
+    /// The size of all files in bytes, without their holes. A file with several names counts once.
     pub size: u64,
     /// The newest change of a file or directory in it.
     pub changed: UnixTime,
@@ -44,13 +47,20 @@ pub(crate) async fn usage_of(directory: &Path) -> Result<ContentUsage> {
     let measure = move || -> io::Result<ContentUsage> {
         let top = Root::open_path(&directory)?.directory(Path::new("/"))?;
         let mut usage = ContentUsage { size: 0, changed: std::fs::metadata(&directory)?.modified()?.into() };
-        add(&top, 0, &mut usage, &stop)?;
+        add(&top, 0, &mut usage, &mut HashSet::new(), &stop)?;
         Ok(usage)
     };
     spawn_blocking(measure).await?.map_err(|error| Error::failed("files can't be read", &error))
 }
 
-fn add(directory: &OwnedFd, depth: usize, usage: &mut ContentUsage, stop: &CancellationToken) -> io::Result<()> {
+/// `linked`: the device and inode of each file with several names that was counted.
+fn add(
+    directory: &OwnedFd,
+    depth: usize,
+    usage: &mut ContentUsage,
+    linked: &mut HashSet<(u64, u64)>,
+    stop: &CancellationToken,
+) -> io::Result<()> {
     for name in root::names(directory)? {
         if stop.is_cancelled() {
             return Err(io::ErrorKind::Interrupted.into());
@@ -61,10 +71,13 @@ fn add(directory: &OwnedFd, depth: usize, usage: &mut ContentUsage, stop: &Cance
         match root::kind(&stat) {
             Kind::Directory if depth < MAX_DEPTH => {
                 if let Ok(inner) = root::open_directory(directory.as_fd(), &name) {
-                    add(&inner, depth + 1, usage, stop)?;
+                    add(&inner, depth + 1, usage, linked, stop)?;
                 }
             }
-            Kind::RegularFile => {
+            Kind::RegularFile if !linked.contains(&(stat.st_dev, stat.st_ino)) => {
+                if stat.st_nlink > 1 && linked.len() < MAX_LINKED {
+                    linked.insert((stat.st_dev, stat.st_ino));
+                }
                 let allocated = u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(BLOCK_BYTES);
                 usage.size = usage.size.saturating_add(u64::try_from(stat.st_size).unwrap_or(0).min(allocated));
             }
@@ -72,4 +85,19 @@ fn add(directory: &OwnedFd, depth: usize, usage: &mut ContentUsage, stop: &Cance
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_with_several_names_counts_once() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("inner")).unwrap();
+        std::fs::write(dir.path().join("file"), "content").unwrap();
+        std::fs::hard_link(dir.path().join("file"), dir.path().join("inner/again")).unwrap();
+        assert_eq!(usage_of(dir.path()).await.unwrap().size, 7);
+    }
 }
