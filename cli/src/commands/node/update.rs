@@ -1,11 +1,20 @@
 //! `skep node update`, `promote` and `demote`.
 
-use anyhow::{Context as _, Result, ensure};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
 use skep_client::Client;
-use skep_model::docker::{NodeSpec, NodeSpecRoleEnum as Role};
+use skep_client::nodes::NodeExt as _;
+use skep_common::Hinted;
+use skep_model::docker::{NodeSpec, NodeSpecRoleEnum as Role, NodeState, Reachability};
 
 use crate::flags::parse;
-use crate::ui::output::{line, note};
+use crate::ui::moves::persistently;
+use crate::ui::output::{line, note, warning};
+
+/// How long a promoted node may take until it votes: enough for three attempts to join the managers.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Flags of `update`.
 #[derive(Debug, clap::Args)]
@@ -62,11 +71,34 @@ pub(super) async fn set_role(client: &Client, nodes: &[String], role: Role) -> R
         .await?;
         match (has_changed, role) {
             (false, _) => note(format!("Node {node} is already a {role}.")),
-            (true, Role::MANAGER) => line(format!("Node {node} promoted to a manager in the swarm."))?,
+            (true, Role::MANAGER) => {
+                wait_for_vote(client, node).await?;
+                line(format!("Node {node} promoted to a manager in the swarm."))?;
+            }
             (true, _) => line(format!("Manager {node} demoted in the swarm."))?,
         }
     }
     Ok(())
+}
+
+/// Waits until a promoted node votes, because the next command may stop another manager.
+async fn wait_for_vote(client: &Client, name: &str) -> Result<()> {
+    let begun = Instant::now();
+    while begun.elapsed() < VOTE_TIMEOUT {
+        let node = persistently(|| client.nodes().get(name)).await?;
+        if node.reachability() == Some(Reachability::REACHABLE) {
+            return Ok(());
+        }
+        if matches!(node.state(), NodeState::DOWN | NodeState::DISCONNECTED) {
+            warning(&format!("node {name} is {}, and has no vote until it returns", node.state()));
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    bail!(Hinted::new(
+        format!("node {name} was promoted, but has no vote after {} s", VOTE_TIMEOUT.as_secs()),
+        "stop no other manager until it is reachable: skep node ls",
+    ))
 }
 
 /// Updates the spec of a node. Returns whether anything has changed.

@@ -58,6 +58,8 @@ fn a_demotion_that_would_lose_the_quorum_is_refused() -> Result<()> {
         if answer.trim() == "false" { Ok(()) } else { bail!("{answer}") }
     })?;
     cluster.skep("n1", &["node", "promote", "n3"])?;
+    let promoted = cluster.skep("n1", &["node", "inspect", "n3"])?;
+    ensure!(promoted.contains("Reachability"), "the command has not waited: {promoted}");
     wait_for_managers(["n1=Leader", "n2=Reachable", "n3=Reachable"])?;
     // After its promotion, n3 votes again, and has the changes that were made without it.
     cluster.lab.kill_daemon("n2")?;
