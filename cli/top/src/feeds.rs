@@ -1,5 +1,7 @@
 //! The requests. Each kind is repeated on its own, so one that hangs delays no other: a manager without a quorum still reports
 //! its conditions.
+//!
+//! All tasks are read every two seconds, with a connection for each request.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -4,6 +4,9 @@
 //! The copy has the same owners, modes, times, extended attributes, links and holes. Nothing is trusted: containers change the
 //! tree while it is read, and the messages may come from a hostile node. Each step is relative to an open directory, no link is
 //! followed, and no device is opened.
+//!
+//! A pass reads each changed file completely; on other file systems than ext4, XFS, Btrfs and F2FS, it reads all files.
+//! The sender needs about 300 bytes of memory for each file. After a broken connection, everything is copied again.
 #![forbid(unsafe_code)]
 
 mod attributes;

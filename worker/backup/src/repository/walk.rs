@@ -1,4 +1,6 @@
 //! Reads the files of a volume for the library. Never follows a symbolic link, and never leaves the directory.
+//!
+//! The holes of a changed file are read as zeros, which takes as long as data.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
