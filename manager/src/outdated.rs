@@ -7,6 +7,23 @@ use skep_plan::cluster::wire_version;
 use skep_proto::formats;
 use skep_state::State;
 
+/// A state has a wire version before [`formats::OLDEST_WIRE`].
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the state of the swarm has wire version {found}, and this program needs at least {oldest}: first run all \
+     managers of that swarm with a version of Skep that has wire version {oldest}"
+)]
+pub struct OldState {
+    found: u32,
+    oldest: u32,
+}
+
+/// Refuses the version of a cluster that is too old. Earlier entries of a log may have any version.
+pub(crate) fn check_oldest(found: u32) -> Result<(), OldState> {
+    let oldest = formats::OLDEST_WIRE;
+    if found < oldest { Err(OldState { found, oldest }) } else { Ok(()) }
+}
+
 /// Refuses a state of which this program would lose a part.
 pub(crate) fn check(state: &State) -> std::io::Result<()> {
     reason(state).map_or(Ok(()), |reason| Err(std::io::Error::other(reason)))

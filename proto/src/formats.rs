@@ -5,17 +5,11 @@
 /// A manager that does not know a field drops it. So a field of a replicated object is used only when all managers know it: when
 /// [`Cluster::wire_version`](crate::v1::Cluster) is at least the version that introduced the field.
 ///
-/// Version 2 adds the addresses of published ports, IPv6 addresses that users choose, the order of a node's drain, the timeout
-/// for disconnected nodes, and templates with more than single placeholders.
-///
-/// Version 3 adds stacks, volumes, names of images, the facts of nodes and the failures of services.
-///
-/// Version 4 adds host names with their certificates, tokens, and the audit log.
-///
-/// Version 5 adds notifications and autoscaling.
-///
 /// Version 6 adds quotas, and the confinement of the stacks of tokens.
 pub const WIRE: u32 = 6;
+
+/// The oldest wire version that this program works with: that of commit 17684ca1.
+pub const OLDEST_WIRE: u32 = 5;
 
 /// Version of the files in a node's data directory. A program refuses a directory with a newer version.
 ///

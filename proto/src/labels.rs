@@ -1,7 +1,6 @@
 //! Typed access to the values that messages store as labels, or that the Engine API shows as labels.
 //!
-//! The order of a drain and the timeout for disconnected nodes are fields since wire version 2. They stay labels in objects that were
-//! stored before all managers knew that version.
+//! The order of a drain and the timeout for disconnected nodes are fields, which clients read and write as labels.
 
 use std::time::Duration;
 
@@ -10,14 +9,7 @@ use skep_common::labels::{
 };
 
 use crate::time;
-use crate::v1::{Annotations, Cluster, ClusterSpec, NodeSpec, Replicated, ServiceSpec, service_spec::Mode};
-
-impl Cluster {
-    /// Whether all managers store the order of a drain and the timeout for disconnected nodes as fields.
-    pub fn has_label_fields(&self) -> bool {
-        self.wire_version >= 2
-    }
-}
+use crate::v1::{Annotations, ClusterSpec, NodeSpec, Replicated, ServiceSpec, service_spec::Mode};
 
 impl ServiceSpec {
     /// The value of [`Task::http_port`](crate::v1::Task) for tasks of this specification.
@@ -57,16 +49,13 @@ impl NodeSpec {
         self.drain_start_first || DRAIN.read(&self.annotations().labels) == Some(DrainOrder::StartFirst)
     }
 
-    /// Sets the order of a drain, in the form that all managers of `cluster` read.
-    pub fn set_drain_start_first(&mut self, is_set: bool, cluster: &Cluster) {
+    /// Sets the order of a drain.
+    pub fn set_drain_start_first(&mut self, is_set: bool) {
         self.move_labels_to_fields();
-        self.drain_start_first = is_set && cluster.has_label_fields();
-        if is_set && !cluster.has_label_fields() {
-            DRAIN.set(&mut self.annotations.get_or_insert_default().labels, DrainOrder::StartFirst);
-        }
+        self.drain_start_first = is_set;
     }
 
-    /// Replaces labels by their fields. All managers have to know wire version 2.
+    /// Replaces labels by their fields.
     pub fn move_labels_to_fields(&mut self) {
         if let Some(annotations) = &mut self.annotations {
             self.drain_start_first |= DRAIN.take(&mut annotations.labels) == Some(DrainOrder::StartFirst);
@@ -90,16 +79,13 @@ impl ClusterSpec {
         self.disconnected_timeout_ns.map_or_else(of_label, time::duration)
     }
 
-    /// Sets that timeout, in the form that all managers of `cluster` read.
-    pub fn set_disconnected_timeout(&mut self, timeout: Duration, cluster: &Cluster) {
+    /// Sets that timeout.
+    pub fn set_disconnected_timeout(&mut self, timeout: Duration) {
         self.move_labels_to_fields();
-        self.disconnected_timeout_ns = cluster.has_label_fields().then(|| time::duration_ns(timeout));
-        if !cluster.has_label_fields() {
-            DISCONNECTED_TIMEOUT.set(&mut self.annotations.get_or_insert_default().labels, Period(timeout));
-        }
+        self.disconnected_timeout_ns = Some(time::duration_ns(timeout));
     }
 
-    /// Replaces labels by their fields. All managers have to know wire version 2.
+    /// Replaces labels by their fields.
     pub fn move_labels_to_fields(&mut self) {
         if let Some(Annotations { labels, .. }) = &mut self.annotations
             && DISCONNECTED_TIMEOUT.text(labels).is_some()
@@ -163,21 +149,5 @@ mod tests {
         assert_eq!(cluster.shown_labels(), stored.annotations().labels);
         let seconds = [stored, cluster, ClusterSpec::default()].map(|spec| spec.disconnected_timeout().as_secs());
         assert_eq!(seconds, [300, 300, 60]);
-    }
-
-    #[test]
-    fn a_value_is_set_as_a_label_only_while_a_manager_lacks_its_field() {
-        let (mut node, mut settings) = (NodeSpec::default(), ClusterSpec::default());
-        for (wire_version, labels, seconds) in [(1, 1, 90), (2, 0, 300)] {
-            let cluster = Cluster { wire_version, ..Cluster::default() };
-            node.set_drain_start_first(true, &cluster);
-            settings.set_disconnected_timeout(Duration::from_secs(seconds), &cluster);
-            assert!(node.drains_start_first() && settings.disconnected_timeout().as_secs() == seconds);
-            assert_eq!([node.annotations().labels.len(), settings.annotations().labels.len()], [labels; 2]);
-
-            let mut ended = node.clone();
-            ended.set_drain_start_first(false, &cluster);
-            assert!(!ended.drains_start_first());
-        }
     }
 }

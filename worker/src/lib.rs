@@ -460,7 +460,7 @@ impl Worker {
     /// Asks a manager which of these digests and names of images a service uses or a rollback needs.
     ///
     /// # Errors
-    /// No manager with a quorum answers. `UNIMPLEMENTED`: the manager has an older program.
+    /// No manager with a quorum answers.
     pub async fn used_images(&self, references: &[String]) -> Result<BTreeSet<String>, Status> {
         self.0.images.used(references).await
     }

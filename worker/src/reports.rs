@@ -5,7 +5,7 @@ use skep_proto::v1::{ReportRequest, ReportResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 /// Sends reports that are only heartbeats on a stream: one frame in each direction, where a call has five and starts tasks on both sides.
 /// The others are calls, because a stream keeps the buffers of its largest message.
@@ -13,23 +13,18 @@ use tonic::{Code, Status, Streaming};
 pub struct ReportSender {
     client: DispatcherClient<Channel>,
     stream: Option<(mpsc::Sender<ReportRequest>, Streaming<ReportResponse>)>,
-    /// False if the manager has an older version of Skep.
-    has_streams: bool,
 }
 
 impl ReportSender {
     /// Opens no stream yet.
     pub fn new(client: DispatcherClient<Channel>) -> Self {
-        Self { client, stream: None, has_streams: true }
+        Self { client, stream: None }
     }
 
     /// Returns the manager's answer. Has no deadline.
     pub async fn send(&mut self, report: ReportRequest) -> Result<ReportResponse, Status> {
-        if self.has_streams && report.statuses.is_empty() && report.facts.is_none() && !report.leaving {
-            match self.heartbeat(report.clone()).await {
-                Err(status) if status.code() == Code::Unimplemented => self.has_streams = false,
-                answer => return answer,
-            }
+        if report.statuses.is_empty() && report.facts.is_none() && !report.leaving {
+            return self.heartbeat(report).await;
         }
         Ok(self.client.report(report).await?.into_inner())
     }

@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use budget::Budget;
 use functions::Builtin;
-pub use placeholders::{Field, PlaceholderError, expand, expand_file, expand_variable, has_foreign_braces, is_plain};
+pub use placeholders::{Field, PlaceholderError, expand, expand_file, expand_variable};
 use render::Renderer;
 
 /// Answers a call of a function that [`Template::parse_with`] has named, given its name and its one argument.

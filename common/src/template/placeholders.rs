@@ -121,8 +121,8 @@ pub fn expand_variable(text: &str, value: impl Fn(&Field) -> String) -> Result<C
     Ok(out.into())
 }
 
-/// Whether a text has braces and is not, as a whole, a template for placeholders. Nodes before wire version 3 reject such a variable.
-pub fn has_foreign_braces(text: &str) -> bool {
+/// Whether a text has braces and is not, as a whole, a template for placeholders.
+fn has_foreign_braces(text: &str) -> bool {
     // Without a placeholder, only strings are meant for Swarm: `{{"{{"}}`, but not `{{1}}` or `{{title}}`.
     let is_own = |template: Template| match &template.references[..] {
         [] => is_plain(text),
@@ -152,9 +152,8 @@ pub fn expand_file<E: Display>(
     Ok(Renderer::run(&template.nodes, &data, &functions, Budget(MAX_BUDGET))?)
 }
 
-/// Whether each action of a text is one placeholder, one string without escapes, or a call with such a string. Nodes before
-/// wire version 2 understand nothing else.
-pub fn is_plain(text: &str) -> bool {
+/// Whether each action of a text is one placeholder, one string without escapes, or a call with such a string.
+fn is_plain(text: &str) -> bool {
     let mut rest = text;
     while let Some((_, action)) = rest.split_once("{{") {
         let Some(after) = after_plain_action(action.trim_start()) else { return false };

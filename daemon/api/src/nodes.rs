@@ -95,9 +95,9 @@ pub(crate) async fn drain(
         moves = outlook(swarm.control().await?.move_volumes_of_node(swarm.call(request)).await?.into_inner()).moves;
     }
     if moves.is_empty() {
-        let drained = change(&swarm, reference, |spec, cluster| {
+        let drained = change(&swarm, reference, |spec| {
             spec.set_availability(v1::Availability::Drain);
-            spec.set_drain_start_first(start_first, cluster);
+            spec.set_drain_start_first(start_first);
         });
         drained.await?;
     }
@@ -110,18 +110,14 @@ pub(crate) async fn drain(
     responses((status = 200, description = "The availability of the node is unchanged.")),
 ))]
 pub(crate) async fn reset_drain_order(swarm: Swarm, Path(reference): Path) -> Result<(), ApiError> {
-    change(&swarm, reference, |spec, cluster| spec.set_drain_start_first(false, cluster)).await
+    change(&swarm, reference, |spec| spec.set_drain_start_first(false)).await
 }
 
 /// Updates the spec of a node, if `change` changes it.
-async fn change(
-    swarm: &Swarm,
-    reference: String,
-    change: impl FnOnce(&mut v1::NodeSpec, &v1::Cluster),
-) -> Result<(), ApiError> {
-    let (cluster, node) = (swarm.get_cluster().await?, swarm.get_node(reference).await?);
+async fn change(swarm: &Swarm, reference: String, change: impl FnOnce(&mut v1::NodeSpec)) -> Result<(), ApiError> {
+    let node = swarm.get_node(reference).await?;
     let mut spec = node.spec().clone();
-    change(&mut spec, &cluster);
+    change(&mut spec);
     if spec != *node.spec() {
         let version = node.meta.as_ref().map_or(0, v1::Meta::client_version);
         let request = v1::UpdateNodeRequest { reference: node.id, version, spec: Some(spec) };

@@ -8,7 +8,6 @@ use skep_common::Hinted;
 use skep_common::token::TokenText;
 use skep_plan::access::Permit;
 use skep_plan::access::tokens::{Credential, Principal, authenticate};
-use skep_plan::cluster::wire_version::has_routes_and_tokens;
 use skep_proto::id::AuditEntryId;
 use skep_proto::v1::Rights;
 
@@ -38,7 +37,7 @@ impl Authority for ClusterFacility {
     }
 
     fn has_audit_log(&self) -> bool {
-        self.0.manager().is_some_and(|manager| has_routes_and_tokens(&manager.store().view().state))
+        self.0.manager().is_some_and(|manager| manager.store().view().state.cluster().is_some())
     }
 
     fn is_audited(&self, id: &AuditEntryId) -> bool {

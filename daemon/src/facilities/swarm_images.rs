@@ -8,7 +8,6 @@ use skep_api::ApiError;
 use skep_api::facilities::SwarmState;
 use skep_image::{Descriptor, Digest, Platform};
 use skep_manager::control::InProcess;
-use skep_plan::cluster::wire_version::has_applications;
 use skep_proto::id::ImageNameId;
 use skep_proto::image::tagged_name;
 use skep_proto::v1::control_server::Control as _;
@@ -16,7 +15,7 @@ use skep_proto::v1::{
     ChangeImageNamesRequest, GetRequest, ImageHolder, ImageNameChange, ImageNaming, NamedImage, NodeState,
 };
 use skep_registry::Distribution;
-use tonic::{Code, Request};
+use tonic::Request;
 
 use crate::node::Node;
 
@@ -47,8 +46,7 @@ pub(crate) async fn change_names(node: &Node, mut changes: Vec<ImageNameChange>)
         state.image_name(ImageNameId::new(&tagged_name(&change.name))).and_then(|name| name.newest.clone())
     };
     changes.retain(|change| change.naming() != ImageNaming::Removed || newest(change).is_some());
-    // A leader with an older program does not know the call.
-    if changes.is_empty() || (state.cluster().is_some() && !has_applications(&state)) {
+    if changes.is_empty() {
         return Ok(());
     }
     // Without these changes, the next deployment would use another image.
@@ -89,12 +87,6 @@ pub(crate) async fn used(node: &Node, references: Vec<String>) -> Result<BTreeSe
         (Ok(used), _) => Ok(used),
         // A full disk may be the reason why the managers have no quorum, so a manager must be able to prune without one.
         (Err(_), Some(manager)) => Ok(skep_plan::images::used(&manager.store().view().state)),
-        // A manager with an older program only tells a worker about its tasks.
-        (Err(status), None) if status.code() == Code::Unimplemented => {
-            let tasks = member.worker().tasks();
-            let containers = tasks.iter().filter_map(|(task, _)| task.spec.as_ref()?.container.as_ref());
-            Ok(containers.flat_map(skep_plan::images::references).collect())
-        }
         (Err(status), None) => Err(status.into()),
     }
 }

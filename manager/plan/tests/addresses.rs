@@ -24,17 +24,10 @@ fn on_loopback() -> ServiceSpec {
 }
 
 #[test]
-fn a_port_on_one_address_is_never_open_on_an_older_node() {
+fn a_port_on_one_address_is_assigned_only_with_that_address() {
     let mut w = World::new(1);
-    for (cluster, node, who) in [(1, 2, "a manager runs"), (2, 1, "node host-node0 runs")] {
-        w.set_wire_versions(cluster, node);
-        let refused = w.create("db", on_loopback()).unwrap_err().to_string();
-        assert!(refused.contains(who), "{refused}");
-    }
-    w.set_wire_versions(2, 2);
     w.create("db", on_loopback()).unwrap();
     w.rest(10);
-    // A node that joins later reads only the fields that its version knows.
     let own = assignment::for_node(&w.state, NodeId::new("node0")).into_values().map(|item| item.as_ref().clone());
     let mut bound = Vec::new();
     for item in own.chain(assignment::network_items(&w.state, NetworkId::new("ingress-id"))) {
@@ -52,7 +45,6 @@ fn a_port_on_one_address_is_never_open_on_an_older_node() {
 #[test]
 fn labels_that_would_not_limit_the_access_are_refused() {
     let mut w = World::new(1);
-    w.set_wire_versions(2, 2);
     type Change = fn(&mut ServiceSpec);
     fn label(spec: &mut ServiceSpec, name: &str) {
         spec.annotations.get_or_insert_default().labels.insert(name.into(), "web".into());
@@ -84,7 +76,6 @@ fn labels_that_would_not_limit_the_access_are_refused() {
 #[test]
 fn no_task_gets_an_ipv6_address_that_is_chosen_or_reserved() {
     let mut w = World::new(1);
-    w.set_wire_versions(2, 2);
     let reserved = [("router".to_owned(), "fd00::5".to_owned())].into();
     let ipv6 = IpamConfig { subnet: "fd00::/64".into(), gateway: "fd00::4".into(), reserved, ..IpamConfig::default() };
     let configs = vec![IpamConfig { subnet: "10.9.0.0/28".into(), ..IpamConfig::default() }, ipv6];
@@ -149,7 +140,6 @@ fn tasks_on_a_full_network_are_replaced_while_others_wait() {
 #[test]
 fn a_drain_on_a_full_network_keeps_all_replicas() {
     let mut w = World::new(3);
-    w.change_cluster(|cluster| cluster.wire_version = skep_proto::formats::WIRE);
     w.create_network("net-id", "net", "10.9.0.0/28");
     for (name, replicas, constraint) in [("web", 6, "node.id!=node2"), ("many", 20, "node.id==node1")] {
         let mut spec = spec(name, replicas);

@@ -347,35 +347,20 @@ fn an_unknown_label_is_refused_unless_the_service_has_or_had_it() {
 }
 
 #[test]
-fn foreign_braces_in_a_variable_need_upgraded_workers() {
-    let mut w = world();
-    for (cluster, node, is_upgraded) in [(2, 3, false), (3, 2, false), (3, 3, true)] {
-        w.set_wire_versions(cluster, node);
-        let change: Change = |s| container(s).env = vec!["T=Hello {{name}}".into()];
-        assert_eq!(validate::service(&w.state, changed(&change), None).is_ok(), is_upgraded, "{cluster}, {node}");
-    }
-}
-
-#[test]
-fn a_template_that_an_older_node_would_reject_is_refused() {
+fn conditions_in_templates_and_foreign_braces_in_variables_are_accepted() {
     const CONDITION: &str = "{{if .Task.Slot}}a{{end}}";
-    let table: &[(&str, Change)] = &[
-        ("Env", |s| container(s).env = vec![format!("A={CONDITION}")]),
-        ("Hostname", |s| container(s).hostname = CONDITION.into()),
-        ("Mounts.Source", |s| container(s).mounts = vec![mount(MountType::Volume, CONDITION, "/x")]),
+    let table: &[Change] = &[
+        |s| container(s).env = vec!["T=Hello {{name}}".into()],
+        |s| container(s).env = vec![format!("A={CONDITION}")],
+        |s| container(s).hostname = CONDITION.into(),
+        |s| container(s).mounts = vec![mount(MountType::Volume, CONDITION, "/x")],
     ];
-    let mut w = world();
-    for (cluster, node, is_upgraded) in [(1, 2, false), (2, 1, false), (2, 2, true)] {
-        w.set_wire_versions(cluster, node);
-        for (field, change) in table {
-            let error = validate::service(&w.state, changed(change), None).err().map(|error| error.to_string());
-            let expected = format!("{field}: a template with more than placeholders needs a newer version");
-            assert_eq!(error.map(|error| error.contains(&expected)), (!is_upgraded).then_some(true), "{field}");
-            let stored = Service { spec: Some(changed(change)), ..Service::default() };
-            assert!(validate::service(&w.state, changed(change), Some(&stored)).is_ok(), "{field} is not new");
-        }
-        let config = |templating| ConfigSpec { annotations: annotations("c"), data: CONDITION.into(), templating };
-        assert_eq!(validate::config(&w.state, config(Some(Driver::default()))).is_ok(), is_upgraded);
-        assert!(validate::config(&w.state, config(None)).is_ok());
+    let w = world();
+    for change in table {
+        validate::service(&w.state, changed(change), None).unwrap();
+    }
+    for templating in [Some(Driver::default()), None] {
+        let config = ConfigSpec { annotations: annotations("c"), data: CONDITION.into(), templating };
+        validate::config(&w.state, config).unwrap();
     }
 }

@@ -54,6 +54,9 @@ pub enum ReadError {
         /// The version of this program.
         own: String,
     },
+    /// The state is too old for this program.
+    #[error(transparent)]
+    Older(#[from] crate::outdated::OldState),
     /// The state can't be decoded.
     #[error("the backup is damaged: {0}")]
     Damaged(String),
@@ -134,6 +137,7 @@ impl Backup {
                 own: own.to_owned(),
             });
         }
+        crate::outdated::check_oldest(cluster.wire_version)?;
         Ok(Self { header, index, state })
     }
 

@@ -21,7 +21,7 @@ fn backup() -> Backup {
         Header { format: FORMAT, version: "1.2.0".into(), created: "2026-12-24".into(), created_by: "root@a".into() };
     let mut backup = Backup { header, index: 40, state: State::default() };
     let objects = [
-        Action::put(Cluster { id: "c".into(), ..Cluster::default() }),
+        Action::put(Cluster { id: "c".into(), wire_version: skep_proto::formats::WIRE, ..Cluster::default() }),
         Action::put(node("a", Role::Manager, 1)),
         Action::put(node("w", Role::Worker, 0)),
         Action::put(Secret { id: "s".into(), spec: Some(secret), ..Secret::default() }),

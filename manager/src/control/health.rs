@@ -5,8 +5,6 @@
 
 use std::time::Duration;
 
-use skep_common::Hinted;
-use skep_plan::cluster::wire_version::has_applications;
 use skep_plan::conditions::{self, Consensus, Observations};
 use skep_proto::id::ServiceFailuresId;
 use skep_proto::v1::control_server::Control as _;
@@ -77,12 +75,6 @@ pub(super) async fn failures(control: &Control, request: GetRequest) -> Result<S
         return Ok(list.as_ref().clone());
     }
     let service = state.find_service(&reference).map_err(|e| errors::find(ObjectKind::Service, &reference, &e))?;
-    if !has_applications(&state) {
-        let message =
-            format!("the failures of service {reference} are not recorded, because a manager has an older version");
-        let hint = format!("complete the upgrade; until then: skep service ps --no-trunc {reference}");
-        return Err(Status::failed_precondition(Hinted::new(message, hint)));
-    }
     let list = state.service_failures(ServiceFailuresId::new(service.name()));
     Ok(list.map_or_else(ServiceFailures::default, |list| list.as_ref().clone()))
 }

@@ -1,8 +1,8 @@
 //! Keeps the newest facts of each node that has a session with this manager, and decides when they go to the leader.
 //!
-//! Level-triggered: each heartbeat of a node compares its facts with the state. So they also arrive after a lost message, after older
-//! facts have overtaken them, and when the last manager has been upgraded. A node that changes its facts too often is not refused:
-//! its changes are merged.
+//! Level-triggered: each heartbeat of a node compares its facts with the state. So they also arrive after a lost
+//! message, and after older facts have overtaken them. A node that changes its facts too often is not refused: its
+//! changes are merged.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prost::Message as _;
-use skep_plan::cluster::wire_version::has_applications;
 use skep_plan::facts;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
@@ -42,7 +41,7 @@ impl LatestFacts {
     /// Whether the state lacks these facts, and can take them.
     fn is_unstored(&mut self, state: &State) -> bool {
         let version = state.node_facts(self.facts.id()).map(|stored| stored.meta().version);
-        if !has_applications(state) || (version.is_some() && version == self.stored_as) {
+        if version.is_some() && version == self.stored_as {
             return false;
         }
         let differs = facts::change(state, &self.facts, UnixTime::EPOCH).is_some();
@@ -108,9 +107,9 @@ mod tests {
         assert_eq!(state.apply(index, &Command { actions, ..Command::default() }).0.refusal, None);
     }
 
-    fn cluster(wire_version: u32) -> State {
+    fn cluster() -> State {
         let (mut state, node) = (State::default(), Node { id: "n".into(), ..Node::default() });
-        let cluster = Cluster { id: "c".into(), wire_version, ..Cluster::default() };
+        let cluster = Cluster { id: "c".into(), wire_version: WIRE, ..Cluster::default() };
         apply(&mut state, 1, vec![Action::put(cluster), Action::put(node)]);
         state
     }
@@ -130,8 +129,7 @@ mod tests {
             apply(state, index, actions);
         };
         reported.receive(node, ahead(1));
-        assert!(!is_due(&cluster(skep_plan::cluster::wire_version::APPLICATIONS - 1), 0), "a manager would lose them");
-        let mut state = cluster(WIRE);
+        let mut state = cluster();
         assert_eq!([0, 1, 3].map(|seconds| is_due(&state, seconds)), [true, false, true]);
         assert_eq!(reported.applied_to(&state, UnixTime::EPOCH).all_node_facts().count(), 1);
         store(&mut state, 2, ahead(1));
@@ -142,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_flood_of_facts_is_merged_and_the_last_ones_arrive() {
-        let (reported, node, state, now) = (ReportedFacts::default(), NodeId::new("n"), cluster(WIRE), Instant::now());
+        let (reported, node, state, now) = (ReportedFacts::default(), NodeId::new("n"), cluster(), Instant::now());
         let forwarded = (0..1000).filter(|n| {
             reported.receive(node, ahead(*n));
             reported.take_due(node, &state, now).is_some()

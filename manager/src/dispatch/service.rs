@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use skep_plan::cluster::wire_version;
 use skep_plan::untrusted::{self, Checked, Registration};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::duration_ns;
@@ -61,6 +62,10 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         wait_for_node(&this.store, &peer.node_id).await?;
         let Registration { description, message, instance_id, follows_redirect } =
             this.receive(request)?.1.into_inner();
+        if let Some(reason) = wire_version::node_refusal(description.wire_version) {
+            // With this code, the node shows the reason to its user.
+            return Err(Status::invalid_argument(reason));
+        }
         let view = this.store.view();
         let known = view.state.node(&peer.node_id);
         let sessions = this.sessions.lock().len();

@@ -73,9 +73,8 @@ impl ReportHandler {
         // The tasks may have changed during either wait.
         let tasks = if is_behind || recording.is_some() { read_tasks() } else { tasks };
         let (state, at) = (self.store.view().state, control::now());
-        let outdated = request.registrations.iter().filter_map(|change| facts::outdated_by(&state, change));
         let stored = request.facts.iter().filter_map(|reported| facts::change(&state, reported, at));
-        let facts: Vec<Action> = stored.chain(outdated).collect();
+        let facts: Vec<Action> = stored.collect();
         let mut actions = changes(&state, request.reports, tasks, request.registrations);
         actions.splice(..0, facts.into_iter().chain(failures));
         // It would keep the memory of all objects that are replaced during the commit.

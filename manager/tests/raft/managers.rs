@@ -124,7 +124,8 @@ impl Managers {
         let mut managers = Self { root: RootCa::create(SystemTime::now()).unwrap(), managers: BTreeMap::new() };
         managers.start_new("a", 1).await;
         let root_ca = Some(managers.root.to_stored());
-        let cluster = Cluster { id: "c".into(), root_ca, ..Cluster::default() };
+        let cluster =
+            Cluster { id: "c".into(), root_ca, wire_version: skep_proto::formats::WIRE, ..Cluster::default() };
         let manager = ManagerInfo { raft_id: 1, address: managers.address("a"), ..ManagerInfo::default() };
         let first = Node { manager: Some(manager), ..node("a") };
         let first = vec![Action::put(cluster), Action::put(first)];

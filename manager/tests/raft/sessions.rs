@@ -11,7 +11,11 @@ use crate::managers::{As, Managers};
 /// Asks the leader for a session. Returns the target of its redirect.
 async fn redirect(managers: &Managers, follows_redirect: bool) -> Option<String> {
     let channel = As("worker".into(), None).channel(&managers.address(&managers.leader().await)).unwrap();
-    let description = NodeDescription { data_path_address: "192.168.1.2".into(), ..NodeDescription::default() };
+    let description = NodeDescription {
+        data_path_address: "192.168.1.2".into(),
+        wire_version: skep_proto::formats::WIRE,
+        ..NodeDescription::default()
+    };
     let request = SessionRequest { description: Some(description), follows_redirect, ..SessionRequest::default() };
     let mut messages = DispatcherClient::new(channel).session(request).await.unwrap().into_inner();
     match messages.message().await.unwrap().unwrap().kind.unwrap() {

@@ -92,7 +92,7 @@ pub(crate) async fn create_token(
         token.expires_ns = parent.expires_at.map_or(expires_ns, |at| at.as_ns().min(expires_ns));
     }
     let created = NewToken { token: text.reveal().to_owned(), expires_at: rfc3339(token.expires_ns) };
-    control.create_token(swarm.authored_call(token)).await.map_err(of_leader)?;
+    control.create_token(swarm.authored_call(token)).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -102,7 +102,7 @@ pub(crate) async fn create_token(
     responses((status = 204, description = "No manager accepts the token any more.")),
 ))]
 pub(crate) async fn revoke_token(swarm: Swarm, Path(reference): Path) -> Result<StatusCode, ApiError> {
-    swarm.control().await?.revoke_token(swarm.call(v1::GetRequest { reference })).await.map_err(of_leader)?;
+    swarm.control().await?.revoke_token(swarm.call(v1::GetRequest { reference })).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -136,12 +136,7 @@ pub(crate) async fn change_grants(
     let summary: Vec<_> =
         add.iter().map(|it| format!("+{}", it.value)).chain(remove.iter().map(|it| format!("-{}", it.value))).collect();
     swarm.caller.note_object(&summary.join(" "), Some(&stack));
-    swarm
-        .control()
-        .await?
-        .change_grants(swarm.call(v1::ChangeGrantsRequest { stack, add, remove }))
-        .await
-        .map_err(of_leader)?;
+    swarm.control().await?.change_grants(swarm.call(v1::ChangeGrantsRequest { stack, add, remove })).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

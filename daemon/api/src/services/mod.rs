@@ -201,13 +201,8 @@ pub(crate) async fn rebalance(
 ))]
 pub(crate) async fn rebalance_all(swarm: Swarm, params: Params) -> Result<SortedJson<Vec<ServiceMoves>>, ApiError> {
     let RebalanceQuery { dry_run } = params.read()?;
-    let answer = match swarm.control().await?.rebalance_all(swarm.call(v1::RebalanceAllRequest { dry_run })).await {
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            let why = "the leader runs an older version of Skep, which can't rebalance all services together";
-            return Err(ApiError::bad_request(Hinted::new(why, "complete the upgrade, or name the services")));
-        }
-        answer => answer?.into_inner(),
-    };
+    let request = swarm.call(v1::RebalanceAllRequest { dry_run });
+    let answer = swarm.control().await?.rebalance_all(request).await?.into_inner();
     let services = answer.services.into_iter().map(|service| ServiceMoves {
         id: service.service_id,
         name: service.name,

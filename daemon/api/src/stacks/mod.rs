@@ -9,12 +9,11 @@ use std::sync::Arc;
 use axum::extract::State;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue};
-use skep_common::Hinted;
 use skep_model::stack::{
     DeployAnswer, DeployRequest, DocumentService, RollbackRequest, StackDetails, StackObjectKind, StackRemoval,
 };
 use skep_proto::v1;
-use tonic::{Code, Request, Status};
+use tonic::Request;
 
 use crate::access::admission;
 use crate::facilities::ImageResolver;
@@ -150,7 +149,7 @@ async fn send(swarm: &Swarm, request: v1::DeployStackRequest) -> Result<DeployAn
     let (metadata, extensions, request) = swarm.authored_call(request).into_parts();
     let call = || control.deploy_stack(Request::from_parts(metadata.clone(), extensions.clone(), request.clone()));
     // A stack or a subnet may still be in use by what was just removed.
-    Ok(convert::answer_out(swarm.retry_while_draining(call).await.map_err(of_leader)?.into_inner()))
+    Ok(convert::answer_out(swarm.retry_while_draining(call).await?.into_inner()))
 }
 
 /// Starts the removal of a stack, which the managers complete. Its volumes stay.
@@ -160,17 +159,6 @@ async fn send(swarm: &Swarm, request: v1::DeployStackRequest) -> Result<DeployAn
 ))]
 pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<StackRemoval>, ApiError> {
     let answer = swarm.control().await?.remove_stack(swarm.call(v1::GetRequest { reference })).await;
-    let v1::RemoveStackResponse { changes, problems } = answer.map_err(of_leader)?.into_inner();
+    let v1::RemoveStackResponse { changes, problems } = answer?.into_inner();
     Ok(SortedJson(StackRemoval { changes: changes.into_iter().map(convert::change_out).collect(), problems }))
-}
-
-/// Converts the error of a call that the leader answers. It may run an older version.
-fn of_leader(status: Status) -> ApiError {
-    if status.code() != Code::Unimplemented {
-        return status.into();
-    }
-    ApiError::bad_request(Hinted::new(
-        "the leader runs a version of Skep that does not know stacks",
-        "complete the upgrade with `skep upgrade`; until then, `docker stack` works",
-    ))
 }

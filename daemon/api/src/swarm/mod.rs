@@ -120,7 +120,7 @@ pub(crate) async fn settings(swarm: Swarm, JsonBody(body): JsonBody<SwarmSetting
     let cluster = swarm.get_cluster().await?;
     let mut spec = cluster.spec().clone();
     if let Some(timeout_ns) = body.disconnected_timeout {
-        spec.set_disconnected_timeout(Duration::from_nanos(timeout_ns), &cluster);
+        spec.set_disconnected_timeout(Duration::from_nanos(timeout_ns));
     }
     let version = cluster.meta.as_ref().map_or(0, v1::Meta::client_version);
     let request = v1::UpdateClusterRequest { version, spec: Some(spec), ..Default::default() };

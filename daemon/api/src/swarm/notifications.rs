@@ -46,7 +46,7 @@ pub(crate) async fn add(swarm: Swarm, JsonBody(new): JsonBody<NewNotificationTar
     swarm.caller.note_object(&new.name, None);
     let (id, url, format, severity) = (new.name, new.url, format.into(), severity.into());
     let target = v1::NotificationTarget { id, url, format, severity, ..v1::NotificationTarget::default() };
-    swarm.control().await?.add_notification_target(swarm.call(target)).await.map_err(of_leader)?;
+    swarm.control().await?.add_notification_target(swarm.call(target)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -57,7 +57,7 @@ pub(crate) async fn add(swarm: Swarm, JsonBody(new): JsonBody<NewNotificationTar
 ))]
 pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<StatusCode, ApiError> {
     let request = swarm.call(v1::GetRequest { reference });
-    swarm.control().await?.remove_notification_target(request).await.map_err(of_leader)?;
+    swarm.control().await?.remove_notification_target(request).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -68,18 +68,8 @@ pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<Status
 ))]
 pub(crate) async fn test(swarm: Swarm, Path(reference): Path) -> Result<StatusCode, ApiError> {
     let request = swarm.call(v1::GetRequest { reference });
-    swarm.control().await?.test_notification_target(request).await.map_err(of_leader)?;
+    swarm.control().await?.test_notification_target(request).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-fn of_leader(status: tonic::Status) -> ApiError {
-    if status.code() != tonic::Code::Unimplemented {
-        return status.into();
-    }
-    ApiError::bad_request(skep_common::Hinted::new(
-        "the leader runs a version of Skep that does not know notifications",
-        "complete the upgrade with `skep upgrade`",
-    ))
 }
 
 fn target_out(view: v1::NotificationTargetView) -> NotificationTarget {

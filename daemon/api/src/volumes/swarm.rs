@@ -64,8 +64,7 @@ pub(super) async fn forget(swarm: &Swarm, engine: &Engine, name: &str) -> Result
     engine.volumes().wait_until_reported().await;
     match control.remove_volume(swarm.call(v1::GetRequest { reference: name.to_owned() })).await {
         Ok(_) => Ok(true),
-        // An older leader does not know the call, and has no such objects.
-        Err(status) if matches!(status.code(), Code::NotFound | Code::Unimplemented) => Ok(false),
+        Err(status) if status.code() == Code::NotFound => Ok(false),
         Err(status) if status.code() == Code::FailedPrecondition => Err(ApiError::conflict(status.message())),
         Err(status) => Err(status.into()),
     }

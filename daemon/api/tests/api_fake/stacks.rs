@@ -1,4 +1,4 @@
-//! Stacks, as during an upgrade: the leader has an older version, so they have only labels.
+//! Stacks that have only labels, like those of `docker stack deploy`.
 
 use std::collections::BTreeMap;
 

@@ -5,8 +5,6 @@ use std::collections::{BTreeMap, VecDeque};
 use skep_proto::v1::{Action, AuditEntry};
 use skep_state::State;
 
-use crate::cluster::wire_version::has_routes_and_tokens;
-
 /// The most entries. They take about 3 MB of each manager's memory.
 pub const MAX_ENTRIES: usize = 5000;
 /// A full log drops this many entries at once, so that most requests do not read the whole log.
@@ -42,5 +40,5 @@ pub(crate) fn trim(state: &State) -> Vec<Action> {
 
 /// The action that adds an entry, unless the log has it. The next plan restores the limit.
 pub fn put(state: &State, entry: AuditEntry) -> Option<Action> {
-    (has_routes_and_tokens(state) && state.audit_entry(entry.id()).is_none()).then(|| Action::put(entry))
+    state.audit_entry(entry.id()).is_none().then(|| Action::put(entry))
 }

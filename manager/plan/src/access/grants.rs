@@ -15,7 +15,7 @@ use skep_state::State;
 use super::denial::Denial;
 use super::owners::{has_deploy_tokens, is_granted, possible_specs};
 use super::revoked;
-use super::tokens::{AccessError, check_name, check_upgraded, invalid};
+use super::tokens::{AccessError, check_name, invalid};
 use crate::cluster::wire_version::has_isolation;
 
 /// With these limits, the grants of a stack fit into a log entry.
@@ -24,7 +24,6 @@ const MAX_VALUE: usize = 255;
 
 /// The actions that add and remove grants.
 pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action>, AccessError> {
-    check_upgraded(state)?;
     check_name("stack", &request.stack)?;
     let mut next = record(state, &request.stack).as_ref().clone();
     for grant in &request.remove {

@@ -8,7 +8,6 @@ use skep_state::State;
 
 use super::denial::{Denial, Right};
 use super::permit::{Permit, socket_rights};
-use crate::cluster::wire_version::has_routes_and_tokens;
 
 /// The most tokens of a swarm. Managers keep them in memory.
 const MAX_TOKENS: usize = 2000;
@@ -91,8 +90,7 @@ pub fn authenticate(state: &State, credential: &Credential, now: UnixTime) -> Op
             let task = state.task(id).filter(|task| {
                 !task.observed().is_terminal() && task.desired_state() < skep_proto::v1::TaskState::Shutdown
             })?;
-            let rights =
-                socket_rights(&state.spec_of(&task)?.container().labels).filter(|_| has_routes_and_tokens(state))?;
+            let rights = socket_rights(&state.spec_of(&task)?.container().labels)?;
             let service = state.service(task.service_id())?;
             let stacks = vec![service.spec().annotations().stack().unwrap_or(service.name()).to_owned()];
             Some(Principal {
@@ -107,7 +105,6 @@ pub fn authenticate(state: &State, credential: &Credential, now: UnixTime) -> Op
 
 /// The action that stores a new token.
 pub fn create(state: &State, token: AccessToken) -> Result<Action, AccessError> {
-    check_upgraded(state)?;
     check_name("token", &token.name)?;
     let stacks = &token.rights().stacks;
     stacks.iter().try_for_each(|stack| check_name("stack", stack))?;
@@ -158,16 +155,6 @@ impl Permit {
             "name your own stacks, and the role view or deploy",
         ))
     }
-}
-
-pub(super) fn check_upgraded(state: &State) -> Result<(), AccessError> {
-    if has_routes_and_tokens(state) {
-        return Ok(());
-    }
-    Err(invalid(
-        "a manager runs a version of Skep that does not know tokens",
-        "complete the upgrade with `skep upgrade`",
-    ))
 }
 
 pub(super) fn check_name(kind: &str, name: &str) -> Result<(), AccessError> {

@@ -10,7 +10,6 @@ use skep_state::State;
 use skep_state::subnet::subnets_of;
 
 use super::network::{default_size, free_subnet, pools};
-use crate::cluster::wire_version::has_applications;
 
 /// A network grows when less than one in this many of its addresses is free.
 const LOW_SHARE: u32 = 8;
@@ -25,7 +24,7 @@ pub(super) fn is_low(free: u32, size: u32) -> bool {
 /// The next subnet of a network, with the address of its gateway. `None`: the network can't grow.
 pub(super) fn next_subnet(state: &State, network: &Network) -> Option<Ipv4Net> {
     // The IPv6 address of a task is derived from the position of its IPv4 address in one subnet.
-    if network.removing || network.ipv6.is_some() || !has_applications(state) || !is_automatic(state, network) {
+    if network.removing || network.ipv6.is_some() || !is_automatic(state, network) {
         return None;
     }
     let sizes: Vec<u64> = subnets_of(network).map(|subnet| 1 << (32 - subnet.prefix_len())).collect();

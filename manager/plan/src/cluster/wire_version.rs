@@ -30,30 +30,6 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
     }
 }
 
-/// The version that adds stacks, volumes, names of images, the facts of nodes and the failures of services.
-pub const APPLICATIONS: u32 = 3;
-
-/// Whether all managers know the objects of [`APPLICATIONS`], so that the state may contain them. Workers may still be older.
-pub fn has_applications(state: &State) -> bool {
-    state.cluster().is_some_and(|cluster| cluster.wire_version >= APPLICATIONS)
-}
-
-/// The version that adds host names with their certificates, tokens, and the audit log.
-pub const ROUTES_AND_TOKENS: u32 = 4;
-
-/// Whether all managers know the objects of [`ROUTES_AND_TOKENS`]. Workers may still be older.
-pub fn has_routes_and_tokens(state: &State) -> bool {
-    state.cluster().is_some_and(|cluster| cluster.wire_version >= ROUTES_AND_TOKENS)
-}
-
-/// The version that adds notifications and autoscaling.
-pub const NOTIFICATIONS_AND_SCALING: u32 = 5;
-
-/// Whether all managers know the targets of notifications, and the other fields of that version.
-pub fn has_notifications(state: &State) -> bool {
-    state.cluster().is_some_and(|cluster| cluster.wire_version >= NOTIFICATIONS_AND_SCALING)
-}
-
 /// The version that adds quotas, and the confinement of the stacks of tokens.
 pub const ISOLATION: u32 = 6;
 
@@ -62,16 +38,19 @@ pub fn has_isolation(state: &State) -> bool {
     state.cluster().is_some_and(|cluster| cluster.wire_version >= ISOLATION)
 }
 
-/// The host names of the nodes that do not know a version. Empty if only the version of the cluster has not risen yet. `None`: the
-/// fields of this version may be used.
-pub(crate) fn older_nodes(state: &State, version: u32) -> Option<Vec<String>> {
-    debug_assert!(version <= formats::WIRE, "this program would lose the fields of version {version}");
-    // The version of a node that has never had a session is unknown, like that of a node that joins later.
-    let described = state.nodes().map(|node| node.description()).filter(|node| !node.engine_version.is_empty());
-    let older: Vec<String> =
-        described.filter(|node| node.wire_version < version).map(|node| node.hostname.clone()).collect();
-    let is_agreed = state.cluster().is_some_and(|cluster| cluster.wire_version >= version);
-    (!older.is_empty() || !is_agreed).then_some(older)
+/// Why a node whose program has this version can't be in a cluster. `None`: it can.
+///
+/// ```
+/// use skep_plan::cluster::wire_version::node_refusal;
+///
+/// assert_eq!(node_refusal(5), None);
+/// assert!(node_refusal(4).is_some_and(|reason| reason.contains("newer version of Skep")));
+/// ```
+pub fn node_refusal(program: u32) -> Option<String> {
+    let oldest = formats::OLDEST_WIRE;
+    (program < oldest).then(|| {
+        format!("the program has wire version {program}, and a node needs {oldest}: install a newer version of Skep")
+    })
 }
 
 /// The next version of the cluster, from those of its managers. `None`: it does not change.

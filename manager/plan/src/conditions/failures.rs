@@ -14,8 +14,6 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ServiceFailures, TaskFailure, TaskState, TaskStatusReport};
 use skep_state::State;
 
-use crate::cluster::wire_version::has_applications;
-
 /// The most failures of a service. With their output, they have less than 40 kB.
 const MAX_FAILURES: usize = 10;
 /// The most services that no longer exist whose failures are kept.
@@ -33,9 +31,6 @@ const BUDGET_FOR_REPETITIONS: Duration = Duration::from_secs(30);
 
 /// The actions that record the failures among checked reports. `state` does not contain these reports yet.
 pub fn record(state: &State, reports: &[TaskStatusReport], now: UnixTime) -> Vec<Action> {
-    if !has_applications(state) {
-        return Vec::new();
-    }
     let mut found: Vec<TaskFailure> = reports.iter().filter_map(|report| failure(state, report)).collect();
     // If the budget is not enough for all, it goes to those with a log.
     found.sort_by_key(|failure| (failure.output.is_empty(), failure.at_ns));

@@ -130,8 +130,8 @@ pub fn kind_name(kind: ConditionKind) -> String {
 
 fn derive(state: &State, observed: &Observations) -> Findings {
     let mut findings = Findings::default();
-    let upgrade = swarm::versions(state, &mut findings);
-    let nodes = nodes::derive(state, observed, upgrade, &mut findings);
+    swarm::versions(state, &mut findings);
+    let nodes = nodes::derive(state, observed, &mut findings);
     swarm::derive(state, observed, &nodes, &mut findings);
     let volumes = volumes::derive(state, observed.now, &nodes, &mut findings);
     services::derive(state, observed.now, &nodes, &volumes, &mut findings);

@@ -98,13 +98,7 @@ fn finding(node: &Node, kind: ConditionKind, predicate: &str) -> Finding {
     Finding::new(&subjects::node(node), kind, format!("node {}{separator}{predicate}", node.name()))
 }
 
-/// `upgrade`: the finding that nodes have different versions.
-pub(super) fn derive(
-    state: &State,
-    observed: &Observations,
-    upgrade: Option<FindingId>,
-    findings: &mut Findings,
-) -> NodeCauses {
+pub(super) fn derive(state: &State, observed: &Observations, findings: &mut Findings) -> NodeCauses {
     let mut causes = NodeCauses::default();
     let isolated = isolated_nodes(state);
     let has_ingress_users = LazyCell::new(|| state.services().any(|it| !it.removing && uses_ingress(it.spec())));
@@ -127,10 +121,6 @@ pub(super) fn derive(
                 NodeReport::Missing => {
                     let predicate = "has not reported the state of its disk, memory and networks";
                     findings.add(finding(node, ConditionKind::NotReported, predicate).hint(on(node, "skep info")));
-                }
-                NodeReport::OlderProgram => {
-                    let predicate = "reports nothing about its disk, memory and networks until the upgrade is complete";
-                    findings.add(finding(node, ConditionKind::NotReported, predicate).caused_by(upgrade));
                 }
             }
             let remark =

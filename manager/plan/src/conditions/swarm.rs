@@ -9,7 +9,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, ConditionSubject, Node, NodeState, NotificationTarget};
 use skep_state::State;
 
-use super::finding::{Finding, FindingId, Findings};
+use super::finding::{Finding, Findings};
 use super::nodes::NodeCauses;
 use super::{Consensus, Observations, names};
 use crate::cluster::rotation::is_outdated;
@@ -23,14 +23,14 @@ fn finding(kind: ConditionKind, message: impl Into<String>) -> Finding {
 }
 
 /// Finds an upgrade that is not complete.
-pub(super) fn versions(state: &State, findings: &mut Findings) -> Option<FindingId> {
+pub(super) fn versions(state: &State, findings: &mut Findings) {
     let mut nodes: BTreeMap<(u32, &str), Vec<&str>> = BTreeMap::new();
     for node in state.nodes().filter(|node| !node.description().engine_version.is_empty()) {
         let description = node.description();
         nodes.entry((description.wire_version, &description.engine_version)).or_default().push(node.name());
     }
     if nodes.len() < 2 {
-        return None;
+        return;
     }
     // Builds between two releases have the same version.
     let is_ambiguous = |version: &str| nodes.keys().filter(|(_, other)| *other == version).count() > 1;
@@ -39,7 +39,7 @@ pub(super) fn versions(state: &State, findings: &mut Findings) -> Option<Finding
         false => format!("{version} on {}", names(nodes)),
     });
     let message = format!("the nodes run different versions: {}", groups.collect::<Vec<_>>().join("; "));
-    Some(findings.add(finding(ConditionKind::MixedVersions, message).hint("skep upgrade --plan")))
+    findings.add(finding(ConditionKind::MixedVersions, message).hint("skep upgrade --plan"));
 }
 
 pub(super) fn derive(state: &State, observed: &Observations, nodes: &NodeCauses, findings: &mut Findings) {

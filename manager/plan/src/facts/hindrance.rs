@@ -79,7 +79,7 @@ pub fn hindrance_of(fault: &NodeFault) -> Option<Hindrance> {
     }
 }
 
-/// The worst hindrance of a node. A node that has not reported has none, because older programs never report.
+/// The worst hindrance of a node. A node that has not reported has none.
 pub fn hindrance(state: &State, node_id: &NodeId) -> Option<Hindrance> {
     worst(state.node_facts(NodeFactsId::new(node_id.as_str()))?.as_ref())
 }

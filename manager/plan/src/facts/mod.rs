@@ -10,13 +10,11 @@ use std::sync::Arc;
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind;
-use skep_proto::v1::{Action, Node, NodeChange, NodeFacts, NodeFault};
+use skep_proto::v1::{Action, Node, NodeFacts, NodeFault};
 use skep_state::State;
 
 pub use hindrance::{Hindrance, hindrance, hindrance_of};
 pub(crate) use hindrance::{is_stuck, prevents_starts};
-
-use crate::cluster::wire_version::{APPLICATIONS, has_applications};
 
 /// What the managers know about the facts of a node.
 #[derive(Debug, Clone, PartialEq)]
@@ -25,18 +23,12 @@ pub enum NodeReport {
     Stored(Arc<NodeFacts>),
     /// The node should have reported, and has not. It does so with its first session.
     Missing,
-    /// The program of the node, or that of a manager, is too old for facts.
-    OlderProgram,
 }
 
 /// What the managers know about the facts of a node.
 pub fn report(state: &State, node: &Node) -> NodeReport {
-    let description = node.description();
-    // The version of a node that has never had a session is unknown.
-    let is_older = !description.engine_version.is_empty() && description.wire_version < APPLICATIONS;
     match state.node_facts(NodeFactsId::new(&node.id)) {
         Some(facts) => NodeReport::Stored(facts),
-        None if is_older || !has_applications(state) => NodeReport::OlderProgram,
         None => NodeReport::Missing,
     }
 }
@@ -45,9 +37,7 @@ pub fn report(state: &State, node: &Node) -> NodeReport {
 ///
 /// A fault keeps the time at which it was first stored, so neither the clock of its node nor a restart of its daemon changes it.
 pub fn change(state: &State, reported: &NodeFacts, now: UnixTime) -> Option<Action> {
-    if !has_applications(state) || state.node(NodeId::new(&reported.id)).is_none() {
-        return None;
-    }
+    state.node(NodeId::new(&reported.id))?;
     let stored = state.node_facts(reported.id());
     let known = stored.as_ref().map_or(&[][..], |stored| &stored.faults);
     let mut next = NodeFacts { meta: stored.as_ref().and_then(|stored| stored.meta), ..reported.clone() };
@@ -56,13 +46,6 @@ pub fn change(state: &State, reported: &NodeFacts, now: UnixTime) -> Option<Acti
         fault.since_ns = same.map_or(now.as_ns(), |known| known.since_ns);
     }
     (stored.as_deref() != Some(&next)).then(|| Action::put(next))
-}
-
-/// The action that removes the facts of a node which returns with an older program. That program would never correct them.
-pub fn outdated_by(state: &State, registration: &NodeChange) -> Option<Action> {
-    let is_older = registration.description.as_ref()?.wire_version < APPLICATIONS;
-    let stored = state.node_facts(NodeFactsId::new(&registration.id)).filter(|_| is_older)?;
-    Some(Action::remove(stored.id(), 0))
 }
 
 /// The kind of a fault and its volume or container. A node has at most one fault for each subject.

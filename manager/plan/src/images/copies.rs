@@ -10,7 +10,6 @@ use skep_proto::id::NodeId;
 use skep_proto::v1::{Node, NodeState};
 use skep_state::{Difference, State};
 
-use super::requests::gets_images;
 use crate::facts::{Hindrance, hindrance};
 use crate::nodes::node_state;
 
@@ -58,9 +57,7 @@ fn keepers(state: &State) -> Vec<&NodeId> {
         return Vec::new();
     }
     let can_keep = |node: &&Arc<Node>| {
-        gets_images(node)
-            && node_state(node) != NodeState::Down
-            && hindrance(state, node.id()) < Some(Hindrance::DiskFull)
+        node_state(node) != NodeState::Down && hindrance(state, node.id()) < Some(Hindrance::DiskFull)
     };
     let mut keepers: Vec<&NodeId> = state.managers().filter(can_keep).map(|node| node.id()).collect();
     let workers = state.nodes().filter(|node| node.manager.is_none()).filter(can_keep);

@@ -12,7 +12,6 @@ use skep_proto::v1::{Action, ImageName, ImageNameChange, ImageNaming, NamedImage
 use skep_state::State;
 
 use crate::access::repository;
-use crate::cluster::wire_version::has_applications;
 
 /// The most names in the state. A pipeline that tags each commit adds names for ever.
 pub const MAX_NAMES: usize = 2000;
@@ -21,11 +20,8 @@ const MAX_UNUSED: usize = 12;
 /// The most earlier images of a name.
 const MAX_EARLIER: usize = 100;
 
-/// The actions that store these changes. There are none if nothing changes, or while the managers are being upgraded.
+/// The actions that store these changes. There are none if nothing changes.
 pub fn change(state: &State, changes: &[ImageNameChange]) -> Vec<Action> {
-    if !has_applications(state) {
-        return Vec::new();
-    }
     let used = super::used(state);
     let mut changed: BTreeMap<String, ImageName> = BTreeMap::new();
     for change in changes {

@@ -9,21 +9,15 @@ use std::time::Duration;
 
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::v1::{
-    HandoverPreparation, ImageAnswer, ImageRequest, Node, Service, Stack, SuccessorPlace, Task, TaskState,
-    UpdatePreparation, UpdateState,
+    HandoverPreparation, ImageAnswer, ImageRequest, Service, Stack, SuccessorPlace, Task, TaskState, UpdatePreparation,
+    UpdateState,
 };
 use skep_state::State;
 
-use crate::cluster::wire_version::APPLICATIONS;
 use crate::round::slot_key::{SlotKey, tasks_in};
 
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
 pub(crate) const IMAGE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-
-/// Whether the program of a node follows requests and keeps copies.
-pub(crate) fn gets_images(node: &Node) -> bool {
-    node.description().wire_version >= APPLICATIONS
-}
 
 /// The preparation of the update that is in progress.
 pub(crate) fn preparation(service: &Service) -> Option<&UpdatePreparation> {

@@ -16,7 +16,6 @@ use super::group::VolumeGroup;
 use super::request::{for_group, is_being_emptied, new_record, put, require_usable, running_move};
 use super::views::shortfall;
 use super::{MAX_MOVES, MoveError, node_name};
-use crate::cluster::wire_version::has_applications;
 use crate::facts::hindrance;
 use crate::schedule::Vacancies;
 use crate::volumes::{self, Mounters, Site};
@@ -83,8 +82,8 @@ impl<'a> DrainPlan<'a> {
             plan.add_volume(&mounters, volume, now);
         }
         let waits_for_node = |task: &&Arc<Task>| {
-            has_applications(state)
-                && matches!(Site::of_task(state, &mounters, task, &mut Default::default()), Site::Node(id, _) if id == node.id())
+            let site = Site::of_task(state, &mounters, task, &mut Default::default());
+            matches!(site, Site::Node(id, _) if id == node.id())
         };
         let tasks = state.tasks_of_node(node.id()).chain(state.pending_tasks().filter(waits_for_node));
         let tasks = tasks.filter(|task| task.in_service() && !task.observed().is_terminal());
@@ -181,10 +180,7 @@ impl<'a> DrainPlan<'a> {
         let reason = if task.node_id().is_none() || volumes::is_tied(state, task) {
             let data = service.spec().task().container().exclusive_mounts().map(|mount| mount.source.as_str());
             let data = data.collect::<Vec<_>>().join(", ");
-            match has_applications(state) {
-                true => format!("it uses {data} of node {}, which can't move: copy the files yourself", node.name()),
-                false => format!("it uses {data} of node {}: {}", node.name(), first_line(&MoveError::OldManagers).0),
-            }
+            format!("it uses {data} of node {}, which can't move: copy the files yourself", node.name())
         } else {
             match self.vacancies.take(&[(&service, task.slot)], |other| stays(other, node, others)) {
                 Ok(_) => return,

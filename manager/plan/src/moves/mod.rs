@@ -40,7 +40,6 @@ pub(crate) use orders::{affected_nodes, needs_image};
 pub use request::{MoveError, MoveMode, cancel, start};
 pub use views::{find, view};
 
-use crate::cluster::wire_version::has_notifications;
 use crate::defaults;
 use crate::nodes::node_state;
 use crate::retire::drain::stop;
@@ -127,7 +126,7 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
         };
         for volume in active.volumes.iter().filter(|volume| volume.moving.as_ref() != Some(&next)) {
             let mut moved = with_record(volume, &next);
-            if !next.adopt && has_notifications(&view) {
+            if !next.adopt {
                 let on_source = volumes::copy_on(&view, &next.source_node_id, volume.name()).unwrap_or_default();
                 moved.moved_backup_ns = moved.moved_backup_ns.max(on_source.backup_ns);
             }

@@ -8,13 +8,9 @@ use skep_state::State;
 
 use super::group::{VolumeGroup, locate};
 use super::{ActiveMove, MAX_MOVES, MAX_VOLUMES, absence, active, node_name, with_record};
-use crate::cluster::wire_version::has_applications;
 use crate::nodes::{is_lost, node_state};
 use crate::schedule::{NoVacancy, Vacancies};
 use crate::volumes::{self, Mounters};
-
-/// The first version of the wire format whose nodes move volumes.
-const MOVES_SINCE: u32 = 3;
 
 /// Where the target of a move gets the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,10 +27,6 @@ pub enum MoveMode {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum MoveError {
-    #[error("{}", Hinted::new("volumes can't move while a manager has an older version", UPGRADE))]
-    OldManagers,
-    #[error("{}", Hinted::new(format!("node {} has a version that can't move volumes", .0), UPGRADE))]
-    OldNode(String),
     #[error("{}", Hinted::new(format!("volume {} not found", .0), "\"skep volume ls --all\" lists the volumes"))]
     NotFound(String),
     #[error("volume {0} is shared, so tasks can use it on all nodes")]
@@ -81,7 +73,6 @@ pub enum MoveError {
     TooLate { volume: String, node: String },
 }
 
-const UPGRADE: &str = "complete the upgrade";
 const PLACE: &str =
     "correct that, or choose another node: the service must be able to run on both nodes until the move has ended";
 const FORCE: &str = "add --force to use that copy; the services then lack all that was written elsewhere";
@@ -121,9 +112,6 @@ pub fn start(
     id: &str,
     now: UnixTime,
 ) -> Result<(Vec<Action>, VolumeMove), MoveError> {
-    if !has_applications(state) {
-        return Err(MoveError::OldManagers);
-    }
     let adopt = mode != MoveMode::Copy;
     let record = VolumeMove { adopt, ..new_record(id, target, now) };
     if let Some(running) = running_move(state, name) {
@@ -320,7 +308,6 @@ pub(super) fn require_usable(state: &State, node: &Node) -> Result<(), MoveError
     let takes_part = |record: &&VolumeMove| [&record.source_node_id, &record.target_node_id].contains(&&node.id);
     match absence(Some(node_state(node))) {
         Some(absence) => Err(MoveError::TargetAway { node: name(), absence }),
-        None if node.description().wire_version < MOVES_SINCE => Err(MoveError::OldNode(name())),
         None if active(state).values().map(|running| running.record).filter(takes_part).count() >= MAX_MOVES => {
             Err(MoveError::TooManyMoves(name()))
         }

@@ -6,7 +6,6 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskChange, TaskState};
 use skep_state::State;
 
-use crate::cluster::wire_version::has_applications;
 use crate::constraint::Class;
 use crate::defaults;
 use crate::facts::is_stuck;
@@ -72,8 +71,7 @@ fn leave_unsuitable_nodes<'a>(
             let serves = matches!(slot.key, SlotKey::Number(_)) && task.observed() == TaskState::Running;
             let may_overlap = !has_no_other_node && allows_two_tasks(service);
             let starts_first = start_first || moves || (may_overlap && node.as_deref().is_some_and(drains_start_first));
-            // An older leader would never start the prepared successor.
-            if serves && (starts_first || (may_overlap && has_applications(view))) {
+            if serves && (starts_first || may_overlap) {
                 (slot.leaving, slot.stops_first) = (true, !starts_first);
                 kept.push(task);
             } else {

@@ -11,7 +11,6 @@ use skep_state::State;
 
 use super::secrets;
 use super::table::RouteTable;
-use crate::cluster::wire_version::has_routes_and_tokens;
 
 /// The key of the only record.
 const KEY: &str = "default";
@@ -42,12 +41,6 @@ pub enum SettingsError {
         )
     )]
     NoRouter,
-    /// A manager would lose them.
-    #[error(
-        "{}",
-        Hinted::new("a manager runs a version of Skep without routes", "complete the upgrade with `skep upgrade`")
-    )]
-    NotUpgraded,
 }
 
 /// The stored record, or one that a put creates.
@@ -73,11 +66,8 @@ pub fn view(state: &State) -> RoutingView {
 /// The record with changed settings. Other settings for the CA need another account, and end the back-off of failed orders.
 ///
 /// # Errors
-/// A value is not valid, no router would remain, or a manager is too old.
+/// A value is not valid, or no router would remain.
 pub fn updated(state: &State, request: UpdateRoutingRequest) -> Result<Routing, SettingsError> {
-    if !has_routes_and_tokens(state) {
-        return Err(SettingsError::NotUpgraded);
-    }
     let is_labelled = |node: &Arc<Node>| node.spec().wants_router() == Some(true);
     if request.labelled_nodes_only == Some(true) && !state.nodes().any(is_labelled) && !RouteTable::of(state).is_empty()
     {

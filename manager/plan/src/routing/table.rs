@@ -8,7 +8,6 @@ use skep_proto::v1::{Node, NodeState, Service};
 use skep_state::State;
 
 use super::settings;
-use crate::cluster::wire_version::{ROUTES_AND_TOKENS, has_routes_and_tokens};
 use crate::nodes::{machine_answers, node_state};
 use crate::round::inputs::Inputs;
 
@@ -55,7 +54,7 @@ pub(crate) struct RouteTable {
 impl RouteTable {
     /// Derives the table. While a deployment passes an address to another service, both claim it, and the older one keeps it.
     pub(crate) fn of(state: &State) -> Self {
-        let live = state.routed_services().filter(|service| !service.removing && has_routes_and_tokens(state));
+        let live = state.routed_services().filter(|service| !service.removing);
         let routed = |service: &Arc<Service>| {
             Some(RoutedService { http: state.settings(service).http.clone()?, service: Arc::clone(service) })
         };
@@ -94,8 +93,7 @@ impl RouteTable {
 
 /// Whether a node runs a router while there are routes.
 pub(crate) fn runs_router(state: &State, node: &Node) -> bool {
-    node.description().wire_version >= ROUTES_AND_TOKENS
-        && node.spec().wants_router().unwrap_or_else(|| !settings::stored(state).settings().labelled_nodes_only)
+    node.spec().wants_router().unwrap_or_else(|| !settings::stored(state).settings().labelled_nodes_only)
 }
 
 /// The ready nodes that run a router while there are routes.

@@ -7,12 +7,11 @@ use std::time::Duration;
 use skep_common::Hinted;
 use skep_proto::id::{NetworkId, NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, Task, TaskState};
+use skep_proto::v1::{Task, TaskState};
 use skep_state::State;
 
 use super::group::Group;
 use super::{Candidates, explain, is_refused, set_reason};
-use crate::cluster::wire_version::has_applications;
 use crate::images::requests;
 use crate::round::draft::Draft;
 use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
@@ -20,8 +19,6 @@ use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
 /// How long a task with a new volume waits for nodes that have not reported their volumes. They need milliseconds, and one that
 /// never reports must not block the others.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of volumes in `Service.volume_nodes` before unused ones are removed.
-const MAX_VOLUMES: usize = 10_000;
 /// Part of the message of a task that waits for a move.
 const BEING_MOVED: &str = "is being moved";
 
@@ -41,17 +38,7 @@ pub(super) fn traced_site(
     if !group.has_data {
         return Site::Anywhere;
     }
-    if has_applications(state) {
-        return Site::of_task(state, mounters, task, inputs);
-    }
-    inputs.insert(SiteInput::Nodes);
-    // Until all managers know volumes as objects, each service has its own list. Volumes on removed nodes are lost.
-    let stored = |name: &String| {
-        let service = state.service(task.service_id())?;
-        let node = state.node(NodeId::new(service.volume_nodes.get(&volume_key(task.slot, name))?))?;
-        Some(Site::Node(node.id().to_owned(), name.clone()))
-    };
-    group.volumes.iter().find_map(stored).unwrap_or(Site::Anywhere)
+    Site::of_task(state, mounters, task, inputs)
 }
 
 /// Why a task can run on no node.
@@ -87,7 +74,7 @@ impl Candidates {
         let prepared = service.as_ref().map(|service| requests::chosen_nodes(view, service)).unwrap_or_default();
         for &task in &tasks {
             let until = task.meta().created_at() + REPORT_TIMEOUT;
-            if draft.now < until && has_applications(view) && volumes::awaits_reports(&draft.state, task) {
+            if draft.now < until && volumes::awaits_reports(&draft.state, task) {
                 draft.wake_at(until);
                 continue;
             }
@@ -119,9 +106,8 @@ impl Candidates {
         self.place_group(draft, view, &group, full);
         let assigned = tasks.iter().filter_map(|task| draft.state.task(task.id())).filter(|task| task.occupies_node());
         let assigned: Vec<Arc<Task>> = assigned.collect();
-        match has_applications(view) {
-            true => assigned.iter().for_each(|task| volumes::record_task(draft, mounters, task)),
-            false => record_in_service(draft, &group, &assigned),
+        for task in &assigned {
+            volumes::record_task(draft, mounters, task);
         }
     }
 
@@ -156,26 +142,5 @@ impl Candidates {
             )
         });
         best.map(|at| table.node(at).id().to_owned())
-    }
-}
-
-/// The key of a volume in `Service.volume_nodes`.
-fn volume_key(slot: u64, name: &str) -> String {
-    format!("{slot}/{name}")
-}
-
-/// Stores the nodes of the volumes of a service in the form that older managers know.
-fn record_in_service(draft: &mut Draft<'_>, group: &Group<'_>, assigned: &[Arc<Task>]) {
-    let Some(service) = draft.state.service(group.service_id) else { return };
-    let mut known = service.volume_nodes.clone();
-    if known.len() > MAX_VOLUMES {
-        // Remove volumes that the service no longer uses.
-        known.retain(|key, _| group.volumes.iter().any(|name| key.split_once('/').is_some_and(|(_, of)| of == name)));
-    }
-    for task in assigned.iter().filter(|task| task.slot != 0) {
-        known.extend(group.volumes.iter().map(|name| (volume_key(task.slot, name), task.node_id.clone())));
-    }
-    if known != service.volume_nodes {
-        draft.put_service(Service { volume_nodes: known, ..service.as_ref().clone() });
     }
 }

@@ -126,7 +126,7 @@ fn take_steps(
         }
         let node =
             goal.former_writers(&batch.state, service.spec()).iter().find_map(|writer| writer.node(&batch.state));
-        if let Some(node) = node.filter(|node| requests::gets_images(node))
+        if let Some(node) = node
             && let Some(until) = wait_for_images(&batch.state, step, service.spec(), &node, timeout, times)?
         {
             deadlines.push(until);

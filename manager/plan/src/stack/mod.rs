@@ -239,14 +239,3 @@ pub fn state_of(stack: &Stack) -> StackState<'_> {
         }
     }
 }
-
-/// Refuses a request while a manager would lose the stack.
-fn check_upgraded(state: &State) -> Result<(), Error> {
-    if crate::cluster::wire_version::has_applications(state) {
-        return Ok(());
-    }
-    Err(Error::refused(
-        "a manager runs a version of Skep that does not know stacks",
-        "complete the upgrade with `skep upgrade`; until then, `docker stack` works",
-    ))
-}

@@ -19,7 +19,6 @@ pub fn remove(state: &State, name: &str, now: UnixTime) -> Result<(Vec<Action>, 
     if members.is_empty() && stored.is_none() {
         return Err(Error::NotFound(name.to_owned()));
     }
-    super::check_upgraded(state)?;
     let (mut batch, mut answer) = (StepBatch::of_dry_run(state.clone(), now), RemoveStackResponse::default());
     for object in &members {
         match apply::remove(&mut batch, name, object) {

@@ -45,7 +45,6 @@ pub fn prepare(
     now: UnixTime,
     ids: &mut dyn FnMut() -> String,
 ) -> Result<Prepared, Error> {
-    super::check_upgraded(state)?;
     if let Some(permit) = request.rights.as_ref().map(|rights| Permit::new(state, rights)) {
         permit.require(Right::Deploy, &request.name)?;
         request.document.iter().try_for_each(|document| permit.check_document(&request.name, document))?;

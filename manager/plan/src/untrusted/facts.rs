@@ -9,7 +9,7 @@ use skep_proto::v1::{
 };
 
 use super::{MAX_NAME_CHARS, Reporter};
-use crate::cluster::wire_version::{has_isolation, has_routes_and_tokens};
+use crate::cluster::wire_version::has_isolation;
 use crate::facts::subject;
 use crate::moves::{MAX_MOVES, MAX_VOLUMES};
 
@@ -96,9 +96,7 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
             Kind::Certificate(CertificateFault { expires_ns: expires_ns.max(0) })
         }
         Kind::Network(NetworkFault { error }) => Kind::Network(NetworkFault { error: message(error) }),
-        Kind::Router(RouterFault { error }) => {
-            has_routes_and_tokens(source.state).then(|| Kind::Router(RouterFault { error: message(error) }))?
-        }
+        Kind::Router(RouterFault { error }) => Kind::Router(RouterFault { error: message(error) }),
         Kind::Limit(LimitFault { task_id, container_id, processes }) => {
             let is_own = match source.state.task(TaskId::new(&task_id)) {
                 Some(task) => task.node_id() == Some(source.node_id) && container_id.is_empty(),

@@ -10,8 +10,7 @@ use skep_proto::NamespaceMode;
 use skep_proto::v1::{ContainerSpec, HealthConfig};
 use skep_state::State;
 
-use super::{Error, check_template, check_upgraded, files, host, invalid, is_duration};
-use crate::cluster::wire_version::APPLICATIONS;
+use super::{Error, files, host, invalid, is_duration};
 
 /// Maximum size of an argument or environment variable in the kernel, including the terminating NUL.
 const ARGUMENT: usize = 128 << 10;
@@ -41,25 +40,6 @@ pub(super) fn check(state: &State, container: &mut ContainerSpec) -> Result<(), 
     }
     host::check(container)?;
     files::check(state, container)
-}
-
-/// Refuses new templates that some node does not understand. `old`: the container before an update.
-pub(super) fn check_templates(state: &State, new: &ContainerSpec, old: Option<&ContainerSpec>) -> Result<(), Error> {
-    let stored: BTreeSet<_> = old.into_iter().flat_map(templates).collect();
-    let mut added = templates(new).filter(|template| !stored.contains(template));
-    added.try_for_each(|(name, text)| {
-        if name == "Env" && template::has_foreign_braces(text) {
-            return check_upgraded(state, APPLICATIONS, &field(name), "a variable with braces that are no placeholder");
-        }
-        check_template(state, &field(name), text)
-    })
-}
-
-/// The texts in which workers replace placeholders, with the names of their fields.
-fn templates(container: &ContainerSpec) -> impl Iterator<Item = (&'static str, &String)> {
-    let env = container.env.iter().map(|entry| ("Env", entry));
-    let volumes = container.mounts.iter().map(|mount| ("Mounts.Source", &mount.source));
-    env.chain(volumes).chain([("Hostname", &container.hostname)])
 }
 
 fn check_program(container: &ContainerSpec) -> Result<(), Error> {

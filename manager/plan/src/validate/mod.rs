@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use skep_common::labels::Object;
-use skep_common::{Hinted, Subnet, template};
+use skep_common::{Hinted, Subnet};
 use skep_proto::id::{Id, NodeId};
 use skep_proto::time::duration;
 use skep_proto::v1::{
@@ -65,8 +65,6 @@ const MAX_DURATION: Duration = Duration::from_hours(366 * 24);
 const MIN_HEARTBEAT: Duration = Duration::from_millis(100);
 /// Minimum lifetime of a certificate.
 const MIN_CERTIFICATE_EXPIRY: Duration = Duration::from_hours(1);
-/// The wire version from which nodes understand conditions, functions and variables in templates.
-const TEMPLATES_VERSION: u32 = 2;
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -125,26 +123,6 @@ fn invalid(field: impl Into<String>, why: impl Into<String>) -> Error {
     Error::Invalid { field: field.into(), why: why.into() }
 }
 
-/// Refuses a setting that needs a version of the wire format which some node does not know. That node would not apply the setting.
-fn check_upgraded(state: &State, version: u32, field: &str, setting: &str) -> Result<(), Error> {
-    let Some(older) = crate::cluster::wire_version::older_nodes(state, version) else { return Ok(()) };
-    let nodes = match older.as_slice() {
-        [] => "a manager runs".to_owned(),
-        [node] => format!("node {node} runs"),
-        [node, others @ ..] => format!("node {node} and {} more run", others.len()),
-    };
-    let why = format!("{setting} needs a newer version of Skep than {nodes}");
-    Err(invalid(field, Hinted::new(why, "complete the upgrade with `skep upgrade`, or remove nodes that are gone")))
-}
-
-/// Refuses a template that some node does not understand. That node would reject each task that uses it.
-fn check_template(state: &State, field: &str, text: &str) -> Result<(), Error> {
-    if template::is_plain(text) {
-        return Ok(());
-    }
-    check_upgraded(state, TEMPLATES_VERSION, field, "a template with more than placeholders")
-}
-
 /// Whether the value of a field is a duration that a specification may have.
 fn is_duration(ns: i64) -> bool {
     ns >= 0 && duration(ns) <= MAX_DURATION
@@ -184,13 +162,11 @@ pub fn node(state: &State, node: &Node, mut spec: NodeSpec) -> Result<NodeSpec, 
     if !name.is_empty() {
         check_name("Name", name, MAX_NAME, "-_.")?;
     }
-    if state.cluster().is_some_and(|cluster| cluster.has_label_fields()) {
-        spec.move_labels_to_fields();
-    }
+    spec.move_labels_to_fields();
     // The order of a drain ends with the drain. Clients send it back as a label.
     let ends_drain = node.spec().availability() == Availability::Drain && spec.availability() != Availability::Drain;
-    if let Some(cluster) = state.cluster().filter(|_| ends_drain) {
-        spec.set_drain_start_first(false, &cluster);
+    if ends_drain {
+        spec.drain_start_first = false;
     }
     let manager = |n: &Node| n.spec().role() == Role::Manager;
     let others = state.nodes().filter(|n| n.id != node.id && manager(n)).count();
@@ -210,9 +186,7 @@ pub fn cluster(cluster: &Cluster, mut spec: ClusterSpec) -> Result<ClusterSpec, 
     if !matches!(name.as_str(), "" | "default") {
         return Err(invalid("Name", "a swarm's name is `default` and can't be changed"));
     }
-    if cluster.has_label_fields() {
-        spec.move_labels_to_fields();
-    }
+    spec.move_labels_to_fields();
     let (heartbeat, expiry) = (duration(spec.heartbeat_ns), duration(spec.certificate_expiry_ns));
     if spec.heartbeat_ns != 0 && heartbeat < MIN_HEARTBEAT {
         return Err(invalid("Dispatcher.HeartbeatPeriod", "the shortest heartbeat period is 100 ms"));
@@ -295,9 +269,6 @@ macro_rules! secrets_and_configs {
                 labels::check(Object::$kind, &annotations.labels, &[])?;
                 check_name("Name", &annotations.name, MAX_NAME, "-_.")?;
                 check_size($word, spec.data.len(), $limit)?;
-                if spec.templating.is_some() {
-                    check_template(state, "Data", &String::from_utf8_lossy(&spec.data))?;
-                }
                 if spec.data.is_empty() && ObjectKind::$kind == ObjectKind::Secret {
                     return Err(invalid("Data", "a secret can't be empty"));
                 }
@@ -319,9 +290,6 @@ macro_rules! secrets_and_configs {
                 }
                 squatting::check_file($word, stored.annotations(), spec.annotations()).map_err(|why| invalid("Name", why))?;
                 check_size($word, spec.data.len(), $limit)?;
-                if spec.templating.is_some() && spec.data != stored.data {
-                    check_template(state, "Data", &String::from_utf8_lossy(&spec.data))?;
-                }
                 // Clients may omit the data, because the API does not return the data of secrets.
                 if spec.data.is_empty() {
                     spec.data = stored.data.clone();

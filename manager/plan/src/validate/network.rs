@@ -11,7 +11,7 @@ use skep_proto::v1::{Annotations, Driver, IpamConfig, Ipv6, Network, NetworkSpec
 use skep_state::subnet::{parse_address, parse_subnet, subnets_of};
 use skep_state::{Owner, State};
 
-use super::{Error, MAX_NAME, User, annotations, check_name, check_unused, check_upgraded, invalid, labels, users};
+use super::{Error, MAX_NAME, User, annotations, check_name, check_unused, invalid, labels, users};
 use crate::allocate;
 
 /// Names of networks that exist on each node.
@@ -166,9 +166,6 @@ fn ipv6(
     for (name, address) in &config.reserved {
         ipv6.reserved.insert(name.clone(), usable_ipv6("IPAM.Config.AuxiliaryAddresses", address, prefix)?.to_string());
     }
-    if !(ipv6.gateway.is_empty() && ipv6.range.is_empty() && ipv6.reserved.is_empty()) {
-        check_upgraded(state, 2, "IPAM.Config", "a gateway, range or reserved address for IPv6")?;
-    }
     Ok(ipv6)
 }
 
@@ -317,7 +314,6 @@ pub(super) fn check_ipv6_address(
         ));
     };
     let parsed = usable_ipv6(FIELD, address, prefix)?;
-    check_upgraded(state, 2, FIELD, "a chosen IPv6 address")?;
     let derived_from = allocate::derived_from(network, address);
     let is_gateway =
         ipv6.gateway.is_empty() && derived_from.is_some() && derived_from == parse_address(&network.gateway);

@@ -1,11 +1,9 @@
 //! Validates a new target of notifications. The manager checks its address.
 
-use skep_common::Hinted;
 use skep_proto::v1::{NotificationTarget, Severity};
 use skep_state::State;
 
 use super::{Error, check_name, invalid};
-use crate::cluster::wire_version::has_notifications;
 use crate::notifications::failed_deployments;
 
 /// The most targets. Each has its own copy of each message.
@@ -14,10 +12,6 @@ const MAX_NAME: usize = 63;
 
 /// The record of a new target. It gets the conditions that last, but no deployments that have failed before.
 pub fn notification_target(state: &State, request: &NotificationTarget) -> Result<NotificationTarget, Error> {
-    if !has_notifications(state) {
-        let why = "a manager runs a version of Skep that does not know notifications";
-        return Err(invalid("URL", Hinted::new(why, "complete the upgrade with `skep upgrade`")));
-    }
     check_name("Name", &request.id, MAX_NAME, "-_")?;
     if state.notification_target(request.id()).is_some() {
         return Err(Error::NameInUse { kind: "target", name: request.id.clone() });

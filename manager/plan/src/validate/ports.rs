@@ -9,7 +9,7 @@ use skep_proto::id::ServiceId;
 use skep_proto::v1::{EndpointSpec, PortConfig, Protocol, ResolutionMode, Service};
 use skep_state::State;
 
-use super::{Error, check_upgraded, invalid};
+use super::{Error, invalid};
 use crate::allocate::is_mesh;
 use crate::allocate::reserved::{self, Reserved};
 
@@ -55,12 +55,10 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Sets the addresses of the ports from the labels of their service. `old`: the ports that the service has now.
+/// Sets the addresses of the ports from the labels of their service.
 pub(super) fn set_addresses(
-    state: &State,
     ports: &mut [PortConfig],
     labels: &BTreeMap<String, String>,
-    old: &[PortConfig],
     on_host: bool,
 ) -> Result<(), Error> {
     skep_proto::set_host_ips(ports, labels).map_err(|error| invalid("Labels", error.to_string()))?;
@@ -74,10 +72,6 @@ pub(super) fn set_addresses(
             "Labels",
             Hinted::new(why, "configure the address in the program, or use another network"),
         ));
-    }
-    // A service keeps its ports when an older node joins later: they are closed there.
-    if ports.iter().any(|port| port.is_bound() && !old.contains(port)) {
-        check_upgraded(state, 2, "Labels", "a port on one address")?;
     }
     Ok(())
 }

@@ -5,8 +5,7 @@ use skep_common::labels::{ALLOW_FROM, ALLOW_ON, HTTP, HTTP_PORT};
 use skep_proto::v1::{Service, ServiceSpec};
 use skep_state::State;
 
-use super::{Error, check_upgraded, invalid};
-use crate::cluster::wire_version::ROUTES_AND_TOKENS;
+use super::{Error, invalid};
 use crate::routing::claims::{self, ClaimError};
 use crate::routing::{RouteTable, unattended_routers};
 
@@ -25,10 +24,6 @@ pub(super) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>, on
                 "routers need the ingress network",
                 "skep network create --driver overlay --ingress ingress",
             );
-        }
-        // A service keeps its routes when an older node joins later.
-        if old.is_none_or(|old| old.spec().task_http_port().is_none()) {
-            check_upgraded(state, ROUTES_AND_TOKENS, "Labels", "a host name")?;
         }
     }
     claims::check(state, spec, old).map_err(|error| match error {

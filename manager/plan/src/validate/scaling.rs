@@ -3,14 +3,12 @@
 use skep_common::Hinted;
 use skep_common::labels::{HTTP, REPLICAS, SCALE_ON};
 use skep_proto::v1::{Service, ServiceSpec};
-use skep_state::State;
 
-use super::{Error, check_upgraded, invalid};
+use super::{Error, invalid};
 use crate::autoscaling::{MAX_PERCENT_OF_LIMIT, cpu_limit};
-use crate::cluster::wire_version::NOTIFICATIONS_AND_SCALING;
 
 /// Replaces the requested number of replicas, so that no deployment or rollback takes tasks from a service under load.
-pub(super) fn apply(state: &State, spec: &mut ServiceSpec, old: Option<&Service>) -> Result<(), Error> {
+pub(super) fn apply(spec: &mut ServiceSpec, old: Option<&Service>) -> Result<(), Error> {
     let Some(scaling) = spec.autoscaling() else { return Ok(()) };
     let refuse = |why: String, hint: String| Err(invalid("Labels", Hinted::new(why, hint)));
     if spec.replicas().is_none() {
@@ -23,10 +21,6 @@ pub(super) fn apply(state: &State, spec: &mut ServiceSpec, old: Option<&Service>
     if cpu_limit(spec).is_some() && scaling.goals.cpu.is_some_and(|percent| percent.get() > MAX_PERCENT_OF_LIMIT) {
         let why = format!("{SCALE_ON}: a task can't exceed its CPU limit, so the service would never grow");
         return refuse(why, format!("use at most cpu={MAX_PERCENT_OF_LIMIT}"));
-    }
-    // A service keeps its settings when an older node joins later.
-    if old.is_none_or(|old| old.spec().autoscaling().is_none()) {
-        check_upgraded(state, NOTIFICATIONS_AND_SCALING, "Labels", "autoscaling")?;
     }
     spec.set_replicas(scaling.range.nearest(old.and_then(|old| old.spec().replicas()).unwrap_or(0)));
     Ok(())

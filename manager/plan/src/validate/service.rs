@@ -34,7 +34,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         socket::remove_copies(&mut spec, old);
     }
     labels::check_service(&spec, old)?;
-    socket::apply(state, &mut spec)?;
+    socket::apply(&mut spec)?;
     check_name("Name", &name, MAX_SERVICE_NAME, "-_")?;
     if spec.encoded_len() > MAX_SPEC_SIZE {
         let why = format!(
@@ -61,7 +61,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     if let Some(old) = old.and_then(|s| s.spec.as_ref()) {
         check_change(&spec, old)?;
     }
-    scaling::apply(state, &mut spec, old)?;
+    scaling::apply(&mut spec, old)?;
     if spec.is_job() {
         check_job(&mut spec)?;
     }
@@ -72,7 +72,6 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         None if !task.attached_container_id.is_empty() => {}
         None => return Err(invalid("TaskTemplate.ContainerSpec", "a container is required")),
     }
-    container::check_templates(state, task.container(), old.map(|old| old.spec().task().container()))?;
     resolve_networks(state, task)?;
     check_task(task, global)?;
     check_host_names(state, task, old)?;
@@ -88,10 +87,9 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     container::check_node_parameters(spec.task().container(), on_host)?;
     labels::check_callers(&spec, on_host)?;
     routes::check(state, &spec, old, on_host)?;
-    let (labels, old_ports) =
-        (spec.annotations().labels.clone(), old.map(|old| old.spec().endpoint().ports.as_slice()));
+    let labels = spec.annotations().labels.clone();
     let new_ports = spec.endpoint.as_mut().map(|endpoint| endpoint.ports.as_mut_slice()).unwrap_or_default();
-    ports::set_addresses(state, new_ports, &labels, old_ports.unwrap_or_default(), on_host)?;
+    ports::set_addresses(new_ports, &labels, on_host)?;
     if let Some(endpoint) = &spec.endpoint {
         ports::check(state, endpoint, own_id, on_host)?;
         check_host_ports(state, endpoint, spec.task())?;

@@ -3,10 +3,8 @@
 use skep_common::Hinted;
 use skep_common::labels::{SOCKET, SOCKET_PATH, SOCKET_STACKS};
 use skep_proto::v1::{Service, ServiceSpec};
-use skep_state::State;
 
-use super::{Error, check_upgraded, invalid};
-use crate::cluster::wire_version::ROUTES_AND_TOKENS;
+use super::{Error, invalid};
 
 const NAMES: [&str; 2] = [SOCKET.name, SOCKET_STACKS.name];
 
@@ -18,7 +16,7 @@ pub(super) fn remove_copies(spec: &mut ServiceSpec, old: &Service) {
 }
 
 /// Copies the labels from the service to its containers, so that a change replaces the tasks and each task keeps its own rights.
-pub(super) fn apply(state: &State, spec: &mut ServiceSpec) -> Result<(), Error> {
+pub(super) fn apply(spec: &mut ServiceSpec) -> Result<(), Error> {
     let (Some(own), Some(container)) = (&spec.annotations, spec.task.as_mut().and_then(|task| task.container.as_mut()))
     else {
         return Ok(());
@@ -33,5 +31,5 @@ pub(super) fn apply(state: &State, spec: &mut ServiceSpec) -> Result<(), Error> 
             Hinted::new(format!("{SOCKET} and a mount both provide {SOCKET_PATH}"), "remove the mount"),
         ));
     }
-    check_upgraded(state, ROUTES_AND_TOKENS, "Labels", SOCKET.name)
+    Ok(())
 }

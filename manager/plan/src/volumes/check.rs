@@ -14,7 +14,6 @@ use super::binding::{Consumer, Reach, own_id, reads_node_files};
 use super::explain::{self, described};
 use super::mounters::{Mounter, Mounters};
 use super::site::{self, Site};
-use crate::cluster::wire_version::has_applications;
 
 /// The most slots of a service that are checked.
 const MAX_SLOTS: u64 = 100;
@@ -44,9 +43,6 @@ pub struct Findings {
 /// What the scheduler would do about volumes if these services were created, or replaced those with their names.
 pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
     let mut findings = Findings::default();
-    if !has_applications(state) {
-        return findings;
-    }
     let mounters = Mounters::with(state, specs);
     let has_data = |spec: &ServiceSpec| spec.task().container().exclusive_mounts().next().is_some();
     for spec in specs {

@@ -10,7 +10,6 @@ use skep_state::{Difference, State};
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::mounters::{Mounters, name_prefixes, numbers};
 use super::{copy_on, upkeep};
-use crate::cluster::wire_version::has_applications;
 use crate::retire::drain::stop;
 use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot, changed_in, nodes_of_tasks, versions};
 use crate::round::draft::Draft;
@@ -36,9 +35,6 @@ struct DataUse {
 
 /// Brings the objects in line with the services, their tasks and the reports of nodes.
 pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyVolumes) {
-    if !has_applications(&draft.state) {
-        return;
-    }
     let view = draft.state.clone();
     let mounters = Mounters::new(&view);
     let all = || view.volumes().map(|volume| volume.id().to_owned()).collect();
@@ -141,7 +137,7 @@ pub(super) fn reported_names(facts: &Arc<NodeFacts>) -> impl Iterator<Item = &St
     facts.volumes.iter().flat_map(|report| report.present.keys())
 }
 
-/// Stores the nodes of data that a service has used without an object: before the upgrade, or with another number of replicas.
+/// Stores the nodes of data that a service has used without an object: in Docker Swarm, or with another number of replicas.
 fn adopt(draft: &mut Draft<'_>, mounters: &Mounters<'_>, view: &State, service: &Service, part: &Dirty) {
     for used in uses(view, service, part) {
         record(draft, mounters, Consumer::of(service), &used);
@@ -158,7 +154,7 @@ fn placed_tasks<'a>(state: &'a State, service: &Service, part: &Dirty) -> Vec<&'
     if tasks.len() > 1 && Consumer::of(service).is_single() { Vec::new() } else { tasks }
 }
 
-/// The data that the tasks of a service use, and then what an earlier version has stored in the service.
+/// The data that the tasks of a service use, and then what a migration has stored in the service.
 fn uses(state: &State, service: &Service, part: &Dirty) -> Vec<DataUse> {
     let consumer = Consumer::of(service);
     let mut found: Vec<DataUse> =

@@ -12,7 +12,6 @@ use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
 use super::{SiteInput, copies, is_absent, is_lost, keepers};
-use crate::cluster::wire_version::{APPLICATIONS, has_applications};
 use crate::constraint::Class;
 use crate::nodes::node_state;
 
@@ -358,17 +357,12 @@ pub(super) fn is_shared(holders: &Holders) -> bool {
 
 /// Whether a task would get a new volume, while a node that may have its data is about to report its volumes.
 pub(crate) fn awaits_reports(state: &State, task: &Task) -> bool {
-    let will_report =
-        |node: &Node| node.description().wire_version >= APPLICATIONS && node_state(node) == NodeState::Ready;
     any_binding(state, task, |binding, volume| binding.reach == Reach::Cluster && volume.is_none())
-        && state.nodes_without_volume_report().any(|node| will_report(node))
+        && state.nodes_without_volume_report().any(|node| node_state(node) == NodeState::Ready)
 }
 
 /// Whether the data of a task keeps its successor on the same node.
 pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
-    if !has_applications(state) {
-        return state.spec_of(task).is_some_and(|spec| spec.container().stays_on_node());
-    }
     any_binding(state, task, |_, volume| volume.is_some_and(|volume| volume.node_id == task.node_id))
 }
 

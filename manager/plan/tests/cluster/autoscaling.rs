@@ -2,7 +2,6 @@
 
 use skep_plan::autoscaling::{self, PeriodFigures, ServiceLoad};
 use skep_plan::validate;
-use skep_proto::formats::WIRE;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 
@@ -34,7 +33,6 @@ fn wait(w: &mut World) {
 /// Five nodes, and `web` with four tasks that have run for ten minutes.
 fn world(goals: &str, change: impl FnOnce(&mut ServiceSpec)) -> World {
     let mut w = World::new(5);
-    w.set_wire_versions(WIRE, WIRE);
     let mut fixed = spec("web", 4);
     label(&mut fixed, "skep.http", "web.test");
     label(&mut fixed, "skep.http.port", "80");
@@ -181,8 +179,6 @@ fn settings_that_would_not_work_are_refused() {
     type Change = fn(&mut ServiceSpec);
     let mut w = World::new(1);
     let refusal = |w: &World, spec| validate::service(&w.state, spec, None).unwrap_err().to_string();
-    assert!(refusal(&w, scaling("2..4", "cpu=70")).contains("skep upgrade"));
-    w.set_wire_versions(WIRE, WIRE);
     let table: [(&str, &str, Change, &str); 8] = [
         ("0..4", "cpu=70", |_| {}, "starts at 1"),
         ("4..2", "cpu=70", |_| {}, "such as 2..10"),

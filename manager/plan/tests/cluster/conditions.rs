@@ -13,11 +13,10 @@ use crate::world::{SECOND, World, constrain, container, spec, task, volume};
 /// Three current nodes that have reported no faults, with `web` on each of them and `db` on node1.
 fn cluster() -> World {
     let mut w = crate::world(3);
-    w.change_cluster(|cluster| cluster.wire_version = WIRE);
     for id in ["node0", "node1", "node2"] {
         change_node(&mut w, id, |node| {
             let description = node.description.as_mut().unwrap();
-            (description.wire_version, description.engine_version) = (WIRE, "2".into());
+            description.engine_version = "2".into();
         });
         report(&mut w, id, []);
     }
@@ -294,11 +293,8 @@ fn causes_come_first_and_what_suffers_is_below_them() {
         ),
         (
             "a node is older",
-            |w| {
-                w.must(vec![Action::remove(NodeFactsId::new("node0"), 0)]);
-                w.set_wire_versions(WIRE, skep_plan::cluster::wire_version::APPLICATIONS - 1);
-            },
-            &[" mixed-versions", ">node0 not-reported"],
+            |w| w.set_wire_versions(WIRE, skep_proto::formats::OLDEST_WIRE),
+            &[" mixed-versions"],
             "1 on host-node0; 2 on host-node1, host-node2",
         ),
         (
@@ -524,7 +520,6 @@ fn a_volume_that_only_a_node_knows_has_its_own_conditions_and_those_of_that_node
         (failed, &["data backup-failed"]),
     ] {
         let mut w = crate::world(2);
-        w.set_wire_versions(WIRE, WIRE);
         report(&mut w, "node1", [fault]);
         let found = conditions::of_object(&w.state, &observed(&w), "data").unwrap();
         assert_eq!(outline(&found), expected);
@@ -644,12 +639,7 @@ fn failures_are_written_at_a_limited_rate_which_leaves_room_for_a_new_cause() {
 }
 
 #[test]
-fn no_failure_is_stored_before_the_upgrade_and_those_of_removed_services_have_a_limit() {
-    let mut old = crate::world(1);
-    old.start("db", spec("db", 1));
-    let tasks = old.ready("db");
-    assert_eq!(crash(&mut old, &tasks, "error"), 0);
-
+fn the_failures_of_removed_services_have_a_limit() {
     let mut w = cluster();
     for number in 0..150 {
         w.must(vec![Action::put(ServiceFailures { id: format!("gone{number}"), ..ServiceFailures::default() })]);

@@ -1,16 +1,9 @@
 //! Nodes that report faults: what is stored, and where tasks go.
 
 use skep_plan::facts::{self, NodeReport};
-use skep_proto::formats::WIRE;
 use skep_proto::id::NodeId;
 
 use super::*;
-
-fn upgraded(nodes: usize) -> World {
-    let mut w = world(nodes);
-    w.set_wire_versions(WIRE, WIRE);
-    w
-}
 
 fn with_disk(node: &str, state: Option<DiskState>) -> NodeFacts {
     let disk = state.map(|state| node_fault::Kind::Disk(DiskFault { state: state.into(), ..DiskFault::default() }));
@@ -29,12 +22,9 @@ fn known(w: &World, node: &str) -> NodeReport {
 }
 
 #[test]
-fn facts_are_stored_once_all_managers_know_them_and_end_with_their_node() {
+fn facts_are_stored_when_they_change_and_end_with_their_node() {
     let mut w = world(1);
-    w.set_wire_versions(skep_plan::cluster::wire_version::APPLICATIONS - 1, WIRE);
-    assert!(!report_disk(&mut w, "node0", None));
-    assert_eq!(known(&w, "node0"), NodeReport::OlderProgram);
-    w.set_wire_versions(WIRE, WIRE);
+    w.remove_facts("node0");
     assert_eq!(known(&w, "node0"), NodeReport::Missing);
 
     let first = w.now;
@@ -43,14 +33,6 @@ fn facts_are_stored_once_all_managers_know_them_and_end_with_their_node() {
     assert!(!report_disk(&mut w, "node0", Some(DiskState::Low)), "a repeated report");
     assert!(report_disk(&mut w, "node0", Some(DiskState::Full)));
     assert!(matches!(known(&w, "node0"), NodeReport::Stored(stored) if stored.faults[0].since_ns == first));
-
-    let registration = |wire_version| NodeChange {
-        id: "node0".into(),
-        description: Some(NodeDescription { wire_version, ..NodeDescription::default() }),
-        ..NodeChange::default()
-    };
-    assert_eq!(facts::outdated_by(&w.state, &registration(WIRE)), None);
-    assert!(facts::outdated_by(&w.state, &registration(2)).is_some());
 
     let late = facts::change(&w.state, &with_disk("node0", None), UnixTime::EPOCH).unwrap();
     w.must(vec![Action::remove(NodeId::new("node0"), 0)]);
@@ -69,7 +51,7 @@ fn a_node_with_a_bad_disk_is_chosen_last_or_never() {
         (DiskState::Failed, 0, "disk errors on 1 node"),
         (DiskState::Stalled, 0, "disk not answering on 1 node"),
     ] {
-        let mut w = upgraded(2);
+        let mut w = world(2);
         report_disk(&mut w, "node0", Some(state));
         w.start("web", web(4));
         let nodes: Vec<_> = w.ready("web").into_iter().map(|task| task.node_id).collect();
@@ -100,7 +82,7 @@ fn a_task_that_waits_for_a_hanging_disk_goes_elsewhere_if_two_may_run() {
         ("a job", job, 2, false),
     ];
     for (what, change, steps, moves) in table {
-        let (mut w, mut app) = (upgraded(2), spec("app", 1));
+        let (mut w, mut app) = (world(2), spec("app", 1));
         change(&mut app);
         assert!(report_disk(&mut w, "node0", None) && report_disk(&mut w, "node1", None));
         w.create("app", app).unwrap();

@@ -9,13 +9,11 @@ use skep_proto::v1::assignment::Kind as Assigned;
 use super::*;
 use crate::world::random::{NODES, op, run};
 
-/// All nodes have the newest program. The first `managers` are managers.
-fn upgraded(nodes: usize, managers: usize) -> World {
+/// The first `managers` nodes are managers.
+fn with_managers(nodes: usize, managers: usize) -> World {
     let mut w = world(nodes);
-    w.change_cluster(|cluster| cluster.wire_version = skep_proto::formats::WIRE);
     for n in 0..nodes {
         change_node(&mut w, &format!("node{n}"), |node| {
-            node.description.as_mut().unwrap().wire_version = skep_proto::formats::WIRE;
             node.manager = (n < managers).then(|| ManagerInfo { raft_id: n as u64 + 1, ..ManagerInfo::default() });
         });
     }
@@ -68,11 +66,12 @@ fn an_update_without_its_image_fails_and_stops_no_task() {
         (with_host_port, Pause, StartFirst, Paused),
         (with_volume, Rollback, StartFirst, RollbackCompleted),
     ] {
-        let mut w = upgraded(3, 1);
+        let mut w = with_managers(3, 1);
+        w.remove_facts("node2");
         let (failure_action, order) = (action.into(), order.into());
         let update = Some(UpdateConfig { parallelism: 2, failure_action, order, ..UpdateConfig::default() });
         w.start("web", ServiceSpec { update, ..wanted });
-        // A task with a new volume waits for the reports of the nodes, which these workers do not send.
+        // A task with a new volume waits for the report of that node, but not for ever.
         w.rest(12);
         let before = ready_ids(&w);
         assert!(!before.is_empty());
@@ -94,7 +93,7 @@ fn an_update_without_its_image_fails_and_stops_no_task() {
 
 #[test]
 fn the_successor_goes_to_the_node_that_got_the_image() {
-    let mut w = upgraded(3, 1);
+    let mut w = with_managers(3, 1);
     w.node("node1", |node| node.availability = Availability::Pause.into());
     w.node("node2", |node| node.availability = Availability::Pause.into());
     w.start("web", web(2));
@@ -117,7 +116,7 @@ fn the_successor_goes_to_the_node_that_got_the_image() {
 
 #[test]
 fn another_node_is_chosen_if_the_first_one_is_lost() {
-    let mut w = upgraded(2, 1);
+    let mut w = with_managers(2, 1);
     let mut wanted = web(1);
     constrain(&mut wanted, "node.id == node0");
     w.start("web", wanted);
@@ -138,7 +137,7 @@ fn another_node_is_chosen_if_the_first_one_is_lost() {
 
 #[test]
 fn a_node_with_a_full_disk_keeps_its_task_and_the_others_are_updated() {
-    let mut w = upgraded(3, 1);
+    let mut w = with_managers(3, 1);
     w.start("web", global());
     w.worker("node0").no_room_for_images = true;
     use_image(&mut w, "image:2");
@@ -152,7 +151,7 @@ fn a_node_with_a_full_disk_keeps_its_task_and_the_others_are_updated() {
 
 #[test]
 fn the_wait_for_an_image_has_a_deadline() {
-    let mut w = upgraded(1, 1);
+    let mut w = with_managers(1, 1);
     w.start("web", web(1));
     w.endless_images.insert("image:2".into());
     use_image(&mut w, "image:2");
@@ -164,21 +163,11 @@ fn the_wait_for_an_image_has_a_deadline() {
 }
 
 #[test]
-fn an_update_does_not_wait_for_a_node_that_runs_the_image_or_has_an_older_program() {
-    type Change = fn(&mut World);
-    let changes: [Change; 2] = [
-        |w| w.update("web", |s| task(s).force_update += 1),
-        |w| {
-            change_node(w, "node0", |node| node.description.as_mut().unwrap().wire_version = 2);
-            use_image(w, "image:2");
-        },
-    ];
-    for change in changes {
-        let mut w = upgraded(1, 0);
-        w.start("web", web(1));
-        change(&mut w);
-        assert_eq!(w.plan().reasons.len(), 1, "the task is stopped in the first round");
-    }
+fn an_update_does_not_wait_for_a_node_that_runs_the_image() {
+    let mut w = with_managers(1, 0);
+    w.start("web", web(1));
+    w.update("web", |s| task(s).force_update += 1);
+    assert_eq!(w.plan().reasons.len(), 1, "the task is stopped in the first round");
 }
 
 fn digest(n: u8) -> String {
@@ -208,7 +197,7 @@ fn pinned(n: u8) -> ServiceSpec {
 #[test]
 fn a_name_means_the_image_that_got_it_last() {
     use ImageNaming::{Found, Made, Registry, Removed};
-    let mut w = upgraded(2, 2);
+    let mut w = with_managers(2, 2);
     w.start("web", pinned(4));
     for (n, naming, is_changed, expected) in [
         (5, Registry, true, Some((5, true))),
@@ -238,15 +227,12 @@ fn a_name_means_the_image_that_got_it_last() {
     }
     assert_eq!(images::label(&w.state, pinned(4).task().container()), "444444444444");
     assert_eq!(images::label(&w.state, pinned(9).task().container()), "sha256:000000000000");
-    let mut older = world(1);
-    older.set_wire_versions(2, 2);
-    assert!(!name(&mut older, "api", 1, "node0", Made), "a manager with an older program would lose the name");
 }
 
 #[test]
 fn the_answer_of_a_registry_replaces_a_pulled_image_but_no_build() {
     for (naming, expected) in [(ImageNaming::Registry, (digest(2), true)), (ImageNaming::Made, (digest(1), false))] {
-        let mut w = upgraded(1, 1);
+        let mut w = with_managers(1, 1);
         name(&mut w, "api", 1, "node0", naming);
         let image = Some(NamedImage { digest: digest(2), in_registry: true, ..NamedImage::default() });
         let answer = [ImageNameChange { name: "api".into(), image, naming: ImageNaming::Found.into() }];
@@ -259,7 +245,7 @@ fn the_answer_of_a_registry_replaces_a_pulled_image_but_no_build() {
 
 #[test]
 fn a_build_that_nothing_uses_is_lost_with_its_node() {
-    let mut w = upgraded(1, 1);
+    let mut w = with_managers(1, 1);
     w.start("web", pinned(1));
     for (n, node, expected) in [(2, "node0", None), (2, "gone", Some("gone")), (1, "gone", None)] {
         let image = NamedImage { digest: digest(n), node_id: node.into(), ..NamedImage::default() };
@@ -269,7 +255,7 @@ fn a_build_that_nothing_uses_is_lost_with_its_node() {
 
 #[test]
 fn names_and_their_earlier_images_are_limited_and_used_ones_stay() {
-    let mut w = upgraded(1, 1);
+    let mut w = with_managers(1, 1);
     w.start("web", pinned(1));
     for n in 1..100 {
         name(&mut w, "api", n, "node0", ImageNaming::Made);
@@ -287,7 +273,7 @@ fn names_and_their_earlier_images_are_limited_and_used_ones_stay() {
 
 #[test]
 fn images_of_previous_specifications_and_of_kept_revisions_are_used() {
-    let mut w = upgraded(1, 1);
+    let mut w = with_managers(1, 1);
     w.start("web", pinned(1));
     for n in [2, 3] {
         w.update("web", |s| *s = pinned(n));
@@ -311,7 +297,7 @@ fn two_nodes_keep_an_image_that_no_registry_has() {
     for (managers, origin, expected, after_loss) in
         [(3, "node2", ["node0", "node2"], ["node0", "node1"]), (1, "node0", ["node0", "node1"], ["node1", "node2"])]
     {
-        let mut w = upgraded(4, managers);
+        let mut w = with_managers(4, managers);
         name(&mut w, "api", 1, origin, ImageNaming::Made);
         assert_eq!(keepers(&w), [""; 0], "nothing uses the image");
         let mut session = NodeAssignments::new(NodeId::new(expected[1]));
@@ -335,7 +321,7 @@ proptest! {
     /// Updates end after any faults, and a session that follows the changes has the same requests as a new one.
     #[test]
     fn updates_that_wait_for_images_end(ops in proptest::collection::vec(op(), 1..60)) {
-        let mut w = upgraded(NODES, 1);
+        let mut w = with_managers(NODES, 1);
         w.missing_images.insert("image:3".into());
         let (node, mut followed) = (NodeId::new("node1"), w.state.clone());
         let mut session = NodeAssignments::new(node);

@@ -2,7 +2,6 @@
 //! have the features for which the planner keeps indexes, and plans of which the log takes only a part.
 
 use proptest::prelude::*;
-use skep_proto::formats::WIRE;
 use skep_proto::id::NodeId;
 use skep_proto::v1::service_spec::Mode;
 
@@ -92,9 +91,7 @@ fn service(number: usize, (replicas, mode, needs, start_first): Shape) -> Servic
 pub(super) fn join(w: &mut World, number: usize) {
     let id = format!("node{number}");
     w.add_node(&id);
-    let mut node = w.state.node(NodeId::new(&id)).unwrap().as_ref().clone();
-    node.description.get_or_insert_default().wire_version = WIRE;
-    w.must(vec![Action::put(node)]);
+    w.remove_facts(&id);
 }
 
 fn take(w: &mut World, step: Step) {
@@ -139,7 +136,6 @@ fn take(w: &mut World, step: Step) {
 
 fn replay(services: Vec<Shape>, steps: Vec<Step>) {
     let mut w = World::new(0);
-    w.change_cluster(|cluster| cluster.wire_version = WIRE);
     (0..NODES + 2).rev().for_each(|number| join(&mut w, number));
     w.create_network("net-id", "net", "");
     w.create_network("small-id", "small", "10.9.0.0/28");

@@ -1,7 +1,6 @@
 //! Moves of volumes and drains, with simulated nodes that follow their orders.
 
 use skep_plan::moves::{self, MoveError, MoveMode};
-use skep_proto::formats::WIRE;
 use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
@@ -18,11 +17,8 @@ fn mounting(name: &str, volumes: &[&str]) -> ServiceSpec {
 /// `db` has the volumes `data` and `log` on node0, and `backup` shares the first.
 fn world() -> World {
     let mut w = World::new(3);
-    w.change_cluster(|cluster| cluster.wire_version = WIRE);
     for node in w.state.clone().nodes() {
-        let description = Some(NodeDescription { wire_version: WIRE, ..node.description().clone() });
-        let facts = NodeFacts { id: node.id.clone(), volumes: Some(NodeVolumes::default()), ..NodeFacts::default() };
-        w.must(vec![Action::put(Node { description, ..Node::clone(node) }), Action::put(facts)]);
+        change_facts(&mut w, &node.id, |facts| facts.volumes = Some(NodeVolumes::default()));
     }
     let mut db = mounting("db", &["data", "log"]);
     constrain(&mut db, "node.id==node0");

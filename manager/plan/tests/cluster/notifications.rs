@@ -7,7 +7,6 @@ use skep_plan::conditions::{self, Observations, kind_name};
 use skep_plan::notifications::outbox::{self, DeliveryFailure};
 use skep_plan::notifications::{Notifier, outage};
 use skep_plan::validate;
-use skep_proto::formats::WIRE;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::ConditionKind as Kind;
 use skep_proto::v1::*;
@@ -23,7 +22,6 @@ struct Watched {
 
 impl Watched {
     fn new(mut world: World, severity: Severity) -> Self {
-        world.change_cluster(|cluster| cluster.wire_version = WIRE);
         let request = NotificationTarget { id: "ops".into(), severity: severity.into(), ..Default::default() };
         world.must(vec![Action::put(validate::notification_target(&world.state, &request).unwrap())]);
         Self { world, notifier: Notifier::default(), messages: Vec::new() }

@@ -2,7 +2,6 @@
 
 use skep_plan::assignment::{self, Scope};
 use skep_plan::conditions::count_tasks;
-use skep_proto::formats::WIRE;
 use skep_proto::id::NetworkId;
 use skep_state::subnet::subnets_of;
 
@@ -15,7 +14,6 @@ fn subnets(w: &World, network: &str) -> Vec<String> {
 #[test]
 fn networks_grow_unless_a_user_has_chosen_their_subnet() {
     let mut w = World::new(40);
-    w.change_cluster(|cluster| cluster.wire_version = WIRE);
     w.create_network("net-id", "net", "");
     w.create_network("fixed-id", "fixed", "10.0.3.0/28");
     w.start("web", web(100));
@@ -41,7 +39,6 @@ fn networks_grow_unless_a_user_has_chosen_their_subnet() {
 #[test]
 fn more_nodes_than_a_subnet_has_get_addresses_and_only_the_peers_that_they_need() {
     let mut w = World::new(300);
-    w.change_cluster(|cluster| cluster.wire_version = WIRE);
     w.start("web", ServiceSpec { endpoint: published(80, PublishMode::Ingress), ..spec("web", 2) });
     assert!(w.state.nodes().all(|node| node.attachments.len() == 1));
     let peers = |scope| {

@@ -175,12 +175,15 @@ fn a_task_stays_when_constraints_exclude_the_node_of_its_volume() {
     });
     w.rest(20);
     assert_eq!(w.ready("db")[0].node_id, home);
-    // The volumes of a removed node are lost.
+    // The volumes of a removed node are lost, and the task waits until the user accepts that.
     w.worker(&home).connected = false;
     w.rest(10);
     let tasks = w.state.tasks_of_node(NodeId::new(&home)).map(|task| Action::remove(task.id(), 0));
     w.must(tasks.chain([Action::remove(NodeId::new(&home), 0)]).collect());
     w.workers.remove(&home);
     w.rest(5);
+    assert!(waiting(&w).1.contains("was removed"), "{}", waiting(&w).1);
+    w.must(vec![skep_plan::volumes::removal(&w.state, "data").unwrap()]);
+    w.rest(3);
     assert_eq!(w.ready("db").len(), 1);
 }

@@ -56,7 +56,7 @@ fn the_delay_lies_between_two_steps() {
     assert_eq!(new_ones(&w), 1);
     w.rest(4);
     assert_eq!(new_ones(&w), 1);
-    w.rest(6);
+    w.rest(7);
     assert_eq!(new_ones(&w), 2);
 }
 
@@ -85,7 +85,8 @@ fn a_change_during_an_update_does_not_make_its_rollback_spread_the_failed_versio
         let failure_action = FailureAction::Rollback.into();
         let mut w = updated(4, UpdateConfig { parallelism: 1, failure_action, ..UpdateConfig::default() });
         w.failing_images.insert("image:2".into());
-        w.settle();
+        // The first task stops when the node of its successor has the image.
+        w.turn(10, 5);
         let working = w.ready("web");
         w.update("web", change);
         w.rest(40);
@@ -138,7 +139,7 @@ fn an_update_that_cannot_come_up_ends_in_one_result() {
 
 #[test]
 fn a_new_task_that_ends_within_the_monitoring_period_has_failed() {
-    for (turns, expected) in [(3, UpdateState::Paused), (14, UpdateState::Completed)] {
+    for (turns, expected) in [(4, UpdateState::Paused), (15, UpdateState::Completed)] {
         let mut w = world(2);
         let mut wanted = web(1);
         let condition = RestartCondition::None.into();

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_plan::{Heartbeat, Inputs, LeaderTime, Plan, Planner, assignment, plan, validate};
+use skep_proto::formats::WIRE;
 use skep_proto::id::{NetworkId, NodeId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind as Assigned;
@@ -131,6 +132,7 @@ impl World {
         let cluster = Cluster {
             id: "cluster".into(),
             spec: Some(ClusterSpec { heartbeat_ns: SECOND, ..ClusterSpec::default() }),
+            wire_version: WIRE,
             ..Cluster::default()
         };
         world.must(vec![Action::put(cluster)]);
@@ -152,14 +154,23 @@ impl World {
                 platform: Some(Platform { architecture: "x86_64".into(), os: "linux".into() }),
                 resources: Some(Resources { nano_cpus: 4_000_000_000, memory_bytes: 8 << 30 }),
                 data_path_address: format!("192.0.2.{}", self.workers.len() + 1),
+                wire_version: WIRE,
                 ..NodeDescription::default()
             }),
             status: Some(NodeStatus { state: NodeState::Ready.into(), ..NodeStatus::default() }),
             ..Node::default()
         };
-        self.must(vec![Action::put(node)]);
+        // These workers do not list the volumes of their tasks, so their reports are partial.
+        let volumes = Some(NodeVolumes { partial: true, ..NodeVolumes::default() });
+        let facts = NodeFacts { id: id.into(), volumes, ..NodeFacts::default() };
+        self.must(vec![Action::put(node), Action::put(facts)]);
         let worker = Worker { connected: true, last_beat: self.now, answer: PortAnswer::None, ..Worker::default() };
         self.workers.insert(id.into(), worker);
+    }
+
+    /// The node has not reported its facts yet.
+    pub fn remove_facts(&mut self, id: &str) {
+        self.must(vec![Action::remove(skep_proto::id::NodeFactsId::new(id), 0)]);
     }
 
     /// Applies a change that the state must accept.

@@ -55,7 +55,8 @@ pub fn run(world: &mut World, op: Op) {
                 attach(&mut wanted, "net-id");
             }
             if volume {
-                container(&mut wanted).mounts.push(super::volume("data"));
+                // Services that share a name may have to wait until a user chooses a copy.
+                container(&mut wanted).mounts.push(super::volume(&format!("data{service}")));
             }
             if port {
                 wanted.endpoint = published(0, PublishMode::Ingress);

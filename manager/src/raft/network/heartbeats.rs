@@ -10,7 +10,7 @@ use std::time::Duration;
 use skep_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Streaming};
+use tonic::Streaming;
 
 use super::{CALL_DEADLINE, Connection, ConnectionPool, Health, RaftClient};
 
@@ -25,8 +25,6 @@ pub(super) enum HeartbeatStream {
         answers: Box<Streaming<v1::RaftAppendResponse>>,
         health: Arc<Health>,
     },
-    /// The manager has an older version of Skep.
-    Unsupported,
 }
 
 impl HeartbeatStream {
@@ -41,7 +39,6 @@ impl HeartbeatStream {
             let answers = client.heartbeats(ReceiverStream::new(receiver));
             match tokio::time::timeout(CALL_DEADLINE, answers).await {
                 Ok(Ok(answers)) => Self::Open { requests, answers: Box::new(answers.into_inner()), health },
-                Ok(Err(status)) if status.code() == Code::Unimplemented => Self::Unsupported,
                 Ok(Err(_)) | Err(_) => Self::Closed,
             }
         });

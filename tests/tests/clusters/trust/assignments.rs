@@ -107,7 +107,6 @@ proptest! {
         world.create_network("net-id", "net", "");
         world.failing_images.insert("image:3".into());
         let mut sessions = Sessions::default();
-        world.set_wire_versions(skep_proto::formats::WIRE, skep_proto::formats::WIRE);
         let mut confined = world::spec("shop_web", 2);
         confined.annotations.get_or_insert_default().set_stack("shop");
         confined.endpoint = world::published(9000, PublishMode::Host);

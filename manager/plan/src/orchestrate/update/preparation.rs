@@ -15,7 +15,6 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::allocate::{self, Pools, host_ports};
-use crate::cluster::wire_version::has_applications;
 use crate::images::requests::IMAGE_TIMEOUT;
 use crate::images::{self, requests};
 use crate::nodes::node_state;
@@ -79,8 +78,8 @@ pub(super) fn prepare(
     started: UnixTime,
 ) -> Vec<(usize, UpdateOrder)> {
     let view = draft.state.clone();
-    if chosen.is_empty() || !has_applications(&view) {
-        return chosen.to_vec();
+    if chosen.is_empty() {
+        return Vec::new();
     }
     let mut places = stored_places(service);
     let is_settled = |place: &SuccessorPlace| {
@@ -196,12 +195,11 @@ impl<'a> NodeImages<'a> {
         Self { view, service, known: BTreeMap::new() }
     }
 
-    /// Whether the node says so, or runs tasks with the images. A node with an older program can't be asked, and is not waited for.
+    /// Whether the node says so, or runs tasks with the images.
     fn has_images(&mut self, node_id: &NodeId) -> bool {
         let (view, service) = (self.view, self.service);
         *self.known.entry(node_id.to_owned()).or_insert_with(|| {
-            view.node(node_id).is_some_and(|node| !requests::gets_images(&node))
-                || requests::answer(view, service, node_id).is_some_and(|answer| answer.error.is_empty())
+            requests::answer(view, service, node_id).is_some_and(|answer| answer.error.is_empty())
                 || runs_images(view, service, node_id)
         })
     }

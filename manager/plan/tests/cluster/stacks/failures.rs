@@ -312,7 +312,6 @@ fn a_renamed_service_with_a_volume_runs_until_its_node_has_the_next_image() {
     for arrives in [true, false] {
         let mut shop = Shop::new();
         shop.deploy(db("old", "1"));
-        shop.w.set_wire_versions(skep_proto::formats::WIRE, skep_proto::formats::WIRE);
         let old = shop.tasks("old");
         shop.w.endless_images.insert("2".to_owned());
         shop.send(&DeployStackRequest { prune: true, ..request(db("new", "2")) }).unwrap();

@@ -79,7 +79,6 @@ fn rollback(restores: u64) -> DeployStackRequest {
 impl Shop {
     fn new() -> Self {
         let mut w = World::new(3);
-        w.change_cluster(|cluster| cluster.wire_version = skep_proto::formats::WIRE);
         w.failing_images.insert(BROKEN.to_owned());
         Self { w, ids: 0 }
     }

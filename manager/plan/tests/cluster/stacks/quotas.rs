@@ -79,7 +79,6 @@ fn the_plan_and_each_command_refuse_what_exceeds_a_default_quota() {
         }),
     ];
     let mut shop = Shop::new();
-    shop.w.set_wire_versions(WIRE, WIRE);
     for (flag, change) in cases {
         assert_denied(&mut shop, &DeployStackRequest { dry_run: true, ..limited(web(change)) }, flag);
         let mut spec = web(change).services.remove(0).spec;

@@ -66,8 +66,6 @@ fn a_request_with_any_error_changes_nothing() {
     assert!(shop.send(&global("node.labels.a==b")).unwrap_err().to_string().contains("no node satisfies"));
     let pruning = DeployStackRequest { prune: true, confirmed: false, ..request(document([service("z", "1")])) };
     assert_eq!((shop.send(&pruning).unwrap().decision(), shop.w.index), (DeployDecision::Unconfirmed, index));
-    shop.w.change_cluster(|cluster| cluster.wire_version = 2);
-    assert!(shop.send(&request(last(|_| {}))).unwrap_err().to_string().contains("complete the upgrade"));
 }
 
 #[test]

@@ -42,7 +42,6 @@ fn grant(shop: &mut Shop, stack: &str, kind: GrantKind, value: &str) {
 /// A swarm with the stack `shop_db`, whose names all begin like those of `shop`.
 fn with_neighbour() -> Shop {
     let mut shop = Shop::new();
-    shop.w.set_wire_versions(skep_proto::formats::WIRE, skep_proto::formats::WIRE);
     let main = with(service("shop_db_main", "registry.example/private"), |spec| {
         spec.endpoint = published(5432, PublishMode::Ingress);
         container(spec).mounts.push(volume("shop_db_data"));
@@ -399,7 +398,6 @@ fn a_token_does_not_become_the_registry_or_a_server_of_others() {
     let mut waiting = with_objects(web(|it| it.endpoint = published(5000, PublishMode::Ingress)), "shop_x", "1");
     task(waiting.services[0].spec.as_mut().unwrap()).networks[0].aliases.push("api.bank.test".into());
     label(waiting.services[0].spec.as_mut().unwrap(), "skep.http", "bank.test/pay");
-    shop.w.set_wire_versions(skep_proto::formats::WIRE, skep_proto::formats::WIRE);
     shop.send(&request(waiting)).unwrap();
     shop.until(100, |shop| shop.service("shop_web").is_some_and(|it| !it.endpoint().ports.is_empty()));
     let bank = document([with(service("bank_web", "web"), |it| label(it, "skep.http", "bank.test"))]);

@@ -11,13 +11,6 @@ use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
 use super::*;
 use crate::world::map;
 
-/// A cluster whose managers know volumes as objects.
-fn upgraded(nodes: usize) -> World {
-    let mut w = World::new(nodes);
-    w.change_cluster(|cluster| cluster.wire_version = skep_proto::formats::WIRE);
-    w
-}
-
 fn mounting(name: &str, replicas: u64, sources: &[&str]) -> ServiceSpec {
     let mut spec = spec(name, replicas);
     let mount = |(at, source): (usize, &&str)| Mount {
@@ -56,7 +49,9 @@ fn constrained(mut spec: ServiceSpec, constraint: &str) -> ServiceSpec {
 fn report(w: &mut World, node: &str, change: impl FnOnce(&mut NodeVolumes)) {
     let old = w.state.node_facts(NodeFactsId::new(node));
     let mut facts = old.as_deref().cloned().unwrap_or_else(|| NodeFacts { id: node.into(), ..NodeFacts::default() });
-    change(facts.volumes.get_or_insert_default());
+    let volumes = facts.volumes.get_or_insert_default();
+    volumes.partial = false;
+    change(volumes);
     if old.as_deref() != Some(&facts) {
         w.must(vec![Action::put(facts)]);
     }
@@ -109,7 +104,7 @@ fn restart(w: &mut World, service: &str) {
 
 #[test]
 fn services_with_one_volume_share_a_node_that_suits_all() {
-    let mut w = upgraded(4);
+    let mut w = World::new(4);
     w.create("app", mounting("app", 1, &["html", "cache"])).unwrap();
     w.create("cron", constrained(mounting("cron", 1, &["html"]), "node.id!=node0")).unwrap();
     w.create("web", constrained(mounting("web", 1, &["cache"]), "node.id!=node1")).unwrap();
@@ -125,7 +120,7 @@ fn replicas_and_readers_run_with_the_service_whose_data_they_share() {
     let reader = reading(mounting("web", 3, &["/srv/html/static"]), true);
     for (source, web) in [("html", mounting("web", 3, &["html"])), ("/srv/html", reader)] {
         for ids in [["1", "2"], ["2", "1"]] {
-            let mut w = upgraded(4);
+            let mut w = World::new(4);
             let cron = of_shop(&mut w, constrained(mounting("cron", 1, &[source]), "node.id!=node0"));
             let web = of_shop(&mut w, constrained(web.clone(), "node.id!=node2"));
             let notes = volumes::check(&w.state, &[&cron, &web]).notes;
@@ -146,7 +141,7 @@ fn replicas_and_readers_run_with_the_service_whose_data_they_share() {
 #[test]
 fn a_reader_that_stays_behind_its_writer_is_reported() {
     const PROBLEM: &str = "web reads directory /srv/html on host-node0, but cron writes to it on host-node1";
-    let mut w = upgraded(3);
+    let mut w = World::new(3);
     let [first, second] = ["node.id==node0", "node.id==node1"]
         .map(|it| of_shop(&mut w, constrained(mounting("cron", 1, &["/srv/html"]), it)));
     let web = of_shop(&mut w, reading(mounting("web", 1, &["/srv/html"]), true));
@@ -165,7 +160,7 @@ fn a_reader_that_stays_behind_its_writer_is_reported() {
 
 #[test]
 fn more_replicas_of_a_service_with_its_own_volume_get_a_warning() {
-    let mut w = upgraded(3);
+    let mut w = World::new(3);
     w.start("db", constrained(mounting("db", 1, &["data"]), "node.id==node2"));
     has(&mut w, "node2", "data");
     w.settle();
@@ -188,7 +183,7 @@ fn a_plan_says_that_a_service_leaves_its_data() {
         ("/one/data", "data", false, false),
         ("data", "other", false, true),
     ] {
-        let mut w = upgraded(1);
+        let mut w = World::new(1);
         has(&mut w, "node0", "data");
         w.start("db", mounting("db", 1, &[old]));
         if is_removed {
@@ -198,7 +193,7 @@ fn a_plan_says_that_a_service_leaves_its_data() {
         let found = volumes::check(&w.state, &[&mounting("db", 1, &[new])]).risks;
         assert_eq!(!found.is_empty(), leaves, "{old} to {new}: {found:?}");
     }
-    let mut w = upgraded(1);
+    let mut w = World::new(1);
     has(&mut w, "node0", "data");
     has(&mut w, "node0", "log");
     w.start("db", mounting("db", 1, &["data", "log"]));
@@ -216,7 +211,7 @@ fn a_plan_says_that_the_same_service_of_another_stack_writes_to_a_directory() {
         spec.annotations.get_or_insert_default().set_stack(stack);
         spec
     };
-    let mut w = upgraded(1);
+    let mut w = World::new(1);
     w.start("db", member("shop", "db"));
     for (spec, count) in [
         (member("shop", "db"), 0),
@@ -245,7 +240,7 @@ fn a_plan_names_backups_that_end_or_fail_and_options_that_cannot_change() {
         (with("db", &plan, ""), with("web", &plan, ""), "fail while db uses it too"),
         (with("db", &[], "/one"), with("db", &[], "/two"), "exists with other driver options"),
     ] {
-        let mut w = upgraded(1);
+        let mut w = World::new(1);
         w.start("db", old.clone());
         let says_it = |spec| format!("{:?}", volumes::check(&w.state, &[spec])).contains(expected);
         assert!(says_it(&new) && !says_it(&old), "{expected}");
@@ -254,7 +249,7 @@ fn a_plan_names_backups_that_end_or_fail_and_options_that_cannot_change() {
 
 #[test]
 fn replicas_that_would_divide_a_directory_get_a_warning() {
-    let mut w = upgraded(3);
+    let mut w = World::new(3);
     let db = of_shop(&mut w, mounting("db", 1, &["/srv/data"]));
     w.start("db", db);
     for (spec, count) in [
@@ -271,7 +266,7 @@ fn replicas_that_would_divide_a_directory_get_a_warning() {
 #[test]
 fn a_new_volume_avoids_the_nodes_that_keep_earlier_data_of_its_name() {
     for (keeper, other) in [("node0", "node1"), ("node1", "node0")] {
-        let mut w = upgraded(2);
+        let mut w = World::new(2);
         report(&mut w, keeper, |report| _ = report.kept.insert("data".into(), 0));
         w.start("db", mounting("db", 1, &["data"]));
         assert_eq!(node_of(&w, "db"), other);
@@ -280,7 +275,7 @@ fn a_new_volume_avoids_the_nodes_that_keep_earlier_data_of_its_name() {
 
 #[test]
 fn a_renamed_service_of_a_stack_returns_to_its_directory() {
-    let mut w = upgraded(3);
+    let mut w = World::new(3);
     let old = of_shop(&mut w, constrained(mounting("db", 1, &["/srv/data"]), "node.id==node0"));
     w.start("db", old);
     w.remove("db");
@@ -294,7 +289,7 @@ fn a_renamed_service_of_a_stack_returns_to_its_directory() {
 
 #[test]
 fn files_of_a_stack_are_first_looked_for_on_the_node_of_its_deployment() {
-    let mut w = upgraded(3);
+    let mut w = World::new(3);
     for (spec, is_at_home) in [
         (mounting("db", 1, &["/home/ann/data"]), true),
         (reading(mounting("site", 1, &["/home/ann/site"]), false), true),
@@ -321,7 +316,7 @@ fn files_of_a_stack_are_first_looked_for_on_the_node_of_its_deployment() {
 
 #[test]
 fn a_plan_says_where_tasks_run_or_why_they_would_wait() {
-    let mut w = upgraded(3);
+    let mut w = World::new(3);
     w.start("db", constrained(mounting("db", 1, &["db"]), "node.id==node1"));
     w.start("log", constrained(mounting("log", 1, &["log"]), "node.id==node2"));
     let on = |node: &str, name: &str, source| constrained(mounting(name, 1, &[source]), &format!("node.id=={node}"));
@@ -348,7 +343,7 @@ fn a_plan_says_where_tasks_run_or_why_they_would_wait() {
 
 #[test]
 fn numbered_volumes_belong_to_their_slots() {
-    let mut w = upgraded(2);
+    let mut w = World::new(2);
     w.node("node1", |spec| spec.set_availability(Availability::Pause));
     w.start("db", mounting("db", 2, &["data-{{.Task.Slot}}"]));
     w.node("node1", |spec| spec.set_availability(Availability::Active));
@@ -365,7 +360,7 @@ fn numbered_volumes_belong_to_their_slots() {
 #[test]
 fn data_outlives_its_service() {
     for (source, replicas) in [("data", 1), ("/srv/data", 1), ("data-{{.Task.Slot}}", 2), ("data", 2)] {
-        let mut w = upgraded(4);
+        let mut w = World::new(4);
         let places =
             |w: &World, id| -> BTreeMap<u64, String> { w.ready(id).into_iter().map(|t| (t.slot, t.node_id)).collect() };
         w.start("old", constrained(mounting("db", replicas, &[source]), "node.id!=node0"));
@@ -379,7 +374,7 @@ fn data_outlives_its_service() {
 
 #[test]
 fn shared_volumes_and_those_of_each_node_bind_nothing() {
-    let mut w = upgraded(3);
+    let mut w = World::new(3);
     let mut shared = mounting("shared", 1, &["files"]);
     let labels = world::map(&[("skep.volume.shared", "true")]);
     container(&mut shared).mounts[0].volume = Some(VolumeOptions { labels, ..VolumeOptions::default() });
@@ -399,7 +394,7 @@ fn shared_volumes_and_those_of_each_node_bind_nothing() {
 
 #[test]
 fn a_name_without_an_owner_is_looked_for_on_the_nodes() {
-    let mut w = upgraded(3);
+    let mut w = World::new(3);
     has(&mut w, "node2", "one");
     w.start("one", mounting("one", 1, &["one"]));
     assert_eq!(node_of(&w, "one"), "node2");
@@ -423,7 +418,7 @@ fn a_name_without_an_owner_is_looked_for_on_the_nodes() {
 
 #[test]
 fn the_volumes_of_a_service_that_is_scaled_to_zero_need_no_choice() {
-    let mut w = upgraded(2);
+    let mut w = World::new(2);
     w.start("web", mounting("web", 2, &["cache"]));
     ["node0", "node1"].into_iter().for_each(|node| has(&mut w, node, "cache"));
     w.update("web", |s| scale(s, 0));
@@ -434,7 +429,7 @@ fn the_volumes_of_a_service_that_is_scaled_to_zero_need_no_choice() {
 
 #[test]
 fn a_node_that_claims_the_volume_of_another_one_gets_no_task() {
-    let mut w = upgraded(2);
+    let mut w = World::new(2);
     w.start("db", mounting("db", 1, &["data"]));
     has(&mut w, "node0", "data");
     for shared in [false, true] {
@@ -463,7 +458,7 @@ fn no_task_starts_without_its_data_until_the_user_chooses() {
         ),
     ];
     for (source, lose, why) in table {
-        let mut w = upgraded(2);
+        let mut w = World::new(2);
         w.start("db", mounting("db", 1, &[source]));
         has(&mut w, "node0", "data");
         let name = w.state.volumes().next().unwrap().id.clone();
@@ -490,7 +485,7 @@ fn a_task_that_a_drain_holds_up_names_the_command_that_frees_it() {
         ("/srv", 1, "skep volume rm db:/srv"),
         ("data", 2, "skep volume rm db.1:data"),
     ] {
-        let mut w = upgraded(3);
+        let mut w = World::new(3);
         w.start("db", mounting("db", replicas, &[source]));
         w.node("node0", |node| node.set_availability(Availability::Drain));
         w.rest(10);
@@ -505,7 +500,7 @@ fn a_task_that_a_drain_holds_up_names_the_command_that_frees_it() {
 
 #[test]
 fn a_node_that_rejects_the_first_task_does_not_keep_the_service() {
-    let mut w = upgraded(2);
+    let mut w = World::new(2);
     w.create("db", mounting("db", 1, &["/srv/data"])).unwrap();
     w.settle();
     let first = w.tasks("db").remove(0);
@@ -517,7 +512,7 @@ fn a_node_that_rejects_the_first_task_does_not_keep_the_service() {
 
 #[test]
 fn a_node_learns_that_a_service_needs_a_volume_without_an_object() {
-    let mut w = upgraded(2);
+    let mut w = World::new(2);
     has(&mut w, "node0", "data");
     type Step = fn(&mut World);
     let steps: [(Step, &str, usize); 3] = [
@@ -535,7 +530,7 @@ fn a_node_learns_that_a_service_needs_a_volume_without_an_object() {
 
 #[test]
 fn a_directory_has_to_exist_once_a_task_has_run_with_it() {
-    let mut w = upgraded(1);
+    let mut w = World::new(1);
     w.create("db", mounting("db", 1, &["/srv"])).unwrap();
     w.settle();
     w.fail(&w.tasks("db")[0].id);
@@ -549,26 +544,24 @@ fn a_directory_has_to_exist_once_a_task_has_run_with_it() {
 }
 
 #[test]
-fn the_volumes_of_an_earlier_version_are_adopted() {
+fn the_volumes_of_a_migrated_swarm_are_adopted() {
     let mut w = World::new(3);
-    w.change_cluster(|cluster| cluster.wire_version = 2);
-    for (service, sources) in [("app", ["html"]), ("web", ["html"]), ("db", ["db"]), ("files", ["/srv"])] {
-        w.start(service, mounting(service, 1, &sources));
+    for (name, replicas, source, node) in
+        [("app", 1, "html", "node2"), ("web", 1, "html", "node0"), ("db", 0, "db", "node1")]
+    {
+        w.create(name, mounting(name, replicas, &[source])).unwrap();
+        let volume_nodes = [(format!("1/{source}"), node.to_owned())].into();
+        let service = Service { volume_nodes, ..w.service(name).as_ref().clone() };
+        w.must(vec![Action::put(service)]);
     }
-    let places = |w: &World| ["app", "web", "db", "files"].map(|service| node_of(w, service));
-    let (before, tasks) = (places(&w), w.state.task_count());
-    assert_eq!((w.state.volumes().count(), w.service("db").volume_nodes.len()), (0, 1));
-    w.update("db", |s| scale(s, 0));
-    w.rest(5);
-
-    w.change_cluster(|cluster| cluster.wire_version = skep_proto::formats::WIRE);
-    w.rest(3);
+    w.start("files", mounting("files", 1, &["/srv"]));
     let ids: Vec<&str> = w.state.volumes().map(|volume| volume.id.as_str()).collect();
     assert_eq!(ids, ["app:html", "db", "files:/srv", "web:html"]);
-    assert!(w.state.task_count() <= tasks && w.state.services().all(|service| service.volume_nodes.is_empty()));
+    assert!(w.state.task_count() == 3 && w.state.services().all(|service| service.volume_nodes.is_empty()));
     w.update("db", |s| scale(s, 1));
     ["web", "app"].into_iter().for_each(|service| restart(&mut w, service));
-    assert_eq!(places(&w), before, "each service keeps its own copy");
+    let before = ["app", "web", "db"].map(|service| node_of(&w, service));
+    assert_eq!(before, ["node2", "node0", "node1"], "each service keeps its own copy");
     assert_eq!(volumes::problems(&w.state)[0].state, VolumeState::Ambiguous);
 
     has(&mut w, &before[0], "html");
@@ -579,7 +572,7 @@ fn the_volumes_of_an_earlier_version_are_adopted() {
 
 #[test]
 fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
-    let mut w = upgraded(2);
+    let mut w = World::new(2);
     let plan = |target: &str| world::map(&[("skep.backup.target", target)]);
     let declare = |w: &mut World, labels| {
         w.update("db", |s| container(s).mounts[0].volume = Some(VolumeOptions { labels, ..VolumeOptions::default() }));

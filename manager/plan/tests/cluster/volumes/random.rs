@@ -245,7 +245,7 @@ proptest! {
     #[test]
     fn no_task_starts_on_an_empty_volume_while_its_data_exists_elsewhere(ops in proptest::collection::vec(op(), 1..80)) {
         let (present, written, assigned, started) = Default::default();
-        let mut disks = Disks { w: upgraded(4), present, written, assigned, started };
+        let mut disks = Disks { w: World::new(4), present, written, assigned, started };
         (0..4).for_each(|node| report(&mut disks.w, &format!("node{node}"), |_| {}));
         ops.into_iter().for_each(|op| disks.run(op));
         disks.turn(1000);

@@ -118,7 +118,7 @@ proptest! {
         services in proptest::collection::vec(deployment(), 2..5),
         ops in proptest::collection::vec(wait_op(), 1..60),
     ) {
-        let mut w = upgraded(0);
+        let mut w = World::new(0);
         for number in 0..=NODES {
             crate::memory::join(&mut w, number);
             report(&mut w, &format!("node{number}"), |_| {});

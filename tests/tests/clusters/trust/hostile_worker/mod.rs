@@ -117,6 +117,7 @@ impl Scene {
             hostname: "n3".into(),
             platform: Some(v1::Platform { architecture: std::env::consts::ARCH.into(), os: "linux".into() }),
             data_path_address: self.cluster.lab.address("n3")?,
+            wire_version: skep_proto::formats::WIRE,
             ..NodeDescription::default()
         })
     }
