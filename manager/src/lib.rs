@@ -41,7 +41,7 @@ mod leader;
 pub mod logs;
 pub mod nodes;
 mod notifications;
-mod outdated;
+pub mod outdated;
 pub mod peer;
 pub mod peers;
 pub mod raft;

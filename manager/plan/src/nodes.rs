@@ -315,6 +315,11 @@ fn set_status(draft: &mut Draft<'_>, node: &Node, status: NodeStatus) {
     draft.change_node(NodeChange { id: node.id.clone(), status: Some(status), ..NodeChange::default() });
 }
 
+/// Whether a node has ever opened a session. During a migration, the others still run Docker.
+pub(crate) fn has_registered(node: &Node) -> bool {
+    node.description().wire_version != 0
+}
+
 /// The state of a node. `Unknown`: the node has never registered.
 pub(crate) fn node_state(node: &Node) -> NodeState {
     node.status().state()

@@ -37,7 +37,12 @@ fn damaged_and_newer_backups_are_refused() {
     let newer = [br#"{"skep-backup":2,"version":"9.0.0"}"#.as_slice(), b"\n", &whole[header..]].concat();
     let mut flipped = whole.clone();
     flipped[header + 30] ^= 1;
-    let table: [(&str, &[u8], &str, Option<&str>); 8] = [
+    let mut old = backup();
+    let cluster = Cluster { wire_version: 4, ..old.cluster().unwrap() };
+    old.apply(vec![Action::put(cluster)]).unwrap();
+    let old = old.encode().unwrap();
+    let table: [(&str, &[u8], &str, Option<&str>); 9] = [
+        ("of an old wire version", &old, "1.2.0", Some("has wire version 4")),
         ("whole", &whole, "1.2.0", None),
         ("of an older version", &whole, "1.10.0-rc1", None),
         ("of a newer version", &whole, "1.1.9", Some("install Skep 1.2.0")),

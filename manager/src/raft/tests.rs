@@ -226,6 +226,28 @@ async fn the_log_and_the_snapshot_of_disk_version_1_are_copied() {
 }
 
 #[tokio::test]
+async fn a_log_with_an_old_wire_version_is_refused_until_that_has_risen() {
+    use prost::Message as _;
+    use skep_proto::v1::{Action, Cluster, Command};
+
+    let dir = tempfile::tempdir().unwrap();
+    let store = |index: u64, wire_version: u32| {
+        let actions = vec![Action::put(Cluster { wire_version, ..Cluster::default() })];
+        let command = Command { actions, ..Command::default() }.encode_to_vec();
+        let (key, plain) = (index.to_be_bytes(), super::codec::encode_entry(&entry(1, index, &command)));
+        let sealed = cipher(KEY).seal(&[&b"log/"[..], &key[..]].concat(), &plain).unwrap();
+        let database = fjall::Database::builder(dir.path().join("log")).open().unwrap();
+        database.keyspace("log", Default::default).unwrap().insert(&key[..], sealed).unwrap();
+    };
+    store(0, 4);
+    assert!(refusal(dir.path(), KEY).contains("has wire version 4"));
+    store(1, 5);
+    let (mut log, closer) = open(dir.path());
+    assert_eq!(log.try_get_log_entries(..).await.unwrap().len(), 2);
+    close(log, closer).await;
+}
+
+#[tokio::test]
 async fn a_purge_returns_immediately_and_is_written_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, closer, storage) = HangingStorage::open(dir.path(), KEY);

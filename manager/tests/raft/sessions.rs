@@ -33,6 +33,12 @@ async fn the_leader_of_a_large_cluster_leaves_sessions_to_its_followers() {
     managers.admit("worker").await;
     assert_eq!(redirect(&managers, true).await, None, "the cluster is small");
 
+    let channel = As("worker".into(), None).channel(&managers.address(&managers.leader().await)).unwrap();
+    let old = NodeDescription { data_path_address: "192.168.1.2".into(), wire_version: 4, ..Default::default() };
+    let request = SessionRequest { description: Some(old), ..SessionRequest::default() };
+    let refused = DispatcherClient::new(channel).session(request).await.map(drop).unwrap_err();
+    assert!(refused.message().contains("has wire version 4"), "{refused}");
+
     for number in 0..32 {
         managers.admit(&format!("n{number}")).await;
     }
@@ -42,7 +48,7 @@ async fn the_leader_of_a_large_cluster_leaves_sessions_to_its_followers() {
     let target = redirect(&managers, true).await.unwrap();
     let follower = ["a", "b", "c"].into_iter().find(|id| managers.address(id) == target).unwrap();
     assert_ne!(follower, leader);
-    assert_eq!(redirect(&managers, false).await, None, "the node is older, or reaches no follower");
+    assert_eq!(redirect(&managers, false).await, None, "the node reaches no follower");
 
     managers.stop(follower).await;
     until("the follower is missed", || !raft.is_reachable(managers.raft_id(follower))).await;

@@ -11,7 +11,7 @@ use skep_proto::v1::{Node, NodeState};
 use skep_state::{Difference, State};
 
 use crate::facts::{Hindrance, hindrance};
-use crate::nodes::node_state;
+use crate::nodes::{has_registered, node_state};
 
 /// The number of nodes that keep an image.
 const COPIES: usize = 2;
@@ -57,7 +57,9 @@ fn keepers(state: &State) -> Vec<&NodeId> {
         return Vec::new();
     }
     let can_keep = |node: &&Arc<Node>| {
-        node_state(node) != NodeState::Down && hindrance(state, node.id()) < Some(Hindrance::DiskFull)
+        has_registered(node)
+            && node_state(node) != NodeState::Down
+            && hindrance(state, node.id()) < Some(Hindrance::DiskFull)
     };
     let mut keepers: Vec<&NodeId> = state.managers().filter(can_keep).map(|node| node.id()).collect();
     let workers = state.nodes().filter(|node| node.manager.is_none()).filter(can_keep);

@@ -8,7 +8,7 @@ use skep_proto::v1::{Node, NodeState, Service};
 use skep_state::State;
 
 use super::settings;
-use crate::nodes::{machine_answers, node_state};
+use crate::nodes::{has_registered, machine_answers, node_state};
 use crate::round::inputs::Inputs;
 
 /// A service that routers connect to.
@@ -93,7 +93,8 @@ impl RouteTable {
 
 /// Whether a node runs a router while there are routes.
 pub(crate) fn runs_router(state: &State, node: &Node) -> bool {
-    node.spec().wants_router().unwrap_or_else(|| !settings::stored(state).settings().labelled_nodes_only)
+    has_registered(node)
+        && node.spec().wants_router().unwrap_or_else(|| !settings::stored(state).settings().labelled_nodes_only)
 }
 
 /// The ready nodes that run a router while there are routes.

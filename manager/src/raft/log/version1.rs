@@ -10,6 +10,8 @@ use std::sync::Arc;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use prost::Message;
 use skep_common::file::remove_durably;
+use skep_proto::v1::{Command, Object, action, object};
+use skep_state::State;
 
 use super::anchor::{Anchor, LogPosition};
 use super::blocks::{BlockFile, Chain, Part};
@@ -17,7 +19,10 @@ use super::crypt::Cipher;
 use super::error::{DiskError, invalid};
 use super::records::LogRecords;
 use super::storage::Changes;
+use crate::outdated;
 use crate::raft::codec;
+use crate::raft::snapshot::SnapshotStore;
+use crate::raft::types::{Entry, Payload};
 
 const TABLES: &str = "log";
 /// Exists while the tables are created.
@@ -29,8 +34,9 @@ const RESERVE: &str = "reserve";
 /// The number of bytes that are copied with one write.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// Copies the log and the snapshot in `dir`, if it has them.
-pub(super) fn import(dir: &Path, file: &BlockFile, records: &LogRecords) -> Result<(), DiskError> {
+/// Copies the log and the snapshot in `dir`, if it has them. Refuses a state whose wire version is too old: no later
+/// disk version has such a state.
+pub(super) fn import(dir: &Path, file: &Arc<BlockFile>, records: &LogRecords) -> Result<(), DiskError> {
     let failed = |error| DiskError::of(dir, error);
     if !dir.join(TABLES).try_exists().map_err(failed)? || dir.join(INCOMPLETE).exists() {
         return Ok(());
@@ -41,10 +47,31 @@ pub(super) fn import(dir: &Path, file: &BlockFile, records: &LogRecords) -> Resu
     {
         return Err(DiskError::WrongKey { dir: dir.into() });
     }
-    let position = copy_log(&log, &meta, &file.cipher, records).map_err(failed)?;
+    let (position, wire_version) = copy_log(&log, &meta, &file.cipher, records).map_err(failed)?;
     let (_, anchored) = Anchor::open(&dir.join(ANCHOR), Arc::clone(&file.cipher)).map_err(failed)?;
     position.check_complete(&anchored.unwrap_or_default()).map_err(|loss| failed(invalid(loss)))?;
-    copy_snapshot(&dir.join(SNAPSHOTS), file).map_err(failed)
+    copy_snapshot(&dir.join(SNAPSHOTS), file).map_err(failed)?;
+    let Some(found) = wire_version.max(wire_version_of_snapshot(file)) else { return Ok(()) };
+    outdated::check_oldest(found).map_err(|error| {
+        let way_back = "the log is unchanged: write 1 into the file disk-version, so that such a version starts";
+        failed(io::Error::other(format!("{error}; {way_back}")))
+    })
+}
+
+/// The wire version that an entry gives the cluster.
+fn wire_version_of(entry: &Entry) -> Option<u32> {
+    let Payload::Normal(command) = &entry.payload else { return None };
+    Command::decode(&command.0[..]).ok()?.actions.into_iter().find_map(|it| match it.kind {
+        Some(action::Kind::Put(Object { kind: Some(object::Kind::Cluster(cluster)) })) => Some(cluster.wire_version),
+        _ => None,
+    })
+}
+
+/// `None` also for a damaged snapshot, which the start of Raft reports.
+fn wire_version_of_snapshot(file: &Arc<BlockFile>) -> Option<u32> {
+    let snapshot = SnapshotStore::open(Arc::clone(file)).ok()?.current()?;
+    let (_, state) = snapshot.read(|input| State::decode_snapshot(input).map_err(io::Error::other)).ok()?;
+    state.cluster().map(|cluster| cluster.wire_version)
 }
 
 /// Frees space for [`import`].
@@ -83,12 +110,18 @@ fn value<T: Message + Default>(meta: &Keyspace, cipher: &Cipher, name: &str) -> 
     T::decode(&plain.map_err(invalid)?[..]).map(Some).map_err(invalid)
 }
 
-fn copy_log(log: &Keyspace, meta: &Keyspace, cipher: &Cipher, records: &LogRecords) -> io::Result<LogPosition> {
+/// Also returns the highest wire version in the entries.
+fn copy_log(
+    log: &Keyspace,
+    meta: &Keyspace,
+    cipher: &Cipher,
+    records: &LogRecords,
+) -> io::Result<(LogPosition, Option<u32>)> {
     let mut last = value(meta, cipher, "purged")?.map(codec::log_id_of);
     if let Some(purged) = &last {
         records.purge(purged)?;
     }
-    let (mut changes, mut bytes) = (Changes::default(), 0);
+    let (mut changes, mut bytes, mut wire_version) = (Changes::default(), 0, None);
     for guard in log.range(last.map_or(0, |id| id.index + 1).to_be_bytes()..) {
         let (key, sealed) = guard.into_inner().map_err(table_error)?;
         let plain = cipher.open(&[b"log/", &key[..]].concat(), &sealed, || "a log entry".into()).map_err(invalid)?;
@@ -96,6 +129,7 @@ fn copy_log(log: &Keyspace, meta: &Keyspace, cipher: &Cipher, records: &LogRecor
         if let Some(before) = last.replace(entry.log_id).filter(|before| before.index + 1 != entry.log_id.index) {
             return Err(invalid(format!("entry {} is missing", before.index + 1)));
         }
+        wire_version = wire_version_of(&entry).max(wire_version);
         changes.entries.push(vec![entry]);
         bytes += sealed.len();
         if bytes >= BATCH_BYTES {
@@ -106,7 +140,7 @@ fn copy_log(log: &Keyspace, meta: &Keyspace, cipher: &Cipher, records: &LogRecor
     changes.vote = value(meta, cipher, "vote")?.map(codec::vote_of);
     changes.committed = value(meta, cipher, "committed")?.map(codec::log_id_of);
     records.write(&changes)?;
-    Ok(LogPosition { last, vote: changes.vote })
+    Ok((LogPosition { last, vote: changes.vote }, wire_version))
 }
 
 /// The format of a snapshot is the same in both versions.

@@ -311,6 +311,8 @@ fn a_service_that_yields_its_data_keeps_its_specification_and_runs_again_unless_
         let pooler = after(service("db", "pooler"), "postgres", Healthy);
         shop.send(&request(document([mounting(service("postgres", "slow"), "data"), pooler]))).unwrap();
         shop.take_steps();
+        // The node gets the image first.
+        shop.turn(500);
         assert_eq!(
             (shop.service("db").unwrap().revision, shop.service("db").unwrap().spec()),
             (before.revision, before.spec())
