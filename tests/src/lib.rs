@@ -19,7 +19,7 @@ use std::process::{Command, Stdio};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use parking_lot::{Mutex, MutexGuard};
@@ -30,6 +30,10 @@ use skep_lab::{Lab, Plan, Stage, leftovers};
 pub const DEADLINE: Duration = Duration::from_secs(60);
 /// The longest that one request may take.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The first pauses of [`eventually`]. Most attempts start `skep`, which takes a third of a core at this rate.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The pauses grow to this, so that a long wait leaves the processors to other tests.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Only one test at a time can have clusters: `cargo test` runs tests in parallel, and several clusters would overload
 /// the machine.
@@ -342,8 +346,16 @@ fn built(path: &Path, by: &str) -> Result<PathBuf> {
 }
 
 /// Repeats `attempt` until it succeeds. After the deadline, returns the last error.
-pub fn eventually<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    retry(DEADLINE, Duration::from_millis(50), what, attempt)
+pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let begun = Instant::now();
+    loop {
+        match attempt() {
+            Err(_) if begun.elapsed() <= DEADLINE => {
+                std::thread::sleep((begun.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
+            }
+            result => return result.with_context(|| format!("{what}: not within {DEADLINE:?}")),
+        }
+    }
 }
 
 /// Like [`eventually`], with the given time limit and interval between attempts.
