@@ -15,7 +15,10 @@ services:
   FRONT:
     image: whoami
     hostname: FRONT
-    deploy: {<<: *quick, labels: {skep.http: shop.test, skep.http.redirect: www.shop.test, skep.http.max-body: "9"}}
+    deploy:
+      <<: *quick
+      placement: {constraints: [node.hostname==NODE]}
+      labels: {skep.http: shop.test, skep.http.redirect: www.shop.test, skep.http.max-body: "9"}
   api:
     image: whoami
     command: [--port, "8000"]
@@ -41,19 +44,20 @@ fn a_stack_answers_at_its_names_on_all_nodes() -> Result<()> {
     visitor.self_sign("own", "DNS:*.example.com", "rsa:2048")?;
     visitor.write("tls.pem", &(visitor.read("own.crt")? + &visitor.read("own.key")?))?;
     visitor.write("users", USERS)?;
-    let deploy = |front: &str| {
-        let file = visitor.write("compose.yml", &STACK.replace("FRONT", front))?;
+    let deploy = |front: &str, node: &str| {
+        let file = visitor.write("compose.yml", &STACK.replace("FRONT", front).replace("NODE", node))?;
         skep(&cluster, "n1", &format!("stack deploy --prune --yes -c {file} shop"))
     };
-    let said = deploy("web")?;
+    let said = deploy("web", "n2")?;
     ensure!(said.lines().last() == Some("https://shop.test/api"), "{said}");
     visitor.trust(&skep(&cluster, "n1", "route ca")?)?;
     responses(&visitor, &cluster.lab.address(OUTSIDE)?)?;
     refusals(&cluster, &visitor)?;
     other_containers_cannot_bypass_the_router(&cluster, &visitor)?;
 
-    // The name passes to another service.
-    visitor.under_load("shop.test", 0, || deploy("front").map(drop))?;
+    // The name passes to another service. With its new task on n2, a later deployment would wait a minute for the
+    // killed daemon of that node.
+    visitor.under_load("shop.test", 0, || deploy("front", "n1").map(drop))?;
     visitor.expect("n2", "https://shop.test", 200, "hostname: front")?;
     // The task would be killed during this request if it got its signal before the end.
     std::thread::scope(|scope| {
