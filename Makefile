@@ -54,7 +54,7 @@ demo: build ## demonstrate a cluster of three nodes on this machine; KEEP=1 leav
 test: setup-test compile-tests ## run every test but the long ones (root)
 	@$(SCRIPT)/test.sh
 
-test-long: setup-long compile-tests ## run the long tests: exhausted machines, and other web servers (root)
+test-long: setup-long compile-tests ## run the long tests: more virtual machines, large clusters, upgrades, other web servers (root)
 	@$(SCRIPT)/test.sh long
 
 test-full: setup-long ## run `make test`, then `make test-long` (root)
