@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::raft::{TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
 use prost::Message as _;
 use skep_proto::v1;
@@ -144,50 +144,53 @@ pub(crate) fn append_of(request: v1::RaftAppendRequest) -> Result<AppendEntriesR
 }
 
 /// Encodes the answer to a request of a stream.
-pub(crate) fn appended_to(result: &StreamAppendResult<TypeConfig>) -> v1::RaftAppendResponse {
+pub(crate) fn appended_to(result: &AppendResult<TypeConfig>) -> v1::RaftAppendResponse {
     use v1::raft_append_response::Outcome;
     let outcome = match result {
         Ok(last) => Outcome::Appended(v1::RaftAppended { last: last.as_ref().map(log_id_to) }),
-        Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(v1::RaftConflict { at: Some(log_id_to(at)) }),
-        Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(vote_to(vote)),
+        Err(AppendError::Conflict { log_id: at, .. }) => {
+            Outcome::Conflict(v1::RaftConflict { at: Some(log_id_to(at)) })
+        }
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(vote_to(vote)),
     };
     v1::RaftAppendResponse { outcome: Some(outcome) }
 }
 
-pub(crate) fn appended_of(response: v1::RaftAppendResponse) -> Result<StreamAppendResult<TypeConfig>, CodecError> {
+pub(crate) fn appended_of(response: v1::RaftAppendResponse) -> Result<AppendResult<TypeConfig>, CodecError> {
     use v1::raft_append_response::Outcome;
     Ok(match require(response.outcome, "append response", "outcome")? {
         Outcome::Appended(appended) => Ok(appended.last.map(log_id_of)),
         Outcome::Conflict(conflict) => {
-            Err(StreamAppendError::Conflict(log_id_of(require(conflict.at, "append conflict", "position")?)))
+            let log_id = log_id_of(require(conflict.at, "append conflict", "position")?);
+            Err(AppendError::Conflict { log_id, hint: None })
         }
-        Outcome::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_of(vote))),
+        Outcome::HigherVote(vote) => Err(AppendError::HigherVote(vote_of(vote))),
     })
 }
 
-/// Encodes the answer to a single request. In this case, the library has no position for a conflict.
-pub(crate) fn append_response_to(response: &AppendEntriesResponse<TypeConfig>) -> v1::RaftAppendResponse {
+/// Encodes the answer to a single request. It has no positions, because they follow from the request.
+pub(crate) fn append_response_to(result: &AppendResult<TypeConfig>) -> v1::RaftAppendResponse {
     use v1::raft_append_response::Outcome;
-    let outcome = match response {
-        AppendEntriesResponse::Success => Outcome::Appended(v1::RaftAppended { last: None }),
-        AppendEntriesResponse::PartialSuccess(last) => {
-            Outcome::Appended(v1::RaftAppended { last: last.as_ref().map(log_id_to) })
-        }
-        AppendEntriesResponse::Conflict => Outcome::Conflict(v1::RaftConflict { at: None }),
-        AppendEntriesResponse::HigherVote(vote) => Outcome::HigherVote(vote_to(vote)),
+    let outcome = match result {
+        Ok(_) => Outcome::Appended(v1::RaftAppended { last: None }),
+        Err(AppendError::Conflict { .. }) => Outcome::Conflict(v1::RaftConflict { at: None }),
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(vote_to(vote)),
     };
     v1::RaftAppendResponse { outcome: Some(outcome) }
 }
 
 pub(crate) fn append_response_of(
+    request: &AppendEntriesRequest<TypeConfig>,
     response: v1::RaftAppendResponse,
-) -> Result<AppendEntriesResponse<TypeConfig>, CodecError> {
+) -> Result<AppendResult<TypeConfig>, CodecError> {
     use v1::raft_append_response::Outcome;
     Ok(match require(response.outcome, "append response", "outcome")? {
-        Outcome::Appended(v1::RaftAppended { last: None }) => AppendEntriesResponse::Success,
-        Outcome::Appended(appended) => AppendEntriesResponse::PartialSuccess(appended.last.map(log_id_of)),
-        Outcome::Conflict(_) => AppendEntriesResponse::Conflict,
-        Outcome::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote_of(vote)),
+        Outcome::Appended(appended) => Ok(appended.last.map(log_id_of).or_else(|| request.last_log_id())),
+        Outcome::Conflict(_) => {
+            let log_id = require(request.prev_log_id, "append conflict", "position")?;
+            Err(AppendError::Conflict { log_id, hint: None })
+        }
+        Outcome::HigherVote(vote) => Err(AppendError::HigherVote(vote_of(vote))),
     })
 }
 
@@ -196,15 +199,20 @@ pub(crate) fn vote_request_to(to: u64, request: &VoteRequest<TypeConfig>, pre_vo
         to,
         vote: Some(vote_to(&request.vote)),
         last: request.last_log_id.as_ref().map(log_id_to),
-        transfer: request.leadership_transfer,
+        transfer: request.leadership_transfer_from.is_some(),
         pre_vote,
     }
 }
 
-pub(crate) fn vote_request_of(request: v1::RaftVoteRequest) -> Result<VoteRequest<TypeConfig>, CodecError> {
+/// `own` is the receiver's vote. The message does not name the leader that transfers its leadership, so a transfer
+/// overrides the lease of the leader that the receiver follows. No read depends on a lease.
+pub(crate) fn vote_request_of(
+    request: v1::RaftVoteRequest,
+    own: Option<Vote>,
+) -> Result<VoteRequest<TypeConfig>, CodecError> {
     let vote = vote_of(require(request.vote, "vote request", "vote")?);
     let mut out = VoteRequest::new(vote, request.last.map(log_id_of));
-    out.leadership_transfer = request.transfer;
+    out.leadership_transfer_from = own.filter(|_| request.transfer);
     Ok(out)
 }
 
@@ -315,11 +323,11 @@ mod tests {
             assert_eq!((back.vote, back.prev_log_id, back.leader_commit), (vote, prev_log_id, leader_commit));
             assert_eq!(back.entries, entries);
         }
-        let replies: [StreamAppendResult<TypeConfig>; 4] = [
+        let replies: [AppendResult<TypeConfig>; 4] = [
             Ok(None),
             Ok(Some(id(1, 2, 0))),
-            Err(StreamAppendError::Conflict(id(1, 2, 3))),
-            Err(StreamAppendError::HigherVote(Vote::new(9, 3))),
+            Err(AppendError::Conflict { log_id: id(1, 2, 3), hint: None }),
+            Err(AppendError::HigherVote(Vote::new(9, 3))),
         ];
         for reply in replies {
             assert_eq!(appended_of(appended_to(&reply)).unwrap(), reply);

@@ -136,19 +136,21 @@ impl Config {
         let (min, max) = (millis(self.timing.election_min), millis(self.timing.election_max));
         let config = openraft::Config {
             cluster_name: "skep".into(),
-            // The library also uses this as the deadline for the answer to a heartbeat, and checks its timers five times in
-            // this interval. `Inner::monitor` sends heartbeats more often.
+            // Also the deadline for the answer to a heartbeat. `Inner::monitor` sends heartbeats more often.
             heartbeat_interval: min / 10 * 9,
             election_timeout_min: min,
             election_timeout_max: max,
             enable_pre_vote: Some(true),
-            // A leader sends entries before they are on its own disk. If it continued to lead in the same term after a restart,
-            // it could reuse the ids of lost entries, and the managers would have different logs.
+            // A restarted leader would start an election without a pre-vote, and could depose its successor.
             enable_leader_restore: Some(false),
             // A follower whose log is shorter than it has acknowledged has lost data, and must not continue.
             allow_log_reversion: Some(false),
-            // A leader without a quorum sometimes stops its heartbeats, so that the others can elect a leader.
-            quorum_loss_probe_interval: Some(max.saturating_mul(2)),
+            // This would pause replication too, so that a manager that returns could not restore the quorum for many
+            // seconds. `Inner::monitor` pauses only the heartbeats.
+            quorum_loss_probe_interval: None,
+            // Each read is confirmed by a quorum, and waits for all committed entries.
+            enable_local_lease_read: Some(false),
+            enable_relaxed_read: Some(false),
             removed_leader_step_down: StepDownPolicy::After(STEP_DOWN_DELAY_MS),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.log.snapshot_every),
             replication_lag_threshold: self.log.snapshot_every.saturating_add(self.log.keep_entries),
@@ -159,7 +161,7 @@ impl Config {
             api_channel_size: Some(4096),
             notification_channel_size: Some(8192),
             // Short, so that a restarted manager gets log entries soon. The default grows to a second.
-            backoff: "20ms 50ms 100ms ...200ms".into(),
+            backoff: Some("20ms 50ms 100ms ...200ms".into()),
             // Not used: network.rs has a deadline that depends on the size of the snapshot.
             install_snapshot_timeout: 60_000,
             // The other defaults affect only the speed. The timers (`enable_tick`, `enable_heartbeat`, `enable_elect`) are on.

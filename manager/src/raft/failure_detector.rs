@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::async_runtime::watch::{RecvError, WatchReceiver as _};
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
+use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 use skep_proto::v1;
 use tokio::net::TcpStream;
@@ -154,6 +155,38 @@ impl FailureDetector {
 /// This manager's role and its leader.
 type Role = openraft::metrics::RaftServerMetrics<TypeConfig>;
 
+/// Watches the [`Role`] without the time of the leader's last message, which changes with each append.
+pub(super) struct RoleWatch {
+    receiver: WatchReceiverOf<TypeConfig, Role>,
+    seen: Role,
+}
+
+impl RoleWatch {
+    pub(super) fn new(core: &super::Core) -> Self {
+        let receiver = core.server_metrics();
+        let seen = receiver.borrow_watched().clone();
+        Self { receiver, seen }
+    }
+
+    /// The current role, which then counts as seen.
+    fn current(&mut self) -> Role {
+        self.seen.clone_from(&self.receiver.borrow_and_update());
+        self.seen.clone()
+    }
+
+    /// Waits for a role other than the one last seen. Fails if openraft has stopped.
+    pub(super) async fn changed(&mut self) -> Result<(), RecvError> {
+        loop {
+            self.receiver.changed().await?;
+            let before = self.seen.clone();
+            let now = Role { last_leader_contact: before.last_leader_contact, ..self.current() };
+            if now != before {
+                return Ok(());
+            }
+        }
+    }
+}
+
 /// The next action of a follower's failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DetectorAction {
@@ -272,13 +305,13 @@ impl FollowedLeader {
 impl Inner {
     /// Monitors the leader, and starts an election if it has failed. Runs until openraft stops. [`super::Raft`] owns this task.
     pub(crate) async fn detect_failures(self: Arc<Self>) {
-        let (mut role, mut activity) = (self.core.server_metrics(), self.detector.activity.subscribe());
+        let (mut role, mut activity) = (RoleWatch::new(&self.core), self.detector.activity.subscribe());
         let (started, mut is_first) = (Instant::now(), true);
         let mut suspicion: Option<(Vote, Suspicion)> = None;
         // The open call to the leader, and when it started.
         let (mut call, mut called): (Option<BoxFuture<'static, ()>>, Option<Instant>) = (None, None);
         loop {
-            let now = role.borrow_and_update().clone();
+            let now = role.current();
             let Some(leader) = FollowedLeader::of(&now, self.config.node) else {
                 (suspicion, call, called) = (None, None, None);
                 self.probe_silent_voters().await;

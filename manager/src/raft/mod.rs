@@ -38,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use openraft::errors::{Fatal, InitializeError, RaftError};
+use openraft::errors::{InitializeError, RaftError};
 use rustls_pki_types::CertificateDer;
 use skep_proto::id::NodeId;
 use skep_proto::v1::raft_server::RaftServer;
@@ -257,7 +257,7 @@ fn start_core(
     network: ClientFactory,
     log: LogStore,
     machine: StateMachineAdapter,
-) -> BoxFuture<'static, Result<Core, Fatal<TypeConfig>>> {
+) -> BoxFuture<'static, Result<Core, RaftError<TypeConfig, openraft::ConfigError>>> {
     Box::pin(Core::new(id, engine, network, log, machine))
 }
 
@@ -314,19 +314,7 @@ impl Raft {
                 return Err(damaged.unwrap_or_else(|| Error::storage(fatal)));
             }
         };
-        let raft = Self::start_tasks(config, core, parts.log, parts.closer, parts.snapshots, pool);
-        raft.elect_sole_voter().await;
-        Ok(raft)
-    }
-
-    /// Makes the only manager of a cluster leader immediately. The library's timer would do this a second later.
-    async fn elect_sole_voter(&self) {
-        let metrics = self.inner.metrics();
-        let mut voters = metrics.membership_config.voter_ids();
-        if voters.next() == Some(self.inner.config.node) && voters.next().is_none() {
-            // Fails if the library has stopped; `monitor` handles that.
-            self.inner.core.trigger().elect(false).await.ok();
-        }
+        Ok(Self::start_tasks(config, core, parts.log, parts.closer, parts.snapshots, pool))
     }
 
     // This function and `start_core` are not `async`, so that their large futures are compiled once, with this crate.

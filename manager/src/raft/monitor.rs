@@ -5,9 +5,11 @@
 //! bytes but few entries.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::error::{Error, Result};
+use super::failure_detector::RoleWatch;
 use super::types::Metrics;
 use super::{Inner, Leader, Leadership};
 use crate::raft::membership::supersede::{Decision, LeaderHistory};
@@ -27,7 +29,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The last transfer of leadership that this manager began: its term and time.
 ///
-/// During a transfer, openraft accepts no commands. If the other manager stops before it leads, only another transfer ends that.
+/// During a transfer, openraft accepts no commands. If the other manager stops before it leads, only another transfer
+/// or an election ends that.
 #[derive(Debug, Default)]
 pub(crate) struct Transfer(Mutex<Option<(u64, Instant)>>);
 
@@ -48,13 +51,14 @@ impl Inner {
     /// Runs until openraft stops. [`super::Raft`] owns this task and aborts it on shutdown.
     pub(crate) async fn monitor(self: Arc<Self>) {
         // The server metrics change with the server's role; the full metrics change with each entry.
-        let (mut role, mut all) = (self.core.server_metrics(), self.core.metrics());
+        let (mut role, mut all) = (RoleWatch::new(&self.core), self.core.metrics());
         let mut activity = self.detector.activity.subscribe();
         let mut appended = 0;
         let mut history = LeaderHistory::default();
         let mut last_transfer: Option<Instant> = None;
         let mut last_completion: Option<Instant> = None;
         let mut next_heartbeat: Option<Instant> = None;
+        let mut elected = None;
         let mut next_check = Instant::now();
         loop {
             // Only the full metrics show that a quorum has confirmed a new leader, and they change later than the role.
@@ -67,7 +71,7 @@ impl Inner {
                 () = tokio::time::sleep_until(next_check) => {}
             }
             let now = self.metrics();
-            self.pool.set_addresses(now.membership_config.nodes().map(|(id, node)| (*id, node.addr.clone())).collect());
+            self.pause_heartbeats(&now, &mut elected);
             next_check = self.send_heartbeat(&now, &mut next_heartbeat).await;
             let silence = activity.borrow_and_update().silence();
             let has_no_quorum = self.has_no_quorum(&now);
@@ -134,11 +138,26 @@ impl Inner {
         self.clear_leader();
     }
 
+    /// Pauses or resumes the heartbeats; see [`is_pause`]. `elected`: the term in which this node leads, and since when.
+    fn pause_heartbeats(&self, metrics: &Metrics, elected: &mut Option<(u64, Instant)>) {
+        let has_other_voters = metrics.membership_config.voter_ids().any(|id| id != self.config.node);
+        *elected = elected.filter(|(term, _)| *term == metrics.current_term);
+        let paused = metrics.state.is_leader() && has_other_voters && {
+            let (_, since) = *elected.get_or_insert_with(|| (metrics.current_term, Instant::now()));
+            let unconfirmed = match &metrics.last_quorum_acked {
+                Some(acked) => acked.elapsed(),
+                None => since.elapsed(),
+            };
+            is_pause(unconfirmed, self.config.lease())
+        };
+        self.pool.heartbeats_paused.store(paused, Ordering::Relaxed);
+    }
+
     /// Sends a heartbeat if this node leads and the heartbeat is due. Returns when to check again. The library also sends
     /// heartbeats, but less often, because it uses their interval as the deadline for the answers.
     async fn send_heartbeat(&self, metrics: &Metrics, next: &mut Option<Instant>) -> Instant {
         let is_only_voter = metrics.membership_config.voter_ids().all(|id| id == self.config.node);
-        let has_learners = metrics.membership_config.membership().learner_ids().next().is_some();
+        let has_learners = metrics.membership_config.membership().non_write_voter_ids().next().is_some();
         if !metrics.state.is_leader() || (is_only_voter && !has_learners) {
             *next = None;
             return self.aligned(CHECK_INTERVAL);
@@ -318,6 +337,12 @@ impl Leaderless {
     }
 }
 
+/// Whether a leader that no quorum has confirmed for this time sends no heartbeats, so that the others can elect a
+/// leader. After its lease, it pauses and sends in turns, each for a lease and the longest election timeout.
+fn is_pause(unconfirmed: Duration, lease: Duration) -> bool {
+    matches!(unconfirmed.as_nanos().checked_div(lease.as_nanos()).map(|leases| leases % 4), Some(1 | 2))
+}
+
 /// `silence`: time since the leader's last message; `None` if the leader has failed since then.
 fn leadership_of(
     metrics: &Metrics,
@@ -343,6 +368,13 @@ fn leadership_of(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_leader_without_a_quorum_pauses_and_sends_in_turns() {
+        for (seconds, paused) in [(0, false), (5, false), (6, true), (17, true), (18, false), (29, false), (30, true)] {
+            assert_eq!(is_pause(Duration::from_secs(seconds), Duration::from_secs(6)), paused, "{seconds} s");
+        }
+    }
 
     #[test]
     fn a_transfer_has_failed_if_this_manager_still_leads_in_the_same_term() {

@@ -23,8 +23,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use skep_proto::v1;
 use skep_proto::v1::raft_client::RaftClient;
@@ -46,9 +46,6 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 const STREAM_ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline for opening an append stream. Long, because a TLS handshake takes seconds on a busy machine.
 const STREAM_OPEN_DEADLINE: Duration = Duration::from_secs(10);
-/// The pause after a stream could not be opened. The library pauses only inside the stream of requests, which nothing reads then. So
-/// the leader would connect to a dead manager in a loop, with most of a core.
-const REOPEN_DELAY: Duration = Duration::from_millis(50);
 /// How long the news of a commit waits for further entries. Followers apply the last entry this much later.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// Deadline for sending a snapshot, plus [`SNAPSHOT_DEADLINE_PER_MIB`] for each MiB.
@@ -108,13 +105,8 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
 }
 
 impl PeerClient {
-    /// The manager's current address. A leader of the library keeps its clients when the address of a member changes.
-    fn address(&self) -> String {
-        self.pool.address_of(self.target).unwrap_or_else(|| self.address.clone())
-    }
-
     fn client(&self, purpose: Purpose) -> RpcResult<(RaftClient<Connection>, Arc<Health>)> {
-        self.pool.client(&self.address(), purpose).map_err(|e| Unreachable::new(&e).into())
+        self.pool.client(&self.address, purpose).map_err(|e| Unreachable::new(&e).into())
     }
 
     /// Makes a unary call. If the answer arrives after the library's deadline, it still proves that the connection works.
@@ -156,12 +148,12 @@ impl PeerClient {
         if status.metadata().contains_key(SUPERSEDED_KEY) && self.pool.record_superseded() {
             tracing::warn!(
                 peer.id = self.target,
-                peer.address = self.address(),
+                peer.address = self.address,
                 "another manager reports that it has created a new cluster without this one"
             );
         }
         if status.code() == tonic::Code::PermissionDenied {
-            self.pool.record_refusal(&self.address(), status);
+            self.pool.record_refusal(&self.address, status);
         }
         rpc_error(status)
     }
@@ -207,7 +199,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        if self.pool.heartbeats_paused.load(Ordering::Relaxed) {
+            return Err(Unreachable::from_string("this leader has no quorum and pauses its heartbeats").into());
+        }
         check_gapless(&rpc)?;
         let (mut request, term) = (codec::append_to(self.target, &rpc), rpc.vote.leader_id.term);
         request.leader_durable = self.log.last_durable();
@@ -223,9 +218,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 response
             }
         };
-        let response = codec::append_response_of(response).map_err(|e| invalid(&e))?;
+        let response = codec::append_response_of(&rpc, response).map_err(|e| invalid(&e))?;
         // A heartbeat contains the newest entry that the manager has acknowledged. After a conflict, the entry is missing.
-        if let (AppendEntriesResponse::Conflict, Some(matched), []) = (&response, &rpc.prev_log_id, &*rpc.entries) {
+        if let (Err(AppendError::Conflict { .. }), Some(matched), []) = (&response, &rpc.prev_log_id, &*rpc.entries) {
             self.pool.acknowledged.record(self.target, term, matched);
             self.check_not_lost(term, matched)?;
         }
@@ -236,7 +231,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -255,11 +250,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let opened = tokio::time::timeout(STREAM_OPEN_DEADLINE, client.append_stream(requests)).await;
             let responses = match opened {
                 Ok(Ok(response)) => response.into_inner(),
-                Ok(Err(status)) => {
-                    let error = self.failed(&status);
-                    tokio::time::sleep(REOPEN_DELAY).await;
-                    return Err(error);
-                }
+                Ok(Err(status)) => return Err(self.failed(&status)),
                 Err(_) => {
                     health.record_timeout();
                     return Err(self.stream_timeout());
@@ -394,17 +385,17 @@ struct Replies<'a> {
 
 impl Replies<'_> {
     /// Records acknowledged entries, and checks that no acknowledged entry is missing.
-    fn check(&self, reply: StreamAppendResult<TypeConfig>) -> RpcResult<StreamAppendResult<TypeConfig>> {
+    fn check(&self, reply: AppendResult<TypeConfig>) -> RpcResult<AppendResult<TypeConfig>> {
         let (peer, term) = (self.peer, self.term.load(Ordering::Relaxed));
         match &reply {
             Ok(Some(last)) => peer.pool.acknowledged.record(peer.target, term, last),
-            Err(StreamAppendError::Conflict(at)) => peer.check_not_lost(term, at)?,
+            Err(AppendError::Conflict { log_id: at, .. }) => peer.check_not_lost(term, at)?,
             _ => {}
         }
         Ok(reply)
     }
 
-    async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
+    async fn next(&mut self) -> Option<RpcResult<AppendResult<TypeConfig>>> {
         loop {
             let waiting = self.sent.load(Ordering::Relaxed) > self.received;
             match tokio::time::timeout(STREAM_ANSWER_DEADLINE, self.responses.message()).await {

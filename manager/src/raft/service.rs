@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::type_config::TypeConfigExt as _;
 use skep_proto::v1;
 use skep_proto::v1::raft_server;
@@ -93,8 +93,8 @@ impl RaftService {
     async fn append_entries(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Status> {
-        let (arrived, vote) = (TypeConfig::now(), request.vote);
+    ) -> Result<AppendResult<TypeConfig>, Status> {
+        let (arrived, vote, prev) = (TypeConfig::now(), request.vote, request.prev_log_id);
         let is_heartbeat = request.entries.is_empty();
         let mut answer = pin!(self.inner.core.append_entries(request));
         if is_heartbeat {
@@ -115,7 +115,7 @@ impl RaftService {
                     if follows && self.inner.log.position().vote == Some(vote) {
                         // A refusal seldom waits for the disk, so it is available now.
                         let answer = (&mut answer).now_or_never();
-                        return answer.unwrap_or(Ok(AppendEntriesResponse::Success)).map_err(stopped);
+                        return answer.unwrap_or(Ok(Ok(prev))).map_err(stopped);
                     }
                 }
             }
@@ -138,10 +138,10 @@ impl RaftService {
         let matched = request.prev_log_id.filter(|_| request.entries.is_empty());
         let response = self.append_entries(request).await?;
         // A heartbeat contains the newest entry that this manager has acknowledged. After a conflict, the entry is missing.
-        if let (AppendEntriesResponse::Conflict, Some(matched)) = (&response, matched) {
+        if let (Err(AppendError::Conflict { .. }), Some(matched)) = (&response, matched) {
             self.inner.member_status.record_missing_entry(matched.index);
         }
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(response, Err(AppendError::HigherVote(_))) {
             self.inner.detector.record_message();
             self.inner.progress.record_leader(leader, durable);
         }
@@ -243,7 +243,7 @@ impl raft_server::Raft for RaftService {
         let (_, caller, request) = request.into_parts();
         self.check_target(request.to)?;
         let pre_vote = request.pre_vote;
-        let request = codec::vote_request_of(request).map_err(invalid)?;
+        let request = codec::vote_request_of(request, self.inner.log.position().vote).map_err(invalid)?;
         self.check_leader(&caller, request.vote.leader_id.node_id, request.last_log_id)?;
         let response =
             if pre_vote { self.inner.core.pre_vote(request).await } else { self.inner.core.vote(request).await };
@@ -464,15 +464,15 @@ mod tests {
             let service = service.clone();
             async move {
                 let answer = service.append(Request::new(codec::append_to(1, &request))).await.unwrap();
-                codec::append_response_of(answer.into_inner()).unwrap()
+                codec::append_response_of(&request, answer.into_inner()).unwrap()
             }
         };
-        assert!(within_deadline(send(3, None, Some(id(3, 0)))).await.is_success());
+        assert_eq!(within_deadline(send(3, None, Some(id(3, 0)))).await, Ok(Some(id(3, 0))));
 
         let hanging = storage.hang();
         let mut write = pin!(send(3, Some(id(3, 0)), Some(id(3, 1))));
         assert!((&mut write).now_or_never().is_none());
-        assert!(within_deadline(send(3, Some(id(3, 0)), None)).await.is_success());
+        assert_eq!(within_deadline(send(3, Some(id(3, 0)), None)).await, Ok(Some(id(3, 0))));
         assert_eq!(raft.inner.log.position().last, Some(id(3, 1)), "the entry was received before the heartbeat");
         assert!((&mut write).now_or_never().is_none(), "the entry is not durable");
         // The heartbeat of a new leader is answered when the vote for this leader is durable.
@@ -481,10 +481,11 @@ mod tests {
         assert!(early.is_err(), "{early:?}");
 
         drop(hanging);
-        assert!(within_deadline(next).await.is_success());
-        assert!(within_deadline(write).await.is_success());
+        assert_eq!(within_deadline(next).await, Ok(Some(id(3, 0))));
+        assert_eq!(within_deadline(write).await, Ok(Some(id(3, 1))));
         // A missing entry that this manager has acknowledged before: it refuses, and stops.
-        assert!(within_deadline(send(4, Some(id(3, 7)), None)).await.is_conflict());
+        let refused = within_deadline(send(4, Some(id(3, 7)), None)).await;
+        assert_eq!(refused, Err(AppendError::Conflict { log_id: id(3, 7), hint: None }));
         assert!(matches!(raft.failure(), Some(Error::LogReverted { index: 7 })));
         raft.shutdown().await;
     }

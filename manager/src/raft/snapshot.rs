@@ -14,7 +14,7 @@ use prost::Message as _;
 use skep_proto::v1;
 
 use super::codec;
-use super::types::{LeaderId, Node, SnapshotMeta};
+use super::types::{LeaderId, Membership, SnapshotMeta};
 use crate::raft::log::blocks::{BlockFile, Chain, Part};
 use crate::raft::log::crypt;
 
@@ -40,7 +40,7 @@ pub(crate) struct SnapshotFile {
 pub(crate) struct SnapshotData(pub(crate) Arc<SnapshotFile>);
 
 /// A snapshot, for openraft.
-pub(crate) type Snapshot = openraft::Snapshot<LeaderId, u64, Node, SnapshotData>;
+pub(crate) type Snapshot = openraft::Snapshot<LeaderId, Membership, SnapshotData>;
 
 /// The snapshots of one node: the current file, and files that are being written.
 pub(crate) struct SnapshotStore {

@@ -28,11 +28,11 @@ pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, u64>;
 pub(crate) type LogId = openraft::LogId<LeaderId>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
 pub(crate) type Node = openraft::BasicNode;
-pub(crate) type Payload = openraft::EntryPayload<Blob, u64, Node>;
+pub(crate) type Payload = openraft::EntryPayload<Blob, Membership>;
 pub(crate) type Entry = openraft::Entry<LeaderId, Payload>;
 pub(crate) type Membership = openraft::Membership<u64, Node>;
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, u64, Node>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, Node>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 
 /// A command or a reply. `Debug` and `Display` print only its length, because it may contain a secret.

@@ -154,8 +154,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("xtask", &[]),
-    // In place of a crate that openraft depends on.
-    ("base2histogram", &[]),
 ];
 
 /// Additional dependencies for tests.

@@ -1,16 +1,16 @@
 //! The connections to the other managers, and the calls on them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::base::BoxFuture;
 use parking_lot::Mutex;
 use skep_proto::v1::raft_client::RaftClient;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
@@ -122,8 +122,8 @@ type ConnectionKey = (String, Purpose);
 pub(crate) struct ConnectionPool {
     connect: Connect,
     open: Mutex<HashMap<ConnectionKey, (Connection, Arc<Health>)>>,
-    /// The addresses of the members, by Raft id.
-    addresses: watch::Sender<BTreeMap<u64, String>>,
+    /// Whether this node leads without a quorum, and sends no heartbeats for now. The monitor decides that.
+    pub(crate) heartbeats_paused: AtomicBool,
     /// Unfinished calls. They are aborted when the pool is dropped.
     calls: Mutex<JoinSet<()>>,
     /// One of the states below.
@@ -150,7 +150,7 @@ impl ConnectionPool {
         Self {
             connect,
             open: Mutex::new(HashMap::new()),
-            addresses: watch::Sender::default(),
+            heartbeats_paused: AtomicBool::new(false),
             calls: Mutex::default(),
             superseded: AtomicU8::new(NOT_SUPERSEDED),
             refusal: Mutex::new(None),
@@ -161,16 +161,6 @@ impl ConnectionPool {
     /// See [`Dialer::port`].
     pub(crate) fn port(&self, address: &str) -> BoxFuture<'static, PortState> {
         (self.connect.port)(address)
-    }
-
-    /// Sets the addresses of the members.
-    pub(crate) fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
-        self.addresses.send_replace(addresses);
-    }
-
-    /// The current address of a member.
-    pub(super) fn address_of(&self, id: u64) -> Option<String> {
-        self.addresses.borrow().get(&id).cloned()
     }
 
     /// Aborts all calls.
