@@ -26,6 +26,13 @@ build dist release: export SKEP_COMMIT = $(COMMIT)
 
 .PHONY: $(shell grep -oE '^[a-z0-9-]+:' Makefile | tr -d :)
 
+# A target whose description ends with "(root)" fails without root, before anything is compiled.
+ROOT_GOALS := $(filter $(MAKECMDGOALS),$(shell sed -n 's/:.*(root)$$//p' Makefile))
+ifneq ($(and $(ROOT_GOALS),$(filter-out 0,$(shell id -u))),)
+$(error `make $(ROOT_GOALS)` needs root to install packages and to create namespaces and containers. \
+	Run: sudo env "PATH=$$PATH" "HOME=$$HOME" make $(MAKECMDGOALS))
+endif
+
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
 
@@ -48,10 +55,18 @@ release: setup-build ## make packages and archives in target/dist; PROFILE=dev t
 	@$(SETUP) release
 	@CARGO="$(CARGO)" deploy/release/release.sh
 
-demo: build ## demonstrate a cluster of three nodes on this machine; KEEP=1 leaves one with its page (root)
+announce-demo:
+	@echo "make demo installs missing packages, compiles Skep, shows a cluster of three nodes, and removes that cluster."
+	@echo "The first run takes about 12 minutes on two cores."
+
+announce-test:
+	@echo "make test installs missing packages (Docker, QEMU, Chromium and others), downloads programs into $(OUT)/,"
+	@echo "and compiles and runs all but the long tests. After make demo, that takes about 25 minutes on two cores."
+
+demo: announce-demo build ## demonstrate a cluster of three nodes on this machine; KEEP=1 leaves one with its page (root)
 	./target/skep lab demo $(if $(KEEP),--keep)
 
-test: setup-test compile-tests ## run every test but the long ones (root)
+test: announce-test setup-test compile-tests ## run every test but the long ones (root)
 	@$(SCRIPT)/test.sh
 
 test-long: setup-long compile-tests ## run the long tests: more virtual machines, large clusters, upgrades, other web servers (root)

@@ -3,7 +3,7 @@
 # unpacked below the build directory.
 #
 #   setup.sh build              a C compiler, two C libraries, the libraries of the web page, and Rust; RUSTUP=no leaves Rust to you
-#   setup.sh test               packages, target/test-kernel and target/test-clients
+#   setup.sh test               packages, nextest, target/test-kernel and target/test-clients
 #   setup.sh long               what only `make test-long` needs
 #   setup.sh programs           the larger clients of `make test-programs`
 #   setup.sh bench              load generators, and the proxies that the router is compared with
@@ -15,6 +15,9 @@
 
 python_sdk=7.1.0
 traefik=3.7.1
+# The conda project's own client library.
+rattler=0.28.0
+scripts=$PWD/scripts
 
 setup_build() {
     packages ca-certificates curl gcc libc6-dev libseccomp-dev libzstd-dev make pkg-config
@@ -47,6 +50,9 @@ setup_test() {
     has chromium || ! grep -q '^ID=debian' /etc/os-release || set -- "$@" chromium
     [ "$arch" != x86_64 ] || has qemu-system-x86_64 || set -- "$@" qemu-system-x86
     packages "$@"
+    # Since Debian 13, the client is a package of its own.
+    has docker || packages docker-cli
+    nextest
     [ "$arch" != x86_64 ] || test_kernel
 
     client python-sdk "$python_sdk" from_pypi "docker==$python_sdk"
@@ -64,8 +70,18 @@ setup_test() {
     buildx=0.13.1+ds1-3 compose=2.26.1-4
     client buildx "$buildx" from_debian_release trixie "docker-buildx=$buildx" "docker-compose=$compose"
     # The reference for the meaning of Compose files.
-    current_compose=5.5.1
-    client compose "$current_compose" from_conda docker-compose "$current_compose" .
+    current_compose=5.5.1 sha256=3e0d851dd1a79de75ae7b07d4821179dac2724d870a76b207a6832670bec1bc0
+    client compose "$current_compose" from_conda docker-compose "$current_compose" . "$sha256"
+}
+
+# Fetches the test runner, unless it is installed. test.sh adds its directory to the PATH.
+nextest() {
+    if "$cargo" nextest --version >/dev/null 2>&1; then return 0; fi
+    nextest=0.9.132 sha256=a77214b86490ccf69d3f3fe90cdd25fb537d9b55a717b9ba86cc1b7ade0e45a1
+    client nextest "$nextest" from_conda cargo-nextest "$nextest" . "$sha256"
+    [ -e "$out/test-clients/nextest" ] ||
+        fail "no test runs without nextest. Try again, or compile it:" \
+            "    cargo install --locked cargo-nextest@$nextest"
 }
 
 # The servers are only unpacked: their packages would start them.
@@ -197,8 +213,13 @@ from_npm() {
 }
 
 # $1: a package of conda-forge and its program, $2: its version, $3: the directory for the program.
+# $4, if given: the SHA-256 of the package for x86-64.
 from_conda() {
-    micromamba create -y -p "$PWD/all" -c conda-forge "$1=$2" && mkdir -p "$3" && cp "all/bin/$1" "$3" && rm -rf all
+    pinned=
+    [ "$arch" != x86_64 ] || pinned=${4:-}
+    python3 -m pip install --quiet --only-binary :all: --target library "py-rattler==$rattler" &&
+        PYTHONPATH=library python3 "$scripts/conda.py" "$1" "$2" package "$pinned" &&
+        mkdir -p "$3" && cp "package/bin/$1" "$3" && rm -rf library package
 }
 
 from_debian() {

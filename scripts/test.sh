@@ -25,22 +25,13 @@ else
     set -- --filterset "not ($long)"
 fi
 
-if "$cargo" nextest --version >/dev/null 2>&1; then
-    log=$out/nextest/$profile/junit.xml
-    rm -f "$log"
-    "$cargo" nextest run --workspace --locked --no-fail-fast --profile $profile "$@" &&
-        { [ $profile = long ] || "$cargo" test --workspace --locked --doc --quiet; }
-    status=$?
-else
-    # Without nextest, tests share a process. They run one after the other, because some count what their process uses, and
-    # virtual machines and clusters need the machine for themselves.
-    log=$out/test.log
-    {
-        "$cargo" test --workspace --locked --no-fail-fast -- --show-output --test-threads=1 "$@"
-        echo $? > "$log.status"
-    } 2>&1 | tee "$log"
-    status=$(cat "$log.status")
-fi
+# setup.sh puts nextest there if it is not installed.
+PATH=$PATH:$(realpath -m "$out/test-clients/nextest")
+log=$out/nextest/$profile/junit.xml
+rm -f "$log"
+"$cargo" nextest run --workspace --locked --no-fail-fast --profile $profile "$@" &&
+    { [ $profile = long ] || "$cargo" test --workspace --locked --doc --quiet; }
+status=$?
 
 grep -o 'UNTESTED: [^<]*' "$log" | sort -u > "$untested"
 echo "UNTESTED on this machine: $(grep -c . "$untested")"
