@@ -79,7 +79,7 @@ untested: ## after `make test`: fail if it left out more than .ci/untested.txt l
 	"$(CARGO)" xtask untested "$(OUT)/untested.txt"
 
 compile-tests: setup-build ## compile all tests, and the program and image for cluster tests
-	"$(CARGO)" test --workspace --locked --no-run --quiet
+	"$(CARGO)" test --workspace --locked --tests --no-run --quiet
 	@$(SCRIPT)/build.sh test-image
 
 sim: setup-build ## simulate managers under faults: SEEDS=100, or SEED=123 repeats one

@@ -29,7 +29,7 @@ fi
 PATH=$PATH:$(realpath -m "$out/test-clients/nextest")
 log=$out/nextest/$profile/junit.xml
 rm -f "$log"
-"$cargo" nextest run --workspace --locked --no-fail-fast --profile $profile "$@" &&
+"$cargo" nextest run --workspace --locked --tests --no-fail-fast --profile $profile "$@" &&
     { [ $profile = long ] || "$cargo" test --workspace --locked --doc --quiet; }
 status=$?
 

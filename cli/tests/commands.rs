@@ -2,7 +2,7 @@
 //! images need a container engine, and are tested in `tests/tests/clusters/engine/api.rs`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-#[path = "../../daemon/api/tests/api_fake/mod.rs"]
+#[path = "../../daemon/api/tests/api/api_fake/mod.rs"]
 mod api_fake;
 
 use std::path::PathBuf;

@@ -3,7 +3,7 @@
 //! `cargo run -p skep-api --example fake_api -- /tmp/fake.sock`, then `DOCKER_HOST=unix:///tmp/fake.sock docker …`.
 //! Every request is logged.
 
-#[path = "../tests/api_fake/mod.rs"]
+#[path = "../tests/api/api_fake/mod.rs"]
 mod api_fake;
 
 use anyhow::Context as _;

@@ -1,19 +1,27 @@
 //! Tests of the planner with simulated workers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+mod addresses;
 mod autoscaling;
 mod canonical;
 mod conditions;
 mod facts;
 mod images;
+mod jobs;
 mod memory;
 mod moves;
 mod nodes;
 mod notifications;
 mod placement;
+mod random;
+mod readiness;
+mod rebalance;
+mod refusals;
 mod restart;
+mod rules;
 mod scale;
 mod silence;
+mod spread;
 mod stacks;
 mod unplaced;
 mod updates;

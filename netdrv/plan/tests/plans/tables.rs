@@ -1,13 +1,10 @@
 //! Examples: the plan for a small cluster, the number of changed elements, and names.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use common::*;
+use crate::common::*;
 use skep_common::Mac;
 use skep_net_plan::*;
 use skep_nftables::{NftOp, Value};

@@ -1,10 +1,8 @@
 //! Tests of validation, allocation and assignments.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod world;
 
 use std::collections::BTreeSet;
 
+use crate::world::{World, annotations, attach, constrain, container, published, spec, task};
 use prost::Message;
 use skep_plan::assignment::{Delta, NodeAssignments};
 use skep_plan::{assignment, validate};
@@ -12,7 +10,6 @@ use skep_proto::id::{NetworkId, NodeId, SecretId, ServiceId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
 use skep_state::State;
-use world::{World, annotations, attach, constrain, container, published, spec, task};
 
 fn port(published: u32, target: u32, protocol: Protocol, mode: PublishMode) -> PortConfig {
     let (protocol, mode) = (protocol.into(), mode.into());

@@ -1,13 +1,10 @@
 //! Tests of the addresses that users choose: subnets, addresses of published ports, and IPv6 addresses of containers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod world;
-
+use crate::world::{World, annotations, attach, container, spec, task};
 use skep_plan::{assignment, validate};
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
-use world::{World, annotations, attach, container, spec, task};
 
 /// A service with an ingress port and a host-mode port on the loopback address.
 fn on_loopback() -> ServiceSpec {
@@ -109,12 +106,12 @@ fn tasks_on_a_full_network_are_replaced_while_others_wait() {
     for (name, replicas, node) in [("a", 8, "node0"), ("b", 1, "node1")] {
         let mut spec = spec(name, replicas);
         attach(&mut spec, "net-id");
-        world::constrain(&mut spec, &format!("node.id=={node}"));
+        crate::world::constrain(&mut spec, &format!("node.id=={node}"));
         w.create(name, spec).unwrap();
         w.rest(10);
     }
     assert_eq!(w.state.used_addresses(NetworkId::new("net-id")), 13);
-    w.update("a", |spec| world::scale(spec, 20));
+    w.update("a", |spec| crate::world::scale(spec, 20));
     w.rest(10);
     for (name, ready, by_update) in [("a", 8, false), ("b", 1, false), ("b", 1, true)] {
         let old = w.ready(name)[0].id.clone();
@@ -144,7 +141,7 @@ fn a_drain_on_a_full_network_keeps_all_replicas() {
     for (name, replicas, constraint) in [("web", 6, "node.id!=node2"), ("many", 20, "node.id==node1")] {
         let mut spec = spec(name, replicas);
         attach(&mut spec, "net-id");
-        world::constrain(&mut spec, constraint);
+        crate::world::constrain(&mut spec, constraint);
         w.start(name, spec);
     }
     w.node("node0", |node| node.set_availability(Availability::Drain));

@@ -1,13 +1,9 @@
 //! Tests of the Engine API over a unix socket, with an in-memory node. The routes that need a container engine are tested
 //! with a daemon, in `tests/tests/clusters/engine/api.rs`.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod api_fake;
-mod server;
-
-use api_fake::Mount;
+use crate::api_fake::Mount;
+use crate::server::{DEADLINE, Server, service};
 use serde_json::{Value, json};
-use server::{DEADLINE, Server, service};
 use skep_api::{Event, EventKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;

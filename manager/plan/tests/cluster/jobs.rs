@@ -1,11 +1,8 @@
 //! Jobs: tasks that have to succeed once.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod world;
-
+use crate::world::{World, container, map, spec, task};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::*;
-use world::{World, container, map, spec, task};
 
 fn job(mode: Mode) -> ServiceSpec {
     ServiceSpec { mode: Some(mode), ..spec("job", 1) }

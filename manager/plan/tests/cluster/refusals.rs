@@ -1,12 +1,9 @@
 //! Tests that invalid specifications are refused with the name of the field.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod world;
-
+use crate::world::{World, annotations, attach, constrain, container, map, spec, task};
 use skep_plan::validate;
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::*;
-use world::{World, annotations, attach, constrain, container, map, spec, task};
 
 const YEARS: i64 = 2 * 366 * 24 * 3600 * 1_000_000_000;
 

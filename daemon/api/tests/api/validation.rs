@@ -1,11 +1,7 @@
 //! Tests which specs the API refuses, with the leader's real validation.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod api_fake;
-mod server;
-
+use crate::server::{Server, service};
 use serde_json::{Value, json};
-use server::{Server, service};
 use skep_plan::validate;
 use skep_proto::v1;
 use skep_state::State;
@@ -14,7 +10,7 @@ use tonic::{Code, Status};
 /// The leader's validation, applied to the objects of the in-memory node.
 struct Leader;
 
-impl api_fake::Validator for Leader {
+impl crate::api_fake::Validator for Leader {
     fn service(
         &self,
         objects: Vec<v1::Object>,
@@ -40,7 +36,7 @@ impl api_fake::Validator for Leader {
 }
 
 async fn server() -> Server {
-    let server = Server::start(&[api_fake::Mount::Swarm]);
+    let server = Server::start(&[crate::api_fake::Mount::Swarm]);
     server.init().await;
     server.fake.validate_with(Leader);
     for kind in ["secrets", "configs"] {

@@ -1,10 +1,7 @@
 //! Where tasks are placed over time: through updates, lost nodes and failures.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod world;
-
+use crate::world::{SECOND, World, container, published, spec};
 use skep_proto::v1::*;
-use world::{SECOND, World, container, published, spec};
 
 /// A published service.
 fn web(replicas: u64) -> ServiceSpec {

@@ -1,14 +1,11 @@
 //! Spreading the tasks of a service again.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod world;
 
 use std::collections::BTreeMap;
 
+use crate::world::{World, constrain, container, labelled, published, scale, spec, task, volume};
 use skep_plan::rebalance;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
-use world::{World, constrain, container, labelled, published, scale, spec, task, volume};
 
 /// The number of ready tasks of the service `web` on each node.
 fn on_nodes(w: &World) -> BTreeMap<String, usize> {

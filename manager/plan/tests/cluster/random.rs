@@ -1,14 +1,11 @@
 //! Property tests with random events: addresses are unique, no slot runs twice, and the cluster converges.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod world;
 
 use std::collections::BTreeMap;
 
+use crate::world::random::{NODES, check, op, run};
+use crate::world::{MS, World};
 use proptest::prelude::*;
 use skep_proto::v1::*;
-use world::random::{NODES, check, op, run};
-use world::{MS, World};
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, max_shrink_iters: 400, ..ProptestConfig::default() })]

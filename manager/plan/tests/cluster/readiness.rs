@@ -1,11 +1,8 @@
 //! Tasks whose process runs and does not accept connections yet.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod world;
-
+use crate::world::{World, container, published, report, spec, unready};
 use skep_proto::id::TaskId;
 use skep_proto::v1::*;
-use world::{World, container, published, report, spec, unready};
 
 #[test]
 fn an_update_goes_on_once_the_new_task_accepts_connections() {

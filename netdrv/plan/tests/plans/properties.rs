@@ -1,13 +1,10 @@
 //! Properties: after any sequence of changes, the steps lead to the planned state, in an order that the kernel accepts,
 //! and a second round has no steps. Damage is repaired, and objects of other programs are kept.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-
-mod common;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use common::*;
+use crate::common::*;
 use proptest::prelude::*;
 use skep_common::Mac;
 use skep_net_plan::*;
