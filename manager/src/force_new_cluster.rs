@@ -7,7 +7,8 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ManagerInfo, Node, NodeChange, Role};
 use skep_state::State;
 
-/// The new cluster's generations are at least this much higher than those of the former cluster. No log reaches this length.
+/// The new cluster's generations are at least this much higher than those of the former cluster. No log reaches this
+/// length.
 const GENERATION_OFFSET: u64 = 1 << 40;
 /// The base generation grows by 2 to this power for each second of the clock, which is faster than any log grows. So if
 /// a state becomes a new cluster twice, for example because a backup was restored on two machines, the nodes follow the
@@ -22,8 +23,8 @@ pub(crate) fn sole_manager(state: &State, node_id: &NodeId, raft_id: u64, addres
     raise_generations(state, node_id, raft_id, now).into_iter().chain(own).chain(others).collect()
 }
 
-/// Raises the generations: nodes may have newer ones from the lost managers, and they refuse older ones. If the state has
-/// this manager's new Raft id, this was done before.
+/// Raises the generations: nodes may have newer ones from the lost managers, and they refuse older ones. If the state
+/// has this manager's new Raft id, this was done before.
 fn raise_generations(state: &State, node_id: &NodeId, raft_id: u64, now: UnixTime) -> Option<Action> {
     let is_done = state.node(node_id).is_some_and(|n| n.raft_id() == Some(raft_id));
     let mut cluster = state.cluster().filter(|_| !is_done)?.as_ref().clone();
@@ -112,7 +113,8 @@ mod tests {
         let base = |state: &State| state.cluster().map(|c| c.generation_base);
         assert_eq!(base(&state), Some(GENERATION_OFFSET));
         assert_eq!(sole_manager(&state, NodeId::new("a"), 7, "new:2377", UnixTime::EPOCH), Vec::new());
-        // Forcing a new cluster again raises the generations again. Of two clusters with the same state, the later one has higher ones.
+        // Forcing a new cluster again raises the generations again. Of two clusters with the same state, the later one
+        // has higher ones.
         let base_at = |state: &State, seconds: i64| {
             let (mut state, now_ns) = (state.clone(), seconds * 1_000_000_000);
             let actions = sole_manager(&state, NodeId::new("a"), 8, "new:2377", UnixTime::from_ns(now_ns));

@@ -1,8 +1,8 @@
 //! The manager of a cluster: consensus, the cluster's API, sessions with workers, the certificate authority, and the
 //! loops that the leader runs.
 //!
-//! Decisions are pure functions in `skep-state` and `skep-plan`. This crate calls them and does the input and output. Only the
-//! daemon uses it.
+//! Decisions are pure functions in `skep-state` and `skep-plan`. This crate calls them and does the input and output.
+//! Only the daemon uses it.
 //!
 //! # Walk: a change in a large cluster
 //!
@@ -173,8 +173,8 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// Opens the state on disk and starts the manager's loops. A new manager is in no group until [`Self::bootstrap`] or
-    /// [`Self::join`].
+    /// Opens the state on disk and starts the manager's loops. A new manager is in no group until [`Self::bootstrap`]
+    /// or [`Self::join`].
     pub async fn start(config: Config, dialer: Arc<dyn Dialer>) -> Result<Self, Error> {
         let (store, raft_config) = Self::prepare(&config);
         let raft = Raft::open(raft_config, Arc::clone(&store) as _, raft_dialer(&config, &store, &dialer)).await?;
@@ -184,8 +184,8 @@ impl Manager {
         Ok(Self::start_loops(config, store, raft, dialer))
     }
 
-    /// Makes a new cluster from the state on disk, with this manager as its only one. The configuration must have a new Raft
-    /// id. Can be repeated after a crash at any point.
+    /// Makes a new cluster from the state on disk, with this manager as its only one. The configuration must have a new
+    /// Raft id. Can be repeated after a crash at any point.
     ///
     /// # Errors
     /// There is no state, or it can't be written. The state is then unchanged, or already that of the new cluster.
@@ -287,7 +287,8 @@ impl Manager {
         }
     }
 
-    /// Creates a cluster with this manager and the objects of `first`. An object must come after those that it refers to.
+    /// Creates a cluster with this manager and the objects of `first`. An object must come after those that it refers
+    /// to.
     pub async fn bootstrap(&self, first: Vec<Action>) -> Result<(), Error> {
         self.raft.bootstrap().await?;
         let mut leadership = self.raft.leadership();
@@ -302,7 +303,8 @@ impl Manager {
         store::propose_all(&self.raft, control::now(), first, JOIN_DEADLINE).await.map_err(Error::FirstState)
     }
 
-    /// Joins the Raft group of the managers at the given addresses. Returns once this manager is a voter. Can be repeated.
+    /// Joins the Raft group of the managers at the given addresses. Returns once this manager is a voter. Can be
+    /// repeated.
     pub async fn join(&self, managers: &[String]) -> Result<(), Error> {
         // If the only address is this manager's own, ask there: the error explains the mistake.
         let others: Vec<String> = managers.iter().filter(|manager| **manager != self.address).cloned().collect();
@@ -337,14 +339,14 @@ impl Manager {
         .await
     }
 
-    /// Cancels a join that did not succeed. Returns false if this manager is a member, or is being added: then it must keep
-    /// running, and repeat the join.
+    /// Cancels a join that did not succeed. Returns false if this manager is a member, or is being added: then it must
+    /// keep running, and repeat the join.
     pub fn cancel_join(&self) -> bool {
         self.raft.cancel_join()
     }
 
-    /// Leaves the Raft group. Fails if the remaining managers would have no quorum. Asks the managers in the state and those
-    /// at the addresses `others`.
+    /// Leaves the Raft group. Fails if the remaining managers would have no quorum. Asks the managers in the state and
+    /// those at the addresses `others`.
     pub async fn leave(&self, others: &[String]) -> Result<(), Error> {
         self.leave_group(others, false).await
     }
@@ -403,7 +405,8 @@ impl Manager {
                 };
                 match tokio::time::timeout(JOIN_DEADLINE, call(PeersClient::new(channel))).await {
                     Ok(Ok(())) => return Ok(()),
-                    // The manager does not lead, or there is an election, or the leader is busy or has closed the connection.
+                    // The manager does not lead, or there is an election, or the leader is busy or has closed the
+                    // connection.
                     Ok(Err(status))
                         if matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
                             || control::is_connection_lost(&status) =>
@@ -471,8 +474,8 @@ impl Manager {
         &self.store
     }
 
-    /// Stops this manager if the cluster of `leader` has replaced this one, for example after a restore from a backup. A cluster that
-    /// works continues, and reports its [`successor`]. Returns whether the cluster was replaced.
+    /// Stops this manager if the cluster of `leader` has replaced this one, for example after a restore from a backup.
+    /// A cluster that works continues, and reports its [`successor`]. Returns whether the cluster was replaced.
     pub fn yield_to(&self, leader: &AnnounceLeaderRequest) -> bool {
         let cluster = self.store.view().state.cluster();
         let is_replaced = cluster.is_some_and(|cluster| cluster.generation_base < leader.generation_base);
@@ -483,7 +486,8 @@ impl Manager {
         is_replaced
     }
 
-    /// Announces this swarm to the leader of one that it has replaced. That leader may have an address that this swarm does not know.
+    /// Announces this swarm to the leader of one that it has replaced. That leader may have an address that this swarm
+    /// does not know.
     pub async fn answer_predecessor(&self, node_id: &NodeId, leader: &AnnounceLeaderRequest) {
         let cluster = self.store.view().state.cluster();
         if cluster.is_some_and(|cluster| cluster.generation_base > leader.generation_base)
@@ -493,7 +497,8 @@ impl Manager {
         }
     }
 
-    /// Proofs that this manager has the cluster's state, each with its Raft id; see [`ca::has_state`]. Empty until it has joined.
+    /// Proofs that this manager has the cluster's state, each with its Raft id; see [`ca::has_state`]. Empty until it
+    /// has joined.
     pub fn proofs(&self) -> Vec<(u64, Vec<u8>)> {
         let requests = nodes::announcement::requests(&self.control).unwrap_or_default();
         requests.into_iter().map(|request| (request.raft_id, request.proof.to_vec())).collect()
@@ -539,8 +544,8 @@ impl Manager {
             .add_service(InterceptedService::new(ca, caller_check(Callers::Any)))
     }
 
-    /// Transfers leadership if this manager leads, because a transfer is faster than an election. Then stops all loops, ends
-    /// all sessions and closes the log.
+    /// Transfers leadership if this manager leads, because a transfer is faster than an election. Then stops all loops,
+    /// ends all sessions and closes the log.
     pub async fn shutdown(&self) {
         match tokio::time::timeout(TRANSFER_TIMEOUT, self.raft.step_down()).await {
             Ok(Ok(())) => {}

@@ -1,7 +1,7 @@
 //! Stops a manager whose program is older than the replicated state: it would lose the fields that it does not know.
 //!
-//! The entry that raises the cluster's wire version comes before all entries with newer fields. A manager that reads it applies no
-//! further entry and writes no snapshot. It can't lead either, because a leader first applies its whole log.
+//! The entry that raises the cluster's wire version comes before all entries with newer fields. A manager that reads it
+//! applies no further entry and writes no snapshot. It can't lead either, because a leader first applies its whole log.
 
 use skep_plan::cluster::wire_version;
 use skep_proto::formats;

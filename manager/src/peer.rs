@@ -44,8 +44,8 @@ pub(crate) enum Callers {
     Any,
 }
 
-/// Interceptor of the manager's services. Refuses callers that the service does not accept and nodes that were removed from
-/// the cluster, before their message is read. The state remembers removed nodes until their certificates expire.
+/// Interceptor of the manager's services. Refuses callers that the service does not accept and nodes that were removed
+/// from the cluster, before their message is read. The state remembers removed nodes until their certificates expire.
 #[derive(Clone)]
 pub(crate) struct CallerCheck {
     pub(crate) store: Arc<Store>,
@@ -161,7 +161,8 @@ mod tests {
         );
         let worker = Peer { node_id: "w".into(), role: Role::Worker, cluster_id: "c".into() };
         for (service, call) in &calls {
-            // The results for no certificate, a worker's, and a removed manager's. `None`: the service reads the message.
+            // The results for no certificate, a worker's, and a removed manager's. `None`: the service reads the
+            // message.
             let denied = Some(Code::PermissionDenied);
             let expected = match service.as_str() {
                 "CertificateAuthority" => [None, None, denied],

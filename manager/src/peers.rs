@@ -1,5 +1,5 @@
-//! The gRPC service that managers offer each other: joining and leaving the Raft group, relayed reports, probes of nodes,
-//! locations of images, and logs of tasks whose nodes are connected to another manager.
+//! The gRPC service that managers offer each other: joining and leaving the Raft group, relayed reports, probes of
+//! nodes, locations of images, and logs of tasks whose nodes are connected to another manager.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -179,8 +179,8 @@ impl peers_server::Peers for PeersService {
 }
 
 impl PeersService {
-    /// Restores the state's entry of a node that was not added to the Raft group. Otherwise workers would try to connect to
-    /// it as a manager.
+    /// Restores the state's entry of a node that was not added to the Raft group. Otherwise workers would try to
+    /// connect to it as a manager.
     async fn forget_candidate(&self, before: &Node) {
         let change = NodeChange {
             id: before.id.clone(),

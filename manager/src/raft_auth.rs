@@ -1,10 +1,10 @@
 //! Authentication of Raft calls: checks that the caller has the Raft id that it claims.
 //!
-//! A manager's certificate is not enough: it stays valid after the manager has left the group, and a manager whose log is
-//! behind does not know the current members. So each call contains a proof that the caller has the cluster's state
-//! ([`crate::ca::proof`]), bound to the caller's node id and Raft id. Stolen files of an `identity` directory are not enough
-//! to make this proof. A stolen disk of a manager is: it contains the root key, and requires a new cluster. Whether the caller
-//! is still a member is decided in [`raft`].
+//! A manager's certificate is not enough: it stays valid after the manager has left the group, and a manager whose log
+//! is behind does not know the current members. So each call contains a proof that the caller has the cluster's state
+//! ([`crate::ca::proof`]), bound to the caller's node id and Raft id. Stolen files of an `identity` directory are not
+//! enough to make this proof. A stolen disk of a manager is: it contains the root key, and requires a new cluster.
+//! Whether the caller is still a member is decided in [`raft`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -81,9 +81,10 @@ pub(crate) fn keep_proof(mut request: Request<()>) -> Request<()> {
 
 /// Checks the proofs with the cluster's root certificates.
 ///
-/// During and after a rotation of the root CA, managers with different states sign with different keys. A manager accepts each key in
-/// its state, including the former one, because the caller's state may be older. It also accepts the keys of the CAs in its own
-/// certificate chain ([`raft::Dialer::authorities`]), because its own state may be older or empty.
+/// During and after a rotation of the root CA, managers with different states sign with different keys. A manager
+/// accepts each key in its state, including the former one, because the caller's state may be older. It also accepts
+/// the keys of the CAs in its own certificate chain ([`raft::Dialer::authorities`]), because its own state may be older
+/// or empty.
 pub(crate) struct MemberAuthorizer {
     store: Arc<Store>,
     dialer: Arc<dyn raft::Dialer>,

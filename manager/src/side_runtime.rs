@@ -1,8 +1,8 @@
 //! Further Tokio runtimes, for the work that grows with the number of nodes.
 //!
-//! A runtime polls its tasks in the order in which they became ready. When thousands of nodes reconnect, that takes seconds. Raft's
-//! messages must not wait among them, or the leader's lease ends. Neither must the loop that accepts connections: if the kernel's queue
-//! overflows, the port looks like that of a failed machine.
+//! A runtime polls its tasks in the order in which they became ready. When thousands of nodes reconnect, that takes
+//! seconds. Raft's messages must not wait among them, or the leader's lease ends. Neither must the loop that accepts
+//! connections: if the kernel's queue overflows, the port looks like that of a failed machine.
 
 use std::io;
 use std::sync::OnceLock;

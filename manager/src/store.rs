@@ -21,8 +21,8 @@ const EVENT_BACKLOG: usize = 4096;
 
 /// Size limit in bytes for the commands of a plan. Raft refuses much larger ones.
 const MAX_COMMAND_BYTES: usize = 1024 * 1024;
-/// The least that the change of a node counts for this limit. It is short, and yet copies and indexes the whole node. Raft's messages
-/// may wait while a command is applied, and all nodes can become slow at once.
+/// The least that the change of a node counts for this limit. It is short, and yet copies and indexes the whole node.
+/// Raft's messages may wait while a command is applied, and all nodes can become slow at once.
 const NODE_CHANGE_BYTES: usize = 2048;
 
 /// An applied command.
@@ -78,7 +78,8 @@ impl Store {
         self.applied.subscribe()
     }
 
-    /// Wakes after a change of an object. Entries of the audit log don't count, because a client that only reads can cause them.
+    /// Wakes after a change of an object. Entries of the audit log don't count, because a client that only reads can
+    /// cause them.
     pub fn changed(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
@@ -205,14 +206,15 @@ pub async fn propose_command(raft: &raft::Raft, command: &Command, deadline: Dur
     Ok(reply)
 }
 
-/// Proposes a command whose actions succeed or fail together, and waits until this manager has applied it. Returns its log
-/// index.
+/// Proposes a command whose actions succeed or fail together, and waits until this manager has applied it. Returns its
+/// log index.
 pub async fn propose(raft: &raft::Raft, at: UnixTime, actions: Vec<Action>, deadline: Duration) -> Result<u64, Error> {
     let command = Command { at_ns: at.as_ns(), actions, ..Command::default() };
     accepted(propose_command(raft, &command, deadline).await?)
 }
 
-/// Proposes actions in their order, in commands that are small enough for the log. Ends at the first command that is refused.
+/// Proposes actions in their order, in commands that are small enough for the log. Ends at the first command that is
+/// refused.
 pub async fn propose_all(
     raft: &raft::Raft,
     at: UnixTime,

@@ -1,8 +1,9 @@
 //! Another swarm that was made from this swarm's state, and that looks for this manager.
 //!
-//! An abandoned group of managers stops when it learns of its successor (`raft/supersede.rs`). A group that has worked all the time
-//! does not, because its state may be the newer one. Then there are two swarms, and only a user can choose one. Until then, the
-//! managers report the conflict. After a restore they also refuse changes, because the user has declared them lost.
+//! An abandoned group of managers stops when it learns of its successor (`raft/supersede.rs`). A group that has worked
+//! all the time does not, because its state may be the newer one. Then there are two swarms, and only a user can choose
+//! one. Until then, the managers report the conflict. After a restore they also refuse changes, because the user has
+//! declared them lost.
 
 use std::time::{Duration, Instant};
 

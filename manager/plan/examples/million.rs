@@ -1,5 +1,5 @@
-//! The pure work of a leader that places tasks and learns that they run: plans, the state, and the messages for a third of the nodes.
-//! Without Raft and the network, a profile of it takes seconds. `make sim-scale` measures whole managers.
+//! The pure work of a leader that places tasks and learns that they run: plans, the state, and the messages for a third
+//! of the nodes. Without Raft and the network, a profile of it takes seconds. `make sim-scale` measures whole managers.
 //!
 //! `cargo run --release -p skep-plan --example million -- NODES TASKS`
 #![allow(clippy::unwrap_used, clippy::print_stdout)]

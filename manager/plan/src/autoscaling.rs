@@ -1,7 +1,9 @@
-//! Changes the number of replicas of services with their load. The leader calls [`plan`] with the figures of the last minutes.
+//! Changes the number of replicas of services with their load. The leader calls [`plan`] with the figures of the last
+//! minutes.
 //!
-//! A service grows quickly and shrinks slowly, and between the two thresholds nothing happens. Only periods after the last change of
-//! the service and its tasks count. That is the pause between two steps, and a new leader needs no memory to keep it.
+//! A service grows quickly and shrinks slowly, and between the two thresholds nothing happens. Only periods after the
+//! last change of the service and its tasks count. That is the pause between two steps, and a new leader needs no
+//! memory to keep it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -88,7 +90,8 @@ fn scaled(state: &State, service: &Service, periods: &[PeriodFigures], now: Unix
     Some(next)
 }
 
-/// The tasks that work. `None`: the service is being changed, or a task starts or fails, so its load says nothing about its demand.
+/// The tasks that work. `None`: the service is being changed, or a task starts or fails, so its load says nothing about
+/// its demand.
 fn settled_tasks<'a>(state: &'a State, service: &'a Service, replicas: u64) -> Option<Vec<&'a Task>> {
     let stack = service.spec().annotations().stack().and_then(|name| state.stack(StackId::new(name)));
     let is_changing = stack.is_some_and(|stack| stack.deploying().is_some())

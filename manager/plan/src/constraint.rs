@@ -75,8 +75,8 @@ impl Constraint {
         Some(ParseError { text: text.to_owned(), why })
     }
 
-    /// The ids of the nodes that `node.hostname==NAME` selects. Nodes that are down do not count: their machines often have joined
-    /// again. Empty for other constraints.
+    /// The ids of the nodes that `node.hostname==NAME` selects. Nodes that are down do not count: their machines often
+    /// have joined again. Empty for other constraints.
     pub(crate) fn named_nodes<'a>(&self, state: &'a skep_state::State) -> Vec<&'a str> {
         if self.key != NodeProperty::Hostname || !self.equal {
             return Vec::new();

@@ -30,7 +30,8 @@ pub(crate) fn task_history(state: &State) -> usize {
     cluster(state).spec().task_history_limit.unwrap_or(HISTORY) as usize
 }
 
-/// The period of heartbeats. It is longer than the configured one if the managers would get over 2,500 heartbeats a second.
+/// The period of heartbeats. It is longer than the configured one if the managers would get over 2,500 heartbeats a
+/// second.
 pub fn heartbeat(state: &State) -> Duration {
     time_for_all_nodes(state, 2500).max(configured_heartbeat(state))
 }
@@ -84,7 +85,8 @@ pub(crate) fn update(config: Option<&UpdateConfig>) -> UpdateConfig {
     config
 }
 
-/// How many times longer than the configured one the period of heartbeats is, rounded down. 1 unless the cluster is large.
+/// How many times longer than the configured one the period of heartbeats is, rounded down. 1 unless the cluster is
+/// large.
 pub fn slowdown(state: &State) -> u32 {
     let ratio = heartbeat(state).as_millis() / configured_heartbeat(state).as_millis().max(1);
     u32::try_from(ratio).unwrap_or(u32::MAX).max(1)

@@ -1,11 +1,12 @@
-//! Plans the next changes of the cluster from its replicated state: creates and replaces tasks, chooses their nodes, and
-//! allocates addresses.
+//! Plans the next changes of the cluster from its replicated state: creates and replaces tasks, chooses their nodes,
+//! and allocates addresses.
 //!
-//! Pure: no clock, no I/O, no random numbers. The leader calls its [`Planner`] after each change. The planner returns actions,
-//! which the leader proposes to the managers' log. A new leader continues from the state, because the planner needs no other
-//! memory.
+//! Pure: no clock, no I/O, no random numbers. The leader calls its [`Planner`] after each change. The planner returns
+//! actions, which the leader proposes to the managers' log. A new leader continues from the state, because the planner
+//! needs no other memory.
 //!
-//! [`assignment`] computes what each node receives, [`validate`] checks requests of clients, and [`untrusted`] the messages of nodes.
+//! [`assignment`] computes what each node receives, [`validate`] checks requests of clients, and [`untrusted`] the
+//! messages of nodes.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -116,8 +117,8 @@ impl Planner {
         plan
     }
 
-    /// The steps after the orchestrator have seen up to three versions of each new task. None of these is in the next state, so
-    /// keeping them saves no work.
+    /// The steps after the orchestrator have seen up to three versions of each new task. None of these is in the next
+    /// state, so keeping them saves no work.
     fn forget_new_tasks(&mut self, draft: &draft::Draft<'_>) {
         let baselines = [
             &mut self.new_tasks.last,

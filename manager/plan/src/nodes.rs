@@ -1,9 +1,10 @@
 //! Determines the state of each node from its heartbeats.
 //!
-//! After three missed heartbeats, managers try to connect to the node's daemon. If the host does not answer, the node is down
-//! and its tasks are replaced. If the host refuses the connection, only the daemon has stopped: the node is disconnected, and
-//! its tasks are replaced after a longer timeout. If the daemon accepts the connection, the node is slow and keeps its tasks.
-//! But if its certificate or its clock prevents a session, it is down. The next heartbeat makes the node ready again.
+//! After three missed heartbeats, managers try to connect to the node's daemon. If the host does not answer, the node
+//! is down and its tasks are replaced. If the host refuses the connection, only the daemon has stopped: the node is
+//! disconnected, and its tasks are replaced after a longer timeout. If the daemon accepts the connection, the node is
+//! slow and keeps its tasks. But if its certificate or its clock prevents a session, it is down. The next heartbeat
+//! makes the node ready again.
 //!
 //! A node that received a certificate but never connected is removed, because its join was interrupted.
 
@@ -59,8 +60,8 @@ pub const NO_HEARTBEAT_YET: &str = "no heartbeat since the leader changed";
 pub(crate) struct DirtyNodes {
     last: Option<State>,
     inputs: Inputs,
-    /// When to check each node again, by the leader's clock. Later heartbeats do not change a deadline: the check computes the
-    /// new one.
+    /// When to check each node again, by the leader's clock. Later heartbeats do not change a deadline: the check
+    /// computes the new one.
     deadlines: BTreeMap<OwnedNodeId, LeaderTime>,
     /// The deadlines in ascending order.
     by_time: BTreeSet<(LeaderTime, OwnedNodeId)>,
@@ -173,14 +174,14 @@ pub(crate) fn run(draft: &mut Draft<'_>, nodes: &mut DirtyNodes, inputs: &Inputs
     }
 }
 
-/// Checks one node. Returns when to check it again if nothing changes: in the next round if an action was decided, because the
-/// managers' log may refuse it.
+/// Checks one node. Returns when to check it again if nothing changes: in the next round if an action was decided,
+/// because the managers' log may refuse it.
 fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs) -> Option<LeaderTime> {
     let (now, timeout) = (inputs.now, timeouts.heartbeat);
     let heartbeat = inputs.heartbeats.get(node.id());
     let since_heartbeat = now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
-    // A node that has just registered may not have sent a heartbeat to this leader. A change in the future means that the manager
-    // that wrote the object has a clock that is ahead.
+    // A node that has just registered may not have sent a heartbeat to this leader. A change in the future means that
+    // the manager that wrote the object has a clock that is ahead.
     let since_registered = draft.now.checked_since(node.meta().updated_at()).filter(|_| !machine_answers(node));
     let silence = since_registered.map_or(since_heartbeat, |since| since.min(since_heartbeat));
 
@@ -268,8 +269,9 @@ fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, t
     changed
 }
 
-/// Removes the network attachments of a node's containers when the node has been down for [`ATTACHMENT_TIMEOUT`]. Returns the
-/// remaining time, if the node has attachments. Tasks of services keep their addresses until the node is removed.
+/// Removes the network attachments of a node's containers when the node has been down for [`ATTACHMENT_TIMEOUT`].
+/// Returns the remaining time, if the node has attachments. Tasks of services keep their addresses until the node is
+/// removed.
 fn end_attachments(draft: &mut Draft<'_>, node: &Node) -> Option<Duration> {
     let view = draft.state.clone();
     let mut attachments = view.attachments_of_node(node.id()).peekable();
@@ -330,14 +332,14 @@ pub(crate) fn machine_answers(node: &Node) -> bool {
     node.status().machine_answers
 }
 
-/// How long after its election a leader may know only the last leader's states of tasks. By then each node has reported, or is known
-/// to be silent.
+/// How long after its election a leader may know only the last leader's states of tasks. By then each node has
+/// reported, or is known to be silent.
 pub(crate) fn first_reports_within(state: &State) -> Duration {
     defaults::heartbeat(state).saturating_mul(SLOW_AFTER_HEARTBEATS + 1)
 }
 
-/// The time of the oldest among the last heartbeats of these nodes: they have reported what happened before. Nodes that are known to be
-/// silent or down do not count, so the result lags by a few heartbeats at most.
+/// The time of the oldest among the last heartbeats of these nodes: they have reported what happened before. Nodes that
+/// are known to be silent or down do not count, so the result lags by a few heartbeats at most.
 pub fn reported_until<'a>(nodes: impl Iterator<Item = &'a Arc<Node>>, inputs: &Inputs, now: UnixTime) -> UnixTime {
     let reporting = nodes.filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
     let oldest = reporting.map(|node| inputs.heartbeats.get(node.id()).map_or(inputs.elected_at, |beat| beat.at)).min();
@@ -365,8 +367,8 @@ pub(crate) fn is_unreachable(node: &Node) -> bool {
     node_state(node) == NodeState::Down && !machine_answers(node)
 }
 
-/// Whether the successor of a task can only run on the same node. Such a task is not replaced while its node is down: its
-/// successor could not start either.
+/// Whether the successor of a task can only run on the same node. Such a task is not replaced while its node is down:
+/// its successor could not start either.
 pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
     task.slot == 0 || crate::volumes::is_tied(state, task)
 }

@@ -54,7 +54,8 @@ pub(crate) fn yielding(service: &Service) -> String {
     format!("is stopped, because a deployment gives its data to service {}", service.yields_to)
 }
 
-/// The progress of a job with a schedule: clients wait only for a run that they requested. `newest`: the progress of the newest run.
+/// The progress of a job with a schedule: clients wait only for a run that they requested. `newest`: the progress of
+/// the newest run.
 fn of_runs(service: &Service, newest: ServiceProgress) -> ServiceProgress {
     let runs = service.runs();
     let next_run_ns = if runs::is_paused(service) { 0 } else { runs.next_ns };
@@ -136,8 +137,8 @@ fn outdated_nodes(tasks: &[&Task], outdated: &[&Arc<Task>], is_up: impl Fn(&Node
     nodes.filter(|node| is_up(node) && !updated.contains(node)).collect::<BTreeSet<_>>().len() as u64
 }
 
-/// Removes the ended tasks that an outdated one has followed in their slot. After a rollback they have the present specification
-/// again, but their end says nothing about the task that is to come.
+/// Removes the ended tasks that an outdated one has followed in their slot. After a rollback they have the present
+/// specification again, but their end says nothing about the task that is to come.
 fn drop_superseded(tasks: &mut Vec<&Task>, outdated: &[&Arc<Task>]) {
     let mut newest: BTreeMap<SlotKey<'_>, i64> = BTreeMap::new();
     for task in outdated {

@@ -1,9 +1,10 @@
-//! Spreads the tasks of a service over the nodes again, after nodes joined or came back: when a user asks for it, or by itself if the
-//! service has the setting [`skep_common::labels::Rebalance::Auto`].
+//! Spreads the tasks of a service over the nodes again, after nodes joined or came back: when a user asks for it, or by
+//! itself if the service has the setting [`skep_common::labels::Rebalance::Auto`].
 //!
 //! A request for all services also evens out the numbers of tasks on the nodes.
 //!
-//! Some tasks at a time get a successor on another node, and end when it runs. The next ones follow when all have moved.
+//! Some tasks at a time get a successor on another node, and end when it runs. The next ones follow when all have
+//! moved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +22,8 @@ use crate::round::dirty::{DirtyObjects, affects_tasks};
 use crate::round::draft::{Draft, PROVISIONAL};
 use crate::schedule;
 
-/// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A node that
-/// comes and goes then gets no tasks.
+/// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A
+/// node that comes and goes then gets no tasks.
 const NODE_STABLE_TIME: Duration = Duration::from_secs(60);
 
 /// Maximum size in bytes of the services that one request changes. They have to fit into one entry of the log.
@@ -67,7 +68,8 @@ pub fn moves(state: &State, service: &Service, now: UnixTime) -> Result<Vec<Task
     Ok(schedule::moves(state, &movable_tasks(state, service)?, now))
 }
 
-/// The actions that spread all services again and even out the numbers of tasks on the nodes, and the moves of each service.
+/// The actions that spread all services again and even out the numbers of tasks on the nodes, and the moves of each
+/// service.
 ///
 /// The tasks are chosen together and stored. If each service chose its own, all would fill the same empty node.
 pub fn all(state: &State, now: UnixTime) -> (Vec<Action>, Vec<ServiceMoves>) {

@@ -77,7 +77,8 @@ versions! {
     replace_config, restore_config, Config, ConfigSpec, configs, config_id, config_name, "config";
 }
 
-/// Tracks whether the users of former versions may have changed. Stacks keep many versions, and looking for their users is expensive.
+/// Tracks whether the users of former versions may have changed. Stacks keep many versions, and looking for their users
+/// is expensive.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyVersions {
     /// The state of the last round, unless that round has decided something or waits for a point in time.

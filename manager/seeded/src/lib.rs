@@ -1,5 +1,5 @@
-//! Makes a simulation repeatable: replaces the C library's `getrandom`, so that the random numbers of the standard library and
-//! Tokio come from a seed. Then hash maps and `select!` have the same order in all runs.
+//! Makes a simulation repeatable: replaces the C library's `getrandom`, so that the random numbers of the standard
+//! library and Tokio come from a seed. Then hash maps and `select!` have the same order in all runs.
 //!
 //! Only for test programs.
 

@@ -1,7 +1,7 @@
 //! Backups of a swarm: the whole replicated state, and what a new manager needs to continue with it.
 //!
-//! Format: one line of JSON ([`Header`]), then the state as in a snapshot, compressed with zstd. It contains the root key of the
-//! CA and all secrets, so it must only be stored encrypted.
+//! Format: one line of JSON ([`Header`]), then the state as in a snapshot, compressed with zstd. It contains the root
+//! key of the CA and all secrets, so it must only be stored encrypted.
 
 use std::io::{self, BufRead as _, Read as _};
 use std::sync::Arc;
@@ -45,8 +45,8 @@ pub enum ReadError {
     /// The file does not start with the header of a backup.
     #[error("this is not a backup of a swarm")]
     Other,
-    /// The format is newer than [`FORMAT`], or the backup is from a newer version, whose objects may have fields that this one
-    /// would lose.
+    /// The format is newer than [`FORMAT`], or the backup is from a newer version, whose objects may have fields that
+    /// this one would lose.
     #[error("the backup was made by Skep {made_by}, this is Skep {own}: install Skep {made_by} or a newer version")]
     Newer {
         /// The version that made the backup.

@@ -1,9 +1,10 @@
-//! Base-36 encoding for join tokens: lower case, most significant digit first, padded with zeros to a fixed width. Pure.
+//! Base-36 encoding for join tokens: lower case, most significant digit first, padded with zeros to a fixed width.
+//! Pure.
 
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// Encodes the big-endian number `bytes` with `width` digits. This must be enough for all numbers of that length: 25 digits
-/// for 16 bytes, 50 for 32.
+/// Encodes the big-endian number `bytes` with `width` digits. This must be enough for all numbers of that length: 25
+/// digits for 16 bytes, 50 for 32.
 pub(super) fn encode(bytes: &[u8], width: usize) -> String {
     let mut number = bytes.to_vec();
     let mut digits = vec![b'0'; width];

@@ -82,7 +82,8 @@ pub fn common_name(der: &[u8]) -> Option<String> {
     node_id(certificate.subject())
 }
 
-/// The name and the public key of a CA certificate (DER), both DER: what [`skep_proto::v1::CertificateIssuer`] contains.
+/// The name and the public key of a CA certificate (DER), both DER: what [`skep_proto::v1::CertificateIssuer`]
+/// contains.
 ///
 /// # Errors
 /// [`Error::Malformed`].

@@ -1,5 +1,5 @@
-//! The CA that signs the certificates of nodes. While the root CA is rotated, this is the new one, which no node trusts yet: its
-//! certificates come with one that the old CA has signed.
+//! The CA that signs the certificates of nodes. While the root CA is rotated, this is the new one, which no node trusts
+//! yet: its certificates come with one that the old CA has signed.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

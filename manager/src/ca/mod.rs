@@ -1,8 +1,9 @@
 //! The certificate authority of a cluster: issues certificates to nodes with a valid join token.
 //!
-//! [`root`] contains the root certificate, [`token`] the join tokens, [`certificate`] requests and parses node certificates,
-//! `proof` proves that a manager has the cluster's state, and `rotation` replaces the root CA. These modules are pure except for
-//! random numbers. [`service`] is the gRPC service; it accesses the replicated state through [`NodeRegistry`]. The daemon handles TLS.
+//! [`root`] contains the root certificate, [`token`] the join tokens, [`certificate`] requests and parses node
+//! certificates, `proof` proves that a manager has the cluster's state, and `rotation` replaces the root CA. These
+//! modules are pure except for random numbers. [`service`] is the gRPC service; it accesses the replicated state
+//! through [`NodeRegistry`]. The daemon handles TLS.
 //!
 //! Invariant: the root's private key is stored only in the replicated cluster object.
 
@@ -40,7 +41,8 @@ pub fn service(registry: Arc<dyn NodeRegistry>) -> CertificateAuthorityServer<Ca
     CertificateAuthorityServer::new(CaService::new(registry)).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Whether `proof` shows that the manager with these ids has the state of the cluster with one of these root certificates.
+/// Whether `proof` shows that the manager with these ids has the state of the cluster with one of these root
+/// certificates.
 pub fn has_state(authorities: &[CertificateDer<'_>], node_id: &NodeId, raft_id: u64, proof: &[u8]) -> bool {
     let mut keys = authorities.iter().filter_map(|certificate| proof::RootKey::of(certificate).ok());
     keys.any(|root| root.accepts(node_id, raft_id, proof))

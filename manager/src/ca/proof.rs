@@ -1,5 +1,5 @@
-//! Proves that a manager has the state of its cluster: a signature of the manager's ids with the cluster's root key, which only
-//! the replicated state contains. The root certificate is enough to check the proof.
+//! Proves that a manager has the state of its cluster: a signature of the manager's ids with the cluster's root key,
+//! which only the replicated state contains. The root certificate is enough to check the proof.
 
 use rcgen::SigningKey as _;
 use ring::signature::{

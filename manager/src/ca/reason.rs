@@ -1,4 +1,5 @@
-//! The reasons why the CA refuses a request. They travel in the metadata of a gRPC status, so that nodes need not parse its text.
+//! The reasons why the CA refuses a request. They travel in the metadata of a gRPC status, so that nodes need not parse
+//! its text.
 
 use tonic::Status;
 

@@ -1,5 +1,6 @@
-//! The root certificate of a cluster and its private key. They are created with the cluster and stored in the replicated cluster
-//! object, which is encrypted on disk. All managers sign node certificates with them. Pure except for random numbers.
+//! The root certificate of a cluster and its private key. They are created with the cluster and stored in the
+//! replicated cluster object, which is encrypted on disk. All managers sign node certificates with them. Pure except
+//! for random numbers.
 
 use std::time::{Duration, SystemTime};
 
@@ -101,11 +102,12 @@ impl RootCa {
         })
     }
 
-    /// Loads a root CA that another program has made. Its key may have the format PKCS #8, SEC 1 (`EC PRIVATE KEY`) or PKCS #1
-    /// (`RSA PRIVATE KEY`).
+    /// Loads a root CA that another program has made. Its key may have the format PKCS #8, SEC 1 (`EC PRIVATE KEY`) or
+    /// PKCS #1 (`RSA PRIVATE KEY`).
     ///
     /// # Errors
-    /// The certificate is invalid. The key is encrypted, has an unsupported type, or does not belong to the certificate.
+    /// The certificate is invalid. The key is encrypted, has an unsupported type, or does not belong to the
+    /// certificate.
     pub fn import(certificate_pem: &str, key_pem: &str) -> Result<Self, Error> {
         let refused = |reason: &str| Error::Key(reason.to_owned());
         let public_key = public_key(certificate_pem)?;
@@ -162,11 +164,11 @@ impl RootCa {
         &self.token_key
     }
 
-    /// Signs a certificate for the key of a PKCS #10 request (DER). Names and role are taken from `subject`, not from the
-    /// request. Returns PEM.
+    /// Signs a certificate for the key of a PKCS #10 request (DER). Names and role are taken from `subject`, not from
+    /// the request. Returns PEM.
     ///
-    /// The subject has CN = node id, OU = role, O = cluster id. The alternative names are node id and role, and `swarm-ca` for a
-    /// manager. A worker's certificate is valid only for TLS clients.
+    /// The subject has CN = node id, OU = role, O = cluster id. The alternative names are node id and role, and
+    /// `swarm-ca` for a manager. A worker's certificate is valid only for TLS clients.
     ///
     /// # Errors
     /// The request is invalid, not signed with its key, or not for P-256; or the root CA can't sign.
@@ -197,8 +199,8 @@ impl RootCa {
         self.sign_params(&params, &public_key)
     }
 
-    /// Creates a key and a certificate with which a manager serves the Engine API under these names and addresses. It is no
-    /// certificate of a node. Returns the certificate in PEM, and the key.
+    /// Creates a key and a certificate with which a manager serves the Engine API under these names and addresses. It
+    /// is no certificate of a node. Returns the certificate in PEM, and the key.
     ///
     /// # Errors
     /// A name is invalid, or the root CA can't sign.
@@ -238,8 +240,8 @@ fn public_key(certificate_pem: &str) -> Result<Vec<u8>, Error> {
     Ok(public_key)
 }
 
-/// Converts a key in the format SEC 1 or PKCS #1 to PKCS #8, which adds the algorithm (RFC 5208, 5). The algorithm is taken from the
-/// public key (RFC 5280, 4.1).
+/// Converts a key in the format SEC 1 or PKCS #1 to PKCS #8, which adds the algorithm (RFC 5208, 5). The algorithm is
+/// taken from the public key (RFC 5280, 4.1).
 fn wrap_in_pkcs8(key: &[u8], public_key: &[u8]) -> Option<Vec<u8>> {
     let parts = yasna::parse_der(public_key, |reader| {
         reader.read_sequence(|parts| Ok((parts.next().read_der()?, parts.next().read_der()?)))
@@ -264,8 +266,8 @@ pub fn digest(certificate_pem: &str) -> Result<[u8; 32], Error> {
     Ok(Sha256::digest(&der).into())
 }
 
-/// Whether a digest in a join token is that of a root certificate (PEM). Join tokens of Docker have the digest of the PEM text. They
-/// are valid in a cluster that was created from a Docker Swarm.
+/// Whether a digest in a join token is that of a root certificate (PEM). Join tokens of Docker have the digest of the
+/// PEM text. They are valid in a cluster that was created from a Docker Swarm.
 ///
 /// # Errors
 /// [`Error::Certificate`].

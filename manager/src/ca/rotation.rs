@@ -1,12 +1,13 @@
-//! Starts a rotation of the root CA when a client requests it. [`skep_plan::cluster::rotation`] ends it when all nodes are ready for that.
+//! Starts a rotation of the root CA when a client requests it. [`skep_plan::cluster::rotation`] ends it when all nodes
+//! are ready for that.
 //!
-//! The new CA signs all certificates from the start. At that time, nodes trust the old root only. So each new certificate comes
-//! with an intermediate certificate: the name and key of the new CA, signed by the old one. Nodes that trust the old root accept it
-//! because of the intermediate certificate, and nodes that already trust the new root do not need that. So at each moment, any two
-//! nodes accept each other.
+//! The new CA signs all certificates from the start. At that time, nodes trust the old root only. So each new
+//! certificate comes with an intermediate certificate: the name and key of the new CA, signed by the old one. Nodes
+//! that trust the old root accept it because of the intermediate certificate, and nodes that already trust the new root
+//! do not need that. So at each moment, any two nodes accept each other.
 //!
-//! The intermediate certificate stays in the chains after the end, for nodes that get the new root later. Those of earlier rotations
-//! are not needed: no rotation ends before all nodes trust the root from which it started.
+//! The intermediate certificate stays in the chains after the end, for nodes that get the new root later. Those of
+//! earlier rotations are not needed: no rotation ends before all nodes trust the root from which it started.
 
 use std::time::SystemTime;
 

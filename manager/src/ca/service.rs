@@ -1,8 +1,8 @@
-//! The gRPC service of the CA: returns the root certificate, issues certificates to new nodes with a join token, and renews the
-//! certificates of existing nodes. All managers provide it; [`NodeRegistry`] sends changes to the leader.
+//! The gRPC service of the CA: returns the root certificate, issues certificates to new nodes with a join token, and
+//! renews the certificates of existing nodes. All managers provide it; [`NodeRegistry`] sends changes to the leader.
 //!
-//! A certificate is signed before its node is registered, and sent afterwards, so that an error leaves no registered node
-//! without a certificate.
+//! A certificate is signed before its node is registered, and sent afterwards, so that an error leaves no registered
+//! node without a certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use super::token::{JoinToken, Validity};
 use crate::clocks;
 use crate::peer::{self, Address, Peer};
 
-/// The CA's access to the replicated state. Reads must be linearizable, so that a manager with an old state does not accept a
-/// rotated token.
+/// The CA's access to the replicated state. Reads must be linearizable, so that a manager with an old state does not
+/// accept a rotated token.
 #[async_trait::async_trait]
 pub trait NodeRegistry: Send + Sync + 'static {
     /// The cluster object, with root CA (including its private key), tokens and settings.
@@ -36,7 +36,8 @@ pub trait NodeRegistry: Send + Sync + 'static {
     fn known_cluster(&self) -> Option<Arc<Cluster>>;
     /// A node. `None` if it does not exist or was removed.
     async fn node(&self, id: &NodeId) -> Result<Option<Arc<Node>>, Status>;
-    /// The current time. If the clocks of the managers differ and none has a majority: all their times, this manager's first.
+    /// The current time. If the clocks of the managers differ and none has a majority: all their times, this manager's
+    /// first.
     fn times(&self) -> Vec<SystemTime> {
         vec![SystemTime::now()]
     }
@@ -84,7 +85,8 @@ impl CaService {
         request: &Checked<IssueCertificateRequest>,
         address: Option<SocketAddr>,
     ) -> Result<IssueCertificateResponse, Status> {
-        // Callers are not authenticated. To protect the quorum from load, check first whether this cluster has issued the token.
+        // Callers are not authenticated. To protect the quorum from load, check first whether this cluster has issued
+        // the token.
         if let Some(known) = self.registry.known_cluster()
             && let Err(status) = check_token(&request.token, &load(&known)?, &known)
             && Reason::of(&status) != Some(Reason::TokenRotated)
@@ -117,8 +119,8 @@ impl CaService {
         Ok(response(&issuer, subject, chain_pem))
     }
 
-    /// Issues a certificate to an existing node, with the role that the node has now. A demoted manager keeps its role until it has
-    /// left the Raft group.
+    /// Issues a certificate to an existing node, with the role that the node has now. A demoted manager keeps its role
+    /// until it has left the Raft group.
     async fn renew(
         &self,
         request: &Checked<IssueCertificateRequest>,

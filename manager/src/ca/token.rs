@@ -1,9 +1,9 @@
 //! Join tokens: `SWMTKN-1-<digest of the root certificate>-<secret>`, both in base 36 (50 and 25 digits). Pure.
 //!
-//! With the digest, a joining node verifies the cluster before it sends the secret. The secret consists of 8 random bytes and
-//! their HMAC (8 bytes) with a key that only managers have, derived from the root's private key. So a guess is right with a
-//! probability of 2^-128, and managers can distinguish a rotated token from one that was never valid. Only the current token of
-//! a role is valid.
+//! With the digest, a joining node verifies the cluster before it sends the secret. The secret consists of 8 random
+//! bytes and their HMAC (8 bytes) with a key that only managers have, derived from the root's private key. So a guess
+//! is right with a probability of 2^-128, and managers can distinguish a rotated token from one that was never valid.
+//! Only the current token of a role is valid.
 
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};

@@ -1,5 +1,5 @@
-//! Orders certificates from an ACME server (RFC 8555). The order, its key and its challenge are in the state before the CA is asked to
-//! validate, so every router can answer, and every later leader can continue.
+//! Orders certificates from an ACME server (RFC 8555). The order, its key and its challenge are in the state before the
+//! CA is asked to validate, so every router can answer, and every later leader can continue.
 
 use std::time::{Duration, SystemTime};
 

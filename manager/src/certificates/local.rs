@@ -1,5 +1,5 @@
-//! The CA for names that no public CA signs. People add it to their browsers, so its certificate limits it to these names, and it is
-//! not the CA of the nodes.
+//! The CA for names that no public CA signs. People add it to their browsers, so its certificate limits it to these
+//! names, and it is not the CA of the nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -1,5 +1,5 @@
-//! The leader's loop that gets certificates for host names. [`skep_plan::routing::certificates`] decides what is due; this module
-//! signs with the local CA, talks to the ACME server, and stores the results.
+//! The leader's loop that gets certificates for host names. [`skep_plan::routing::certificates`] decides what is due;
+//! this module signs with the local CA, talks to the ACME server, and stores the results.
 
 mod acme;
 mod local;

@@ -1,4 +1,5 @@
-//! HTTPS for `instant-acme`. Its own client has no deadline, no limit for answers and no proxy, and does not tell `Retry-After`.
+//! HTTPS for `instant-acme`. Its own client has no deadline, no limit for answers and no proxy, and does not tell
+//! `Retry-After`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -71,8 +71,8 @@ async fn compare_repeatedly(control: &Control) {
     }
 }
 
-/// Reads the clocks of the other managers, and those of some workers if the managers can't decide. Returns whether all other
-/// managers have answered.
+/// Reads the clocks of the other managers, and those of some workers if the managers can't decide. Returns whether all
+/// other managers have answered.
 async fn compare(control: &Control) -> bool {
     let (state, started) = (control.store.view().state, Instant::now());
     let is_other = |node: &&Arc<Node>| node.manager.as_ref().is_some_and(|own| own.raft_id != control.raft.id());

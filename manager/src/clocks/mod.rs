@@ -1,7 +1,8 @@
 //! Compares this manager's clock with those of other nodes. [`skep_plan::cluster::clocks`] decides which one is right.
 //!
-//! A manager whose clock is wrong transfers leadership. It uses the time of the majority for certificates, so that it stays a
-//! working member. The monotonic clock advances the readings, so a jump of the wall clock is noticed without a call.
+//! A manager whose clock is wrong transfers leadership. It uses the time of the majority for certificates, so that it
+//! stays a working member. The monotonic clock advances the readings, so a jump of the wall clock is noticed without a
+//! call.
 
 pub(crate) mod comparison;
 
@@ -79,7 +80,8 @@ impl Clocks {
         }
     }
 
-    /// The times that may be right. The first one is [`Self::now`]. Without a majority, those of the other managers follow.
+    /// The times that may be right. The first one is [`Self::now`]. Without a majority, those of the other managers
+    /// follow.
     pub(crate) fn candidates(&self) -> Vec<SystemTime> {
         let mut times = vec![self.now()];
         let readings = self.0.lock();
@@ -89,8 +91,8 @@ impl Clocks {
         times
     }
 
-    /// The time at which certificates must be valid. Without a majority it is the earliest time of a manager, so that managers do
-    /// not refuse each other.
+    /// The time at which certificates must be valid. Without a majority it is the earliest time of a manager, so that
+    /// managers do not refuse each other.
     pub fn certificate_time(&self) -> SystemTime {
         self.candidates().into_iter().min().unwrap_or_else(SystemTime::now)
     }

@@ -17,7 +17,8 @@ use super::{CALL_DEADLINE, Call, Control, errors};
 use crate::store;
 
 impl Control {
-    /// Awaits the handler of a call. One that another manager has forwarded for a limited caller gets a turn and a budget here, too.
+    /// Awaits the handler of a call. One that another manager has forwarded for a limited caller gets a turn and a
+    /// budget here, too.
     pub(super) async fn within_budget<T>(
         &self,
         route: &CallMetadata,

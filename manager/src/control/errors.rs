@@ -1,6 +1,6 @@
-//! Converts errors of Raft, store and validation to gRPC statuses. Codes: `INVALID_ARGUMENT` invalid input, `NOT_FOUND`,
-//! `ALREADY_EXISTS` a name or port in use, `ABORTED` an old version, `FAILED_PRECONDITION` an object in use,
-//! `UNAVAILABLE` no leader or no quorum, `DEADLINE_EXCEEDED` unknown whether the change was committed.
+//! Converts errors of Raft, store and validation to gRPC statuses. Codes: `INVALID_ARGUMENT` invalid input,
+//! `NOT_FOUND`, `ALREADY_EXISTS` a name or port in use, `ABORTED` an old version, `FAILED_PRECONDITION` an object in
+//! use, `UNAVAILABLE` no leader or no quorum, `DEADLINE_EXCEEDED` unknown whether the change was committed.
 
 use skep_common::phrases::OUT_OF_SEQUENCE;
 use skep_common::{Hinted, error_chain};
@@ -90,7 +90,8 @@ pub(crate) fn store(error: store::Error) -> Status {
     }
 }
 
-/// The most characters of a refusal. It is sent in a header, where a character takes up to 12 bytes of the 16 kB that fit.
+/// The most characters of a refusal. It is sent in a header, where a character takes up to 12 bytes of the 16 kB that
+/// fit.
 pub(super) const MAX_REFUSAL: usize = 1000;
 
 /// Converts an error of validation.
@@ -147,7 +148,8 @@ pub(crate) fn find(kind: ObjectKind, reference: &str, error: &FindError) -> Stat
     }
 }
 
-/// Refuses an update if the object has changed since the client has read it. `given` is the version that the client has read.
+/// Refuses an update if the object has changed since the client has read it. `given` is the version that the client has
+/// read.
 pub(super) fn versioned(kind: ObjectKind, reference: &str, meta: Option<&Meta>, given: u64) -> Result<(), Status> {
     let current = meta.map_or(0, Meta::client_version);
     if current == given {

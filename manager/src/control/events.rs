@@ -1,5 +1,5 @@
-//! The stream of cluster events. The stream of a client that reads too slowly ends with an error, so that the queue is limited
-//! and the client knows that events are missing.
+//! The stream of cluster events. The stream of a client that reads too slowly ends with an error, so that the queue is
+//! limited and the client knows that events are missing.
 
 use std::pin::Pin;
 

@@ -1,7 +1,7 @@
 //! Calls for conditions and for the failures of services.
 //!
-//! Conditions are needed most when the managers themselves have a problem. So the manager that gets the call answers it, and
-//! waits for the others only briefly: without them, it says so and describes the last state that it knows.
+//! Conditions are needed most when the managers themselves have a problem. So the manager that gets the call answers
+//! it, and waits for the others only briefly: without them, it says so and describes the last state that it knows.
 
 use std::time::Duration;
 

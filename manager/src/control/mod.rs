@@ -1,10 +1,10 @@
 //! The cluster's API. The Engine API of the same node calls it in process, and other managers call it over gRPC.
 //!
-//! Every manager accepts every call. Calls that change the state are forwarded to the leader, where a handler validates them
-//! with `skep-plan` and proposes one command. The command contains the call's id and its answer, and both are kept in the
-//! replicated state: a call that is repeated after a lost answer or a change of leader gets the same answer, and changes
-//! nothing. Calls that only read the state are answered by the manager that receives them. A read barrier ensures that the
-//! state contains everything that was acknowledged before the call.
+//! Every manager accepts every call. Calls that change the state are forwarded to the leader, where a handler validates
+//! them with `skep-plan` and proposes one command. The command contains the call's id and its answer, and both are kept
+//! in the replicated state: a call that is repeated after a lost answer or a change of leader gets the same answer, and
+//! changes nothing. Calls that only read the state are answered by the manager that receives them. A read barrier
+//! ensures that the state contains everything that was acknowledged before the call.
 
 mod access;
 mod cluster;
@@ -57,11 +57,12 @@ use crate::successor::{LastSuccessor, Successor};
 
 /// Deadline for a call, including forwarding and elections.
 const CALL_DEADLINE: Duration = Duration::from_secs(30);
-/// For this long after a commit, the leader assumes that it has a quorum. Without one, a call could only say that its outcome is unknown.
+/// For this long after a commit, the leader assumes that it has a quorum. Without one, a call could only say that its
+/// outcome is unknown.
 const RECENT_CHANGE: Duration = Duration::from_millis(10);
 
-/// The number of attempts if an object is changed at the same time. The leader changes a service a few times a second during an
-/// update, and an attempt takes some milliseconds.
+/// The number of attempts if an object is changed at the same time. The leader changes a service a few times a second
+/// during an update, and an attempt takes some milliseconds.
 const MAX_ATTEMPTS: u32 = 10;
 
 /// The cluster's API at one manager.
@@ -76,12 +77,13 @@ pub struct Control {
     pub(crate) planner_work: Arc<parking_lot::Mutex<PlannerWork>>,
     /// The channel to the leader.
     pub(crate) leader: LeaderChannel,
-    /// Held while the leader creates a network. Each creation reserves the first free subnet, so several at the same time would
-    /// refuse each other.
+    /// Held while the leader creates a network. Each creation reserves the first free subnet, so several at the same
+    /// time would refuse each other.
     creating_network: Arc<tokio::sync::Mutex<()>>,
     /// Held while the leader stores a revision of a stack. Two requests would store their parts under the same ids.
     storing_revision: Arc<stacks::StackLocks>,
-    /// Held from the check of a limited caller's command until it is applied. Two stacks could otherwise both claim a free name.
+    /// Held from the check of a limited caller's command until it is applied. Two stacks could otherwise both claim a
+    /// free name.
     checking_rights: Arc<tokio::sync::Mutex<()>>,
     /// Held while tokens are created or revoked: the log does not check their names and parents.
     changing_tokens: Arc<tokio::sync::Mutex<()>>,
@@ -148,8 +150,9 @@ impl Control {
         successor.map_or(Ok(()), |successor| Err(Status::failed_precondition(successor.conflict())))
     }
 
-    /// The caller, if it has a manager's certificate and also the role of a manager, because certificates stay valid after a
-    /// demotion. Not for Raft calls: a member whose state is old must accept calls of leaders that it does not know.
+    /// The caller, if it has a manager's certificate and also the role of a manager, because certificates stay valid
+    /// after a demotion. Not for Raft calls: a member whose state is old must accept calls of leaders that it does not
+    /// know.
     pub(crate) fn require_current_manager<T>(&self, request: &Request<T>) -> Result<Peer, Status> {
         let peer = require_manager(request)?;
         let node = self.store.view().state.node(&peer.node_id);
@@ -164,8 +167,8 @@ impl Control {
         }
     }
 
-    /// Returns when the caller of a request is demoted or removed. Streams for managers end then. Never returns for the Engine API
-    /// of this node.
+    /// Returns when the caller of a request is demoted or removed. Streams for managers end then. Never returns for the
+    /// Engine API of this node.
     pub(crate) fn caller_demoted<T>(&self, request: &Request<T>) -> futures::future::BoxFuture<'static, ()> {
         let Some(peer) = request.extensions().get::<Peer>().cloned() else { return Box::pin(std::future::pending()) };
         let (store, mut applied) = (Arc::clone(&self.store), self.store.applied());
@@ -185,8 +188,8 @@ impl Control {
         Ok(self.store.view())
     }
 
-    /// The error for a call while no leader is known. `last` is the last error from another manager. A demoted manager knows no
-    /// leader, although the swarm may have one.
+    /// The error for a call while no leader is known. `last` is the last error from another manager. A demoted manager
+    /// knows no leader, although the swarm may have one.
     fn leaderless(&self, last: Option<&str>) -> Status {
         if let Some(error) = self.raft.failure() {
             return errors::raft(error);
@@ -214,8 +217,9 @@ impl Control {
         Ok(Call { id, author: String::new(), rights: None, audit: None, view, is_confirmed: AtomicBool::new(true) })
     }
 
-    /// Starts an attempt without a read barrier, if this leader has just committed a change: its state has all that it has
-    /// acknowledged. The commit of the call then proves that it still leads, which halves the messages of a busy cluster.
+    /// Starts an attempt without a read barrier, if this leader has just committed a change: its state has all that it
+    /// has acknowledged. The commit of the call then proves that it still leads, which halves the messages of a busy
+    /// cluster.
     fn begin_unconfirmed(&self, id: String) -> Option<Call> {
         let (term, at) = (*self.last_change.lock())?;
         (term == self.raft.leadership().borrow().term && at.elapsed() < RECENT_CHANGE).then(|| Call {
@@ -228,8 +232,8 @@ impl Control {
         })
     }
 
-    /// Proposes the actions that `plan` computes from the newest state, and returns its answer. Repeats this if an object was
-    /// changed at the same time.
+    /// Proposes the actions that `plan` computes from the newest state, and returns its answer. Repeats this if an
+    /// object was changed at the same time.
     async fn change_current<T: Message>(
         &self,
         call: &Call,
@@ -309,9 +313,9 @@ pub(crate) fn now() -> UnixTime {
     SystemTime::now().into()
 }
 
-/// Implements the gRPC service. Each line has a method, its messages, and its handler. `any_manager`: the manager that receives
-/// the call runs the handler. `leader`: the leader runs it. `changes`: the leader runs it, and it changes the state only once
-/// for all attempts of a call.
+/// Implements the gRPC service. Each line has a method, its messages, and its handler. `any_manager`: the manager that
+/// receives the call runs the handler. `leader`: the leader runs it. `changes`: the leader runs it, and it changes the
+/// state only once for all attempts of a call.
 macro_rules! control_calls {
     (
         any_manager { $($a_method:ident($a_request:ident) -> $a_response:ident = $a_module:ident::$a_handler:ident;)* }
@@ -511,8 +515,8 @@ mod tests {
     use super::*;
     use crate::testing::start_single_manager;
 
-    /// Makes a call twice with the same id, and checks that both answers are the same. A third attempt with another id must
-    /// fail. `$message` creates the message from the current state.
+    /// Makes a call twice with the same id, and checks that both answers are the same. A third attempt with another id
+    /// must fail. `$message` creates the message from the current state.
     macro_rules! call_twice {
         ($control:ident.$method:ident($message:expr)) => {{
             let request = |call: &str, message| {

@@ -47,8 +47,8 @@ pub(super) async fn list(control: &Control, _: ListNetworksRequest) -> Result<Li
     Ok(ListNetworksResponse { networks })
 }
 
-/// Removes a network that no service uses. If tasks of removed services still use it, the network is hidden from clients and
-/// keeps its subnet until these tasks have ended.
+/// Removes a network that no service uses. If tasks of removed services still use it, the network is hidden from
+/// clients and keeps its subnet until these tasks have ended.
 pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) -> Result<Empty, Status> {
     let plan = |state: &State| {
         let network = find(state, &request.reference)?;

@@ -119,8 +119,8 @@ fn role(node: &Node) -> Role {
     node.spec().role()
 }
 
-/// Waits until another manager votes, because scripts demote a node right after they have promoted its successor. A node that was
-/// promoted while it is down has no copy of the state.
+/// Waits until another manager votes, because scripts demote a node right after they have promoted its successor. A
+/// node that was promoted while it is down has no copy of the state.
 async fn wait_for_other_voter(control: &Control, node: &Node) -> Result<(), Status> {
     let deadline = tokio::time::Instant::now() + PROMOTION_TIMEOUT;
     loop {
@@ -144,7 +144,8 @@ async fn wait_for_other_voter(control: &Control, node: &Node) -> Result<(), Stat
     }
 }
 
-/// Refuses a demotion after which the remaining managers would have no quorum. Managers whose demotion has begun do not count.
+/// Refuses a demotion after which the remaining managers would have no quorum. Managers whose demotion has begun do not
+/// count.
 async fn check_demotion(control: &Control, state: &State, node: &Node) -> Result<(), Status> {
     let Some(manager) = &node.manager else { return Ok(()) };
     let others = state.managers().filter(|other| other.id != node.id);
@@ -175,8 +176,8 @@ pub(super) fn find(state: &State, reference: &str) -> Result<Arc<Node>, Status> 
     state.find_node(reference).map_err(|e| errors::find(ObjectKind::Node, reference, &e))
 }
 
-/// The node, with the information that only the leader or Raft has: who leads, which managers are reachable, whose clock is
-/// wrong, and whether the leader still waits for the node's first heartbeat.
+/// The node, with the information that only the leader or Raft has: who leads, which managers are reachable, whose
+/// clock is wrong, and whether the leader still waits for the node's first heartbeat.
 fn show(control: &Control, node: &Node) -> Node {
     let mut shown = node.clone();
     if let Some(status) = &mut shown.status

@@ -1,6 +1,6 @@
-//! Forwards calls to the leader. If a call fails because the leader has changed, it is repeated until its deadline. This is safe,
-//! because all attempts have the same id, and the replicated state has the answer of an attempt that succeeded. After some
-//! seconds without a leader, the caller gets an error, because managers are probably down.
+//! Forwards calls to the leader. If a call fails because the leader has changed, it is repeated until its deadline.
+//! This is safe, because all attempts have the same id, and the replicated state has the answer of an attempt that
+//! succeeded. After some seconds without a leader, the caller gets an error, because managers are probably down.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -30,7 +30,8 @@ const MAX_HOPS: u32 = 3;
 /// How long a call is repeated if the leader has no quorum. Longer than an election.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Deadline for one attempt. Long, because the leader's machine may be busy. A change of leader ends the attempt earlier.
+/// Deadline for one attempt. Long, because the leader's machine may be busy. A change of leader ends the attempt
+/// earlier.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(15);
 
 /// Marks a call from the Engine API of the same node.

@@ -1,4 +1,5 @@
-//! Calls for secrets and configs. Other data makes a new version of the object. This API never returns the data of a secret.
+//! Calls for secrets and configs. Other data makes a new version of the object. This API never returns the data of a
+//! secret.
 
 use skep_plan::{validate, versions};
 use skep_proto::v1::{

@@ -87,8 +87,8 @@ fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
     validate::warnings(spec).into_iter().chain(of_state).chain(of_data).collect()
 }
 
-/// Lets an earlier specification use the current version of secrets and configs whose former version was removed. Returns a warning for
-/// each.
+/// Lets an earlier specification use the current version of secrets and configs whose former version was removed.
+/// Returns a warning for each.
 fn use_current_versions(state: &State, spec: &mut ServiceSpec) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut warn = |kind: &str, name: &str| {

@@ -1,4 +1,5 @@
-//! Accepts the connections that nodes relay from the sockets of their tasks, and passes them to the Engine API of this manager.
+//! Accepts the connections that nodes relay from the sockets of their tasks, and passes them to the Engine API of this
+//! manager.
 
 use std::io;
 use std::pin::Pin;

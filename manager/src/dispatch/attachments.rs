@@ -1,5 +1,6 @@
-//! Attaches containers that users run (`docker run`) to attachable overlay networks. Each attachment is a hidden service with
-//! one task on the container's node, so that it gets an address and all nodes learn it, as for other tasks.
+//! Attaches containers that users run (`docker run`) to attachable overlay networks. Each attachment is a hidden
+//! service with one task on the container's node, so that it gets an address and all nodes learn it, as for other
+//! tasks.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! Lets the sessions that open at the same time share one read barrier. Each barrier is a round of heartbeats between the managers,
-//! and all nodes connect at once after a failure of the network.
+//! Lets the sessions that open at the same time share one read barrier. Each barrier is a round of heartbeats between
+//! the managers, and all nodes connect at once after a failure of the network.
 //!
-//! A task of its own makes the barriers. If the sessions took turns, each would begin one just before its deadline, and cancel it.
+//! A task of its own makes the barriers. If the sessions took turns, each would begin one just before its deadline, and
+//! cancel it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! Keeps a second machine with a node's identity out of the swarm, for example a clone of a virtual machine. Both would run the node's
-//! tasks, each with its own volumes.
+//! Keeps a second machine with a node's identity out of the swarm, for example a clone of a virtual machine. Both would
+//! run the node's tasks, each with its own volumes.
 //!
-//! A node may also get another address. So the manager asks the former address whether another worker runs there as this node.
+//! A node may also get another address. So the manager asks the former address whether another worker runs there as
+//! this node.
 
 use std::net::SocketAddr;
 use std::time::Duration;

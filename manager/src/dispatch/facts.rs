@@ -80,8 +80,8 @@ impl ReportedFacts {
         self.nodes.lock().get_mut(node_id).is_some_and(|latest| latest.is_unstored(state))
     }
 
-    /// A copy of the state with the facts that it lacks, only to be read. A manager whose disk is full or hangs can't store that
-    /// very fact.
+    /// A copy of the state with the facts that it lacks, only to be read. A manager whose disk is full or hangs can't
+    /// store that very fact.
     pub(crate) fn applied_to(&self, state: &State, now: UnixTime) -> State {
         let mut state = state.clone();
         let unstored = |latest: &mut LatestFacts| latest.is_unstored(&state).then(|| Arc::clone(&latest.facts));

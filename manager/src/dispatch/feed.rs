@@ -1,8 +1,9 @@
 //! Computes the messages that sessions send, once for all sessions: the differences between two applied states, and the
 //! complete description of a network for a node that joins it.
 //!
-//! In a large cluster, a difference goes only to the sessions that it affects. The queue of a session is limited. If it is full, the
-//! subscription ends, and the session sends a complete assignment. The dispatcher runs [`Feed::run`]; sessions subscribe.
+//! In a large cluster, a difference goes only to the sessions that it affects. The queue of a session is limited. If it
+//! is full, the subscription ends, and the session sends a complete assignment. The dispatcher runs [`Feed::run`];
+//! sessions subscribe.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,7 +28,8 @@ use crate::store::{Store, View};
 /// (`session::SEND_DEADLINE`), except in very busy clusters.
 const BACKLOG: usize = 1024;
 
-/// An applied state, and the difference from the previous one. A session must not keep it: it holds the memory of replaced objects.
+/// An applied state, and the difference from the previous one. A session must not keep it: it holds the memory of
+/// replaced objects.
 #[derive(Debug)]
 pub(super) struct Published {
     pub(super) view: View,

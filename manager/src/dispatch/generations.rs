@@ -1,7 +1,7 @@
 //! The newest generation that a node's network configuration is known to match. Pure. Generations are log indexes here.
 //!
-//! A worker acknowledges each assignment that it has applied. If a newer generation does not change the node's assignment,
-//! the manager sends nothing, and the configuration matches the newer generation too.
+//! A worker acknowledges each assignment that it has applied. If a newer generation does not change the node's
+//! assignment, the manager sends nothing, and the configuration matches the newer generation too.
 
 /// The generations of one session.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -25,7 +25,8 @@ impl GenerationTracker {
         self.queued = self.queued.max(generation);
     }
 
-    /// Up to this generation, each one that may change the node's assignment was queued. Returns the newest acknowledged generation.
+    /// Up to this generation, each one that may change the node's assignment was queued. Returns the newest
+    /// acknowledged generation.
     pub(crate) fn record_published(&mut self, generation: u64) -> u64 {
         let has_seen_all = self.sent.max(self.unchanged) >= self.queued;
         if has_seen_all { self.record_unchanged(generation) } else { self.acknowledged() }
@@ -37,8 +38,8 @@ impl GenerationTracker {
         self.acknowledged()
     }
 
-    /// The worker has applied this generation. Returns the newest acknowledged generation. A worker may report a generation
-    /// of an earlier session, so generations that this session has not sent do not count.
+    /// The worker has applied this generation. Returns the newest acknowledged generation. A worker may report a
+    /// generation of an earlier session, so generations that this session has not sent do not count.
     pub(crate) fn record_applied(&mut self, generation: u64) -> u64 {
         self.applied = self.applied.max(generation.min(self.sent));
         self.acknowledged()

@@ -1,8 +1,8 @@
-//! Forwards the heartbeats of this manager's nodes to the leader. They are sent separately from reports, because a report may
-//! wait for a slow disk, and the node must not count as down during that time.
+//! Forwards the heartbeats of this manager's nodes to the leader. They are sent separately from reports, because a
+//! report may wait for a slow disk, and the node must not count as down during that time.
 //!
-//! Failed messages are not repeated, because the next heartbeat replaces them. This module also records since when no leader
-//! could be reached; [`super::relay`] uses this.
+//! Failed messages are not repeated, because the next heartbeat replaces them. This module also records since when no
+//! leader could be reached; [`super::relay`] uses this.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,18 +25,19 @@ use crate::leader::channel::LeaderChannel;
 use crate::nodes::reports::ReportHandler;
 use crate::raft::Raft;
 
-/// Deadline for the leader's answer. Long, because the TLS handshake alone takes seconds on a busy machine. A change of leader
-/// ends the wait earlier.
+/// Deadline for the leader's answer. Long, because the TLS handshake alone takes seconds on a busy machine. A change of
+/// leader ends the wait earlier.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// The pause after a message grows with the cluster, so that a heartbeat costs the leader no call of its own. Its limit is well within
-/// the half period after which the leader probes a silent node.
+/// The pause after a message grows with the cluster, so that a heartbeat costs the leader no call of its own. Its limit
+/// is well within the half period after which the leader probes a silent node.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 
 /// In a large cluster, the first heartbeat waits this long for those that were asked to arrive with it.
 const GATHER_TIME: Duration = Duration::from_millis(10);
-/// The heartbeats that arrive together are spread over this time for each node of the cluster, so that they overflow no queue of a switch.
+/// The heartbeats that arrive together are spread over this time for each node of the cluster, so that they overflow no
+/// queue of a switch.
 const SPREAD_PER_NODE: Duration = Duration::from_micros(20);
 
 /// The heartbeats that were not sent to the leader yet. Clones share them.
@@ -164,8 +165,9 @@ pub(crate) async fn run(
     }
 }
 
-/// The time until a node has to send its next heartbeat; zero in a small cluster, where the node chooses it. Most of the cost of an idle
-/// manager is that of waking up, so all its nodes are asked for the same moments. `phase`: the node's place among them, from 0 to 1.
+/// The time until a node has to send its next heartbeat; zero in a small cluster, where the node chooses it. Most of
+/// the cost of an idle manager is that of waking up, so all its nodes are asked for the same moments. `phase`: the
+/// node's place among them, from 0 to 1.
 pub(super) fn time_until_next(state: &State, phase: f32, now: Instant) -> Duration {
     if assignment::is_small(state) {
         return Duration::ZERO;

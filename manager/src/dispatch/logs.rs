@@ -1,6 +1,6 @@
-//! Logs of tasks on the nodes that are connected to this manager. The manager sends a subscription to each worker through its
-//! session, each worker opens a stream with its lines, and this module merges the streams. If one worker fails, the others
-//! continue.
+//! Logs of tasks on the nodes that are connected to this manager. The manager sends a subscription to each worker
+//! through its session, each worker opens a stream with its lines, and this module merges the streams. If one worker
+//! fails, the others continue.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -29,8 +29,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A subscription is closed if its reader takes no batch for this long.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The number of open subscriptions of a manager. Each needs up to 128 KiB of memory, and the same for each worker that waits
-/// to send.
+/// The number of open subscriptions of a manager. Each needs up to 128 KiB of memory, and the same for each worker that
+/// waits to send.
 const MAX_OPEN: usize = 256;
 
 /// The tasks whose logs each node is asked for.
@@ -97,7 +97,8 @@ impl Subscriptions {
         outcome
     }
 
-    /// Accepts one stream of each node that was asked. Returns whether the reader follows the logs, and the node's tasks.
+    /// Accepts one stream of each node that was asked. Returns whether the reader follows the logs, and the node's
+    /// tasks.
     fn begin(&self, id: &str, node_id: &NodeId) -> Option<(bool, BTreeSet<OwnedTaskId>)> {
         let mut open = self.0.lock();
         let subscription = open.get_mut(id)?;
@@ -210,8 +211,8 @@ impl Dispatcher {
         Ok(lines)
     }
 
-    /// Reports failures for workers whose stream does not begin, and closes the subscription at all workers when the reader
-    /// closes the stream. Has only a weak sender, so that the stream ends together with the last worker's.
+    /// Reports failures for workers whose stream does not begin, and closes the subscription at all workers when the
+    /// reader closes the stream. Has only a weak sender, so that the stream ends together with the last worker's.
     async fn watch_subscription(&self, id: &str, nodes: &[OwnedNodeId], reader: WeakSender) {
         let begin_until = Instant::now() + FIRST_BATCH_TIMEOUT;
         let mut tick = tokio::time::interval(CHECK_INTERVAL);

@@ -1,5 +1,5 @@
-//! The gRPC service for workers. A worker has a session with one of the managers. The manager sends the node's assignment
-//! from its own applied state (`skep_plan::assignment`), and forwards the worker's reports to the leader.
+//! The gRPC service for workers. A worker has a session with one of the managers. The manager sends the node's
+//! assignment from its own applied state (`skep_plan::assignment`), and forwards the worker's reports to the leader.
 //!
 //! Managers have a worker too. The node id is taken from the caller's certificate, so that a node can report only about
 //! itself. Each message passes [`skep_plan::untrusted`] before it is used.
@@ -130,8 +130,8 @@ impl Dispatcher {
         self.sessions.lock().get(node_id).cloned()
     }
 
-    /// Asks the connected nodes whether they have an image. `answer_always`: nodes without the image must answer too. Nodes
-    /// whose queue is full are not asked.
+    /// Asks the connected nodes whether they have an image. `answer_always`: nodes without the image must answer too.
+    /// Nodes whose queue is full are not asked.
     pub(crate) fn want_image(&self, digest: &str, answer_always: bool) {
         for session in self.sessions.lock().values() {
             let kind = match answer_always {
@@ -184,7 +184,8 @@ fn refused(error: untrusted::Error) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-/// The difference between a log index and the generation that is sent to nodes. Greater than 0 after `--force-new-cluster`.
+/// The difference between a log index and the generation that is sent to nodes. Greater than 0 after
+/// `--force-new-cluster`.
 fn generation_base(state: &State) -> u64 {
     state.cluster().map_or(0, |cluster| cluster.generation_base)
 }

@@ -1,5 +1,5 @@
-//! Limits how much of a manager one worker can use: its unfinished calls, and its entries in the managers' log. Without these
-//! limits, one worker could fill the manager's memory, or the queue that carries the reports of all nodes.
+//! Limits how much of a manager one worker can use: its unfinished calls, and its entries in the managers' log. Without
+//! these limits, one worker could fill the manager's memory, or the queue that carries the reports of all nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;

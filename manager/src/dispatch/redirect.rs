@@ -1,5 +1,6 @@
-//! Spreads the sessions of a large cluster over the followers. Otherwise all nodes would stay with the manager in their join command, which
-//! is usually the leader. Open sessions never move, because a new one repeats all assignments and ends the node's log streams.
+//! Spreads the sessions of a large cluster over the followers. Otherwise all nodes would stay with the manager in their
+//! join command, which is usually the leader. Open sessions never move, because a new one repeats all assignments and
+//! ends the node's log streams.
 
 use rand::seq::IndexedRandom as _;
 use skep_plan::assignment;
@@ -42,7 +43,8 @@ impl SessionLoad {
             // A single follower would get all sessions.
             return self.other_followers > 1;
         }
-        // A follower does not know which managers work, and a node that had a session may have lost it with one of them.
+        // A follower does not know which managers work, and a node that had a session may have lost it with one of
+        // them.
         node == NodeState::Unknown && self.sessions > self.nodes / (self.other_followers + 1)
     }
 }

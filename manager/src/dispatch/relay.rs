@@ -1,9 +1,9 @@
 //! Forwards the reports of this manager's nodes to the leader, in batches: task statuses, registrations, facts, and
 //! acknowledged generations. Heartbeats are sent separately ([`super::heartbeat`]).
 //!
-//! The queue is limited: workers wait for the answer to their report while it is full. A batch is repeated until a leader
-//! accepts it. Reports are lost only if this manager fails, and then its workers open new sessions and report all statuses
-//! again.
+//! The queue is limited: workers wait for the answer to their report while it is full. A batch is repeated until a
+//! leader accepts it. Reports are lost only if this manager fails, and then its workers open new sessions and report
+//! all statuses again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,18 +27,18 @@ use crate::raft::Raft;
 const QUEUE_SIZE: usize = 131_072;
 /// Size limit of a batch, in items.
 const BATCH_SIZE: usize = 1024;
-/// A batch that is not full waits this long for each node of the cluster. Reports about neighbouring tasks then share the copies of the
-/// state's tables, and all share one commit and one plan.
+/// A batch that is not full waits this long for each node of the cluster. Reports about neighbouring tasks then share
+/// the copies of the state's tables, and all share one commit and one plan.
 const GATHER_TIME_PER_NODE: Duration = Duration::from_micros(10);
 /// Size limit for the facts in a batch, in bytes. Later heartbeats of their nodes forward the others.
 const BATCH_FACTS_BYTES: usize = 4 * skep_proto::MAX_FACTS_BYTES;
 /// Deadline for one batch. Long, because the leader's machine may be busy.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// How long items may wait for space in the queue. Less than workers wait for the answer to their report, but long: after a refusal,
-/// a worker opens a new session and reports all its tasks again, which adds to the overload.
+/// How long items may wait for space in the queue. Less than workers wait for the answer to their report, but long:
+/// after a refusal, a worker opens a new session and reports all its tasks again, which adds to the overload.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(7);
-/// Without a leader for this long, workers should connect to another manager. Longer than an election. It grows with the period
-/// of heartbeats in a large cluster, where new sessions of all nodes take minutes.
+/// Without a leader for this long, workers should connect to another manager. Longer than an election. It grows with
+/// the period of heartbeats in a large cluster, where new sessions of all nodes take minutes.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An item to forward.
@@ -189,7 +189,8 @@ fn request_of(batch: Vec<Item>) -> RelayRequest {
     request
 }
 
-/// Sends a request until a leader accepts it. Returns that leader's `RelayResponse::leadership`, and the heartbeats that it got.
+/// Sends a request until a leader accepts it. Returns that leader's `RelayResponse::leadership`, and the heartbeats
+/// that it got.
 async fn deliver(
     mut request: RelayRequest,
     raft: &Raft,

@@ -35,8 +35,8 @@ use super::quota::CallPermit;
 /// The number of messages that can wait for a slow worker.
 const SESSION_QUEUE_SIZE: usize = 64;
 
-/// How long to wait for a new node that this manager does not know yet. Shorter than workers wait for a session, so that they
-/// receive the error.
+/// How long to wait for a new node that this manager does not know yet. Shorter than workers wait for a session, so
+/// that they receive the error.
 const NODE_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The implementation of the `Dispatcher` service.
@@ -259,7 +259,8 @@ impl DispatcherService {
         if left {
             this.relay.send(beat()).await?;
         } else if !this.relay.heartbeats.is_reported(node_id, acknowledged) {
-            // If the queue is full, a later heartbeat forwards it. A wait could end the session, and a new one costs far more.
+            // If the queue is full, a later heartbeat forwards it. A wait could end the session, and a new one costs
+            // far more.
             this.relay.try_send(beat());
         }
         let state = this.store.view().state;

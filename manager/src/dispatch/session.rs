@@ -142,8 +142,8 @@ fn acknowledge_unchanged(dispatcher: &Dispatcher, node_id: &NodeId, session: &Wo
     }
 }
 
-/// Passes the messages of a session's queue to tonic in small pieces. Its buffer grows to the size of all messages that are ready,
-/// and never shrinks: thousands of sessions would each keep the memory of their complete assignment.
+/// Passes the messages of a session's queue to tonic in small pieces. Its buffer grows to the size of all messages that
+/// are ready, and never shrinks: thousands of sessions would each keep the memory of their complete assignment.
 pub(super) fn in_pieces(
     queue: impl Stream<Item = Result<SessionMessage, Status>>,
 ) -> impl Stream<Item = Result<SessionMessage, Status>> {
@@ -162,8 +162,8 @@ pub(super) fn in_pieces(
     })
 }
 
-/// Splits a change, or a part of one, into messages of about `max_bytes` encoded bytes. A larger item is sent alone. All messages
-/// except the last of the change have the flag `more`.
+/// Splits a change, or a part of one, into messages of about `max_bytes` encoded bytes. A larger item is sent alone.
+/// All messages except the last of the change have the flag `more`.
 fn split_by_size(change: AssignmentChange, max_bytes: usize) -> Vec<AssignmentChange> {
     let AssignmentChange { generation, complete, put, remove, networks, more } = change;
     // Only the first message has the flag `complete` and the removed items.

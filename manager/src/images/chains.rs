@@ -1,9 +1,9 @@
-//! Arranges the nodes that receive an image at the same time in chains. Each passes on what it has got so far, so every link carries the
-//! image once in each direction, and the last node has it soon after the first.
+//! Arranges the nodes that receive an image at the same time in chains. Each passes on what it has got so far, so every
+//! link carries the image once in each direction, and the last node has it soon after the first.
 //!
-//! A slow node delays all nodes after it, and the leader does not know which node is slow. So the order rotates: after a timeout, the
-//! first node moves to the end of its chain. If all links have the same speed, this costs little time. A slow node becomes the first
-//! when the nodes before it have finished.
+//! A slow node delays all nodes after it, and the leader does not know which node is slow. So the order rotates: after
+//! a timeout, the first node moves to the end of its chain. If all links have the same speed, this costs little time. A
+//! slow node becomes the first when the nodes before it have finished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -45,8 +45,8 @@ impl Chains {
         }
     }
 
-    /// Chooses the source of a node, which asks again while it receives. `holders` lacks the sources that have `failed` for it.
-    /// `None`: no node is worth waiting for.
+    /// Chooses the source of a node, which asks again while it receives. `holders` lacks the sources that have `failed`
+    /// for it. `None`: no node is worth waiting for.
     pub(super) fn join(
         &mut self,
         now: Instant,
@@ -67,7 +67,8 @@ impl Chains {
         }
     }
 
-    /// Records that a node does not have the image. This ends a pull from the registry. A node that copies keeps its position.
+    /// Records that a node does not have the image. This ends a pull from the registry. A node that copies keeps its
+    /// position.
     pub(super) fn miss(&mut self, node: &NodeId) {
         if self.receivers.get(node).is_some_and(|link| link.source.is_none()) {
             self.end(node);
@@ -82,8 +83,9 @@ impl Chains {
         }
     }
 
-    /// Gives a receiver the holder or receiver that sends to the fewest others. A fault may come along a chain, so the nodes for which
-    /// a source has failed form new chains among themselves. If they all turned to a holder, it would be too slow for each of them.
+    /// Gives a receiver the holder or receiver that sends to the fewest others. A fault may come along a chain, so the
+    /// nodes for which a source has failed form new chains among themselves. If they all turned to a holder, it would
+    /// be too slow for each of them.
     fn append(
         &mut self,
         now: Instant,
@@ -118,7 +120,8 @@ impl Chains {
         found
     }
 
-    /// Makes `node` the first of its chain, with another holder than before if one is as free. `source` goes to the end if it still receives.
+    /// Makes `node` the first of its chain, with another holder than before if one is as free. `source` goes to the end
+    /// if it still receives.
     fn overtake(
         &mut self,
         now: Instant,

@@ -1,4 +1,5 @@
-//! The leader's memory of which nodes have an image, and which node pulls it from the registry. Pure: the time is an argument.
+//! The leader's memory of which nodes have an image, and which node pulls it from the registry. Pure: the time is an
+//! argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -35,7 +36,8 @@ pub(super) enum LocatorReply {
     AskNodes,
     /// Repeat the request soon.
     Wait,
-    /// Repeat the request until these nodes have answered whether they have the image. `ask`: the caller must ask them now.
+    /// Repeat the request until these nodes have answered whether they have the image. `ask`: the caller must ask them
+    /// now.
     AwaitNodes { nodes: Vec<OwnedNodeId>, ask: bool },
     /// Neither the registry nor a node has the image.
     NotFound,

@@ -1,6 +1,6 @@
-//! Tells nodes where to get an image. The leader remembers which nodes have the image. If no node has it, one node pulls it
-//! from the registry, and the others copy it from that node meanwhile. This is kept in memory only: a new leader asks the
-//! nodes again.
+//! Tells nodes where to get an image. The leader remembers which nodes have the image. If no node has it, one node
+//! pulls it from the registry, and the others copy it from that node meanwhile. This is kept in memory only: a new
+//! leader asks the nodes again.
 
 mod chains;
 mod locator;

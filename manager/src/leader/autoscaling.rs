@@ -1,4 +1,5 @@
-//! Proposes the steps of autoscaling. The daemon calls it, because the figures come from the nodes' API, which a manager does not know.
+//! Proposes the steps of autoscaling. The daemon calls it, because the figures come from the nodes' API, which a
+//! manager does not know.
 
 use skep_plan::autoscaling::{self, PeriodFigures};
 use skep_proto::v1::Action;

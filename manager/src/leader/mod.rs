@@ -1,8 +1,9 @@
-//! The leader's loops: one computes a plan (`skep-plan`, pure) from the newest state and proposes its actions to the Raft
-//! group; the other removes demoted managers from the group, and those whose join has failed.
+//! The leader's loops: one computes a plan (`skep-plan`, pure) from the newest state and proposes its actions to the
+//! Raft group; the other removes demoted managers from the group, and those whose join has failed.
 //!
-//! Level-triggered: a wake-up carries no data, and each plan compares the whole state with the state that the last plan saw.
-//! The loops run while this manager leads. The first plan of a new leader also completes what the former leader started.
+//! Level-triggered: a wake-up carries no data, and each plan compares the whole state with the state that the last plan
+//! saw. The loops run while this manager leads. The first plan of a new leader also completes what the former leader
+//! started.
 
 mod autoscaling;
 pub(crate) mod channel;
@@ -39,7 +40,8 @@ const RESYNC_INTERVAL_PER_TASK: Duration = Duration::from_millis(10);
 const SUSPEND_THRESHOLD: Duration = Duration::from_secs(1);
 /// Pause between two attempts to confirm leadership.
 const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Time between two searches for managers to demote, while there are some and while there are none. Each change also starts one.
+/// Time between two searches for managers to demote, while there are some and while there are none. Each change also
+/// starts one.
 const DEMOTION_INTERVAL: Duration = Duration::from_secs(1);
 const DEMOTION_INTERVAL_IDLE: Duration = Duration::from_secs(30);
 /// The pauses after failed demotions; each failure doubles the pause. A demotion fails while other managers
@@ -49,8 +51,8 @@ const DEMOTION_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_max_delay(DEMOTION_PAUSE_MAX)
     .without_max_times();
 const DEMOTION_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A manager without a vote that has never opened a session is removed from the group this long after it got its certificate. It
-/// is listed again if it still tries to join.
+/// A manager without a vote that has never opened a session is removed from the group this long after it got its
+/// certificate. It is listed again if it still tries to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Deadline for the proposals of one plan.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(20);
@@ -102,8 +104,8 @@ async fn lead(control: &Control) {
     );
 }
 
-/// Removes managers from the Raft group that were demoted or whose join has failed. Not part of the plan loop, because a removal
-/// may take long.
+/// Removes managers from the Raft group that were demoted or whose join has failed. Not part of the plan loop, because
+/// a removal may take long.
 async fn demotion_loop(control: &Control) {
     let mut applied = control.store.needs_plan();
     let mut backoff = DemotionBackoff::default();
@@ -142,8 +144,8 @@ fn is_demoted(node: &Node) -> bool {
     node.spec.as_ref().is_some_and(|spec| spec.role() == Role::Worker)
 }
 
-/// Whether a manager's join was given up, for example because its machine was lost. Otherwise it would be listed for ever, because
-/// only nodes that are no managers are removed when they never connect.
+/// Whether a manager's join was given up, for example because its machine was lost. Otherwise it would be listed for
+/// ever, because only nodes that are no managers are removed when they never connect.
 fn has_failed_to_join(node: &Node, has_vote: impl Fn(u64) -> bool, now: UnixTime) -> bool {
     let has_connected = node.description.as_ref().is_some_and(|d| !d.data_path_address.is_empty());
     let age = now.since(node.meta.map_or(now, |meta| meta.created_at()));
@@ -230,8 +232,8 @@ async fn plan_loop(control: &Control) {
     }
 }
 
-/// Computes one plan and proposes its actions. Returns the time until the next plan is due. `reasons` gets those of the plan,
-/// also if only some of its actions are committed.
+/// Computes one plan and proposes its actions. Returns the time until the next plan is due. `reasons` gets those of the
+/// plan, also if only some of its actions are committed.
 #[tracing::instrument(name = "plan", skip_all, fields(generation))]
 async fn plan_once(
     control: &Control,

@@ -1,7 +1,7 @@
 //! Proposes the steps of the deployments of stacks, after each round of the planner.
 //!
-//! They are commands of their own for two reasons: a step and its record have to succeed or fail together, and tasks refer to the log
-//! index at which their service has changed, which is not known in the same command.
+//! They are commands of their own for two reasons: a step and its record have to succeed or fail together, and tasks
+//! refer to the log index at which their service has changed, which is not known in the same command.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,14 @@ use super::PROPOSE_DEADLINE;
 use crate::control::Control;
 use crate::store;
 
-/// The most rounds in a row. Each stores up to 1 MiB for a stack, and nodes and tasks must not wait for all of a large one.
+/// The most rounds in a row. Each stores up to 1 MiB for a stack, and nodes and tasks must not wait for all of a large
+/// one.
 const MAX_ROUNDS: usize = 8;
-/// The time between two rounds while the state does not change. They only find the parts of revisions that were never committed.
+/// The time between two rounds while the state does not change. They only find the parts of revisions that were never
+/// committed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// A round of a deployment reads all nodes and the tasks of its stack. So a large cluster makes it at intervals, and not for each report:
-/// twice a second with 10,000 nodes.
+/// A round of a deployment reads all nodes and the tasks of its stack. So a large cluster makes it at intervals, and
+/// not for each report: twice a second with 10,000 nodes.
 const INTERVAL_PER_NODE: Duration = Duration::from_micros(50);
 
 /// Decides when the stacks are planned, so that those of an idle cluster cost nothing.

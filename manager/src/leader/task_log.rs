@@ -1,7 +1,8 @@
-//! Logs each step in the life of a task when it is committed: what plans decide, and what nodes report. Runs on the leader.
+//! Logs each step in the life of a task when it is committed: what plans decide, and what nodes report. Runs on the
+//! leader.
 //!
-//! All lines have the field `task.id`, like those of the task's worker, so a search for the id finds the task's whole history. Their
-//! level is `info`. In a large cluster it is `debug`, except for failures.
+//! All lines have the field `task.id`, like those of the task's worker, so a search for the id finds the task's whole
+//! history. Their level is `info`. In a large cluster it is `debug`, except for failures.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ use crate::store::Applied;
 /// A cluster with more tasks is large. A task has up to ten lines, and journald drops lines after 10,000 in 30 s.
 const MAX_TASKS_AT_INFO: usize = 5_000;
 
-/// A step in the life of a task. A report causes each one once at most, so a worker can't fill the log with the reports of one task.
+/// A step in the life of a task. A report causes each one once at most, so a worker can't fill the log with the reports
+/// of one task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Created,
@@ -32,7 +34,8 @@ enum Step {
     Removed,
 }
 
-/// Logs the changes of tasks in the commands that were applied since the last call. `reasons`: those of the plan among them.
+/// Logs the changes of tasks in the commands that were applied since the last call. `reasons`: those of the plan among
+/// them.
 pub(super) fn write(events: &mut Receiver<Applied>, reasons: &BTreeMap<OwnedTaskId, Reason>, task_count: usize) {
     let is_large = task_count > MAX_TASKS_AT_INFO;
     let is_enabled = |task: &Task| !is_large || task.has_failed() || tracing::enabled!(tracing::Level::DEBUG);

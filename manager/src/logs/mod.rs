@@ -1,5 +1,5 @@
-//! Logs of tasks from all nodes. Each manager reads the logs of the nodes that are connected to it; this module merges the
-//! streams of all managers. Errors are reported for single tasks, and do not end the stream.
+//! Logs of tasks from all nodes. Each manager reads the logs of the nodes that are connected to it; this module merges
+//! the streams of all managers. Errors are reported for single tasks, and do not end the stream.
 
 pub(crate) mod queue;
 
@@ -110,8 +110,8 @@ impl FollowedLogs {
         }
     }
 
-    /// Records the lines and failures of a batch, and returns it for the client. Failures of running tasks are left out,
-    /// because their logs are requested again. Failures of ended tasks are final.
+    /// Records the lines and failures of a batch, and returns it for the client. Failures of running tasks are left
+    /// out, because their logs are requested again. Failures of ended tasks are final.
     fn record(&mut self, state: &State, mut batch: LogBatch) -> LogBatch {
         for line in &batch.lines {
             let last = self.last_line.entry(line.task_id().to_owned()).or_default();
@@ -124,7 +124,8 @@ impl FollowedLogs {
         batch
     }
 
-    /// The log stream of these tasks has ended. If a task has ended too, its log is complete; else it is requested again.
+    /// The log stream of these tasks has ended. If a task has ended too, its log is complete; else it is requested
+    /// again.
     fn stream_ended(&mut self, state: &State, tasks: &[OwnedTaskId]) {
         for id in tasks {
             let was_read = self.reading.remove(id);
@@ -159,8 +160,8 @@ fn disconnected(state: &State, tasks: BTreeSet<OwnedTaskId>) -> Vec<LogFailure> 
 type Batches = std::pin::Pin<Box<dyn futures::Stream<Item = Result<LogBatch, Status>> + Send>>;
 
 impl Manager {
-    /// The logs of tasks on all nodes. With `follow`, the stream ends when all tasks have ended or the reader closes it. The
-    /// stream contains the failures of single tasks; with `follow`, only of ended tasks.
+    /// The logs of tasks on all nodes. With `follow`, the stream ends when all tasks have ended or the reader closes
+    /// it. The stream contains the failures of single tasks; with `follow`, only of ended tasks.
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if this manager has too many readers of logs.
@@ -211,7 +212,8 @@ impl Manager {
         }
     }
 
-    /// Reads logs until all tasks have ended. Opens the logs of new tasks, and those of nodes that have connected again.
+    /// Reads logs until all tasks have ended. Opens the logs of new tasks, and those of nodes that have connected
+    /// again.
     async fn follow_logs(&self, mut followed: FollowedLogs, out: Sender) {
         let mut refresh = tokio::time::interval(TASK_REFRESH_INTERVAL);
         let (mut opening, mut streams) = (FuturesUnordered::new(), SelectAll::new());

@@ -1,5 +1,5 @@
-//! A queue of log batches with a size limit in bytes. A limit on the number of batches is not enough, because the length of
-//! log lines differs by a factor of ten thousand.
+//! A queue of log batches with a size limit in bytes. A limit on the number of batches is not enough, because the
+//! length of log lines differs by a factor of ten thousand.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Tells nodes where the leader is, if their daemons run but send no heartbeats. They may know only managers that are gone: the
-//! swarm was restored from a backup on another machine, or all managers were replaced while the node was off.
+//! Tells nodes where the leader is, if their daemons run but send no heartbeats. They may know only managers that are
+//! gone: the swarm was restored from a backup on another machine, or all managers were replaced while the node was off.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -35,7 +35,8 @@ pub(crate) enum Error {
     Timeout,
 }
 
-/// Tells `node` the address of this manager. Returns whether the node answers that it is a manager of the swarm that this one replaces.
+/// Tells `node` the address of this manager. Returns whether the node answers that it is a manager of the swarm that
+/// this one replaces.
 pub(crate) async fn announce_leader(control: &Control, node: &Node) -> bool {
     let Ok(address) = node.description().data_path_address.parse() else { return false };
     let Some(answer) = announce_at(control, Some(node.id()), address).await else { return false };
@@ -43,8 +44,8 @@ pub(crate) async fn announce_leader(control: &Control, node: &Node) -> bool {
     let is_known = |manager: &SocketAddr| {
         state.managers().filter_map(|node| node.manager.as_ref()).any(|known| known.address == manager.to_string())
     };
-    // The node may be in a swarm that has replaced this one, and that can't find this manager. The worker's word proves nothing, so
-    // that swarm is told, and announces itself.
+    // The node may be in a swarm that has replaced this one, and that can't find this manager. The worker's word proves
+    // nothing, so that swarm is told, and announces itself.
     if let Some(manager) = answer.manager.filter(|manager| !is_known(manager)) {
         announce_at(control, None, manager.ip()).await;
     }
@@ -82,8 +83,8 @@ pub(crate) async fn announce_at(
     answer.ok()
 }
 
-/// One request for each root CA in the state. During a rotation, and after the restore of a backup that was made during one, a node may
-/// know only one of them.
+/// One request for each root CA in the state. During a rotation, and after the restore of a backup that was made during
+/// one, a node may know only one of them.
 pub(crate) fn requests(control: &Control) -> Result<Vec<AnnounceLeaderRequest>, Error> {
     let (state, raft_id) = (control.store.view().state, control.raft.id());
     let cluster = state.cluster().ok_or(Error::NoCluster)?;

@@ -1,5 +1,5 @@
-//! When each node last sent a heartbeat, and which generation its network configuration matches. The leader keeps this in
-//! memory only: a new leader restarts the timeouts of all nodes.
+//! When each node last sent a heartbeat, and which generation its network configuration matches. The leader keeps this
+//! in memory only: a new leader restarts the timeouts of all nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -139,7 +139,8 @@ impl Liveness {
         }
     }
 
-    /// Stores heartbeats. Wakes the planner if a node acknowledged a new generation, left, or is heard for the first time.
+    /// Stores heartbeats. Wakes the planner if a node acknowledged a new generation, left, or is heard for the first
+    /// time.
     pub fn record(&self, now: Instant, beats: &[NodeBeat]) {
         let now = self.clock(now);
         let mut has_news = false;

@@ -1,4 +1,5 @@
-//! The certificate authority's access to the replicated list of nodes. Works on any manager: writes are sent to the leader.
+//! The certificate authority's access to the replicated list of nodes. Works on any manager: writes are sent to the
+//! leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};

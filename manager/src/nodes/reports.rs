@@ -1,5 +1,5 @@
-//! The leader's handling of reports from nodes, which all managers relay to it. Heartbeats are kept in memory; task statuses,
-//! registrations and facts are proposed to the Raft log if they change something.
+//! The leader's handling of reports from nodes, which all managers relay to it. Heartbeats are kept in memory; task
+//! statuses, registrations and facts are proposed to the Raft log if they change something.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ pub(crate) struct ReportHandler {
     pub(crate) liveness: Arc<Liveness>,
     /// The term in which this leader has applied all entries of its predecessors.
     pub(crate) caught_up_term: AtomicU64,
-    /// Held while failures are recorded. Batches of several managers would replace the same list, and only one would succeed.
+    /// Held while failures are recorded. Batches of several managers would replace the same list, and only one would
+    /// succeed.
     pub(crate) recording_failures: tokio::sync::Mutex<()>,
 }
 
@@ -51,9 +52,11 @@ impl ReportHandler {
         {
             return Ok(leadership);
         }
-        // In this order, each search in the state follows the path of the one before. The reports of one task keep their order.
+        // In this order, each search in the state follows the path of the one before. The reports of one task keep
+        // their order.
         request.reports.sort_by_cached_key(|report| report.task_id().to_owned());
-        // A new leader may not have applied the latest tasks yet. It would drop their reports, because it does not know them.
+        // A new leader may not have applied the latest tasks yet. It would drop their reports, because it does not know
+        // them.
         let term = self.raft.leadership().borrow().term;
         let read_tasks = || {
             let state = self.store.view().state;
@@ -89,8 +92,8 @@ impl ReportHandler {
     }
 }
 
-/// Whether a batch names a task or node that is not in the state. It may have been removed. But a follower can also apply an entry
-/// before a busy leader does, and its nodes answer at once.
+/// Whether a batch names a task or node that is not in the state. It may have been removed. But a follower can also
+/// apply an entry before a busy leader does, and its nodes answer at once.
 fn is_ahead(request: &RelayRequest, tasks: &[Option<Arc<Task>>], state: &State) -> bool {
     tasks.contains(&None) || request.registrations.iter().any(|change| state.node(change.id()).is_none())
 }
@@ -112,8 +115,8 @@ fn changes(
     let statuses = reports.into_iter().zip(tasks).filter_map(|(mut report, task)| {
         let task = task?;
         let (old, new) = (task.status.as_ref()?, report.status.as_mut()?);
-        // `unhealthy` ends the readiness of a task. A task that was never ready is still starting. Its node can't know that after
-        // a restart of its daemon.
+        // `unhealthy` ends the readiness of a task. A task that was never ready is still starting. Its node can't know
+        // that after a restart of its daemon.
         new.unhealthy = new.unhealthy
             && (skep_plan::progress::shown_state(&task) == TaskState::Running || became_ready.contains(task.id()));
         new.unready |= skep_plan::orchestrate::is_held_back(state, &task, new);

@@ -1,5 +1,5 @@
-//! Probes nodes whose heartbeats are missing: opens a TCP connection to the node, which its kernel answers even if the daemon
-//! hangs. Runs on the leader. The planner decides from the results whether a node is down (`skep_plan::nodes`).
+//! Probes nodes whose heartbeats are missing: opens a TCP connection to the node, which its kernel answers even if the
+//! daemon hangs. Runs on the leader. The planner decides from the results whether a node is down (`skep_plan::nodes`).
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -41,8 +41,8 @@ const ASK_OTHERS_AFTER: Duration = Duration::from_millis(300);
 const OTHERS_ASKED: usize = 2;
 /// The channels to these managers are replaced after this time, in case one has stopped working.
 const CHANNEL_LIFETIME: Duration = Duration::from_secs(10);
-/// Shortest time between two probes of a node. The interval doubles while the result stays the same: the connections stay in
-/// the accept queue of a daemon that hangs, and with a full queue the node would look like one that is down.
+/// Shortest time between two probes of a node. The interval doubles while the result stays the same: the connections
+/// stay in the accept queue of a daemon that hangs, and with a full queue the node would look like one that is down.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const PROBE_BACKOFF: ExponentialBuilder =
@@ -51,20 +51,22 @@ const PROBE_BACKOFF: ExponentialBuilder =
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of nodes that are probed at a time. The others wait for their turn.
 const MAX_PROBED: usize = 1000;
-/// The number of slow nodes with which the leader talks in a period of heartbeats. Each costs two TLS handshakes, and many are slow
-/// when the leader is. The others try again after their next probe.
+/// The number of slow nodes with which the leader talks in a period of heartbeats. Each costs two TLS handshakes, and
+/// many are slow when the leader is. The others try again after their next probe.
 const MAX_EXAMINED: usize = 32;
 
 /// Probes would add to an overload of the managers, so for some time they begin later.
 const OVERLOAD_TIME: Duration = Duration::from_secs(20);
 const OVERLOAD_FACTOR: u32 = 4;
-/// An overload delays many heartbeats alike. Up to this many nodes with a longer silence than the others are probed in time: they may be
-/// lost, and the replacement of the tasks of other lost nodes may be the cause of the overload.
+/// An overload delays many heartbeats alike. Up to this many nodes with a longer silence than the others are probed in
+/// time: they may be lost, and the replacement of the tasks of other lost nodes may be the cause of the overload.
 const MAX_OUTLIERS: usize = 100;
 
-/// A cluster with more nodes probes them on [`PROBE_RUNTIME`]. When all nodes reconnect, all become silent within a few seconds.
+/// A cluster with more nodes probes them on [`PROBE_RUNTIME`]. When all nodes reconnect, all become silent within a few
+/// seconds.
 const NODES_ON_MAIN_RUNTIME: usize = 200;
-/// Not the runtime of the nodes' connections: a probe that waits among those may come too late to keep its node from being down.
+/// Not the runtime of the nodes' connections: a probe that waits among those may come too late to keep its node from
+/// being down.
 static PROBE_RUNTIME: SideRuntime = SideRuntime::new("probes");
 
 /// The silent nodes, each with a task that probes it.
@@ -80,8 +82,8 @@ struct SilentNodes {
 struct Turns {
     probes: Semaphore,
     examinations: Arc<Semaphore>,
-    /// The channels to other managers by address, with their age. With a handshake for each probe, a thousand silent nodes would
-    /// keep all managers too busy for Raft.
+    /// The channels to other managers by address, with their age. With a handshake for each probe, a thousand silent
+    /// nodes would keep all managers too busy for Raft.
     channels: Mutex<BTreeMap<String, (Instant, Channel)>>,
 }
 
@@ -109,7 +111,8 @@ impl Default for SilentNodes {
     }
 }
 
-/// Probes silent nodes until it is dropped. Not part of the plan loop, because the plan for one lost node would delay the probes of the next.
+/// Probes silent nodes until it is dropped. Not part of the plan loop, because the plan for one lost node would delay
+/// the probes of the next.
 pub(crate) async fn run(control: &Control) {
     let mut silent_nodes = SilentNodes::default();
     loop {
@@ -165,8 +168,8 @@ impl SilentNodes {
     }
 }
 
-/// Nodes that have had a session and have missed a heartbeat. A node that was not probed yet may be late by `factor`, except for
-/// [`MAX_OUTLIERS`]. Sorted by id.
+/// Nodes that have had a session and have missed a heartbeat. A node that was not probed yet may be late by `factor`,
+/// except for [`MAX_OUTLIERS`]. Sorted by id.
 fn silent(state: &State, inputs: &Inputs, factor: u32) -> Vec<Arc<Node>> {
     let [period, configured] = [defaults::heartbeat(state), defaults::configured_heartbeat(state)];
     let timeout = period.max(defaults::HEARTBEAT) + configured.max(defaults::HEARTBEAT) / 2;
@@ -189,8 +192,8 @@ fn silent(state: &State, inputs: &Inputs, factor: u32) -> Vec<Arc<Node>> {
     chosen.filter_map(|(_, id)| state.node(id)).filter(|node| node.status().state() != NodeState::Unknown).collect()
 }
 
-/// Whether the machine of `node` has joined the swarm again as another node, or another node has got its address. Then the other
-/// node would answer the probe.
+/// Whether the machine of `node` has joined the swarm again as another node, or another node has got its address. Then
+/// the other node would answer the probe.
 fn has_successor(state: &State, node: &Node) -> bool {
     let created = |node: &Node| node.meta().created_at();
     let is_ready = |node: &Node| node.status().state() == NodeState::Ready;
@@ -246,7 +249,8 @@ async fn probe_repeatedly(control: Control, id: OwnedNodeId, turns: Arc<Turns>) 
     }
 }
 
-/// Finds out whether the certificate or the clock of a silent node prevents a session, and stores that in `control.liveness`.
+/// Finds out whether the certificate or the clock of a silent node prevents a session, and stores that in
+/// `control.liveness`.
 async fn check_certificate(control: &Control, node: &Node) {
     let Some(clock) = clocks::comparison::read_node(control, node).await else { return };
     let Some(cluster) = control.store.view().state.cluster() else { return };
@@ -292,8 +296,8 @@ impl Lockout {
     }
 }
 
-/// Probes a node from this manager and, if it does not answer soon, also from other managers: only the network between the
-/// node and this manager may be broken.
+/// Probes a node from this manager and, if it does not answer soon, also from other managers: only the network between
+/// the node and this manager may be broken.
 async fn probe_from_managers(control: &Control, node: &Node, turns: &Turns) -> (PortAnswer, Option<TcpStream>) {
     // The leader's own daemon runs. Behind NAT, a machine often can't reach its own address.
     if node.raft_id() == Some(control.raft.id()) {

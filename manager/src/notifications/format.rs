@@ -1,4 +1,5 @@
-//! The requests that targets get. Conditions contain the errors of tasks and nodes, so no format lets them mention people or hide links.
+//! The requests that targets get. Conditions contain the errors of tasks and nodes, so no format lets them mention
+//! people or hide links.
 
 use serde_json::{Value, json};
 use skep_common::shortened;

@@ -1,5 +1,5 @@
-//! Tells the targets that the managers have no leader or can't store changes. No outbox can be stored then, so one manager keeps it in
-//! its memory. Each manager runs this loop.
+//! Tells the targets that the managers have no leader or can't store changes. No outbox can be stored then, so one
+//! manager keeps it in its memory. Each manager runs this loop.
 
 use std::sync::Arc;
 

@@ -119,8 +119,8 @@ pub(crate) fn append_to(to: u64, request: &AppendEntriesRequest<TypeConfig>) -> 
 /// Checks that there is no gap between the entry at index `prev` and the given entries, nor between these.
 ///
 /// The library checks this only in debug builds, and there can be gaps: after a purge, a stream may be restarted with a
-/// request from before the purge, and then reads only the remaining entries. A follower would never get the commands of the
-/// gap.
+/// request from before the purge, and then reads only the remaining entries. A follower would never get the commands of
+/// the gap.
 pub(crate) fn check_gapless(prev: Option<u64>, entries: &[Entry]) -> Result<(), CodecError> {
     let first = prev.map_or(0, |prev| prev.saturating_add(1));
     for (n, entry) in (0..).zip(entries) {

@@ -41,11 +41,11 @@ pub struct Config {
     pub change_deadline: Duration,
     /// After this time without a leader, calls fail if too few managers are reachable to elect one.
     pub leaderless_timeout: Duration,
-    /// After this time without a leader, calls fail even if enough managers are reachable. Long, because elections take long on
-    /// busy machines.
+    /// After this time without a leader, calls fail even if enough managers are reachable. Long, because elections take
+    /// long on busy machines.
     pub election_timeout: Duration,
-    /// The Raft ids that this node had before [`super::Raft::force_new_cluster`]. Members of the former group that call one
-    /// of them are told that their group was superseded.
+    /// The Raft ids that this node had before [`super::Raft::force_new_cluster`]. Members of the former group that call
+    /// one of them are told that their group was superseded.
     pub former: Vec<u64>,
 }
 
@@ -55,8 +55,8 @@ pub struct Config {
 pub struct Timing {
     /// Time between two heartbeats of the leader.
     pub heartbeat: Duration,
-    /// Shortest election timeout. It begins after the leader's lease, which is `election_max`. Also the deadline of a vote
-    /// request.
+    /// Shortest election timeout. It begins after the leader's lease, which is `election_max`. Also the deadline of a
+    /// vote request.
     pub election_min: Duration,
     /// Longest election timeout, and the leader's lease.
     pub election_max: Duration,
@@ -108,8 +108,8 @@ impl Config {
         }
     }
 
-    /// The leader's lease: how long an acknowledgement proves that a member is reachable and that the leader still leads. No
-    /// other leader is elected in this time.
+    /// The leader's lease: how long an acknowledgement proves that a member is reachable and that the leader still
+    /// leads. No other leader is elected in this time.
     pub(crate) fn lease(&self) -> Duration {
         self.timing.election_max
     }
@@ -164,7 +164,8 @@ impl Config {
             backoff: Some("20ms 50ms 100ms ...200ms".into()),
             // Not used: network.rs has a deadline that depends on the size of the snapshot.
             install_snapshot_timeout: 60_000,
-            // The other defaults affect only the speed. The timers (`enable_tick`, `enable_heartbeat`, `enable_elect`) are on.
+            // The other defaults affect only the speed. The timers (`enable_tick`, `enable_heartbeat`, `enable_elect`)
+            // are on.
             ..openraft::Config::default()
         };
         config.validate().map_err(|e| Error::Config(e.to_string()))

@@ -127,7 +127,8 @@ pub enum Error {
         /// The error of the last attempt.
         reason: String,
     },
-    /// A new member can't reach the leader at the address that the leader advertises. With a vote, it could not replace the leader.
+    /// A new member can't reach the leader at the address that the leader advertises. With a vote, it could not replace
+    /// the leader.
     #[error(
         "the new manager at {address} can't reach the leader ({reason}): give the leader an address that all managers reach. If it is \
          the only manager, run there: skep swarm init --force-new-cluster --advertise-addr ADDRESS"

@@ -1,12 +1,13 @@
 //! The failure detector: distinguishes a leader that has failed from one that is slow.
 //!
-//! The kernel of the leader's machine answers a TCP connection even if the leader's process is slow. If the port accepts the
-//! connection, the leader is only slow. If it refuses the connection, the process has stopped. Without an answer, the machine
-//! or the network has failed. So a failed leader can be replaced immediately, and election timeouts can be long, for slow
-//! machines. Each follower also has an open call to the leader, which fails when the leader's process stops.
+//! The kernel of the leader's machine answers a TCP connection even if the leader's process is slow. If the port
+//! accepts the connection, the leader is only slow. If it refuses the connection, the process has stopped. Without an
+//! answer, the machine or the network has failed. So a failed leader can be replaced immediately, and election timeouts
+//! can be long, for slow machines. Each follower also has an open call to the leader, which fails when the leader's
+//! process stops.
 //!
-//! [`Suspicion`] decides and is pure. `Inner::detect_failures` does what it decides. This module is not needed for safety: a
-//! manager that wrongly suspects the leader gets no votes, because the others refuse its pre-vote.
+//! [`Suspicion`] decides and is pure. `Inner::detect_failures` does what it decides. This module is not needed for
+//! safety: a manager that wrongly suspects the leader gets no votes, because the others refuse its pre-vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,11 +30,12 @@ use super::Inner;
 use super::network::{PortState, Purpose};
 use super::types::{TypeConfig, Vote};
 
-/// A port does not answer if [`PROBE_STEPS`] waits of this length pass. Several short waits instead of a long one, so that a
-/// process that was suspended during a wait still sees an answer that has arrived.
+/// A port does not answer if [`PROBE_STEPS`] waits of this length pass. Several short waits instead of a long one, so
+/// that a process that was suspended during a wait still sees an answer that has arrived.
 const PROBE_STEP: Duration = Duration::from_millis(200);
 const PROBE_STEPS: u32 = 4;
-/// The number of connections that one probe opens. More than one, because the kernel repeats a lost packet only after a second.
+/// The number of connections that one probe opens. More than one, because the kernel repeats a lost packet only after a
+/// second.
 const PROBE_CONNECTIONS: u32 = 3;
 /// Pause before the next probe of a leader that is suspected, but leads.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,7 +47,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_DELAY: Duration = Duration::from_millis(10);
 /// Additional pause for each further candidate.
 const ELECTION_STAGGER: Duration = Duration::from_millis(150);
-/// Pause before an election if the manager is up and does not lead. It may have transferred leadership to another manager.
+/// Pause before an election if the manager is up and does not lead. It may have transferred leadership to another
+/// manager.
 const TRANSFER_DELAY: Duration = Duration::from_millis(300);
 /// First and longest pause between two elections of a candidate. Each pause is twice as long as the one before.
 const ELECTION_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -78,7 +81,8 @@ fn port_state(connected: io::Result<()>) -> PortState {
     match connected.map_err(|error| error.kind()) {
         Err(ConnectionRefused) => PortState::Closed,
         Err(HostUnreachable | NetworkUnreachable | TimedOut) => PortState::NoAnswer,
-        // Other errors have local reasons, for example too many open files. They do not prove that the leader has failed.
+        // Other errors have local reasons, for example too many open files. They do not prove that the leader has
+        // failed.
         Ok(()) | Err(_) => PortState::Open,
     }
 }
@@ -263,7 +267,8 @@ impl Suspicion {
         self.has_failed()
     }
 
-    /// Records the leader's answer whether it leads. `None`: no answer. Returns whether the manager does not lead any more.
+    /// Records the leader's answer whether it leads. `None`: no answer. Returns whether the manager does not lead any
+    /// more.
     pub(crate) fn asked(&mut self, now: Instant, leads: Option<bool>) -> bool {
         match leads {
             Some(false) => self.next_election = Some(now + TRANSFER_DELAY),
@@ -303,7 +308,8 @@ impl FollowedLeader {
 }
 
 impl Inner {
-    /// Monitors the leader, and starts an election if it has failed. Runs until openraft stops. [`super::Raft`] owns this task.
+    /// Monitors the leader, and starts an election if it has failed. Runs until openraft stops. [`super::Raft`] owns
+    /// this task.
     pub(crate) async fn detect_failures(self: Arc<Self>) {
         let (mut role, mut activity) = (RoleWatch::new(&self.core), self.detector.activity.subscribe());
         let (started, mut is_first) = (Instant::now(), true);
@@ -389,7 +395,8 @@ impl Inner {
         }
     }
 
-    /// Records that the leader has failed, and ends its lease on this manager, so that this manager can vote for another one.
+    /// Records that the leader has failed, and ends its lease on this manager, so that this manager can vote for
+    /// another one.
     async fn abandon_leader(&self, leader: &FollowedLeader, reason: &str) {
         debug_assert_ne!(leader.id, self.config.node, "a leader does not monitor itself");
         tracing::info!(leader.id = leader.id, leader.address = leader.address, reason, "the leader has failed");
@@ -400,8 +407,9 @@ impl Inner {
         }
     }
 
-    /// Starts an election, unless this manager has voted since `vote`: openraft may have been busy with its disk, and a late
-    /// candidate would disturb the new leader. Managers whose leader works refuse the pre-vote, and then nothing changes.
+    /// Starts an election, unless this manager has voted since `vote`: openraft may have been busy with its disk, and a
+    /// late candidate would disturb the new leader. Managers whose leader works refuse the pre-vote, and then nothing
+    /// changes.
     async fn request_votes(&self, vote: Vote) -> Result<(), Fatal<TypeConfig>> {
         if self.core.with_raft_state(move |state| *state.vote_ref() == vote).await? {
             self.core.trigger().elect(true).await?;
@@ -453,7 +461,8 @@ impl Inner {
         }
     }
 
-    /// Probes the ports of voters that have not acknowledged a message recently, so that errors can tell which ones are down.
+    /// Probes the ports of voters that have not acknowledged a message recently, so that errors can tell which ones are
+    /// down.
     async fn probe_silent_voters(&self) {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();

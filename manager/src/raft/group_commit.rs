@@ -1,7 +1,8 @@
 //! Passes commands to openraft in groups.
 //!
-//! Each append costs every manager messages, a sync and a copy of paths in its state, however few entries it has. So the commands that
-//! arrive during a commit wait for its end, and share the next one. A command that arrives alone does not wait.
+//! Each append costs every manager messages, a sync and a copy of paths in its state, however few entries it has. So
+//! the commands that arrive during a commit wait for its end, and share the next one. A command that arrives alone does
+//! not wait.
 
 use std::time::Duration;
 

@@ -1,11 +1,12 @@
-//! The Raft group of the managers: a replicated log, whose commands every manager applies to its state machine in the same
-//! order.
+//! The Raft group of the managers: a replicated log, whose commands every manager applies to its state machine in the
+//! same order.
 //!
-//! Commands and replies are bytes; this module knows nothing of services or tasks. It uses the library openraft. The library's
-//! types are not visible outside this directory, and its serialised form is neither sent nor stored. All files are encrypted.
+//! Commands and replies are bytes; this module knows nothing of services or tasks. It uses the library openraft. The
+//! library's types are not visible outside this directory, and its serialised form is neither sent nor stored. All
+//! files are encrypted.
 //!
-//! The manager's API and the leader's loops call [`Raft::propose`], [`Raft::read_barrier`] and [`Raft::leadership`]. The daemon
-//! serves [`Raft::service`] and provides the [`Dialer`].
+//! The manager's API and the leader's loops call [`Raft::propose`], [`Raft::read_barrier`] and [`Raft::leadership`].
+//! The daemon serves [`Raft::service`] and provides the [`Dialer`].
 
 mod codec;
 mod config;
@@ -76,16 +77,17 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The replicated state machine. It gets one call at a time, in the order of the log.
 pub trait StateMachine: Send + Sync + 'static {
-    /// Applies a committed command and returns the reply for its proposer. Must be deterministic, because all managers apply
-    /// the same commands and must have the same state: no clock, no randomness. Must not panic, also if the command is
-    /// invalid.
+    /// Applies a committed command and returns the reply for its proposer. Must be deterministic, because all managers
+    /// apply the same commands and must have the same state: no clock, no randomness. Must not panic, also if the
+    /// command is invalid.
     ///
     /// # Errors
-    /// This program can't apply the command or any later one, because a newer version of Skep wrote it. Raft stops with this error.
+    /// This program can't apply the command or any later one, because a newer version of Skep wrote it. Raft stops with
+    /// this error.
     fn apply(&self, index: u64, command: &[u8]) -> io::Result<Vec<u8>>;
 
-    /// Applies commands with their log indexes, and returns a reply for each. The result must be that of [`StateMachine::apply`] for each
-    /// of them, because managers divide the log into different batches.
+    /// Applies commands with their log indexes, and returns a reply for each. The result must be that of
+    /// [`StateMachine::apply`] for each of them, because managers divide the log into different batches.
     ///
     /// # Errors
     /// As for [`StateMachine::apply`].
@@ -125,7 +127,8 @@ pub trait Dialer: Send + Sync + 'static {
         failure_detector::probe_port(address)
     }
 
-    /// The clock of the node `node_id` at `address`, also if a certificate has expired. `None`: the node does not answer.
+    /// The clock of the node `node_id` at `address`, also if a certificate has expired. `None`: the node does not
+    /// answer.
     fn read_clock(&self, _address: &str, _node_id: &NodeId) -> BoxFuture<'static, Option<crate::clocks::NodeClock>> {
         Box::pin(std::future::ready(None))
     }
@@ -135,7 +138,8 @@ pub trait Dialer: Send + Sync + 'static {
         None
     }
 
-    /// The certificates of the CAs in this node's identity: the root that it trusts, and those that have signed its certificate.
+    /// The certificates of the CAs in this node's identity: the root that it trusts, and those that have signed its
+    /// certificate.
     fn authorities(&self) -> Vec<CertificateDer<'static>> {
         Vec::new()
     }
@@ -167,8 +171,8 @@ pub struct Leader {
 pub struct Leadership {
     /// The Raft term.
     pub term: u64,
-    /// The leader. `None` during an election, on a leader that has lost its quorum, and on a follower whose leader has failed
-    /// or has sent nothing for `election_max`.
+    /// The leader. `None` during an election, on a leader that has lost its quorum, and on a follower whose leader has
+    /// failed or has sent nothing for `election_max`.
     pub leader: Option<Leader>,
     /// This node leads, and a quorum has confirmed it within the last `election_max`. A new leader must wait for
     /// [`Raft::read_barrier`] before it acts on the state.
@@ -261,8 +265,8 @@ fn start_core(
     Box::pin(Core::new(id, engine, network, log, machine))
 }
 
-/// Refuses a log that has lost its entries or its snapshot. The manager would forget its votes and acknowledgements, which
-/// breaks the guarantees of Raft.
+/// Refuses a log that has lost its entries or its snapshot. The manager would forget its votes and acknowledgements,
+/// which breaks the guarantees of Raft.
 fn check_log_complete(config: &Config, parts: &Parts) -> Result<()> {
     let (position, snapshot) = (parts.log.position(), parts.snapshots.current().and_then(|file| file.meta.last_log_id));
     if config.has_log && position.last.is_none() && position.vote.is_none() {
@@ -277,8 +281,8 @@ fn check_log_complete(config: &Config, parts: &Parts) -> Result<()> {
 }
 
 impl Raft {
-    /// Opens the node in `config.dir`, and restores the state machine from snapshot and log. A node with an empty directory
-    /// is in no group until [`Raft::bootstrap`], or until a leader adds it.
+    /// Opens the node in `config.dir`, and restores the state machine from snapshot and log. A node with an empty
+    /// directory is in no group until [`Raft::bootstrap`], or until a leader adds it.
     ///
     /// # Errors
     /// `LogLost`. `Damaged`: a damaged log or snapshot. `Storage`: another key, a directory in use.
@@ -384,8 +388,8 @@ impl Raft {
         Err(Error::NotLeader { leader: None })
     }
 
-    /// Commits a command, and returns the reply of this node's state machine. During an election or without a quorum, waits
-    /// for up to `within`.
+    /// Commits a command, and returns the reply of this node's state machine. During an election or without a quorum,
+    /// waits for up to `within`.
     ///
     /// # Errors
     /// `NotLeader`, `NoQuorum`, `TooLarge`, `Timeout`: nothing was changed. `OutcomeUnknown`: the command may still be
@@ -394,8 +398,8 @@ impl Raft {
         self.inner.propose(command, within).await
     }
 
-    /// Waits until this node has applied all commands that were acknowledged before the call. Reads of the state machine are
-    /// then linearizable. Works on leader and followers. Returns the index of the last applied entry.
+    /// Waits until this node has applied all commands that were acknowledged before the call. Reads of the state
+    /// machine are then linearizable. Works on leader and followers. Returns the index of the last applied entry.
     ///
     /// # Errors
     /// `NotLeader` (no leader is known), `NoQuorum`, `Timeout`, `Stopped`.
@@ -403,8 +407,8 @@ impl Raft {
         self.inner.read_barrier(within).await
     }
 
-    /// Returns when no leader has been known for [`Config::leaderless_timeout`], or for [`Config::election_timeout`] if enough
-    /// managers are reachable to elect one. Callers that wait for a leader should then return an error.
+    /// Returns when no leader has been known for [`Config::leaderless_timeout`], or for [`Config::election_timeout`] if
+    /// enough managers are reachable to elect one. Callers that wait for a leader should then return an error.
     pub async fn wait_leaderless(&self) {
         self.inner.wait_leaderless().await;
     }
@@ -431,8 +435,8 @@ impl Raft {
         self.inner.add_member(id, address, &BTreeSet::new(), self.inner.config.change_deadline).await
     }
 
-    /// Adds a manager that has lost its log, and removes the members with its `former` ids at the same time. Only on the
-    /// leader. Can be repeated.
+    /// Adds a manager that has lost its log, and removes the members with its `former` ids at the same time. Only on
+    /// the leader. Can be repeated.
     ///
     /// # Errors
     /// The errors of [`Raft::add_member`].
@@ -440,8 +444,8 @@ impl Raft {
         self.inner.add_member(id, address, former, self.inner.config.change_deadline).await
     }
 
-    /// Removes a manager. Only on the leader. A leader that removes itself transfers leadership first, and the new leader
-    /// removes it.
+    /// Removes a manager. Only on the leader. A leader that removes itself transfers leadership first, and the new
+    /// leader removes it.
     ///
     /// # Errors
     /// `WouldLoseQuorum`, `LastMember`, `UnknownMember`, `Transfer`, and the errors of [`Raft::propose`].
@@ -454,14 +458,14 @@ impl Raft {
         self.inner.config.node
     }
 
-    /// Asks the other managers whether this one has lost log entries. If so, [`Raft::failure`] returns `LogReverted`. Call
-    /// this before other managers can reach this one.
+    /// Asks the other managers whether this one has lost log entries. If so, [`Raft::failure`] returns `LogReverted`.
+    /// Call this before other managers can reach this one.
     pub async fn detect_lost_entries(&self, within: Duration) {
         self.inner.detect_lost_entries(within).await;
     }
 
-    /// Cancels joining a group. Returns false if the leader has given this manager a vote or is about to: then the manager
-    /// must keep running.
+    /// Cancels joining a group. Returns false if the leader has given this manager a vote or is about to: then the
+    /// manager must keep running.
     pub fn cancel_join(&self) -> bool {
         self.inner.member_status.cancel_join()
     }
@@ -482,8 +486,8 @@ impl Raft {
         self.inner.members()
     }
 
-    /// Whether a manager has a vote, has acknowledged a message recently, and receives log entries. A follower knows this only
-    /// about itself and the leader.
+    /// Whether a manager has a vote, has acknowledged a message recently, and receives log entries. A follower knows
+    /// this only about itself and the leader.
     pub fn is_reachable(&self, id: u64) -> bool {
         if self.inner.progress.is_stuck(id, tokio::time::Instant::now()) {
             return false;
@@ -494,7 +498,8 @@ impl Raft {
         leads || votes && self.inner.is_reachable(&metrics, id)
     }
 
-    /// Whether the port of another voter did not accept this node's last connection. A follower with a leader does not check that.
+    /// Whether the port of another voter did not accept this node's last connection. A follower with a leader does not
+    /// check that.
     pub fn is_down(&self, id: u64) -> bool {
         self.inner.is_down(id)
     }
@@ -514,8 +519,8 @@ impl Raft {
         self.inner.metrics().snapshot.map(|id| id.index)
     }
 
-    /// Whether the entries that this node's log has now are committed and applied within a time. A leader confirms reads also
-    /// while no disk takes its entries.
+    /// Whether the entries that this node's log has now are committed and applied within a time. A leader confirms
+    /// reads also while no disk takes its entries.
     pub async fn stores_entries(&self, within: Duration) -> bool {
         let last = self.inner.metrics().last_log_index;
         self.inner.core.wait(Some(within)).applied_index_at_least(last, "stored entries").await.is_ok()
@@ -569,15 +574,16 @@ impl Raft {
         self.inner.running().err()
     }
 
-    /// `Removed` if another manager has refused this node as a non-member in the last seconds. A manager that is removed while
-    /// it is down learns of the removal only in this way, because it gets no log entries. Meaningless while there is a leader.
+    /// `Removed` if another manager has refused this node as a non-member in the last seconds. A manager that is
+    /// removed while it is down learns of the removal only in this way, because it gets no log entries. Meaningless
+    /// while there is a leader.
     pub fn removal(&self) -> Option<Error> {
         self.inner.pool.refusal().map(|message| Error::Removed { message })
     }
 
     /// Stops this node and closes its files. All later calls fail, and the gRPC service returns `unavailable`. Does not
-    /// transfer leadership: call [`Raft::step_down`] before. Can be repeated. Errors are only logged, because all acknowledged
-    /// entries are on disk already.
+    /// transfer leadership: call [`Raft::step_down`] before. Can be repeated. Errors are only logged, because all
+    /// acknowledged entries are on disk already.
     pub async fn shutdown(&self) {
         let Some(Owned { closer, tasks }) = self.owned.lock().await.take() else { return };
         self.inner.in_flight.close();

@@ -1,8 +1,8 @@
 //! Monitors openraft, publishes the leadership, and sends heartbeats.
 //!
-//! In openraft, a leader that has lost its quorum remains leader, and its writes fail. Here it does not count as leader any
-//! more (check-quorum), so that the leader's loops stop. This module also requests a snapshot when the log has grown by many
-//! bytes but few entries.
+//! In openraft, a leader that has lost its quorum remains leader, and its writes fail. Here it does not count as leader
+//! any more (check-quorum), so that the leader's loops stop. This module also requests a snapshot when the log has
+//! grown by many bytes but few entries.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,7 +40,8 @@ impl Transfer {
         *self.0.lock() = Some((term, Instant::now()));
     }
 
-    /// Whether the transfer has failed: after [`TRANSFER_TIMEOUT`], this manager still leads in the same term. True only once.
+    /// Whether the transfer has failed: after [`TRANSFER_TIMEOUT`], this manager still leads in the same term. True
+    /// only once.
     fn has_failed(&self, term: u64, now: Instant) -> bool {
         let mut begun = self.0.lock();
         begun.take_if(|(begun_in, at)| *begun_in == term && now.duration_since(*at) > TRANSFER_TIMEOUT).is_some()
@@ -138,7 +139,8 @@ impl Inner {
         self.clear_leader();
     }
 
-    /// Pauses or resumes the heartbeats; see [`is_pause`]. `elected`: the term in which this node leads, and since when.
+    /// Pauses or resumes the heartbeats; see [`is_pause`]. `elected`: the term in which this node leads, and since
+    /// when.
     fn pause_heartbeats(&self, metrics: &Metrics, elected: &mut Option<(u64, Instant)>) {
         let has_other_voters = metrics.membership_config.voter_ids().any(|id| id != self.config.node);
         *elected = elected.filter(|(term, _)| *term == metrics.current_term);
@@ -153,8 +155,8 @@ impl Inner {
         self.pool.heartbeats_paused.store(paused, Ordering::Relaxed);
     }
 
-    /// Sends a heartbeat if this node leads and the heartbeat is due. Returns when to check again. The library also sends
-    /// heartbeats, but less often, because it uses their interval as the deadline for the answers.
+    /// Sends a heartbeat if this node leads and the heartbeat is due. Returns when to check again. The library also
+    /// sends heartbeats, but less often, because it uses their interval as the deadline for the answers.
     async fn send_heartbeat(&self, metrics: &Metrics, next: &mut Option<Instant>) -> Instant {
         let is_only_voter = metrics.membership_config.voter_ids().all(|id| id == self.config.node);
         let has_learners = metrics.membership_config.membership().non_write_voter_ids().next().is_some();
@@ -266,8 +268,8 @@ impl Inner {
         }
     }
 
-    /// `NoQuorum` if too few managers are reachable. A leader knows this from acknowledgements, other managers from the state
-    /// of the ports.
+    /// `NoQuorum` if too few managers are reachable. A leader knows this from acknowledgements, other managers from the
+    /// state of the ports.
     pub(crate) fn quorum(&self) -> Result<()> {
         let metrics = self.metrics();
         let leads = metrics.state.is_leader();

@@ -1,11 +1,11 @@
 //! Calls to the other managers.
 //!
-//! There are up to three connections to each manager (heartbeats and votes; log entries; snapshots), so that large transfers
-//! do not delay heartbeats. [`Connect`] opens them with the caller's [`Dialer`](super::Dialer).
+//! There are up to three connections to each manager (heartbeats and votes; log entries; snapshots), so that large
+//! transfers do not delay heartbeats. [`Connect`] opens them with the caller's [`Dialer`](super::Dialer).
 //!
-//! Slow connections are kept. If the library stops waiting for a call, the call continues, so that the TLS handshake can
-//! complete on a busy machine, and the next call can use the connection. A connection is replaced if no call has succeeded for
-//! some time.
+//! Slow connections are kept. If the library stops waiting for a call, the call continues, so that the TLS handshake
+//! can complete on a busy machine, and the next call can use the connection. A connection is replaced if no call has
+//! succeeded for some time.
 
 mod chunks;
 mod connections;
@@ -109,7 +109,8 @@ impl PeerClient {
         self.pool.client(&self.address, purpose).map_err(|e| Unreachable::new(&e).into())
     }
 
-    /// Makes a unary call. If the answer arrives after the library's deadline, it still proves that the connection works.
+    /// Makes a unary call. If the answer arrives after the library's deadline, it still proves that the connection
+    /// works.
     async fn call<T, F>(
         &self,
         purpose: Purpose,
@@ -158,8 +159,8 @@ impl PeerClient {
         rpc_error(status)
     }
 
-    /// Returns an error if the manager has acknowledged the entry that it lacks. The library does not support this case: it
-    /// would wait forever, or panic in a debug build.
+    /// Returns an error if the manager has acknowledged the entry that it lacks. The library does not support this
+    /// case: it would wait forever, or panic in a debug build.
     fn check_not_lost(&self, term: u64, missing: &LogId) -> RpcResult<()> {
         if self.pool.acknowledged.is_lost(self.target, term, missing) {
             return Err(Unreachable::from_string("its log lacks an entry that it has acknowledged").into());
@@ -219,7 +220,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             }
         };
         let response = codec::append_response_of(&rpc, response).map_err(|e| invalid(&e))?;
-        // A heartbeat contains the newest entry that the manager has acknowledged. After a conflict, the entry is missing.
+        // A heartbeat contains the newest entry that the manager has acknowledged. After a conflict, the entry is
+        // missing.
         if let (Err(AppendError::Conflict { .. }), Some(matched), []) = (&response, &rpc.prev_log_id, &*rpc.entries) {
             self.pool.acknowledged.record(self.target, term, matched);
             self.check_not_lost(term, matched)?;
@@ -327,8 +329,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 }
 
-/// Leaves out a request without entries if the next one follows soon. That one says the same and more, and its answer acknowledges both.
-/// Otherwise, each write of a client that waits for its answers would cost two requests to each follower.
+/// Leaves out a request without entries if the next one follows soon. That one says the same and more, and its answer
+/// acknowledges both. Otherwise, each write of a client that waits for its answers would cost two requests to each
+/// follower.
 fn merge_commits(
     input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
@@ -349,8 +352,8 @@ fn merge_commits(
 /// The error that ended the requests of an append stream.
 type StreamError = Arc<OnceLock<RPCError<TypeConfig>>>;
 
-/// Encodes the requests of an append stream, and counts them in `sent`. A request with a gap ends the stream. After the error,
-/// the library decides again which entries the manager needs.
+/// Encodes the requests of an append stream, and counts them in `sent`. A request with a gap ends the stream. After the
+/// error, the library decides again which entries the manager needs.
 fn requests<S: Stream<Item = AppendEntriesRequest<TypeConfig>>>(
     to: u64,
     input: S,

@@ -1,7 +1,7 @@
 //! Runs blocking work, such as file access and compression, on other threads.
 //!
-//! On a single-threaded runtime, the work runs on the calling thread. The simulation needs this, because its order of events
-//! may depend only on the seed.
+//! On a single-threaded runtime, the work runs on the calling thread. The simulation needs this, because its order of
+//! events may depend only on the seed.
 
 use std::io;
 

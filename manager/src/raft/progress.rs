@@ -1,5 +1,5 @@
-//! The leader's information about the logs of the other managers: whether they receive entries, and whether they have lost
-//! acknowledged ones.
+//! The leader's information about the logs of the other managers: whether they receive entries, and whether they have
+//! lost acknowledged ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,11 +21,11 @@ pub(crate) struct ReplicationProgress(Mutex<ObservedProgress>);
 
 #[derive(Debug, Default)]
 struct ObservedProgress {
-    /// The newest entry of each manager, and the last time when it changed or was the newest committed one. Empty unless this
-    /// manager leads.
+    /// The newest entry of each manager, and the last time when it changed or was the newest committed one. Empty
+    /// unless this manager leads.
     matched: BTreeMap<u64, (Option<u64>, Instant)>,
-    /// The newest committed entry that each manager has acknowledged. Also valid while another manager leads, because a manager
-    /// must never lose a committed entry.
+    /// The newest committed entry that each manager has acknowledged. Also valid while another manager leads, because a
+    /// manager must never lose a committed entry.
     acknowledged: BTreeMap<u64, u64>,
 }
 
@@ -102,8 +102,8 @@ impl AcknowledgedEntries {
         }
     }
 
-    /// Whether manager `id` has acknowledged the entry `missing` to the leader of `term`, although it lacks the entry now. The
-    /// leader must not send the entry again, because this manager has also lost its votes.
+    /// Whether manager `id` has acknowledged the entry `missing` to the leader of `term`, although it lacks the entry
+    /// now. The leader must not send the entry again, because this manager has also lost its votes.
     pub(crate) fn is_lost(&self, id: u64, term: u64, missing: &LogId) -> bool {
         let mut all = self.lock();
         let Some(last) = all.get_mut(&id).filter(|last| last.term == term && missing.index <= last.index) else {

@@ -18,9 +18,11 @@ use super::{Committed, Inner, Leader};
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Longest pause before another attempt.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
-/// Metadata key with which a leader refuses a read because it has lost its quorum. The value is the number of reachable voters.
+/// Metadata key with which a leader refuses a read because it has lost its quorum. The value is the number of reachable
+/// voters.
 ///
-/// Of four or more managers, a follower may survive with its leader. It still gets heartbeats, so it can't see the loss itself.
+/// Of four or more managers, a follower may survive with its leader. It still gets heartbeats, so it can't see the loss
+/// itself.
 pub(crate) const QUORUM_LOST_KEY: &str = "skep-quorum-lost";
 
 /// The deadline of a call.
@@ -225,7 +227,8 @@ impl Inner {
         }
     }
 
-    /// Handles a proposal that was refused before it was in the log. Waits for a short time if this node may accept it later.
+    /// Handles a proposal that was refused before it was in the log. Waits for a short time if this node may accept it
+    /// later.
     ///
     /// # Errors
     /// `NotLeader` if another manager leads, or at the deadline; `NoQuorum`.

@@ -1,9 +1,9 @@
 //! Recovery from a lost quorum: one manager continues alone with its own log (`--force-new-cluster`).
 //!
-//! Appends an entry to the log, without the Raft protocol, that makes this node the only member. The entry has a new term.
-//! When Raft starts, this node is the only voter. It becomes leader, and commits all entries of its log, also those that were
-//! not acknowledged. The node gets a new Raft id, so that it ignores calls of the old group. Callers that use the old id are
-//! told that their group was superseded. This can be repeated after a crash at any point.
+//! Appends an entry to the log, without the Raft protocol, that makes this node the only member. The entry has a new
+//! term. When Raft starts, this node is the only voter. It becomes leader, and commits all entries of its log, also
+//! those that were not acknowledged. The node gets a new Raft id, so that it ignores calls of the old group. Callers
+//! that use the old id are told that their group was superseded. This can be repeated after a crash at any point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use super::{Config, Dialer, Raft, StateMachine, close};
 use crate::raft::log::store::LogStore;
 
 impl Raft {
-    /// Opens this node as the only manager of a new cluster, and waits until it leads. Changes that only the other managers had
-    /// are lost. `config.node` must be a new Raft id, and `config.former` must contain the old ones. A former manager that is
-    /// started again stops when it reaches this one. A majority of them that can't reach this one continues as a separate
-    /// cluster.
+    /// Opens this node as the only manager of a new cluster, and waits until it leads. Changes that only the other
+    /// managers had are lost. `config.node` must be a new Raft id, and `config.former` must contain the old ones. A
+    /// former manager that is started again stops when it reaches this one. A majority of them that can't reach this
+    /// one continues as a separate cluster.
     ///
     /// # Errors
     /// `Membership` if this node never belonged to a cluster, else the errors of [`Raft::open`].

@@ -1,7 +1,8 @@
 //! A new group that starts with the state of a backup.
 //!
-//! Writes a snapshot of that state and an empty log after it, as if this node had been the only member before. [`Raft::open`]
-//! then restores the state like after a restart. After a crash before that, the directory must be deleted.
+//! Writes a snapshot of that state and an empty log after it, as if this node had been the only member before.
+//! [`Raft::open`] then restores the state like after a restart. After a crash before that, the directory must be
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use crate::raft::log::store::{Closer, LogStore};
 const TERM: u64 = 1;
 
 impl Raft {
-    /// Makes this node the first manager of a new cluster with the state that `state` writes, and waits until it leads. `index`:
-    /// the log index of that state; the log continues after it.
+    /// Makes this node the first manager of a new cluster with the state that `state` writes, and waits until it leads.
+    /// `index`: the log index of that state; the log continues after it.
     ///
     /// # Errors
     /// `AlreadyBootstrapped` if this node belongs to a cluster, else the errors of [`Raft::open`].

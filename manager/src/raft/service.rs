@@ -1,8 +1,9 @@
 //! The gRPC service for the other managers.
 //!
-//! Each request contains the Raft ids of its sender and of its receiver. The [`Authorizer`] checks the sender's id with the
-//! client certificate, and [`crate::raft::membership::admission`] decides whether its calls are accepted. A request for another receiver is
-//! refused. Streams have a deadline for each message, and only one snapshot is received at a time.
+//! Each request contains the Raft ids of its sender and of its receiver. The [`Authorizer`] checks the sender's id with
+//! the client certificate, and [`crate::raft::membership::admission`] decides whether its calls are accepted. A request
+//! for another receiver is refused. Streams have a deadline for each message, and only one snapshot is received at a
+//! time.
 
 use std::io::Write as _;
 use std::pin::{Pin, pin};
@@ -87,9 +88,10 @@ impl RaftService {
 
     /// Passes an append request to openraft and returns its answer.
     ///
-    /// Openraft answers a heartbeat only when all earlier entries are durable. But a manager with a slow disk must not look like
-    /// one that is down. So heartbeats are answered as soon as openraft has processed them, if the vote for the leader is
-    /// durable. Such an answer does not acknowledge entries: leaders send entries only in streams (see `Peer::stream_append`).
+    /// Openraft answers a heartbeat only when all earlier entries are durable. But a manager with a slow disk must not
+    /// look like one that is down. So heartbeats are answered as soon as openraft has processed them, if the vote for
+    /// the leader is durable. Such an answer does not acknowledge entries: leaders send entries only in streams (see
+    /// `Peer::stream_append`).
     async fn append_entries(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -137,7 +139,8 @@ impl RaftService {
         let durable = request.leader_commit.map_or(0, |committed| committed.index.min(durable));
         let matched = request.prev_log_id.filter(|_| request.entries.is_empty());
         let response = self.append_entries(request).await?;
-        // A heartbeat contains the newest entry that this manager has acknowledged. After a conflict, the entry is missing.
+        // A heartbeat contains the newest entry that this manager has acknowledged. After a conflict, the entry is
+        // missing.
         if let (Err(AppendError::Conflict { .. }), Some(matched)) = (&response, matched) {
             self.inner.member_status.record_missing_entry(matched.index);
         }

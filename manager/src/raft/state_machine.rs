@@ -16,8 +16,8 @@ use super::snapshot::{Snapshot, SnapshotData, SnapshotStore};
 use super::types::{Blob, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig};
 use super::{SnapshotFn, StateMachine};
 
-/// A batch ends with this number of entries, or of bytes in their commands. Its first proposer and the other tasks of the thread wait for
-/// all of it.
+/// A batch ends with this number of entries, or of bytes in their commands. Its first proposer and the other tasks of
+/// the thread wait for all of it.
 const BATCH_ENTRIES: usize = 64;
 const BATCH_BYTES: usize = 512 << 10;
 

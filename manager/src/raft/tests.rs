@@ -1,4 +1,5 @@
-//! Tests of the log and the snapshots: the library's storage test suite, and tests of damage, wrong keys, encryption and sizes.
+//! Tests of the log and the snapshots: the library's storage test suite, and tests of damage, wrong keys, encryption
+//! and sizes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::io::{self, Read};
@@ -393,7 +394,8 @@ async fn a_log_without_acknowledged_entries_is_refused() {
     }
 }
 
-/// Any sectors of an interrupted write reach the disk. Entries have one size, so new records begin where removed ones did.
+/// Any sectors of an interrupted write reach the disk. Entries have one size, so new records begin where removed ones
+/// did.
 #[test]
 fn a_power_failure_loses_no_acknowledged_entry_and_brings_no_removed_one_back() {
     const SECTOR: usize = 512;

@@ -1,7 +1,7 @@
 //! Responses of API calls that changed the state, for clients that repeat a call because its response was lost.
 //!
-//! The responses do not affect which commands are applied: if a command is proposed twice, the versions of its objects refuse
-//! the second one.
+//! The responses do not affect which commands are applied: if a command is proposed twice, the versions of its objects
+//! refuse the second one.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use skep_proto::v1::{AnsweredCall, ApiCall};
 const RESPONSE_TTL: Duration = Duration::from_secs(120);
 /// Maximum number of responses. A call that is repeated after so many others counts as a new one.
 const MAX_CALLS: usize = 10_000;
-/// Maximum size of all responses in bytes. Most responses have 30 bytes. All of them have to fit into one record of a snapshot.
+/// Maximum size of all responses in bytes. Most responses have 30 bytes. All of them have to fit into one record of a
+/// snapshot.
 const MAX_BYTES: usize = 4 << 20;
 /// Memory in bytes for a call in addition to its response.
 const OVERHEAD: usize = 64;
@@ -25,7 +26,8 @@ const OVERHEAD: usize = 64;
 pub(crate) struct Answered {
     /// The calls with the times of their commands.
     by_index: OrdMap<u64, (UnixTime, Arc<ApiCall>)>,
-    /// The hash of each call's id, with its index. Each change copies some leaves, and numbers need no reference counts.
+    /// The hash of each call's id, with its index. Each change copies some leaves, and numbers need no reference
+    /// counts.
     indexes: OrdSet<(u64, u64)>,
     bytes: usize,
 }

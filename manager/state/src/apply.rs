@@ -1,7 +1,7 @@
 //! Applies commands. An action is either applied completely, or refused without any change.
 //!
-//! If an action of a normal command is refused, the whole command is. A best-effort command continues with its other actions.
-//! Times come from the command, and versions from its log index.
+//! If an action of a normal command is refused, the whole command is. A best-effort command continues with its other
+//! actions. Times come from the command, and versions from its log index.
 
 mod node;
 mod put;

@@ -1,7 +1,8 @@
 //! Applies several commands to one copy of the state.
 //!
-//! After each clone of the state, a change copies its path through each table and index. For a small command, that is most of the work.
-//! So a batch keeps no clone for each command. It undoes a refused one by applying the earlier ones again.
+//! After each clone of the state, a change copies its path through each table and index. For a small command, that is
+//! most of the work. So a batch keeps no clone for each command. It undoes a refused one by applying the earlier ones
+//! again.
 
 use skep_proto::v1::{Command, CommandReply};
 

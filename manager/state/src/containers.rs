@@ -1,4 +1,5 @@
-//! Finds tasks by the ids of their containers. A manager does that for each event and each answer of another node's Engine API.
+//! Finds tasks by the ids of their containers. A manager does that for each event and each answer of another node's
+//! Engine API.
 //!
 //! Cost: the index is merged when its changes reach half of its size. That copies 16 bytes for each task.
 
@@ -10,12 +11,15 @@ use skep_proto::v1::Task;
 
 use crate::tables::State;
 
-/// The first eight bytes of a container's id, and those of its task's id. Whole ids would need over 100 MB for a million tasks.
+/// The first eight bytes of a container's id, and those of its task's id. Whole ids would need over 100 MB for a
+/// million tasks.
 type Key = (u64, u64);
 
-/// A set of keys as sorted runs, each at least twice as long as the next. It has the keys that are in an odd number of runs.
+/// A set of keys as sorted runs, each at least twice as long as the next. It has the keys that are in an odd number of
+/// runs.
 ///
-/// The ids of containers are hashes. In a persistent tree, each new one would copy another path, which costs more than its merges.
+/// The ids of containers are hashes. In a persistent tree, each new one would copy another path, which costs more than
+/// its merges.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ContainerIndex(Arc<Vec<Arc<Vec<Key>>>>);
 

@@ -10,8 +10,8 @@ use crate::tables::{Names, State, Table};
 /// Maximum number of ids in the error for an ambiguous reference.
 const MAX_CANDIDATES: usize = 10;
 
-/// A host name of this length is ambiguous if it is also the start of another node's id. Shorter ones, such as `n1`, would often be
-/// so by chance.
+/// A host name of this length is ambiguous if it is also the start of another node's id. Shorter ones, such as `n1`,
+/// would often be so by chance.
 const MIN_CONFLICTING_NAME: usize = 4;
 
 /// Why a reference does not identify one object.
@@ -29,7 +29,8 @@ pub enum FindError {
 }
 
 impl State {
-    /// A node by id, host name or prefix of the id. Nodes choose their host names, so a name has no precedence over a prefix.
+    /// A node by id, host name or prefix of the id. Nodes choose their host names, so a name has no precedence over a
+    /// prefix.
     pub fn find_node(&self, reference: &str) -> Result<Arc<Node>, FindError> {
         if let Some(node) = self.nodes.get(Id::new(reference)) {
             return Ok(Arc::clone(node));
@@ -52,8 +53,8 @@ impl State {
         find(&self.services, &self.index.service_names, reference)
     }
 
-    /// A task by id, name or unambiguous prefix of the id; or by service and slot, as in `web.1`. In a slot with several tasks,
-    /// the one in service, or else the newest.
+    /// A task by id, name or unambiguous prefix of the id; or by service and slot, as in `web.1`. In a slot with
+    /// several tasks, the one in service, or else the newest.
     pub fn find_task(&self, reference: &str) -> Result<Arc<Task>, FindError> {
         if let Some(task) = self.tasks.get(Id::new(reference)) {
             return Ok(Arc::clone(task));

@@ -1,7 +1,7 @@
 //! An index with two levels, such as the tasks of each node.
 //!
-//! Unlike a map with pairs as keys, it stores the key of a group once, and finds the groups that differ between two versions without
-//! reading their entries.
+//! Unlike a map with pairs as keys, it stores the key of a group once, and finds the groups that differ between two
+//! versions without reading their entries.
 
 use std::borrow::Borrow;
 

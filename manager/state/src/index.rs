@@ -1,5 +1,5 @@
-//! Inserts and removes objects in the tables and updates the indexes. Only this module writes to the tables. It does not validate
-//! objects: `apply` does.
+//! Inserts and removes objects in the tables and updates the indexes. Only this module writes to the tables. It does
+//! not validate objects: `apply` does.
 
 use std::sync::Arc;
 

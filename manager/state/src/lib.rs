@@ -1,8 +1,9 @@
-//! The replicated state of a cluster: tables of objects with their indexes, and the function that applies commands to them.
+//! The replicated state of a cluster: tables of objects with their indexes, and the function that applies commands to
+//! them.
 //!
-//! [`State::apply`] decides whether a command is valid and what it changes. `skep-plan` decides which changes are needed. All
-//! managers apply the same commands and have to get the same result, so this crate uses no clock, no random numbers and no
-//! unordered collections. The state machine of `skep-manager` calls it.
+//! [`State::apply`] decides whether a command is valid and what it changes. `skep-plan` decides which changes are
+//! needed. All managers apply the same commands and have to get the same result, so this crate uses no clock, no random
+//! numbers and no unordered collections. The state machine of `skep-manager` calls it.
 //!
 //! ```
 //! use skep_proto::id::NodeId;

@@ -61,7 +61,8 @@ impl State {
         };
     }
 
-    /// The services with an exclusive mount whose source is this name or path, or may expand to it, by id. None is being removed.
+    /// The services with an exclusive mount whose source is this name or path, or may expand to it, by id. None is
+    /// being removed.
     pub fn services_with_source(&self, source: &str) -> Vec<&Arc<Service>> {
         let index = &self.index.mounts;
         let prefixes = (0..=source.len()).filter_map(|end| source.get(..end));

@@ -1,5 +1,5 @@
-//! Nodes that were removed from the cluster and may still have a valid certificate. Certificates can't be revoked, so managers
-//! refuse the calls of these nodes.
+//! Nodes that were removed from the cluster and may still have a valid certificate. Certificates can't be revoked, so
+//! managers refuse the calls of these nodes.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Cluster, RemovedNode};
 
-/// Maximum number of removed nodes, so that they fit into one record of a snapshot. If there are more, the node whose certificate
-/// expires first is deleted. Calls that require a node of the cluster still refuse it.
+/// Maximum number of removed nodes, so that they fit into one record of a snapshot. If there are more, the node whose
+/// certificate expires first is deleted. Calls that require a node of the cluster still refuse it.
 const MAX_NODES: usize = 20_000;
 
 /// Added to the lifetime: a manager whose clock is ahead may have signed a certificate shortly after the removal.

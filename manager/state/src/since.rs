@@ -59,7 +59,8 @@ pub struct Difference {
 #[derive(Debug)]
 pub struct Baseline(State);
 
-/// The nodes of a state. Unlike a [`Baseline`], it keeps no task in memory, and may therefore become old. The default has no nodes.
+/// The nodes of a state. Unlike a [`Baseline`], it keeps no task in memory, and may therefore become old. The default
+/// has no nodes.
 #[derive(Debug, Default)]
 pub struct NodeBaseline {
     nodes: Table<Node>,
@@ -134,7 +135,8 @@ impl NodeBaseline {
         Self { nodes: state.nodes.clone(), facts, usage }
     }
 
-    /// Becomes the baseline of another state. Returns the nodes whose object, facts or [`State::usage`] differ there; may repeat a node.
+    /// Becomes the baseline of another state. Returns the nodes whose object, facts or [`State::usage`] differ there;
+    /// may repeat a node.
     pub fn advance(&mut self, state: &State) -> Vec<OwnedNodeId> {
         let old = std::mem::replace(self, Self::of(state));
         let of_facts = changed_keys(&old.facts, &self.facts).map(|id| id.as_str().into());
@@ -156,7 +158,8 @@ impl Baseline {
         Self(state)
     }
 
-    /// Frees the tasks of a service. In a difference, all tasks that the service has by then are new, and none is removed.
+    /// Frees the tasks of a service. In a difference, all tasks that the service has by then are new, and none is
+    /// removed.
     pub fn forget_tasks_of(&mut self, id: &ServiceId) {
         self.0.index.by_service.forget(id.to_owned());
         self.0.index.workload.pending.forget(id.to_owned());

@@ -1,4 +1,5 @@
-//! Encodes the state as a stream of length-delimited records: a header, then all objects. Equal states have equal encodings.
+//! Encodes the state as a stream of length-delimited records: a header, then all objects. Equal states have equal
+//! encodings.
 //!
 //! The caller compresses, encrypts and stores the stream.
 

@@ -1,4 +1,5 @@
-//! The tables and their queries. A clone of [`State`] is a snapshot: it shares memory with the original and does not change.
+//! The tables and their queries. A clone of [`State`] is a snapshot: it shares memory with the original and does not
+//! change.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -151,7 +152,8 @@ pub(crate) struct Indexes {
     pub(crate) replaced_files: ChangeMark,
 }
 
-/// Equal only to its clones. A counter would not do: the planner's copy of a state and the next state have different histories.
+/// Equal only to its clones. A counter would not do: the planner's copy of a state and the next state have different
+/// histories.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ChangeMark(Arc<()>);
 
@@ -451,7 +453,8 @@ impl State {
         self.index.ports.get(&port).map(|id| &**id)
     }
 
-    /// The tasks in service that need addresses. The tasks of a queue have the same specification and error, and are sorted by id.
+    /// The tasks in service that need addresses. The tasks of a queue have the same specification and error, and are
+    /// sorted by id.
     pub fn address_queues(&self) -> impl Iterator<Item = impl Iterator<Item = &Arc<Task>>> {
         self.index.workload.unallocated.iter().map(|(_, tasks)| tasks.values())
     }

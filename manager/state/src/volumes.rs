@@ -117,7 +117,8 @@ impl State {
         self.index.volumes.without_data > 0
     }
 
-    /// The reported names of volumes that begin with a text, each with its node, in ascending order. The node may have been removed.
+    /// The reported names of volumes that begin with a text, each with its node, in ascending order. The node may have
+    /// been removed.
     pub fn reported_volumes<'a>(&'a self, prefix: &str) -> impl Iterator<Item = (&'a str, &'a NodeId)> {
         let reported = self.index.volumes.reported.range((Arc::from(prefix), OwnedId::default())..);
         reported.map(|(name, node_id)| (&**name, &**node_id)).take_while(move |(name, _)| name.starts_with(prefix))

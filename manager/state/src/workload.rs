@@ -1,5 +1,5 @@
-//! Indexes of tasks for the planner: tasks that need an action of the managers, resources in use on each node, the nodes of each
-//! network, and the nodes, failures and numbers of tasks of each service.
+//! Indexes of tasks for the planner: tasks that need an action of the managers, resources in use on each node, the
+//! nodes of each network, and the nodes, failures and numbers of tasks of each service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Random crashes and partitions under load: no acknowledged write is lost, and all managers have the same state at the end.
+//! Random crashes and partitions under load: no acknowledged write is lost, and all managers have the same state at the
+//! end.
 
 use std::time::{Duration, Instant};
 

@@ -358,8 +358,8 @@ async fn force_new_cluster_can_be_repeated_after_a_crash() {
     cluster.stop().await;
 }
 
-/// Sends a vote request, a heartbeat and a read request as manager `from`, which claims to have a much longer log. Returns the
-/// errors. `None`: the request was accepted.
+/// Sends a vote request, a heartbeat and a read request as manager `from`, which claims to have a much longer log.
+/// Returns the errors. `None`: the request was accepted.
 async fn impersonate(cluster: &Cluster, asked: u64, from: u64) -> [Option<Code>; 3] {
     let channel = cluster.dialer(from).channel(&cluster.address(asked)).unwrap();
     let mut client = RaftClient::new(channel);

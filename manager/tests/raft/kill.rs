@@ -1,7 +1,7 @@
 //! A manager that is killed with SIGKILL while it writes: no acknowledged write is lost.
 //!
-//! The test runs itself again as the manager. The child prints the number of each acknowledged write, and is killed at a
-//! random time.
+//! The test runs itself again as the manager. The child prints the number of each acknowledged write, and is killed at
+//! a random time.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;

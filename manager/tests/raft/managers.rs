@@ -1,5 +1,5 @@
-//! Complete managers in one process, with their state and all gRPC services. Instead of TLS, each connection begins with a line
-//! that contains the client's node id.
+//! Complete managers in one process, with their state and all gRPC services. Instead of TLS, each connection begins
+//! with a line that contains the client's node id.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -18,8 +18,8 @@ use crate::support::{Cluster, SECOND, put as put_key};
 
 const LONG: std::time::Duration = SECOND.saturating_mul(20);
 
-/// The attack of a client that has only the certificate and key of `node`: as member `raft_id`, it requests votes with a high
-/// term, which returns the victim's last entry, and then appends a forged entry.
+/// The attack of a client that has only the certificate and key of `node`: as member `raft_id`, it requests votes with
+/// a high term, which returns the victim's last entry, and then appends a forged entry.
 async fn forge(managers: &Managers, victim: &str, node: &str, raft_id: u64) -> Result<(), Status> {
     let channel = As(node.into(), None).channel(&managers.address(victim)).unwrap();
     let (mut client, to) = (RaftClient::new(channel), managers.raft_id(victim));
@@ -101,7 +101,8 @@ fn copy(from: &Path, to: &Path) {
 /// The data directory was restored from a backup, or the machine from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manager_with_an_old_copy_of_its_log_stops() {
-    // Long timeouts, so that the leader does not change on a busy machine: only this leader knows the acknowledged entries.
+    // Long timeouts, so that the leader does not change on a busy machine: only this leader knows the acknowledged
+    // entries.
     let long_timeouts = |config: &mut Config| {
         config.timing = Timing { heartbeat: SECOND / 5, election_min: 3 * SECOND, election_max: 4 * SECOND };
     };

@@ -35,8 +35,9 @@ impl Permit {
         }
     }
 
-    /// Adapts what clients put into a specification by themselves. A service loses its short name on the networks of others, where
-    /// `db` must keep its meaning. Its volumes get the stack's label, by which they are recognised after the service is gone.
+    /// Adapts what clients put into a specification by themselves. A service loses its short name on the networks of
+    /// others, where `db` must keep its meaning. Its volumes get the stack's label, by which they are recognised after
+    /// the service is gone.
     pub fn complete(&self, spec: &mut ServiceSpec) {
         let annotations = spec.annotations().clone();
         let (Some(stack), Some(task)) = (annotations.stack(), &mut spec.task) else { return };
@@ -106,8 +107,8 @@ impl Permit {
         fields::task(task, stack).and_then(|()| self.check_socket(&task.container().labels, stack)).is_err()
     }
 
-    /// Refuses to write to a volume of a task with more rights, which may run what it finds there. `own`: the name of the service that
-    /// gets this task. It may still have an object whose grant was taken back.
+    /// Refuses to write to a volume of a task with more rights, which may run what it finds there. `own`: the name of
+    /// the service that gets this task. It may still have an object whose grant was taken back.
     fn check_fed_services(&self, owners: &Owners<'_>, task: &TaskSpec, own: &str) -> Result<(), Denial> {
         let written = task.container().mounts.iter().filter(|it| it.r#type() == MountType::Volume && !it.read_only);
         let is_granted = |name: &str| owners.is_granted(GrantKind::Volume, |granted| granted == name);
@@ -154,7 +155,8 @@ impl Permit {
         self.check_name(kind, annotations, existing.ok().as_ref()).map(drop)
     }
 
-    /// Checks what the steps of a deployment don't. It precedes the dry run, whose answer tells whether a secret has some content.
+    /// Checks what the steps of a deployment don't. It precedes the dry run, whose answer tells whether a secret has
+    /// some content.
     pub(crate) fn check_document(&self, stack: &str, document: &StackDocument) -> Result<(), Denial> {
         let StackDocument { services: _, networks: _, secrets, configs, external_volumes } = document;
         let secrets = secrets.iter().map(|it| (ObjectKind::Secret, it.annotations().clone()));
@@ -249,7 +251,8 @@ impl Permit {
         }
     }
 
-    /// Refuses to change an object outside of the caller's stacks, such as another user of its secret. The refusal does not name it.
+    /// Refuses to change an object outside of the caller's stacks, such as another user of its secret. The refusal does
+    /// not name it.
     pub(crate) fn check_owner(&self, annotations: &Annotations) -> Result<(), Denial> {
         if self.sees_values(annotations.stack()) {
             return Ok(());
@@ -257,7 +260,8 @@ impl Permit {
         Err(Denial::reserved("a change of an object outside of your stacks", "ask an administrator"))
     }
 
-    /// Checks that the caller may have an object with this name in the stack of its labels. `existing`: what the name finds now.
+    /// Checks that the caller may have an object with this name in the stack of its labels. `existing`: what the name
+    /// finds now.
     fn check_name<'a>(
         &'a self,
         kind: ObjectKind,

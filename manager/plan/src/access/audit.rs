@@ -12,8 +12,8 @@ const SLACK: usize = 250;
 
 /// The actions that add entries. Those that the log has already are skipped.
 ///
-/// The log loses the oldest entries of the largest group with the same actor, route and status. So a flood of requests displaces its own
-/// entries, and not those of other callers or of the change that it is meant to hide.
+/// The log loses the oldest entries of the largest group with the same actor, route and status. So a flood of requests
+/// displaces its own entries, and not those of other callers or of the change that it is meant to hide.
 pub fn append(state: &State, entries: Vec<AuditEntry>) -> Vec<Action> {
     let puts: Vec<Action> = entries.into_iter().filter_map(|entry| put(state, entry)).collect();
     let surplus = (state.audit_entry_count() + puts.len()).saturating_sub(MAX_ENTRIES);
@@ -33,7 +33,8 @@ pub fn append(state: &State, entries: Vec<AuditEntry>) -> Vec<Action> {
     actions
 }
 
-/// The actions that restore the limit after entries were added with [`put`]. They are part of each plan, so no client waits for them.
+/// The actions that restore the limit after entries were added with [`put`]. They are part of each plan, so no client
+/// waits for them.
 pub(crate) fn trim(state: &State) -> Vec<Action> {
     append(state, Vec::new())
 }

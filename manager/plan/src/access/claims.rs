@@ -34,7 +34,8 @@ impl Owners<'_> {
         volume_names(task).try_for_each(|name| self.check_volume(name))
     }
 
-    /// Whether a service has something of a node or of another stack, which a token for this stack alone could not give it.
+    /// Whether a service has something of a node or of another stack, which a token for this stack alone could not give
+    /// it.
     pub(super) fn is_beyond_tokens(&self, spec: &ServiceSpec) -> bool {
         let mut sockets =
             [&spec.annotations().labels, &spec.task().container().labels].into_iter().filter_map(socket_rights);
@@ -104,7 +105,8 @@ impl Owners<'_> {
         })
     }
 
-    /// A name of a service on a network that the services of other stacks could take for one of theirs, or of the internet.
+    /// A name of a service on a network that the services of other stacks could take for one of theirs, or of the
+    /// internet.
     pub(super) fn misleading_name(&self, spec: &ServiceSpec, network: &Network) -> Option<String> {
         let is_own = network.spec().annotations().stack() == Some(self.stack);
         // The services of a stack call each other by short names, also if an administrator has attached a proxy.
@@ -123,7 +125,8 @@ impl Owners<'_> {
             .cloned()
     }
 
-    /// A list of callers admits an alias on any network. So a service can't have a name from the list of one that it reaches.
+    /// A list of callers admits an alias on any network. So a service can't have a name from the list of one that it
+    /// reaches.
     fn check_caller_names(&self, spec: &ServiceSpec) -> Result<(), Denial> {
         let networks = |spec: &ServiceSpec| -> Vec<String> {
             let is_on_ingress = spec.task_http_port().is_some()
@@ -245,7 +248,8 @@ fn split_placeholder(name: &str) -> (&str, &str) {
     name.split_at(name.find("{{").unwrap_or(name.len()))
 }
 
-/// Whether two names can mean the same volume. One that begins with a placeholder is known by the volumes that it has created.
+/// Whether two names can mean the same volume. One that begins with a placeholder is known by the volumes that it has
+/// created.
 pub(super) fn may_be_equal(one: &str, other: &str) -> bool {
     let covers = |pattern: &str, name: &str| {
         let (start, placeholder) = split_placeholder(pattern);

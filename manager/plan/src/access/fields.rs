@@ -1,7 +1,7 @@
 //! The allow-list of fields and labels: those that give nothing of the node to a container.
 //!
-//! Each message is taken apart without `..`, so a new field does not compile until it is classified here. A new label is refused until
-//! it is listed. What a field refers to is checked in [`super::claims`] and [`super::images`].
+//! Each message is taken apart without `..`, so a new field does not compile until it is classified here. A new label
+//! is refused until it is listed. What a field refers to is checked in [`super::claims`] and [`super::images`].
 
 use std::fmt::Display;
 

@@ -15,10 +15,11 @@ use super::grants::missing;
 use super::owners::{Owners, has_deploy_tokens, has_prefix, is_granted};
 use super::permit::Permit;
 
-/// What follows the name of a stack in the names of its images. Not `/`: `grafana/loki` is not the image of a stack `grafana`.
+/// What follows the name of a stack in the names of its images. Not `/`: `grafana/loki` is not the image of a stack
+/// `grafana`.
 const SEPARATORS: &str = "-_";
-/// The most names of one build, and the most names without tags that the tokens of a stack build. The swarm stores a limited number of
-/// names, and with a forgotten one it would forget who has built the image.
+/// The most names of one build, and the most names without tags that the tokens of a stack build. The swarm stores a
+/// limited number of names, and with a forgotten one it would forget who has built the image.
 const MAX_BUILD_NAMES: usize = 20;
 const MAX_REPOSITORIES: usize = 100;
 
@@ -29,8 +30,8 @@ pub enum ImageSource {
     Trusted,
     /// The name of its registry must not lead to a node.
     Public,
-    /// Its registry also has to confirm it for the caller: another stack pulls it with credentials, or the digest may be that of another
-    /// image.
+    /// Its registry also has to confirm it for the caller: another stack pulls it with credentials, or the digest may
+    /// be that of another image.
     Unconfirmed,
 }
 
@@ -58,7 +59,8 @@ impl Permit {
         is_of_nodes(&self.state, address)
     }
 
-    /// The stack for which the caller may build an image with these names. `stack`: the one that the request names, or empty.
+    /// The stack for which the caller may build an image with these names. `stack`: the one that the request names, or
+    /// empty.
     pub fn check_build(&self, stack: &str, names: &[String]) -> Result<String, Denial> {
         if names.len() > MAX_BUILD_NAMES {
             return Err(Denial::reserved(
@@ -122,8 +124,8 @@ impl Owners<'_> {
         })
     }
 
-    /// Nodes find a mounted image by its name, at each start. A later stack can give any name to a build, also one with this stack's
-    /// prefix.
+    /// Nodes find a mounted image by its name, at each start. A later stack can give any name to a build, also one with
+    /// this stack's prefix.
     pub(super) fn check_mounted_images(&self, spec: &ServiceSpec) -> Result<(), Denial> {
         let unpinned = images(spec).into_iter().skip(1).filter(|it| image::digest(it).is_none());
         let mut names = unpinned.map(|it| repository(&it.image));
@@ -175,8 +177,8 @@ impl Owners<'_> {
         }
     }
 
-    /// Whether an administrator has built an image outside of all stacks, or uses it without a digest in this stack, with more than a
-    /// token may have. The next task would give those rights to a new image with that name.
+    /// Whether an administrator has built an image outside of all stacks, or uses it without a digest in this stack,
+    /// with more than a token may have. The next task would give those rights to a new image with that name.
     fn is_of_administrator(&self, name: &str) -> bool {
         let revisions = self.state.stack_revisions().filter(|part| part.stack == self.stack);
         let specs = self.own_specs().chain(revisions.flat_map(|part| &part.services).map(|it| it.spec()));
@@ -242,7 +244,8 @@ pub fn image_trust(state: &State, pinned: &str) -> ImageTrust {
     }
 }
 
-/// The port of an image's registry, if that is on the nodes. A service that publishes the port decides what the image is.
+/// The port of an image's registry, if that is on the nodes. A service that publishes the port decides what the image
+/// is.
 pub(super) fn registry_port(state: &State, image: &str) -> Option<u32> {
     let port = image.split_once('/')?.0.rsplit_once(':')?.1.parse().ok();
     port.filter(|_| has_registry_on_nodes(state, image))

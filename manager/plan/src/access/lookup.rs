@@ -1,4 +1,5 @@
-//! Finds the object that a request names among those that its caller sees. The request then goes on with the object's id.
+//! Finds the object that a request names among those that its caller sees. The request then goes on with the object's
+//! id.
 //!
 //! Cost: an unknown container id reads the tasks of the caller's services that are not fully ready. A list of
 //! containers reads all tasks that the caller sees.
@@ -63,7 +64,8 @@ impl Permit {
         found.ok_or_else(|| self.absent(reference, right, Denial::not_found(kind.word(), reference)))
     }
 
-    /// Finds the container of a task by its id, or by the task's id or name. For `exec`, a service with one task may stand for it.
+    /// Finds the container of a task by its id, or by the task's id or name. For `exec`, a service with one task may
+    /// stand for it.
     pub fn resolve_container(&self, reference: &str, right: Right) -> Result<Resolved, Denial> {
         let is_running_as = |task: &&Arc<Task>| {
             let rest = task.name.strip_prefix(reference).and_then(|rest| rest.strip_prefix('.'));
@@ -121,8 +123,8 @@ impl Permit {
         self.sees(record.as_ref().map(|volume| volume.stack.as_str()).or(label))
     }
 
-    /// Services with ports have addresses on the ingress network, so all callers see it. They also see one that their services use, so
-    /// that they can leave it after the end of its grant.
+    /// Services with ports have addresses on the ingress network, so all callers see it. They also see one that their
+    /// services use, so that they can leave it after the end of its grant.
     pub(super) fn sees_network(&self, network: &Network) -> bool {
         let mut own = self.state.services().map(|it| it.spec()).filter(|spec| self.sees(spec.annotations().stack()));
         network.spec().ingress
@@ -135,7 +137,8 @@ impl Permit {
             || own.any(|spec| spec.task().networks.iter().any(|used| used.target == network.id))
     }
 
-    /// The refusal for an object that is missing or hidden. It depends on the request alone. Clients that read expect "not found".
+    /// The refusal for an object that is missing or hidden. It depends on the request alone. Clients that read expect
+    /// "not found".
     fn absent(&self, reference: &str, right: Right, not_found: Denial) -> Denial {
         let may_be_own =
             self.rights.all_stacks || self.rights.stacks.iter().any(|stack| has_prefix(reference, stack, "_"));

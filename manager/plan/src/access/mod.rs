@@ -1,8 +1,8 @@
 //! Decides what a caller with limited rights may see and change: the holder of a token, or a task with a socket.
 //!
-//! A [`Permit`] joins the rights with a state. The Engine API uses it to resolve the object of a request. The cluster API passes each
-//! answer through [`Visible`], and each command through [`admit`]. The steps of a stack's deployment are checked when
-//! they are taken. Everything that these functions do not list is refused.
+//! A [`Permit`] joins the rights with a state. The Engine API uses it to resolve the object of a request. The cluster
+//! API passes each answer through [`Visible`], and each command through [`admit`]. The steps of a stack's deployment
+//! are checked when they are taken. Everything that these functions do not list is refused.
 
 mod actions;
 pub(crate) mod admission;

@@ -1,7 +1,7 @@
 //! To which stack a name belongs, and what the other stacks use.
 //!
-//! An object belongs to the stack in its label. A name without an object belongs to the stack with the longest name that it begins with:
-//! `shop_db_data` to `shop_db` if that stack is known, and otherwise to `shop`.
+//! An object belongs to the stack in its label. A name without an object belongs to the stack with the longest name
+//! that it begins with: `shop_db_data` to `shop_db` if that stack is known, and otherwise to `shop`.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! Keeps what a token has prepared from getting more rights through a later request of an administrator.
 //!
-//! A token can take a name first: that of an image, the port of a registry, or one that begins like those of a later stack
-//! (`shop_pay_data` for `shop`). The allow-list can't refuse that, because nothing is wrong yet. So validation applies these
-//! checks to the requests of all callers.
+//! A token can take a name first: that of an image, the port of a registry, or one that begins like those of a later
+//! stack (`shop_pay_data` for `shop`). The allow-list can't refuse that, because nothing is wrong yet. So validation
+//! applies these checks to the requests of all callers.
 
 use std::collections::BTreeSet;
 
@@ -63,7 +63,8 @@ fn check_registry(state: &State, spec: &ServiceSpec, image: &str) -> Result<(), 
     })
 }
 
-/// The stack whose token may have made an image. An image that the state does not list counts, because old names are forgotten.
+/// The stack whose token may have made an image. An image that the state does not list counts, because old names are
+/// forgotten.
 fn token_stack<'a>(state: &'a State, name: &'a str, wanted: &ContainerSpec) -> Option<&'a str> {
     let id = format!("sha256:{}", wanted.image.trim_start_matches("sha256:"));
     let digest = skep_proto::image::digest(wanted);
@@ -138,7 +139,8 @@ pub(crate) fn check_files(state: &State, spec: &ServiceSpec, old: Option<&Servic
     Ok(())
 }
 
-/// Refuses to attach a service to a network of another stack, on which that stack's tokens have names that would mislead it.
+/// Refuses to attach a service to a network of another stack, on which that stack's tokens have names that would
+/// mislead it.
 pub(crate) fn check_networks(state: &State, spec: &ServiceSpec, old: Option<&Service>) -> Result<(), Hinted> {
     let is_new = |id: &&str| old.is_none_or(|old| old.spec().task().networks.iter().all(|had| had.target != *id));
     let added = spec.task().networks.iter().map(|it| it.target.as_str()).filter(is_new);
@@ -161,7 +163,8 @@ pub(crate) fn check_networks(state: &State, spec: &ServiceSpec, old: Option<&Ser
     Ok(())
 }
 
-/// Refuses a new host name of which the tokens of another stack have a path without a grant. Its pages could read all cookies.
+/// Refuses a new host name of which the tokens of another stack have a path without a grant. Its pages could read all
+/// cookies.
 pub(crate) fn check_hosts(state: &State, spec: &ServiceSpec, old: Option<&Service>) -> Result<(), Hinted> {
     let hosts = |spec: &ServiceSpec| -> BTreeSet<HostName> {
         spec.http().iter().flat_map(|http| http.addresses()).map(|address| address.host).collect()
@@ -190,8 +193,8 @@ pub(crate) fn check_hosts(state: &State, spec: &ServiceSpec, old: Option<&Servic
     Ok(())
 }
 
-/// Refuses to move a secret or config to a stack with a longer name. `docker stack deploy` updates one that exists, and the services of
-/// its former stack would get the new content.
+/// Refuses to move a secret or config to a stack with a longer name. `docker stack deploy` updates one that exists, and
+/// the services of its former stack would get the new content.
 pub(crate) fn check_file(kind: &str, old: &Annotations, new: &Annotations) -> Result<(), Hinted> {
     match (old.stack(), new.stack()) {
         (Some(other), Some(stack)) if is_shorter_prefix(other, stack) => Err(Hinted::new(

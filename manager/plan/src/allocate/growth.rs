@@ -1,7 +1,7 @@
 //! Adds subnets to a network whose subnet the managers have chosen, before its addresses run out.
 //!
-//! Each new subnet is as large as all earlier ones together, so a network has few of them. Nodes route between the subnets of a
-//! network, and no task or node changes its address. A network never gives a subnet back.
+//! Each new subnet is as large as all earlier ones together, so a network has few of them. Nodes route between the
+//! subnets of a network, and no task or node changes its address. A network never gives a subnet back.
 
 use ipnet::Ipv4Net;
 use skep_common::Subnet;
@@ -37,7 +37,8 @@ pub(super) fn next_subnet(state: &State, network: &Network) -> Option<Ipv4Net> {
 /// Whether the user has left the choice of addresses to the managers.
 pub(super) fn is_automatic(state: &State, network: &Network) -> bool {
     let spec = network.spec();
-    // A swarm that was taken over from Docker names all subnets, also the one that Docker chose for the ingress network.
+    // A swarm that was taken over from Docker names all subnets, also the one that Docker chose for the ingress
+    // network.
     let is_first_of_pool = || {
         let first = pools(state).first().and_then(|pool| Ipv4Net::new(pool.network(), default_size(state)).ok());
         subnets_of(network).next() == first

@@ -1,5 +1,5 @@
-//! Ports that are published on the node of each task (`mode=host`). If the specification has no published port, each task gets
-//! a different one. The scheduler does not place two tasks with the same port on a node.
+//! Ports that are published on the node of each task (`mode=host`). If the specification has no published port, each
+//! task gets a different one. The scheduler does not place two tasks with the same port on a node.
 
 use skep_proto::id::TaskId;
 use skep_proto::v1::{PortConfig, PublishMode, Service};
@@ -13,8 +13,8 @@ pub(crate) fn in_spec(service: &Service) -> impl Iterator<Item = &PortConfig> {
     service.spec().endpoint().ports.iter().filter(|port| port.mode() == PublishMode::Host)
 }
 
-/// The host ports of a new task. Allocated ports depend on the task id: if another process of the node uses the port, the next
-/// task gets a different one.
+/// The host ports of a new task. Allocated ports depend on the task id: if another process of the node uses the port,
+/// the next task gets a different one.
 pub(crate) fn allocate(state: &State, service: &Service, task_id: &TaskId) -> Vec<PortConfig> {
     let mut ports: Vec<PortConfig> = in_spec(service).cloned().collect();
     for at in 0..ports.len() {

@@ -1,7 +1,9 @@
-//! Allocates virtual IP addresses and published ports for services, and IP addresses for tasks and for the balancers of nodes.
+//! Allocates virtual IP addresses and published ports for services, and IP addresses for tasks and for the balancers of
+//! nodes.
 //!
-//! The state knows the owner of each address and refuses a second one. A task keeps its addresses until it has ended. Addresses
-//! of services are allocated before those of their tasks. A task can be scheduled (`PENDING`) when it has all its addresses.
+//! The state knows the owner of each address and refuses a second one. A task keeps its addresses until it has ended.
+//! Addresses of services are allocated before those of their tasks. A task can be scheduled (`PENDING`) when it has all
+//! its addresses.
 //!
 //! Cost: each change reads one task of each service that waits for addresses, and each node that waits for one.
 
@@ -208,8 +210,8 @@ pub(crate) fn changed_tasks(draft: &mut Draft<'_>, dirty: &mut DirtyTasks, pools
 
 /// Allocates the addresses of new tasks in the order of their ids. Tasks that have all of them become `PENDING`.
 ///
-/// Tasks that already wait come last, so that they do not take the addresses of a task that is being replaced. If one keeps
-/// waiting for the same reason, the tasks behind it in its queue are not read.
+/// Tasks that already wait come last, so that they do not take the addresses of a task that is being replaced. If one
+/// keeps waiting for the same reason, the tasks behind it in its queue are not read.
 pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     let view = draft.state.clone();
     let mut obstacles: BTreeMap<&ServiceId, Option<Arc<str>>> = BTreeMap::new();
@@ -251,8 +253,8 @@ fn is_waiting(task: &Task) -> bool {
     !task.status().error.is_empty()
 }
 
-/// Whether the predecessor has ended, and had a node and addresses on all networks of this task. The predecessor is the slot's
-/// other task with the latest change.
+/// Whether the predecessor has ended, and had a node and addresses on all networks of this task. The predecessor is the
+/// slot's other task with the latest change.
 fn replaces_ended_task(state: &State, service: &Service, spec: &TaskSpec, task: &Task) -> bool {
     let earlier = tasks_in(state, service, &SlotKey::of(task).into()).into_iter().filter(|other| other.id != task.id);
     earlier.max_by_key(|other| (other.meta().updated_ns, other.node_id().is_some())).is_some_and(|previous| {
@@ -319,7 +321,8 @@ struct NodeReserve {
 enum Claim {
     /// The network gets one more task, whose node may need an address too.
     Additional,
-    /// The task replaces one that has ended. It may use the reserve, because the network had addresses for that task and its node.
+    /// The task replaces one that has ended. It may use the reserve, because the network had addresses for that task
+    /// and its node.
     Replacement,
 }
 

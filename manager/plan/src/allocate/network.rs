@@ -77,8 +77,8 @@ impl Error {
     }
 }
 
-/// Chooses the properties that `config` does not set. `more`: the configurations of further subnets. The caller has validated
-/// both.
+/// Chooses the properties that `config` does not set. `more`: the configurations of further subnets. The caller has
+/// validated both.
 pub(crate) fn plan(state: &State, config: &IpamConfig, more: &[IpamConfig]) -> Result<FixedProperties, Error> {
     let used: Vec<(Ipv4Net, &Network)> =
         state.networks().flat_map(|n| subnets_of(n).map(|subnet| (subnet, n.as_ref()))).collect();
@@ -147,8 +147,8 @@ fn check_free(state: &State, wanted: Ipv4Net, used: &[(Ipv4Net, &Network)]) -> R
     }
 }
 
-/// Checks that the networks of a host that wants to join do not overlap with networks of the cluster. Networks that other
-/// nodes have as well were accepted before.
+/// Checks that the networks of a host that wants to join do not overlap with networks of the cluster. Networks that
+/// other nodes have as well were accepted before.
 pub(crate) fn can_join(state: &State, networks: &[String]) -> Result<(), Error> {
     for machine in networks.iter().filter_map(|subnet| parse_subnet(subnet).ok()) {
         let mut used = state.networks().flat_map(|network| subnets_of(network).map(move |subnet| (subnet, network)));

@@ -28,8 +28,8 @@ struct Pool {
     network: Arc<Network>,
     /// The addresses to allocate, one range for each subnet.
     ranges: Vec<RangeInclusive<u32>>,
-    /// The addresses that the search has found in this round, in that order. It continues after the last one, so that released
-    /// addresses are not reused at once.
+    /// The addresses that the search has found in this round, in that order. It continues after the last one, so that
+    /// released addresses are not reused at once.
     found: Vec<u32>,
     /// The reserved addresses, and those of this round.
     used: HashSet<u32>,
@@ -104,8 +104,8 @@ impl Pools {
         self.open.get(network_id).is_some_and(|pool| pool.next_subnet(state).is_some())
     }
 
-    /// Stores the last allocated address of each network, and adds subnets. The next round uses these: if the managers' log refuses a
-    /// subnet, no task may have an address in it.
+    /// Stores the last allocated address of each network, and adds subnets. The next round uses these: if the managers'
+    /// log refuses a subnet, no task may have an address in it.
     pub(crate) fn save(&self, draft: &mut Draft<'_>) {
         for (id, pool) in &self.open {
             let subnet = pool.next_subnet(&draft.state);
@@ -166,7 +166,8 @@ impl Pool {
         self.ranges.iter().any(|range| range.contains(&address))
     }
 
-    /// The first free address after the last allocated one. The search continues in the next subnets, and then from the beginning.
+    /// The first free address after the last allocated one. The search continues in the next subnets, and then from the
+    /// beginning.
     fn next_free(&self) -> Option<u32> {
         let last = self.found.last().copied().or_else(|| parse_address(&self.network.last_address)).unwrap_or(0);
         let current = self.ranges.iter().position(|range| range.contains(&last));

@@ -1,5 +1,5 @@
-//! The changes of assignments between two states. Each manager computes and encodes them once for all of its sessions. The cost
-//! depends on the number of changed objects.
+//! The changes of assignments between two states. Each manager computes and encodes them once for all of its sessions.
+//! The cost depends on the number of changed objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,7 +45,8 @@ impl Delta {
         Self::for_nodes(old, new, &|_| true)
     }
 
-    /// Like [`Delta::between`], and only valid for the nodes that are wanted. The leader of a large cluster serves few nodes.
+    /// Like [`Delta::between`], and only valid for the nodes that are wanted. The leader of a large cluster serves few
+    /// nodes.
     pub fn for_nodes(old: &State, new: &State, is_wanted: &dyn Fn(&NodeId) -> bool) -> Self {
         let difference = new.since(old);
         let mut changes = Changes {

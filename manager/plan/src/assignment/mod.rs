@@ -1,6 +1,6 @@
-//! Computes what managers send to each node: its tasks with their secrets and configs, their networks and the ingress network,
-//! and the services on these networks. A node with a router also receives all routes with their keys.
-//! One that may run the containers of tokens also receives the addresses of all nodes. It receives nothing else.
+//! Computes what managers send to each node: its tasks with their secrets and configs, their networks and the ingress
+//! network, and the services on these networks. A node with a router also receives all routes with their keys. One that
+//! may run the containers of tokens also receives the addresses of all nodes. It receives nothing else.
 //!
 //! [`NodeAssignments`] has the assignments that only one node receives. The content of a network (nodes, services and
 //! endpoints) is the same for all nodes on it, so a [`Delta`] encodes its changes once for all sessions. Called by the
@@ -50,8 +50,8 @@ pub fn for_node(state: &State, node_id: &NodeId) -> AssignmentSet {
     set
 }
 
-/// The ids of the networks that a node receives: the ingress network and those of its tasks. A network is included when the
-/// node has an address on it.
+/// The ids of the networks that a node receives: the ingress network and those of its tasks. A network is included when
+/// the node has an address on it.
 pub fn networks_of(state: &State, node_id: &NodeId) -> BTreeSet<OwnedNetworkId> {
     state.node(node_id).map(|node| own(state, &node, Vec::new(), false).0).unwrap_or_default()
 }
@@ -62,8 +62,8 @@ pub fn is_small(state: &State) -> bool {
     state.node_count() <= MAX_NODES
 }
 
-/// The networks that a node receives, and the assignments that only this node receives, without its tasks. `image_copies` is an
-/// argument because it takes long to compute and rarely changes.
+/// The networks that a node receives, and the assignments that only this node receives, without its tasks.
+/// `image_copies` is an argument because it takes long to compute and rarely changes.
 fn own(
     state: &State,
     node: &Node,
@@ -161,8 +161,8 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
     Assignment { kind: Some(Kind::Task(Box::new(assigned))) }
 }
 
-/// The labels of a service without those that have become [`PortConfig::host_ips`]. A node of an older version does not apply the
-/// labels that limit callers if one with a similar name is unknown to it.
+/// The labels of a service without those that have become [`PortConfig::host_ips`]. A node of an older version does not
+/// apply the labels that limit callers if one with a similar name is unknown to it.
 fn labels_for_nodes(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.labels().clone();
     labels.retain(|label, _| !ports::is_address_label(label));

@@ -13,7 +13,8 @@ use skep_state::{Owner, State};
 use crate::allocate::is_mesh;
 use crate::nodes::is_unreachable;
 
-/// Maximum size in bytes of a part of a change, unless a single item is larger. Much less than the maximum message size.
+/// Maximum size in bytes of a part of a change, unless a single item is larger. Much less than the maximum message
+/// size.
 const PART_SIZE: usize = 1 << 20;
 
 /// How much of a network a node receives.
@@ -21,8 +22,8 @@ const PART_SIZE: usize = 1 << 20;
 pub enum Scope {
     /// Everything.
     Whole,
-    /// The ingress network without the nodes that have no task on it. Two such nodes never exchange a packet there, and in a large
-    /// cluster, all pairs of nodes are too many.
+    /// The ingress network without the nodes that have no task on it. Two such nodes never exchange a packet there, and
+    /// in a large cluster, all pairs of nodes are too many.
     Entry,
 }
 
@@ -132,7 +133,8 @@ pub(super) fn service(state: &State, service: &Service, network_id: &NetworkId) 
     let endpoint = service.endpoint();
     let virtual_ip = endpoint.virtual_ips.iter().find(|v| v.network_id() == network_id)?;
 
-    // Another service may already have the name and the ports of a service that is being removed. Open connections continue.
+    // Another service may already have the name and the ports of a service that is being removed. Open connections
+    // continue.
     let named = !service.removing;
     let attached = service.spec().task().networks.iter().find(|n| n.target() == network_id).filter(|_| named);
     let ports = endpoint.ports.iter().filter(|p| named && is_mesh(p)).cloned();

@@ -13,8 +13,8 @@ use super::network::{self, Scope};
 use super::{AssignmentSet, Delta, assigned_tasks, confinement, diff, for_router, own, task_assignment};
 use crate::images::copies;
 
-/// The assignments that a node has when it has processed all messages of its session. Its tasks are not kept: they would need more
-/// memory than the state, and each [`Delta`] lists those that have changed.
+/// The assignments that a node has when it has processed all messages of its session. Its tasks are not kept: they
+/// would need more memory than the state, and each [`Delta`] lists those that have changed.
 #[derive(Debug)]
 pub struct NodeAssignments {
     node_id: OwnedNodeId,
@@ -72,8 +72,8 @@ impl NodeAssignments {
         }
     }
 
-    /// Updates the assignments to the new state of `delta`. Returns the change to send, if there is one. The caller may leave out
-    /// each delta whose [`Delta::audience`] does not include the node.
+    /// Updates the assignments to the new state of `delta`. Returns the change to send, if there is one. The caller may
+    /// leave out each delta whose [`Delta::audience`] does not include the node.
     pub fn update(
         &mut self,
         state: &State,

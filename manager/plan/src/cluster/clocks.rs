@@ -1,6 +1,7 @@
 //! Decides from the clocks of several nodes which time is right. Each manager calls this for itself.
 //!
-//! A majority of the managers decides. Only without one do workers count, and they can only choose among the clocks of managers.
+//! A majority of the managers decides. Only without one do workers count, and they can only choose among the clocks of
+//! managers.
 
 use jiff::SignedDuration;
 
@@ -23,8 +24,8 @@ pub fn agree(one: SignedDuration, other: SignedDuration) -> bool {
     one.saturating_sub(other).unsigned_abs() <= TOLERANCE.unsigned_abs()
 }
 
-/// Judges the clock of a manager. `managers` and `workers`: how far the clocks of the other nodes that have answered are ahead of
-/// it. `manager_count` includes this manager and those that have not answered.
+/// Judges the clock of a manager. `managers` and `workers`: how far the clocks of the other nodes that have answered
+/// are ahead of it. `manager_count` includes this manager and those that have not answered.
 pub fn judge(managers: &[SignedDuration], manager_count: usize, workers: &[SignedDuration]) -> Verdict {
     let own = SignedDuration::ZERO;
     let managers = || std::iter::once(own).chain(managers.iter().copied());

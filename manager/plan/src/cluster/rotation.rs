@@ -1,8 +1,8 @@
 //! Ends a rotation of the cluster's root CA when all nodes have a certificate of the new CA.
 //!
-//! Until then, all nodes trust the old root. A node that is down delays the end until it comes back or is removed: without a new
-//! certificate, it could not connect any more. The managers tell each outdated node to renew its certificate
-//! ([`crate::assignment`]), with which it also gets the root certificate that nodes trust now.
+//! Until then, all nodes trust the old root. A node that is down delays the end until it comes back or is removed:
+//! without a new certificate, it could not connect any more. The managers tell each outdated node to renew its
+//! certificate ([`crate::assignment`]), with which it also gets the root certificate that nodes trust now.
 
 use skep_proto::v1::{Cluster, Node};
 

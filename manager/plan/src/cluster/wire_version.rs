@@ -1,8 +1,8 @@
 //! Agrees on the version of replicated objects that all managers know.
 //!
-//! A manager drops the fields that it does not know: from its copy of the state, and, as the leader, from all copies. So the
-//! version in the state rises when the last manager has a newer program, and only then new fields are used. A manager with an
-//! older program that reads this version stops.
+//! A manager drops the fields that it does not know: from its copy of the state, and, as the leader, from all copies.
+//! So the version in the state rises when the last manager has a newer program, and only then new fields are used. A
+//! manager with an older program that reads this version stops.
 
 use skep_proto::formats;
 use skep_proto::v1::Cluster;

@@ -1,8 +1,8 @@
-//! Records the last failures of each service, so that a crash is still explained when its task and its log are gone. The leader
-//! proposes the actions together with the final statuses of the tasks.
+//! Records the last failures of each service, so that a crash is still explained when its task and its log are gone.
+//! The leader proposes the actions together with the final statuses of the tasks.
 //!
-//! A service that fails again and again must neither fill the log nor displace the failure with which it began. So writes have a
-//! budget, and repetitions are the first to be left out.
+//! A service that fails again and again must neither fill the log nor displace the failure with which it began. So
+//! writes have a budget, and repetitions are the first to be left out.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +24,8 @@ const MAX_TEXT_CHARS: usize = 400;
 const REPETITION_WINDOW: Duration = Duration::from_secs(600);
 /// What one failure costs: in the long run, a service causes six writes a minute at most.
 const COST: Duration = Duration::from_secs(10);
-/// The cost that a service may owe, so that failures in quick succession are recorded. Repetitions may use only a part of it,
-/// which leaves room for a different failure.
+/// The cost that a service may owe, so that failures in quick succession are recorded. Repetitions may use only a part
+/// of it, which leaves room for a different failure.
 const BUDGET: Duration = Duration::from_secs(60);
 const BUDGET_FOR_REPETITIONS: Duration = Duration::from_secs(30);
 

@@ -116,8 +116,8 @@ impl Findings {
         kept
     }
 
-    /// The conditions in the order of a report, and the number of those that exceed its limit. A finding is as urgent as its worst
-    /// effect. Those of the swarm come first among equals.
+    /// The conditions in the order of a report, and the number of those that exceed its limit. A finding is as urgent
+    /// as its worst effect. Those of the swarm come first among equals.
     pub(super) fn into_conditions(self) -> (Vec<Condition>, u64) {
         let all = self.0;
         let mut urgency: Vec<Severity> = all.iter().map(|finding| finding.severity).collect();

@@ -1,8 +1,8 @@
-//! Derives what is wrong in a cluster from its state and from what its nodes report. Called by the cluster API for each request;
-//! nothing is stored, so a condition ends with its cause.
+//! Derives what is wrong in a cluster from its state and from what its nodes report. Called by the cluster API for each
+//! request; nothing is stored, so a condition ends with its cause.
 //!
-//! Nodes come first, then volumes, services and stacks: each step can name a finding of an earlier one as the cause of its own.
-//! What is not known is a condition too.
+//! Nodes come first, then volumes, services and stacks: each step can name a finding of an earlier one as the cause of
+//! its own. What is not known is a condition too.
 //!
 //! Cost: each call reads all nodes, and the tasks of global services, jobs and services with a problem. Of a replicated
 //! service that always restarts, it reads the tasks up to the first one without a node.
@@ -107,8 +107,8 @@ pub fn of_object(state: &State, observed: &Observations, reference: &str) -> Res
     Ok(HealthReport { selected, last_failure, ..report(state, observed, findings) })
 }
 
-/// The critical conditions of a stack, such as a full disk under its database. With any of them, a deployment without changes is no
-/// success.
+/// The critical conditions of a stack, such as a full disk under its database. With any of them, a deployment without
+/// changes is no success.
 pub fn problems_of_stack(report: HealthReport, stack: &str) -> Vec<String> {
     const MAX_PROBLEMS: usize = 50;
     let critical = report.conditions.into_iter().filter(|condition| {

@@ -212,7 +212,8 @@ fn outside_of_ingress(state: &State, node: &Node) -> Option<Finding> {
     Some(finding(node, ConditionKind::NetworkError, &predicate).critical().hint(hint))
 }
 
-/// Reports a node that has the host name of an older, ready node. An older node that is not ready may be the same machine.
+/// Reports a node that has the host name of an older, ready node. An older node that is not ready may be the same
+/// machine.
 fn shared_name(state: &State, node: &Node) -> Option<Finding> {
     let name = Some(&node.description().hostname).filter(|name| !name.is_empty())?;
     let is_earlier = |other: &Node| (other.meta().created_ns, &other.id) < (node.meta().created_ns, &node.id);

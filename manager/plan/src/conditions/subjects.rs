@@ -35,7 +35,8 @@ pub(crate) fn stack(name: &str) -> ConditionSubject {
     }
 }
 
-/// A volume of which each node has its own, or that is ambiguous, has no object. It belongs to the stack of a service that mounts it.
+/// A volume of which each node has its own, or that is ambiguous, has no object. It belongs to the stack of a service
+/// that mounts it.
 pub(super) fn volume(state: &State, name: &str) -> ConditionSubject {
     let of_user = || {
         let mounts = |service: &&Arc<Service>| {

@@ -1,4 +1,5 @@
-//! Which faults of a node matter for new tasks. The scheduler, the orchestrator and the conditions all ask here, so they agree.
+//! Which faults of a node matter for new tasks. The scheduler, the orchestrator and the conditions all ask here, so
+//! they agree.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -27,8 +28,8 @@ pub enum Hindrance {
 }
 
 impl Hindrance {
-    /// Whether no task can start on the node. With other hindrances a task may work, so the node still gets those that have no
-    /// other one: refusing them would turn a risk into an outage.
+    /// Whether no task can start on the node. With other hindrances a task may work, so the node still gets those that
+    /// have no other one: refusing them would turn a risk into an outage.
     pub fn prevents_starts(self) -> bool {
         self >= Self::DiskExhausted
     }
@@ -94,10 +95,11 @@ pub(crate) fn prevents_starts(facts: &NodeFacts) -> bool {
     worst(facts).is_some_and(Hindrance::prevents_starts)
 }
 
-/// Whether a task waits for a node that can't start it, and its successor may start elsewhere without waiting for its end.
+/// Whether a task waits for a node that can't start it, and its successor may start elsewhere without waiting for its
+/// end.
 ///
-/// The node may recover and start the task before it learns of the stop. So the task must tolerate a second one in its slot for a
-/// moment: it is no job, and has no data of its own.
+/// The node may recover and start the task before it learns of the stop. So the task must tolerate a second one in its
+/// slot for a moment: it is no job, and has no data of its own.
 pub(crate) fn is_stuck(state: &State, service: &Service, task: &Task) -> bool {
     let is_starting = task.occupies_node() && task.observed() < TaskState::Running;
     let can_move = || {

@@ -1,7 +1,7 @@
 //! What nodes report about themselves: when a report changes the state, and what it means for new tasks.
 //!
-//! A node always reports all its facts, so a report can be repeated or lost without harm. Facts end with their node. They stay while
-//! the node is down, and describe the time before then.
+//! A node always reports all its facts, so a report can be repeated or lost without harm. Facts end with their node.
+//! They stay while the node is down, and describe the time before then.
 
 mod hindrance;
 
@@ -35,7 +35,8 @@ pub fn report(state: &State, node: &Node) -> NodeReport {
 
 /// The action that stores the validated facts of a node. `None`: the state has them already, or can't take them.
 ///
-/// A fault keeps the time at which it was first stored, so neither the clock of its node nor a restart of its daemon changes it.
+/// A fault keeps the time at which it was first stored, so neither the clock of its node nor a restart of its daemon
+/// changes it.
 pub fn change(state: &State, reported: &NodeFacts, now: UnixTime) -> Option<Action> {
     state.node(NodeId::new(&reported.id))?;
     let stored = state.node_facts(reported.id());

@@ -1,7 +1,9 @@
-//! Chooses two nodes for each image that is in use and in no registry, so that the loss of one node does not lose the image.
+//! Chooses two nodes for each image that is in use and in no registry, so that the loss of one node does not lose the
+//! image.
 //!
-//! The choice follows from the state, and not from what nodes say about their images: a worker can't apply for an image. Managers
-//! come first, because they may read all images anyway. When one of the two nodes is down or full, the next one copies the image.
+//! The choice follows from the state, and not from what nodes say about their images: a worker can't apply for an
+//! image. Managers come first, because they may read all images anyway. When one of the two nodes is down or full, the
+//! next one copies the image.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,7 +53,8 @@ pub(crate) fn affected<'a>(old: &'a State, new: &'a State, difference: &Differen
     if changes_images || before != after { [before, after].concat() } else { Vec::new() }
 }
 
-/// The nodes that may have to keep images: the managers that are up and can store images, and workers if these are too few.
+/// The nodes that may have to keep images: the managers that are up and can store images, and workers if these are too
+/// few.
 fn keepers(state: &State) -> Vec<&NodeId> {
     if state.image_names().all(|name| name.images().all(|image| image.in_registry)) {
         return Vec::new();

@@ -17,8 +17,8 @@ use crate::nodes::node_state;
 const SHORT_DIGITS: usize = 12;
 const ALGORITHM: &str = "sha256:";
 
-/// The images of services, of their previous specifications, and of the kept revisions of stacks. Each is given by its digest, or
-/// by its name if the specification has no digest.
+/// The images of services, of their previous specifications, and of the kept revisions of stacks. Each is given by its
+/// digest, or by its name if the specification has no digest.
 pub fn used(state: &State) -> BTreeSet<String> {
     let of_services = state.services().flat_map(|service| service.spec.iter().chain(&service.previous_spec));
     let of_stacks = state.stack_revisions().flat_map(|revision| &revision.services).flat_map(|service| &service.spec);
@@ -33,8 +33,8 @@ pub fn references(container: &ContainerSpec) -> impl Iterator<Item = String> + u
     image::all(container).into_iter().map(reference)
 }
 
-/// Whether a node may get an image from other nodes. Managers may get all images. A worker gets those of its tasks, those of the
-/// tasks that an update or a move is about to give it, and those of which it keeps a copy.
+/// Whether a node may get an image from other nodes. Managers may get all images. A worker gets those of its tasks,
+/// those of the tasks that an update or a move is about to give it, and those of which it keeps a copy.
 pub fn may_get(state: &State, node_id: &NodeId, digest: &str) -> bool {
     let has_digest = |container: &ContainerSpec| references(container).any(|reference| reference == digest);
     let is_copy = |name: &String| name.split_once('@').is_some_and(|(_, of_copy)| of_copy == digest);
@@ -45,8 +45,8 @@ pub fn may_get(state: &State, node_id: &NodeId, digest: &str) -> bool {
         || crate::moves::needs_image(state, node_id, digest)
 }
 
-/// The host name of the node on which an image was built or loaded, if it is down and no other node keeps a copy. A node that has
-/// left is named by its id.
+/// The host name of the node on which an image was built or loaded, if it is down and no other node keeps a copy. A
+/// node that has left is named by its id.
 pub fn absent_holder(state: &State, image: &NamedImage) -> Option<String> {
     let holder = match state.node(NodeId::new(&image.node_id)) {
         Some(node) if node_state(&node) != NodeState::Down => return None,
@@ -56,8 +56,8 @@ pub fn absent_holder(state: &State, image: &NamedImage) -> Option<String> {
     (!image.in_registry && !used(state).contains(&image.digest)).then_some(holder)
 }
 
-/// How `docker images` shows the image of a container: its id if the swarm knows it, else the start of its digest, which
-/// `--digests` shows. Empty if the name was not resolved.
+/// How `docker images` shows the image of a container: its id if the swarm knows it, else the start of its digest,
+/// which `--digests` shows. Empty if the name was not resolved.
 pub fn label(state: &State, container: &ContainerSpec) -> String {
     let Some(digest) = image::digest(container) else { return String::new() };
     let name = state.image_name(ImageNameId::new(&image::tagged_name(&container.image)));

@@ -1,8 +1,8 @@
-//! Stores which image a name means in the whole swarm: the one that got the name last on any manager. The order is that of the
-//! log, so no clock and no date in an image decides. Called by the cluster API, which workers can't call.
+//! Stores which image a name means in the whole swarm: the one that got the name last on any manager. The order is that
+//! of the log, so no clock and no date in an image decides. Called by the cluster API, which workers can't call.
 //!
-//! For a name that was pulled, the registry decides. Its last known image is stored for the time in which it can't be asked: the
-//! manager that resolves the name then may have pulled an older one.
+//! For a name that was pulled, the registry decides. Its last known image is stored for the time in which it can't be
+//! asked: the manager that resolves the name then may have pulled an older one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,8 @@ use crate::access::repository;
 
 /// The most names in the state. A pipeline that tags each commit adds names for ever.
 pub const MAX_NAMES: usize = 2000;
-/// The most earlier images of a name that are kept although nothing uses them: more than the history of a service shows.
+/// The most earlier images of a name that are kept although nothing uses them: more than the history of a service
+/// shows.
 const MAX_UNUSED: usize = 12;
 /// The most earlier images of a name.
 const MAX_EARLIER: usize = 100;
@@ -54,8 +55,8 @@ fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &
         }
         // No user has asked for this change, so it never replaces a build.
         ImageNaming::Found => old.is_none_or(|old| old.in_registry && in_registry && !has_digest),
-        // Other nodes keep an image that is in use, and a registry keeps its own. Without their names, a deployment would return to
-        // an older build.
+        // Other nodes keep an image that is in use, and a registry keeps its own. Without their names, a deployment
+        // would return to an older build.
         ImageNaming::Removed => {
             let hides_build = old.is_some_and(|old| old.in_registry) && name.earlier.iter().any(|old| !old.in_registry);
             // An image has another digest in each repository.
@@ -83,9 +84,9 @@ fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &
     Some(ImageName { newest, earlier, ..name })
 }
 
-/// Removes the names that exceed the limit: first those that a registry can resolve, and those whose images nothing uses; the oldest
-/// first. A token displaces its own older tags before anything else, and the newest one stays as the record that a token has built
-/// under that name.
+/// Removes the names that exceed the limit: first those that a registry can resolve, and those whose images nothing
+/// uses; the oldest first. A token displaces its own older tags before anything else, and the newest one stays as the
+/// record that a token has built under that name.
 fn make_room(state: &State, changed: &BTreeMap<String, ImageName>, used: &BTreeSet<String>) -> Vec<Action> {
     let mut others: Vec<_> = state.image_names().filter(|name| !changed.contains_key(&name.id)).collect();
     let surplus = (others.len() + changed.len()).saturating_sub(MAX_NAMES);

@@ -1,7 +1,8 @@
 //! The requests by which updates make nodes get images before they have a task with them, and the nodes' answers.
 //!
-//! An update stores the node of each next task in `Service.preparation`. That node finds a request in its assignments, and answers
-//! in its facts. The scheduler then gives it the task. A deployment stores such a request in the step of a service that takes over data.
+//! An update stores the node of each next task in `Service.preparation`. That node finds a request in its assignments,
+//! and answers in its facts. The scheduler then gives it the task. A deployment stores such a request in the step of a
+//! service that takes over data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,7 +77,8 @@ pub(crate) fn affected<'a>(old: Option<&'a Service>, new: Option<&'a Service>) -
     changed.flat_map(|preparation| &preparation.places).map(SuccessorPlace::node_id)
 }
 
-/// The tasks that still serve although it is their turn in an update, because the node of their successor is getting the images.
+/// The tasks that still serve although it is their turn in an update, because the node of their successor is getting
+/// the images.
 pub(crate) fn waiting_tasks(state: &State, service: &Service) -> impl Iterator<Item = Arc<Task>> {
     let places = preparation(service).into_iter().flat_map(|preparation| &preparation.places);
     let unanswered = places.filter(move |place| answer(state, service, place.node_id()).is_none());

@@ -1,5 +1,6 @@
-//! Says what a drain of a node would do before anything stops: which volumes have to move first, and which tasks no other node can
-//! run. A drain with moves leaves the node as it is until all of them are done, so that a failed move can return to it.
+//! Says what a drain of a node would do before anything stops: which volumes have to move first, and which tasks no
+//! other node can run. A drain with moves leaves the node as it is until all of them are done, so that a failed move
+//! can return to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,8 +38,8 @@ pub fn forecast(state: &State, node: &Node, others: &[OwnedNodeId], now: UnixTim
     forecast
 }
 
-/// The actions that start the moves of a drain with the id `id`. The planner drains the node when they are done. Without moves, there
-/// are no actions.
+/// The actions that start the moves of a drain with the id `id`. The planner drains the node when they are done.
+/// Without moves, there are no actions.
 pub fn start_drain(
     state: &State,
     node: &Node,
@@ -144,7 +145,8 @@ impl<'a> DrainPlan<'a> {
             return Err(first_line(&MoveError::TooManyMoves(node.name().to_owned())));
         }
         let record = for_group(state, group, new_record("", node, now)).map_err(|error| first_line(&error))?;
-        // A node with a full disk or with other data under a name would refuse. It is the last choice, and then says why.
+        // A node with a full disk or with other data under a name would refuse. It is the last choice, and then says
+        // why.
         let is_good = |other: &Node| {
             let mut copies = group.volumes.keys().filter_map(|name| volumes::copy_on(state, &other.id, name));
             hindrance(state, other.id()).is_none() && copies.all(|copy| copy.size_bytes == Some(0))

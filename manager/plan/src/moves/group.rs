@@ -1,5 +1,5 @@
-//! Finds the volumes that have to move together. A task has all its volumes on one node, so a service that mounts two volumes ties
-//! them to each other, and to the volumes of the services that share one of them.
+//! Finds the volumes that have to move together. A task has all its volumes on one node, so a service that mounts two
+//! volumes ties them to each other, and to the volumes of the services that share one of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -22,7 +22,8 @@ const SMALL_PASS_BYTES: u64 = 4 << 20;
 const COPY_STALL: Duration = Duration::from_secs(600);
 /// The same while they are stopped, and the time that they get to end besides their grace period.
 const STOPPED_STALL: Duration = Duration::from_secs(60);
-/// The last copy may take this long, or twice as long as all passes before it. A node that lies can't keep the users stopped.
+/// The last copy may take this long, or twice as long as all passes before it. A node that lies can't keep the users
+/// stopped.
 const LAST_COPY_LIMIT: Duration = Duration::from_secs(300);
 
 /// One of the two nodes.
@@ -57,8 +58,8 @@ pub(super) enum Transition {
     To(Box<VolumeMove>),
 }
 
-/// Why the volumes could not run on the target. It is asked from the stop of the users until the switch, because services and nodes
-/// change during a move.
+/// Why the volumes could not run on the target. It is asked from the stop of the users until the switch, because
+/// services and nodes change during a move.
 type Obstacle<'a> = &'a dyn Fn() -> Option<MoveError>;
 
 pub(super) fn next(
@@ -98,7 +99,8 @@ impl MoveStep<'_> {
         if !(record.adopt || (is_complete && record.phase() == MovePhase::LastCopy)) {
             self.require(source)?;
         }
-        // The users must not stay stopped for a switch that would be refused, for example because the target's disk hangs.
+        // The users must not stay stopped for a switch that would be refused, for example because the target's disk
+        // hangs.
         if record.phase() != MovePhase::Copying {
             self.require_place()?;
         }

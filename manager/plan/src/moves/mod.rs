@@ -1,10 +1,11 @@
 //! Moves volumes between nodes, while their services run for as long as possible.
 //!
-//! A request stores a [`VolumeMove`] in each volume that has to move ([`start`]). The planner's step takes it through its phases,
-//! from the reports of the two nodes, which get their [`orders`] from the same record. So a new leader continues a move.
+//! A request stores a [`VolumeMove`] in each volume that has to move ([`start`]). The planner's step takes it through
+//! its phases, from the reports of the two nodes, which get their [`orders`] from the same record. So a new leader
+//! continues a move.
 //!
-//! The change of a volume's node is the point of no return: until then every failure ends the move, and the tasks start on the
-//! source again.
+//! The change of a volume's node is the point of no return: until then every failure ends the move, and the tasks start
+//! on the source again.
 //!
 //! # Walk: a move of a volume
 //!
@@ -91,7 +92,8 @@ fn node_name(state: &State, node_id: &str) -> String {
     state.node(NodeId::new(node_id)).map_or_else(|| node_id.to_owned(), |node| node.name().to_owned())
 }
 
-/// A volume with another record of its move. From the switch on it belongs to the target, unless the move has failed after all.
+/// A volume with another record of its move. From the switch on it belongs to the target, unless the move has failed
+/// after all.
 fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
     let owner = match record.phase() {
         MovePhase::Switched | MovePhase::Done => &record.target_node_id,
@@ -157,8 +159,8 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
     }
 }
 
-/// Drains the source when the last move of its drain is done. After a failure it keeps its tasks, and also if it has got other
-/// data in the meantime, whose tasks the drain would stop for good.
+/// Drains the source when the last move of its drain is done. After a failure it keeps its tasks, and also if it has
+/// got other data in the meantime, whose tasks the drain would stop for good.
 fn complete_drain(draft: &mut Draft<'_>, done: &VolumeMove) {
     let records = draft.state.volumes().filter_map(|volume| volume.moving.as_ref().or(volume.last_move.as_ref()));
     let is_open = |record: &VolumeMove| record.drain_id == done.drain_id && record.phase() != MovePhase::Done;

@@ -99,8 +99,8 @@ fn restore_hint(volume: &str) -> String {
     format!("restore a backup on a node that runs, and use it: skep volume move --adopt {volume} NODE")
 }
 
-/// The actions that start a move with the id `id`, and its record. If the volume is on its way to that node or has moved there,
-/// there are no actions, and the record is that of this move.
+/// The actions that start a move with the id `id`, and its record. If the volume is on its way to that node or has
+/// moved there, there are no actions, and the record is that of this move.
 ///
 /// # Errors
 /// The move would fail, or leave a service without a node.
@@ -165,7 +165,8 @@ pub(super) fn is_being_emptied(state: &State, node: &Node) -> bool {
         .any(|running| running.record.source_node_id == node.id && !running.record.drain_id.is_empty())
 }
 
-/// Whether a node reports files under the name of a volume. The source of its last move may do so until it has retired them.
+/// Whether a node reports files under the name of a volume. The source of its last move may do so until it has retired
+/// them.
 fn has_other_data(state: &State, node: &Node, volume: &Volume) -> bool {
     let has_left = |last: &VolumeMove| last.phase() == MovePhase::Done && !last.adopt && last.source_node_id == node.id;
     volumes::copy_on(state, &node.id, &volume.id).is_some_and(|copy| copy.size_bytes > Some(0))
@@ -281,7 +282,8 @@ pub(super) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMo
     check().err()
 }
 
-/// Refuses to interrupt a job such as a migration. One with a schedule does not count, because it might always be running.
+/// Refuses to interrupt a job such as a migration. One with a schedule does not count, because it might always be
+/// running.
 fn require_no_job(state: &State, volume: &Volume) -> Result<(), MoveError> {
     let running = volumes::users(state, volume).into_iter().filter(|task| task.job && task.in_service());
     let mut jobs = running.filter_map(|task| state.service(task.service_id()));

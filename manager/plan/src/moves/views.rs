@@ -44,7 +44,8 @@ pub fn view(state: &State, record: VolumeMove) -> VolumeMoveView {
     }
 }
 
-/// What a replicated service lacks. `None`: each replica has a task that runs, whatever its specification, or that has succeeded.
+/// What a replicated service lacks. `None`: each replica has a task that runs, whatever its specification, or that has
+/// succeeded.
 pub(super) fn shortfall(state: &State, service: &Service) -> Option<Shortfall> {
     let Some(Mode::Replicated(replicated)) = service.spec().mode else { return None };
     let mut newest: BTreeMap<u64, &Task> = BTreeMap::new();

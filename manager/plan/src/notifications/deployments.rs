@@ -1,4 +1,5 @@
-//! Finds the deployments that have failed: the newest one of each stack, and of each service that was updated by itself.
+//! Finds the deployments that have failed: the newest one of each stack, and of each service that was updated by
+//! itself.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
-//! Decides which messages the targets of notifications get. The leader calls its [`Notifier`] with the conditions of the swarm, and
-//! sends what [`outbox`] says is due.
+//! Decides which messages the targets of notifications get. The leader calls its [`Notifier`] with the conditions of
+//! the swarm, and sends what [`outbox`] says is due.
 //!
-//! The record of a target has the conditions that it knows and the messages that it still has to get. One command changes both, so a
-//! new leader repeats no message and loses none.
+//! The record of a target has the conditions that it knows and the messages that it still has to get. One command
+//! changes both, so a new leader repeats no message and loses none.
 
 mod causes;
 mod deployments;
@@ -34,7 +34,8 @@ const OUTBOX_RESERVE: usize = 10;
 /// The most of them about one stack, whose token must not silence the others.
 const MAX_OF_STACK: usize = 20;
 
-/// Remembers for how long conditions have been present or absent. A new one waits again, and then comes to the same decisions.
+/// Remembers for how long conditions have been present or absent. A new one waits again, and then comes to the same
+/// decisions.
 #[derive(Debug, Default)]
 pub struct Notifier {
     present: BTreeMap<Topic, UnixTime>,
@@ -118,7 +119,8 @@ struct DueChanges<'a> {
     ended: BTreeSet<Topic>,
 }
 
-/// A target during a round. Nothing is recorded while its outbox is full, so a later round announces what is still true then.
+/// A target during a round. Nothing is recorded while its outbox is full, so a later round announces what is still true
+/// then.
 struct TargetRound<'a> {
     target: NotificationTarget,
     now: UnixTime,

@@ -1,4 +1,5 @@
-//! The order of deliveries, and their retries. A target gets one message at a time, so an end never arrives before its beginning.
+//! The order of deliveries, and their retries. A target gets one message at a time, so an end never arrives before its
+//! beginning.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! Decides whether two specifications mean the same, and whether a change replaces tasks. Updates and the plans of stacks use these
-//! rules.
+//! Decides whether two specifications mean the same, and whether a change replaces tasks. Updates and the plans of
+//! stacks use these rules.
 //!
-//! Clients write one specification in many ways: lists in any order, defaults given or left out, names in several spellings. The
-//! canonical form has one of these ways. It is only compared and never stored, so clients read back what they wrote, and a rule that a
-//! later version adds replaces no task.
+//! Clients write one specification in many ways: lists in any order, defaults given or left out, names in several
+//! spellings. The canonical form has one of these ways. It is only compared and never stored, so clients read back what
+//! they wrote, and a rule that a later version adds replaces no task.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,7 +24,8 @@ const FILE_MODE: u32 = 0o444;
 
 /// Whether a change of a service replaces its tasks; for a job, whether it runs again.
 ///
-/// A change of the placement replaces only the tasks on nodes that it excludes. [`super::tasks_to_replace`] counts those too.
+/// A change of the placement replaces only the tasks on nodes that it excludes. [`super::tasks_to_replace`] counts
+/// those too.
 ///
 /// ```
 /// use skep_plan::orchestrate::replaces_tasks;
@@ -82,8 +83,8 @@ pub(crate) fn is_same_task(one: &TaskSpec, other: &TaskSpec) -> bool {
     canonical_task(one) == canonical_task(other)
 }
 
-/// Whether a task with the old specification differs from one with the new. The managers apply the placement and the restart
-/// policy to existing tasks, and credentials are only needed to fetch the image.
+/// Whether a task with the old specification differs from one with the new. The managers apply the placement and the
+/// restart policy to existing tasks, and credentials are only needed to fetch the image.
 pub(crate) fn needs_new_task(old: &TaskSpec, new: &TaskSpec) -> bool {
     let fixed_part = |spec: &TaskSpec| {
         let mut spec = TaskSpec { placement: None, restart: None, ..canonical_task(spec) };

@@ -1,7 +1,7 @@
 //! Keeps a service without tasks while it gives its data to another service of its stack.
 //!
-//! A deployment sets `Service.yields_to`, and clears it in the step of the service. The specification stays as it is, so neither a
-//! user's change nor a rollback can start a second writer, or keep the service stopped.
+//! A deployment sets `Service.yields_to`, and clears it in the step of the service. The specification stays as it is,
+//! so neither a user's change nor a rollback can start a second writer, or keep the service stopped.
 
 use skep_proto::id::StackId;
 use skep_proto::v1::{ContainerSpec, Service};
@@ -11,7 +11,8 @@ use crate::nodes::is_lost;
 use crate::retire::drain::stop;
 use crate::round::draft::Draft;
 
-/// Stops the tasks of a service that yields. Lets it run again if the deployment has ended early, and the other does not have its data.
+/// Stops the tasks of a service that yields. Lets it run again if the deployment has ended early, and the other does
+/// not have its data.
 pub(super) fn run(draft: &mut Draft<'_>, view: &State, service: &Service) {
     debug_assert!(service.is_yielding() && !service.is_job(), "only services that would restart their tasks yield");
     if !is_in_progress(view, service) && !is_taken(view, service) {
@@ -40,7 +41,8 @@ fn is_taken(state: &State, service: &Service) -> bool {
     })
 }
 
-/// Whether a service has a task with the data that has not ended. As for the removal of a service, nothing waits for a node that is down.
+/// Whether a service has a task with the data that has not ended. As for the removal of a service, nothing waits for a
+/// node that is down.
 pub(crate) fn has_writing_task(state: &State, service: &Service, data: &str) -> bool {
     let running =
         state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal() && !is_lost(state, task));

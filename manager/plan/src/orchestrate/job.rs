@@ -1,5 +1,5 @@
-//! Jobs: a task in each slot has to succeed once. A change of the task specification starts a new run of the job, once the
-//! tasks of the last one have ended.
+//! Jobs: a task in each slot has to succeed once. A change of the task specification starts a new run of the job, once
+//! the tasks of the last one have ended.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ use crate::round::dirty::Dirty;
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 
-/// Reconciles a part of a job without a schedule. Returns its resting slots. `None`: the next round has to read all slots.
+/// Reconciles a part of a job without a schedule. Returns its resting slots. `None`: the next round has to read all
+/// slots.
 pub(super) fn reconcile(
     draft: &mut Draft<'_>,
     view: &State,

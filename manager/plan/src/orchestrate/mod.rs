@@ -1,10 +1,10 @@
 //! Creates and stops the tasks of each service, so that the number of tasks is as specified.
 //!
-//! Tasks leave nodes that are drained or no longer match the constraints. Tasks of lost nodes are replaced if they can run
-//! elsewhere. Tasks that ended are replaced according to the restart policy.
+//! Tasks leave nodes that are drained or no longer match the constraints. Tasks of lost nodes are replaced if they can
+//! run elsewhere. Tasks that ended are replaced according to the restart policy.
 //!
-//! A task that was told to stop has a `drain_version`; a task that ended by itself has none. Each round derives the state of
-//! every slot from its tasks.
+//! A task that was told to stop has a `drain_version`; a task that ended by itself has none. Each round derives the
+//! state of every slot from its tasks.
 
 pub(crate) mod canonical;
 pub(crate) mod cron;
@@ -38,11 +38,11 @@ pub use canonical::{canonical, replaces_tasks, same_meaning};
 pub(crate) use runs::MAX_RUNNING;
 pub use update::{is_held_back, tasks_to_replace};
 
-/// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service does
-/// not delay the others.
+/// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service
+/// does not delay the others.
 const NEW_TASKS_PER_ROUND: u64 = 5_000;
-/// A round that has created this many tasks for each node, and the minimum in all, leaves further large services to the next one.
-/// That limits its time and memory. The more tasks a node gets at once, the fewer messages they cost.
+/// A round that has created this many tasks for each node, and the minimum in all, leaves further large services to the
+/// next one. That limits its time and memory. The more tasks a node gets at once, the fewer messages they cost.
 const ROUND_TASKS_PER_NODE: usize = 6;
 const MIN_ROUND_TASKS: usize = 20_000;
 /// A service that lacks no more tasks than this never waits for large ones.
@@ -149,8 +149,8 @@ fn filled(slots: &Slots<'_>, resting: &Resting) -> u64 {
     slots.values().filter(|slot| slot.is_filled()).count() as u64 + resting.all.len()
 }
 
-/// Whether this round may create many more tasks. Nodes that get tasks faster than the managers store their reports would wait
-/// beyond their deadlines, open new sessions, and report everything again.
+/// Whether this round may create many more tasks. Nodes that get tasks faster than the managers store their reports
+/// would wait beyond their deadlines, open new sessions, and report everything again.
 fn has_room_for_many(draft: &Draft<'_>) -> bool {
     let limit = MIN_ROUND_TASKS.max(draft.state.node_count() * ROUND_TASKS_PER_NODE);
     draft.created_tasks() < limit && draft.unreported_tasks() <= limit as u64 / 2

@@ -36,11 +36,12 @@ pub(crate) fn read_slots<'a>(
     slots
 }
 
-/// Stops tasks whose node is lost, can't start them, is drained or no longer matches the constraints, and those that move to spread the service again.
+/// Stops tasks whose node is lost, can't start them, is drained or no longer matches the constraints, and those that
+/// move to spread the service again.
 ///
-/// If its node is lost, a task that can only run on that node is kept, because its container may still run. With the update
-/// order start-first, a task on a reachable node is stopped only when its successor runs. With stop-first, it is stopped when its
-/// successor is prepared on another node, which has the image then.
+/// If its node is lost, a task that can only run on that node is kept, because its container may still run. With the
+/// update order start-first, a task on a reachable node is stopped only when its successor runs. With stop-first, it is
+/// stopped when its successor is prepared on another node, which has the image then.
 fn leave_unsuitable_nodes<'a>(
     draft: &mut Draft<'_>,
     view: &State,

@@ -34,9 +34,9 @@ pub(crate) fn delay_if_allowed(policy: &RestartPolicy, ended: &Task) -> Option<D
     Some(delay_with_back_off(policy, ended))
 }
 
-/// The delay of the policy, or the back-off if that is longer. The back-off starts after the third consecutive short run with
-/// half a second, and doubles up to 30 s. It ends with a run of a minute, with a new specification, and with a task that was
-/// told to stop.
+/// The delay of the policy, or the back-off if that is longer. The back-off starts after the third consecutive short
+/// run with half a second, and doubles up to 30 s. It ends with a run of a minute, with a new specification, and with a
+/// task that was told to stop.
 pub(crate) fn delay_with_back_off(policy: &RestartPolicy, ended: &Task) -> Duration {
     defaults::restart_delay(policy).max(back_off(short_runs(ended)))
 }
@@ -73,8 +73,8 @@ pub(crate) fn history(service: &Service, last: &Task, now: UnixTime) -> Option<R
     })
 }
 
-/// When the first task of a slot failed in the current update, or ended by itself within the monitoring period. `newest`: the newest
-/// task of the slot.
+/// When the first task of a slot failed in the current update, or ended by itself within the monitoring period.
+/// `newest`: the newest task of the slot.
 pub(crate) fn failed_at(service: &Service, newest: &Task) -> Option<UnixTime> {
     let status = service.update_status.as_ref()?;
     let started = status.started_at();
@@ -112,7 +112,8 @@ fn attempts(policy: &RestartPolicy, ended: &Task) -> u64 {
     if has_sliding_window(policy) {
         return within_window(policy, ended).count() as u64;
     }
-    // A window that is not longer than the delay never contains two restarts. It then limits the length of a failed run.
+    // A window that is not longer than the delay never contains two restarts. It then limits the length of a failed
+    // run.
     let succeeded = !policy.window().is_zero() && run_time(ended) > policy.window();
     if succeeded { 0 } else { ended.history().restarts }
 }

@@ -1,5 +1,6 @@
-//! Remembers the slots of a service that need no action until their tasks or nodes change. A round counts these *resting* slots, and
-//! reads only the others. So a report costs the same in a service of any size, also during an update.
+//! Remembers the slots of a service that need no action until their tasks or nodes change. A round counts these
+//! *resting* slots, and reads only the others. So a report costs the same in a service of any size, also during an
+//! update.
 //!
 //! This only saves time: a round that reads all slots comes to the same result.
 //!
@@ -40,7 +41,8 @@ pub(super) enum Rest {
 impl Resting {
     /// Begins a round. Returns the slots that still rest after the changes in `dirty`, and the part to read.
     pub(super) fn resume(last: Option<Self>, dirty: Dirty) -> (Self, Dirty) {
-        // Reading numbered slots in order is quicker than looking up most of them. Reading those of a global service reads all nodes.
+        // Reading numbered slots in order is quicker than looking up most of them. Reading those of a global service
+        // reads all nodes.
         let are_few = |keys: &BTreeSet<OwnedSlotKey>, resting: &Self| {
             keys.len() as u64 <= resting.all.len() || matches!(keys.first(), Some(OwnedSlotKey::Node(_)))
         };

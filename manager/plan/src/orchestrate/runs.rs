@@ -1,7 +1,7 @@
 //! Runs of jobs with a schedule: starts those that are due, and records how they end.
 //!
-//! The service has a list of its runs, and each task has the number of its run. A run starts with an entry in this list, and its tasks
-//! are created in a later round. So a leader that takes over in between goes on with the same run.
+//! The service has a list of its runs, and each task has the number of its run. A run starts with an entry in this
+//! list, and its tasks are created in a later round. So a leader that takes over in between goes on with the same run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,7 +53,8 @@ struct RunInput {
     paused: bool,
 }
 
-/// Continues the runs of a service, and starts those that are due. During a single run, returns the slots that the next round need not read.
+/// Continues the runs of a service, and starts those that are due. During a single run, returns the slots that the next
+/// round need not read.
 pub(crate) fn reconcile(
     draft: &mut Draft<'_>,
     view: &State,

@@ -1,5 +1,5 @@
-//! The slots of a service. A slot has one task at a time: a replicated service has numbered slots, a global service one for
-//! each node.
+//! The slots of a service. A slot has one task at a time: a replicated service has numbered slots, a global service one
+//! for each node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -138,11 +138,12 @@ pub(crate) fn group<'a>(tasks: &[&'a Arc<Task>]) -> Slots<'a> {
     slots
 }
 
-/// Chooses `surplus` slots to remove: first slots without a running task, then those whose task may soon be replaced because its node
-/// is disconnected, then slots where the service has the most tasks, by its placement preferences and then by node. Higher slot numbers
-/// go first.
+/// Chooses `surplus` slots to remove: first slots without a running task, then those whose task may soon be replaced
+/// because its node is disconnected, then slots where the service has the most tasks, by its placement preferences and
+/// then by node. Higher slot numbers go first.
 ///
-/// If each slot has a volume with its number, only the number counts, so that the same replicas always have the same data.
+/// If each slot has a volume with its number, only the number counts, so that the same replicas always have the same
+/// data.
 pub(crate) fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>> {
     if surplus == 0 {
         return Vec::new();

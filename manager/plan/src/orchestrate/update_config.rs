@@ -4,8 +4,8 @@ use skep_proto::v1::{Service, UpdateConfig, UpdateOrder};
 
 use crate::defaults;
 
-/// The configuration of updates, or of rollbacks. The order is always stop-first for tasks with data of their node, because two
-/// tasks must not write to it.
+/// The configuration of updates, or of rollbacks. The order is always stop-first for tasks with data of their node,
+/// because two tasks must not write to it.
 pub(crate) fn config_of(service: &Service, rollback: bool) -> UpdateConfig {
     let spec = service.spec();
     let mut config = defaults::update(if rollback { spec.rollback.as_ref() } else { spec.update.as_ref() });

@@ -1,5 +1,5 @@
-//! Stops tasks without losing requests: the task is told to stop after the balancers of all nodes have removed it, or after a
-//! timeout, and after routers have completed its open requests. All other modules stop tasks with [`stop`].
+//! Stops tasks without losing requests: the task is told to stop after the balancers of all nodes have removed it, or
+//! after a timeout, and after routers have completed its open requests. All other modules stop tasks with [`stop`].
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,8 @@ use crate::volumes::follows_data;
 /// How long to wait for acknowledgements of the balancers.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What draining tasks have waited for in the last round, so that an acknowledgement does not make the next one read all nodes.
+/// What draining tasks have waited for in the last round, so that an acknowledgement does not make the next one read
+/// all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Balancers {
     /// By network and generation.
@@ -29,7 +30,8 @@ pub(crate) struct Balancers {
     known: NodeBaseline,
 }
 
-/// Takes a task out of service. A task that may receive requests is told to stop later, by [`advance`]; any other one now.
+/// Takes a task out of service. A task that may receive requests is told to stop later, by [`advance`]; any other one
+/// now.
 pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
     if task.drain_version != 0 {
         return;

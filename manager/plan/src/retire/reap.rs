@@ -1,5 +1,5 @@
-//! Removes ended tasks that exceed the history limit or belong to removed slots, nodes or services. Completes the removal of
-//! services and networks.
+//! Removes ended tasks that exceed the history limit or belong to removed slots, nodes or services. Completes the
+//! removal of services and networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,8 +61,8 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyHistory) {
     }
 }
 
-/// Removes a service when none of its tasks can run any more. A task on a node that is down remains with its addresses until
-/// the node reports its end or is removed.
+/// Removes a service when none of its tasks can run any more. A task on a node that is down remains with its addresses
+/// until the node reports its end or is removed.
 fn complete_removal(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Dirty) {
     part.tasks(view, service).iter().filter(|it| it.observed().is_terminal()).for_each(|task| draft.remove(task.id()));
     let is_given_up = |task: &Task| task.desired_state() > TaskState::Running && is_lost(view, task);
@@ -106,8 +106,8 @@ fn reap_with_surplus(
     Occupancy { filled, vacant: keys(false).map(Into::into).collect() }
 }
 
-/// Removes ended tasks in a part of any other service. In a job with a schedule, a run that has not ended keeps the newest task of each
-/// slot, because it would do its work again otherwise.
+/// Removes ended tasks in a part of any other service. In a job with a schedule, a run that has not ended keeps the
+/// newest task of each slot, because it would do its work again otherwise.
 fn reap_slots(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Dirty, history: usize) {
     let tasks = part.tasks(view, service);
     let running: BTreeSet<u64> = service.runs().running().map(|run| run.number).collect();

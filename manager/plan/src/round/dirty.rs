@@ -1,8 +1,9 @@
 //! Tracks the objects that have changed since a step of the planner last ran, so that the step processes only these
 //! objects.
 //!
-//! This only saves time: a step that looks at all objects comes to the same result. An object stays dirty for the next round
-//! if the step decided something, because the managers' log may refuse the action, or if the step waits for a point in time.
+//! This only saves time: a step that looks at all objects comes to the same result. An object stays dirty for the next
+//! round if the step decided something, because the managers' log may refuse the action, or if the step waits for a
+//! point in time.
 //!
 //! These still read all nodes once: the stop of a task with a published port, a new network or published port, the
 //! first placement of a directory or shared volume, a change of a global service, and each choice for `rebalance`. An
@@ -48,7 +49,8 @@ impl<T> DirtyObjects<T> {
     }
 }
 
-/// The node for which a step has last waited, when it waits for many. While that node is behind, the others need not be read.
+/// The node for which a step has last waited, when it waits for many. While that node is behind, the others need not be
+/// read.
 #[derive(Debug, Default)]
 pub(crate) struct Straggler(Option<OwnedNodeId>);
 
@@ -98,7 +100,8 @@ pub(crate) struct DirtyServices {
 }
 
 impl DirtyServices {
-    /// The dirty services by id. Some may no longer exist. Changes of tasks may be left out if their service is not `wanted`.
+    /// The dirty services by id. Some may no longer exist. Changes of tasks may be left out if their service is not
+    /// `wanted`.
     pub(crate) fn take(
         &mut self,
         view: &State,
@@ -153,7 +156,8 @@ impl DirtyServices {
         dirty
     }
 
-    /// Keeps a part of a service dirty for the next round: the step has decided something, or waits for a point in time.
+    /// Keeps a part of a service dirty for the next round: the step has decided something, or waits for a point in
+    /// time.
     pub(crate) fn keep(&mut self, id: OwnedServiceId, part: Dirty) {
         self.pending.insert(id, part);
     }
@@ -170,7 +174,8 @@ fn watches_starts(service: &Service) -> bool {
     has_update || service.is_job() || service.is_global()
 }
 
-/// Whether a task with the current specification has only come closer to running. A slot that waits for that does not rest.
+/// Whether a task with the current specification has only come closer to running. A slot that waits for that does not
+/// rest.
 fn is_step_of_start(service: &Service, old: &Task, new: &Task) -> bool {
     let is_wanted =
         |task: &Task| task.in_service() && task.occupies_node() && task.desired_state() == TaskState::Running;
@@ -226,7 +231,8 @@ pub(crate) fn add_slot(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, service_id: 
     }
 }
 
-/// Whether tasks may have to move because of a node's change. A change of its addresses on networks does not affect them.
+/// Whether tasks may have to move because of a node's change. A change of its addresses on networks does not affect
+/// them.
 pub(crate) fn affects_tasks(old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) -> bool {
     let relevant = |node: &Arc<Node>| (node.spec.clone(), node.description.clone(), crate::nodes::node_state(node));
     old.map(relevant) != new.map(relevant)

@@ -1,8 +1,8 @@
-//! The decisions of one round: a copy of the state to which they are already applied, so that each step sees the decisions of
-//! earlier steps, and the resulting list of actions.
+//! The decisions of one round: a copy of the state to which they are already applied, so that each step sees the
+//! decisions of earlier steps, and the resulting list of actions.
 //!
-//! Several decisions on one object become one action. Actions that the state would refuse are left out. The copy lacks one kind of
-//! decision; see [`Draft::assign_last`].
+//! Several decisions on one object become one action. Actions that the state would refuse are left out. The copy lacks
+//! one kind of decision; see [`Draft::assign_last`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,7 +59,8 @@ pub(crate) struct Draft<'a> {
     pub(crate) candidates: Candidates,
     /// The same for the dry runs of updates.
     pub(crate) dry_run_candidates: Candidates,
-    /// This round places no task. It has stopped one that may have held capacity, and the next round creates the successor.
+    /// This round places no task. It has stopped one that may have held capacity, and the next round creates the
+    /// successor.
     pub(crate) postpones_placement: bool,
     changes_cluster: bool,
     networks: BTreeSet<OwnedNetworkId>,
@@ -137,8 +138,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Counts decisions, also refused ones, and requested wake-ups. A step during which the count did not change has nothing
-    /// left to do.
+    /// Counts decisions, also refused ones, and requested wake-ups. A step during which the count did not change has
+    /// nothing left to do.
     pub(crate) fn activity(&self) -> u64 {
         self.decisions + self.wake_requests
     }
@@ -256,8 +257,8 @@ impl<'a> Draft<'a> {
 
     /// Like [`Self::assign`], as the last decision about a task without data.
     ///
-    /// The later steps only need to know which nodes are on a network. If that stays the same, a new task gets its node in
-    /// [`Self::finish`] and not in the state. This saves a third of the time of a large plan.
+    /// The later steps only need to know which nodes are on a network. If that stays the same, a new task gets its node
+    /// in [`Self::finish`] and not in the state. This saves a third of the time of a large plan.
     pub(crate) fn assign_last(&mut self, task: &Arc<Task>, node_id: &NodeId, status: &Arc<TaskStatus>) {
         let joins_network = task.networks.iter().any(|network| !self.state.is_host(network.network_id(), node_id));
         if joins_network || self.base.task(task.id()).is_some() {
@@ -383,8 +384,8 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// The created tasks as they are proposed, by node. A large plan is split into several commands, and each node should get its tasks in one
-/// message and report them in one.
+/// The created tasks as they are proposed, by node. A large plan is split into several commands, and each node should
+/// get its tasks in one message and report them in one.
 fn new_tasks(
     state: &State,
     created: &[OwnedTaskId],

@@ -7,7 +7,8 @@ use imbl::OrdMap;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::PortAnswer;
 
-/// A moment of the leader's monotonic clock: the time since its manager started. It can't be compared with the times in the state.
+/// A moment of the leader's monotonic clock: the time since its manager started. It can't be compared with the times in
+/// the state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaderTime(pub Duration);
 
@@ -46,8 +47,8 @@ pub struct Inputs {
     pub answers: OrdMap<OwnedNodeId, PortAnswer>,
     /// Why nodes whose daemons run can't open a session, by node id: a message for users.
     pub locked_out: OrdMap<OwnedNodeId, String>,
-    /// When this manager learned that a node is disconnected, by node id. Known since before it was elected, if it was a manager
-    /// then.
+    /// When this manager learned that a node is disconnected, by node id. Known since before it was elected, if it was
+    /// a manager then.
     pub disconnected: OrdMap<OwnedNodeId, LeaderTime>,
     /// When this leader was elected.
     pub elected_at: LeaderTime,

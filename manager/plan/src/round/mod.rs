@@ -1,4 +1,5 @@
-//! What the steps of one round of the planner share: its inputs, the objects that have changed, and the decisions so far.
+//! What the steps of one round of the planner share: its inputs, the objects that have changed, and the decisions so
+//! far.
 
 pub(crate) mod dirty;
 pub(crate) mod draft;

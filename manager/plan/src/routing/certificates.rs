@@ -1,8 +1,8 @@
-//! Decides when the leader gets a certificate, and records the results. All of it is in the state, so a new leader neither repeats an
-//! order nor forgets a back-off.
+//! Decides when the leader gets a certificate, and records the results. All of it is in the state, so a new leader
+//! neither repeats an order nor forgets a back-off.
 //!
-//! The limits are those of Let's Encrypt: five failures of a name in an hour, and five certificates for it in a week. They hold for
-//! requests of users too.
+//! The limits are those of Let's Encrypt: five failures of a name in an hour, and five certificates for it in a week.
+//! They hold for requests of users too.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +25,8 @@ use crate::cluster::wire_version::has_isolation;
 const MAX_IN_WINDOW: usize = 5;
 const FAILURE_WINDOW: Duration = Duration::from_hours(1);
 const SIGNING_WINDOW: Duration = Duration::from_hours(7 * 24);
-/// The minutes after each failure in a row; the last one repeats. The first hour has four orders, which leaves one for a user.
+/// The minutes after each failure in a row; the last one repeats. The first hour has four orders, which leaves one for
+/// a user.
 const BACKOFF_MINUTES: [u64; 6] = [1, 5, 15, 45, 120, 360];
 /// The orders that a stack of tokens may begin at once: more than its default quota of host names.
 const STACK_BURST: u32 = 60;
@@ -198,8 +199,8 @@ pub struct NewCertificate {
     pub expires: UnixTime,
 }
 
-/// Stores a certificate. It is renewed after two thirds of its time, unless its CA names another time. `acme`: the settings of the
-/// order; `None`: the local CA has signed.
+/// Stores a certificate. It is renewed after two thirds of its time, unless its CA names another time. `acme`: the
+/// settings of the order; `None`: the local CA has signed.
 pub fn record_success(record: &mut HostCertificate, new: NewCertificate, acme: Option<&Routing>, now: UnixTime) {
     record.history = acme.map(|routing| {
         let mut history = OrderHistory { failures: 0, error: String::new(), retry_ns: 0, ..history(record, routing) };
@@ -257,7 +258,8 @@ pub fn record_failure(record: &mut HostCertificate, failure: &OrderFailure, rout
     if has_counted {
         remember(&mut history.failed_ns, now);
     }
-    // After a lost answer, the certificate may be waiting at the CA. An order that fails again and again may be the cause itself.
+    // After a lost answer, the certificate may be waiting at the CA. An order that fails again and again may be the
+    // cause itself.
     if has_counted || earlier > 1 {
         record.order = None;
     }

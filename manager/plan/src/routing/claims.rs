@@ -74,7 +74,8 @@ pub(crate) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>) ->
     Ok(())
 }
 
-/// The addresses that a service keeps from a claimant. An update may still be rolled back, so other stacks wait for its end.
+/// The addresses that a service keeps from a claimant. An update may still be rolled back, so other stacks wait for its
+/// end.
 fn claimed(state: &State, service: &Service, claimant: &ServiceSpec) -> Vec<HttpAddress> {
     let is_foreign = service.spec().annotations().stack() != claimant.annotations().stack();
     let may_return = is_foreign && service.update_status().state() == UpdateState::Updating;

@@ -1,7 +1,8 @@
-//! Host names of services: which service an address leads to, which nodes run a router, and where certificates come from.
+//! Host names of services: which service an address leads to, which nodes run a router, and where certificates come
+//! from.
 //!
-//! The labels of services are the only source of routes. One table is derived from them for assignments, for the orders of
-//! certificates ([`certificates`]), and for what users see ([`report`]).
+//! The labels of services are the only source of routes. One table is derived from them for assignments, for the orders
+//! of certificates ([`certificates`]), and for what users see ([`report`]).
 
 pub(crate) mod assignments;
 pub mod certificates;

@@ -63,7 +63,8 @@ pub fn view(state: &State) -> RoutingView {
     RoutingView { settings: Some(settings), local_ca_pem: routing.local_ca_pem.clone() }
 }
 
-/// The record with changed settings. Other settings for the CA need another account, and end the back-off of failed orders.
+/// The record with changed settings. Other settings for the CA need another account, and end the back-off of failed
+/// orders.
 ///
 /// # Errors
 /// A value is not valid, or no router would remain.

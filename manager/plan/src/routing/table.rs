@@ -52,7 +52,8 @@ pub(crate) struct RouteTable {
 }
 
 impl RouteTable {
-    /// Derives the table. While a deployment passes an address to another service, both claim it, and the older one keeps it.
+    /// Derives the table. While a deployment passes an address to another service, both claim it, and the older one
+    /// keeps it.
     pub(crate) fn of(state: &State) -> Self {
         let live = state.routed_services().filter(|service| !service.removing);
         let routed = |service: &Arc<Service>| {
@@ -102,7 +103,8 @@ pub(crate) fn routers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
     state.nodes().filter(|node| node_state(node) == NodeState::Ready && runs_router(state, node))
 }
 
-/// The nodes whose machine answers and whose daemon does not. Their routers may go on, with the last rules that they got.
+/// The nodes whose machine answers and whose daemon does not. Their routers may go on, with the last rules that they
+/// got.
 pub(crate) fn unattended_routers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
     state
         .nodes()

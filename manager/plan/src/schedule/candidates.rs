@@ -1,4 +1,5 @@
-//! Keeps the table of nodes and its indexes from round to round, so that placing a task reads only the nodes that have changed.
+//! Keeps the table of nodes and its indexes from round to round, so that placing a task reads only the nodes that have
+//! changed.
 //!
 //! This only saves time: indexes that are computed from the state lead to the same choice.
 //!
@@ -18,7 +19,8 @@ use crate::constraint::Class;
 
 /// The number of indexes of each kind that are kept. Each needs up to 200 bytes for a node.
 pub(super) const MAX_INDEXES: usize = 32;
-/// A service on more nodes, and on a quarter of all, has a ranking of its own: a change to another service would read them all.
+/// A service on more nodes, and on a quarter of all, has a ranking of its own: a change to another service would read
+/// them all.
 const MAX_NODES_OF_SHARED_RANKING: usize = 256;
 
 /// The nodes and their load.
@@ -44,7 +46,8 @@ impl Candidates {
         std::mem::take(&mut self.inputs)
     }
 
-    /// Chooses a node for each unbound task of the table's current service, as long as suitable nodes are left, and updates their load.
+    /// Chooses a node for each unbound task of the table's current service, as long as suitable nodes are left, and
+    /// updates their load.
     pub(super) fn choose_nodes(&mut self, group: &Group<'_>, full: &[&NetworkId], failing: &[usize]) -> Vec<usize> {
         let (table, mut chosen) = (&mut self.table, Vec::new());
         let (used_nodes, needs) = (table.counts().nodes(), group.needs(full));

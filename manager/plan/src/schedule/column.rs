@@ -1,5 +1,5 @@
-//! A value that is derived from each row of the [`NodeTable`], and kept from round to round. The scheduler's indexes are built on it:
-//! before each use, they read only the rows that have changed.
+//! A value that is derived from each row of the [`NodeTable`], and kept from round to round. The scheduler's indexes
+//! are built on it: before each use, they read only the rows that have changed.
 
 use std::collections::BTreeSet;
 

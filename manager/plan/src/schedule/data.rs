@@ -16,8 +16,8 @@ use crate::images::requests;
 use crate::round::draft::Draft;
 use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
 
-/// How long a task with a new volume waits for nodes that have not reported their volumes. They need milliseconds, and one that
-/// never reports must not block the others.
+/// How long a task with a new volume waits for nodes that have not reported their volumes. They need milliseconds, and
+/// one that never reports must not block the others.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Part of the message of a task that waits for a move.
 const BEING_MOVED: &str = "is being moved";
@@ -111,8 +111,8 @@ impl Candidates {
         }
     }
 
-    /// Chooses the node for a new volume, and prefers one with room for all services that mount it. `prepared`: the node
-    /// that has got the images for an update.
+    /// Chooses the node for a new volume, and prefers one with room for all services that mount it. `prepared`: the
+    /// node that has got the images for an update.
     fn choose(
         &self,
         view: &State,

@@ -18,7 +18,8 @@ use crate::nodes::node_state;
 
 /// The most avoided nodes that a message names. Each assigned task stores the message.
 const MAX_NAMED_NODES: usize = 10;
-/// The most waiting tasks of a service whose message counts nodes. Such a message is written again whenever a node joins or is lost.
+/// The most waiting tasks of a service whose message counts nodes. Such a message is written again whenever a node
+/// joins or is lost.
 pub(super) const MAX_TASKS_WITH_COUNTS: usize = 10;
 
 /// Whether the messages of a service's pending tasks count nodes, after `placed` of them have got a node.
@@ -140,8 +141,9 @@ impl Refusals {
         self.suitable.iter().try_fold(0, add).unwrap_or(limit)
     }
 
-    /// The message that each waiting task of a group stores. Unless it [`counts_nodes`], it has no numbers, and names only
-    /// the first kind of reason that occurs: capacity, availability, placement. That rarely changes, so a lost node does not rewrite each task.
+    /// The message that each waiting task of a group stores. Unless it [`counts_nodes`], it has no numbers, and names
+    /// only the first kind of reason that occurs: capacity, availability, placement. That rarely changes, so a lost
+    /// node does not rewrite each task.
     pub(super) fn message(&self, counts_nodes: bool) -> String {
         if self.counts.is_empty() {
             return "the cluster has no node".to_owned();

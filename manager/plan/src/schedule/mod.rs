@@ -1,8 +1,9 @@
 //! Assigns pending tasks to nodes.
 //!
-//! Tasks with the same specification are placed together, as a group. Constraints and platforms form a *class*, for which the
-//! suitable nodes are computed once. The scheduler prefers nodes without faults on which the service does not fail repeatedly,
-//! then those with the fewest tasks of the service, then those with the fewest tasks, then the smallest id.
+//! Tasks with the same specification are placed together, as a group. Constraints and platforms form a *class*, for
+//! which the suitable nodes are computed once. The scheduler prefers nodes without faults on which the service does not
+//! fail repeatedly, then those with the fewest tasks of the service, then those with the fewest tasks, then the
+//! smallest id.
 
 mod candidates;
 mod column;
@@ -72,7 +73,8 @@ impl Scheduler {
         }
     }
 
-    /// Wakes the tasks that the changes since the last round concern. Returns whether this round may have something to do.
+    /// Wakes the tasks that the changes since the last round concern. Returns whether this round may have something to
+    /// do.
     fn wake(&mut self, view: &State, now: UnixTime, pools: &mut Pools) -> bool {
         let Some(difference) = since(&mut self.last, view) else {
             self.parked = ParkedTasks::with_due(view.services_with_pending_tasks());
@@ -93,8 +95,8 @@ impl Scheduler {
     }
 }
 
-/// Assigns the pending tasks of a service and those of all updates, which get their nodes first. Tasks that wait for a move hold their
-/// capacity. The other tasks that wait do not change the result, and may be very many.
+/// Assigns the pending tasks of a service and those of all updates, which get their nodes first. Tasks that wait for a
+/// move hold their capacity. The other tasks that wait do not change the result, and may be very many.
 pub(crate) fn run_for_update(draft: &mut Draft<'_>, service_id: &ServiceId, nodes: &mut Candidates, pools: &mut Pools) {
     let state = &draft.state;
     let of_moves =
@@ -132,8 +134,8 @@ pub(crate) fn is_refused(task: &Task) -> bool {
     task.observed() == TaskState::Pending && !task.status().error.is_empty()
 }
 
-/// Whether an update has just created tasks of the group. These are placed first: their predecessors were stopped to make room
-/// for them, and not for waiting tasks of other services.
+/// Whether an update has just created tasks of the group. These are placed first: their predecessors were stopped to
+/// make room for them, and not for waiting tasks of other services.
 fn has_successors(view: &State, group: &Group<'_>) -> bool {
     view.service(group.service_id).is_some_and(|service| is_updating(&service))
         && group.tasks().any(|task| !is_refused(task))
@@ -236,8 +238,8 @@ impl Candidates {
     }
 }
 
-/// An earlier task of the same slot that may still run on the node. The new task has to wait for its end, because two tasks
-/// must not write to one volume.
+/// An earlier task of the same slot that may still run on the node. The new task has to wait for its end, because two
+/// tasks must not write to one volume.
 fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
     let in_same_slot = |other: &&Arc<Task>| {
         other.id != task.id && other.slot == task.slot && other.service_id == task.service_id && other.occupies_node()

@@ -1,5 +1,5 @@
-//! Parks the pending tasks that can't start, so that they cost nothing while they wait. The scheduler skips such a task until one of its
-//! triggers occurs. `waiting` decides which triggers a task gets.
+//! Parks the pending tasks that can't start, so that they cost nothing while they wait. The scheduler skips such a task
+//! until one of its triggers occurs. `waiting` decides which triggers a task gets.
 //!
 //! This only saves time: a new scheduler parks the same tasks before it places any.
 //!
@@ -48,7 +48,8 @@ pub(super) struct Wait {
     pub(super) holds: Vec<(OwnedNodeId, Hold)>,
 }
 
-/// A change that may let a task start, or give it another message. A change of the task or of its service always counts.
+/// A change that may let a task start, or give it another message. A change of the task or of its service always
+/// counts.
 ///
 /// The order matters: the scheduler polls the variants before `NextRound`, and `Time` follows it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,6 +1,7 @@
 //! The available nodes of a class, by load. All services of the class share this index.
 //!
-//! In a large cluster, most nodes have no task of a given service, so the first few nodes of this order include the best one.
+//! In a large cluster, most nodes have no task of a given service, so the first few nodes of this order include the
+//! best one.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -42,13 +43,15 @@ impl ClassNodes {
     }
 }
 
-/// Searches [`ClassNodes`] for groups with the same needs. It skips the nodes that it has found to be full, until they change.
+/// Searches [`ClassNodes`] for groups with the same needs. It skips the nodes that it has found to be full, until they
+/// change.
 #[derive(Debug, Default)]
 pub(super) struct Search {
     /// The version of the table at the last search.
     version: usize,
     last_full: Option<LoadKey>,
-    /// All nodes up to `last_full` that may have capacity. If the load of a node changes, a later search removes its old key.
+    /// All nodes up to `last_full` that may have capacity. If the load of a node changes, a later search removes its
+    /// old key.
     open: BTreeSet<LoadKey>,
 }
 

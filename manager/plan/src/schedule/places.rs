@@ -1,4 +1,5 @@
-//! Tells whether the scheduler would find a node for the next task of a slot. Updates ask this before they stop a task that works.
+//! Tells whether the scheduler would find a node for the next task of a slot. Updates ask this before they stop a task
+//! that works.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -68,7 +69,8 @@ impl<'v> Places<'v> {
         group_of(self.view, &task).and_then(|group| self.find(&task, &group, leaving)).is_some()
     }
 
-    /// Takes room for the next task of a slot, so that other slots do not count on it. Returns a node that has this room.
+    /// Takes room for the next task of a slot, so that other slots do not count on it. Returns a node that has this
+    /// room.
     pub(crate) fn reserve(&mut self, slot: SlotKey<'_>, leaving: &[&Arc<Task>]) -> Option<&NodeId> {
         let task = successor(self.service, slot);
         let group = group_of(self.view, &task)?;
@@ -78,14 +80,15 @@ impl<'v> Places<'v> {
         Some(self.table.node(at).id())
     }
 
-    /// Whether the scheduler would stop this task for its successor, because of a port or the limit of replicas on its node.
+    /// Whether the scheduler would stop this task for its successor, because of a port or the limit of replicas on its
+    /// node.
     pub(crate) fn is_in_the_way(&self, old: &Task) -> bool {
         let task = successor(self.service, SlotKey::of(old));
         group_of(self.view, &task).is_some_and(|group| self.table.is_in_the_way(self.view, old, &group, &[]))
     }
 
-    /// Whether the next task of a slot is about to have a node without an action of a user: one whose tasks are stopping, or
-    /// that is expected to answer again.
+    /// Whether the next task of a slot is about to have a node without an action of a user: one whose tasks are
+    /// stopping, or that is expected to answer again.
     pub(crate) fn opens_soon(&mut self, slot: SlotKey<'_>, leaving: &[&Arc<Task>]) -> bool {
         let (view, task) = (self.view, successor(self.service, slot));
         let Some(group) = group_of(view, &task) else { return false };
@@ -154,14 +157,16 @@ impl<'v> Places<'v> {
     }
 }
 
-/// Whether a node would suit a next task of a service if it were available, and the tasks had ended that `leaves` selects. Reads only this node.
+/// Whether a node would suit a next task of a service if it were available, and the tasks had ended that `leaves`
+/// selects. Reads only this node.
 pub(crate) fn may_suit(view: &State, service: &Service, node: &NodeId, leaves: impl FnMut(&Task) -> bool) -> bool {
     let task = successor(service, SlotKey::Number(1));
     let (Some(node), Some(group)) = (view.node(node), group_of(view, &task)) else { return false };
     group.class.check(&node).is_ok() && fits_without(view, &node, &group, leaves)
 }
 
-/// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other one.
+/// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other
+/// one.
 pub(super) fn successor(service: &Service, slot: SlotKey<'_>) -> Task {
     let (slot, node_id) = match slot {
         SlotKey::Number(number) => (number, String::new()),

@@ -1,7 +1,7 @@
 //! Chooses tasks that should move, so that services are spread as if all their tasks were placed now.
 //!
-//! The scheduler places the successors of these tasks. The nodes that are chosen here predict its choice, with the same order of
-//! criteria.
+//! The scheduler places the successors of these tasks. The nodes that are chosen here predict its choice, with the same
+//! order of criteria.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -40,8 +40,9 @@ struct ServiceSpread<'v> {
     moves: Vec<TaskMove>,
 }
 
-/// The moves after which the numbers of a service's tasks differ by one at most: between the values of the first placement
-/// preference, then between those of the next one, and at last between nodes. `tasks`: its tasks, one for each slot.
+/// The moves after which the numbers of a service's tasks differ by one at most: between the values of the first
+/// placement preference, then between those of the next one, and at last between nodes. `tasks`: its tasks, one for
+/// each slot.
 pub(crate) fn moves<'v>(view: &'v State, tasks: &[&'v Arc<Task>], now: UnixTime) -> Vec<TaskMove> {
     NodeLoads::of(view).spread(tasks, now).map(|service| service.moves).unwrap_or_default()
 }
@@ -131,8 +132,8 @@ impl<'v> NodeLoads<'v> {
         branches.iter().find_map(|nodes| self.next_move(service, nodes, rest))
     }
 
-    /// Moves a task of the service away from a node, if the scheduler would place its successor on a node with at least two tasks
-    /// less. The service stays spread, because that is the scheduler's first criterion.
+    /// Moves a task of the service away from a node, if the scheduler would place its successor on a node with at least
+    /// two tasks less. The service stays spread, because that is the scheduler's first criterion.
     fn relieve(&mut self, service: &mut ServiceSpread<'v>, from: usize) -> bool {
         let count = service.count(from);
         self.table.select_service(self.view, service.group.service_id);

@@ -1,5 +1,5 @@
-//! Ranks the nodes of a class for one service at a time: by its placement preferences, which spread its tasks evenly over the values
-//! of node labels, and then by [`Rank`]. A change to another service reads only the nodes of these two.
+//! Ranks the nodes of a class for one service at a time: by its placement preferences, which spread its tasks evenly
+//! over the values of node labels, and then by [`Rank`]. A change to another service reads only the nodes of these two.
 //!
 //! Cost: full nodes are read again if the previous service had other reservations, or if the next task of an update
 //! does not fit on the node of the old one.

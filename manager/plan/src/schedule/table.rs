@@ -47,7 +47,8 @@ struct Row {
     free: Resources,
     tasks: u32,
     host_ports: BTreeSet<PublishedPort>,
-    /// Corrects the state's number of the current service's tasks in service. Tasks that are about to be replaced do not count.
+    /// Corrects the state's number of the current service's tasks in service. Tasks that are about to be replaced do
+    /// not count.
     more_in_service: i32,
     /// Corrects the number of all its tasks. Those that stop count too, because they may still write to its volume.
     more_replicas: i32,
@@ -63,14 +64,16 @@ pub(super) struct Hold {
 /// All holds, by node and task.
 pub(super) type Holds = OrdMap<(OwnedNodeId, OwnedTaskId), Hold>;
 
-/// The index of a node. Positions are ordered by the first bytes of the ids, so that a choice does not depend on the order of joins.
+/// The index of a node. Positions are ordered by the first bytes of the ids, so that a choice does not depend on the
+/// order of joins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
     prefix: u64,
     pub(super) at: usize,
 }
 
-/// How well a node suits another task of a service. The lowest rank is the best; the fields are in the order of their weight.
+/// How well a node suits another task of a service. The lowest rank is the best; the fields are in the order of their
+/// weight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     fails_repeatedly: bool,
@@ -97,7 +100,8 @@ pub(super) struct NodeTable {
     service: OwnedServiceId,
     /// The tasks that the current service has in the state.
     counts: NodeCounts,
-    /// The indexes of the latest changes, the last one at the end. There are no more than rows, because all rows can be read instead.
+    /// The indexes of the latest changes, the last one at the end. There are no more than rows, because all rows can be
+    /// read instead.
     changes: VecDeque<usize>,
     /// The number of all changes.
     version: usize,
@@ -116,7 +120,8 @@ impl NodeTable {
         }
     }
 
-    /// Makes the table show this state, and reads only the nodes that differ. The removal of a node changes another one's index.
+    /// Makes the table show this state, and reads only the nodes that differ. The removal of a node changes another
+    /// one's index.
     pub(super) fn refresh(&mut self, view: &State) {
         if self.version == 0 {
             *self = Self::of(view);
@@ -300,7 +305,8 @@ impl NodeTable {
         self.counts = view.node_counts(id);
     }
 
-    /// The nodes that are chosen last, in ascending order: the service fails there repeatedly, or they report a fault that may make it fail.
+    /// The nodes that are chosen last, in ascending order: the service fails there repeatedly, or they report a fault
+    /// that may make it fail.
     pub(super) fn failing(&self, view: &State, service_id: &ServiceId, now: UnixTime) -> Vec<usize> {
         let mut failures: BTreeMap<usize, usize> = BTreeMap::new();
         // Tasks that were replaced or told to stop are not among them, even if their node reports a failure later.
@@ -318,8 +324,8 @@ impl NodeTable {
         self.rows[at].refusal(&self.counts, group, full)
     }
 
-    /// Whether this task of the group's service is the only reason why another one can't run on its node: both publish the same
-    /// port there, or the service may have no more replicas on it.
+    /// Whether this task of the group's service is the only reason why another one can't run on its node: both publish
+    /// the same port there, or the service may have no more replicas on it.
     pub(super) fn is_in_the_way(&self, view: &State, task: &Task, group: &Group<'_>, full: &[&NetworkId]) -> bool {
         let Some(at) = self.index_of_task(task) else { return false };
         let mut row = self.rows[at].clone();
@@ -335,8 +341,8 @@ impl NodeTable {
         self.row_without(at, view, leaving).refusal(&self.counts, group, &[]).is_none()
     }
 
-    /// Whether a task of the group does not fit on the node after the end of `leaving`, but will when all tasks that are stopping
-    /// there have ended, and the node answers again.
+    /// Whether a task of the group does not fit on the node after the end of `leaving`, but will when all tasks that
+    /// are stopping there have ended, and the node answers again.
     pub(super) fn opens_soon(&self, at: usize, view: &State, leaving: &[&Arc<Task>], group: &Group<'_>) -> bool {
         let mut row = self.row_without(at, view, leaving);
         if row.refusal(&self.counts, group, &[]).is_none() {
@@ -394,7 +400,8 @@ impl NodeTable {
     }
 }
 
-/// Whether a task of the group would fit on the node if that were available, and the tasks had ended that `leaves` selects.
+/// Whether a task of the group would fit on the node if that were available, and the tasks had ended that `leaves`
+/// selects.
 pub(super) fn fits_without(
     view: &State,
     node: &Arc<Node>,

@@ -1,5 +1,5 @@
-//! Decides which pending tasks wait, and for what. This happens before a round places any task, because the managers' log may refuse
-//! what the round decides.
+//! Decides which pending tasks wait, and for what. This happens before a round places any task, because the managers'
+//! log may refuse what the round decides.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -84,7 +84,8 @@ impl Triage<'_, '_> {
         }
     }
 
-    /// Parks the tasks of a group that still wait for the reason in their message. Those that may run anywhere join a queue unchecked.
+    /// Parks the tasks of a group that still wait for the reason in their message. Those that may run anywhere join a
+    /// queue unchecked.
     fn park_refused(&mut self, mut group: Group<'_>) {
         let (view, full) = (self.view, group.full_networks(self.view, self.pools));
         self.nodes.table.select_replicas(view, group.service_id);
@@ -138,7 +139,8 @@ impl Triage<'_, '_> {
         waits.then(|| vec![Trigger::Refusals(Arc::new(group.needs(full)), self.nodes.refusals(group, full).revision())])
     }
 
-    /// The triggers for the nodes of the other tasks in a slot, which may have to stop for this one. `None`: one has to, or has no node.
+    /// The triggers for the nodes of the other tasks in a slot, which may have to stop for this one. `None`: one has
+    /// to, or has no node.
     fn await_predecessors(&self, group: &Group<'_>, full: &[&NetworkId], task: &Task) -> Option<Vec<Trigger>> {
         if self.view.crowded_slots(group.service_id).next().is_none() {
             return Some(Vec::new());

@@ -382,7 +382,8 @@ fn inherit(old: &ServiceSpec, spec: &mut ServiceSpec) {
     }
 }
 
-/// Keeps the present constraints in a rollback if the former ones exclude the node to which the service's data has moved since.
+/// Keeps the present constraints in a rollback if the former ones exclude the node to which the service's data has
+/// moved since.
 fn stay_with_data(state: &State, old: &ServiceSpec, spec: &mut ServiceSpec) {
     let present = &old.task().placement().constraints;
     let has_node = |spec: &ServiceSpec| volumes::check(state, &[spec]).refusals.is_empty();

@@ -91,8 +91,8 @@ pub(super) fn stack_of(service: &Service) -> Option<&str> {
     service.spec().annotations().stack().filter(|_| service.attached_container().is_none())
 }
 
-/// The objects that have the label of a stack: services, secrets, configs and networks, each by name. That is an order in which they
-/// can be removed.
+/// The objects that have the label of a stack: services, secrets, configs and networks, each by name. That is an order
+/// in which they can be removed.
 pub(super) fn members(state: &State, stack: &str) -> Vec<StackObject> {
     let is_own = |annotations: &Annotations| annotations.stack() == Some(stack) && !annotations.is_former_version();
     let sorted = |kind: Kind, mut names: Vec<&str>| -> Vec<StackObject> {
@@ -133,7 +133,8 @@ pub(crate) fn missing_services(state: &State, deployment: &StackDeployment) -> V
     missing
 }
 
-/// Splits a content into parts that each fit into a command. They replace what an earlier request has left under their ids.
+/// Splits a content into parts that each fit into a command. They replace what an earlier request has left under their
+/// ids.
 pub(super) fn split(state: &State, stack: &str, number: u64, content: StackRevision) -> Vec<StackRevision> {
     let one = StackRevision::default;
     let services = content.services.into_iter().map(|service| StackRevision { services: vec![service], ..one() });
@@ -212,7 +213,8 @@ pub(super) fn capture(state: &State, content: &mut StackRevision, objects: &[Sta
     }
 }
 
-/// A specification as a revision has it. It has names instead of ids, because an object that is pruned and restored gets another id.
+/// A specification as a revision has it. It has names instead of ids, because an object that is pruned and restored
+/// gets another id.
 pub(super) fn portable(state: &State, spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     // Equal files give equal revisions under any load.

@@ -210,7 +210,8 @@ fn wait_for_job(
     Ok(None)
 }
 
-/// Asks a node to get the images of a service that takes over data there. Returns until when the former writer goes on running.
+/// Asks a node to get the images of a service that takes over data there. Returns until when the former writer goes on
+/// running.
 fn wait_for_images(
     state: &State,
     step: &mut StackStep,
@@ -236,8 +237,8 @@ fn wait_for_images(
     Err(Halt::Failed(DeploymentFailure::because(cause)))
 }
 
-/// Until when a service waits for the tasks of another one, whose data it gets. Fails after that time. `since`: the earliest
-/// start of the wait.
+/// Until when a service waits for the tasks of another one, whose data it gets. Fails after that time. `since`: the
+/// earliest start of the wait.
 fn wait_for_writer(
     state: &State,
     name: &str,
@@ -266,8 +267,8 @@ fn removal_deadline(state: &State, stack: &str, removals: &[StackObject], times:
     removed.map(|service| start(service) + defaults::stop_grace(service) + STOP_TIMEOUT).max()
 }
 
-/// Fails if a service has failed that the deployment has changed. Another one that fails does not prevent deployments: it is a problem
-/// in the result.
+/// Fails if a service has failed that the deployment has changed. Another one that fails does not prevent deployments:
+/// it is a problem in the result.
 fn check_failures(steps: &[StackStep], verdicts: &BTreeMap<String, Verdict>) -> Result<(), Halt> {
     let mut changed = steps.iter().filter(|step| step.is_changed).filter_map(|step| verdicts.get(&step.name));
     changed.try_for_each(|verdict| match verdict {
@@ -276,8 +277,8 @@ fn check_failures(steps: &[StackStep], verdicts: &BTreeMap<String, Verdict>) -> 
     })
 }
 
-/// Fails without a rollback if a changed service has a task that has opened no port. Such a revision must not count as good. But the
-/// first start of some applications takes many minutes, and a rollback would interrupt it.
+/// Fails without a rollback if a changed service has a task that has opened no port. Such a revision must not count as
+/// good. But the first start of some applications takes many minutes, and a rollback would interrupt it.
 fn check_ports(
     deployment: &mut StackDeployment,
     steps: &[StackStep],
@@ -294,7 +295,8 @@ fn check_ports(
     Ok(())
 }
 
-/// Whether the dependencies of a service allow its step. `is_strict`: a condition that will never hold fails the deployment.
+/// Whether the dependencies of a service allow its step. `is_strict`: a condition that will never hold fails the
+/// deployment.
 fn is_due(service: &StackService, verdicts: &BTreeMap<String, Verdict>, is_strict: bool) -> Result<bool, Halt> {
     let mut is_due = true;
     for dependency in &service.depends_on {

@@ -19,8 +19,8 @@ use crate::validate;
 /// The most objects of a stack. Its record lists them, and is a part of each command of a deployment.
 pub(super) const MAX_OBJECTS: usize = 1000;
 
-/// The content that a document describes, and the new versions of secrets and configs to which it refers. These are former versions
-/// until the deployment gives them their names.
+/// The content that a document describes, and the new versions of secrets and configs to which it refers. These are
+/// former versions until the deployment gives them their names.
 pub(super) fn read(
     state: &State,
     stack: &Stack,
@@ -126,7 +126,8 @@ fn has_same_content(a: &FileVersion, b: &FileVersion) -> bool {
     a.data == b.data && a.templating == b.templating
 }
 
-/// Sorts services so that each comes after those that it depends on, and otherwise by name. Dependencies on other services are dropped.
+/// Sorts services so that each comes after those that it depends on, and otherwise by name. Dependencies on other
+/// services are dropped.
 fn in_order(mut rest: Vec<StackService>) -> Result<Vec<StackService>, Error> {
     let mut unsorted: BTreeSet<String> = rest.iter().map(|service| service.name().to_owned()).collect();
     for service in &mut rest {

@@ -26,7 +26,8 @@ pub(super) fn next_number(stack: &Stack) -> u64 {
     stack.newest().map_or(0, |newest| newest.number) + 1
 }
 
-/// Makes a deployment the newest one of a stack. `content`: the objects that it applies. `skipped`: the others of its revision.
+/// Makes a deployment the newest one of a stack. `content`: the objects that it applies. `skipped`: the others of its
+/// revision.
 pub(super) fn start(
     state: &State,
     stack: &mut Stack,
@@ -104,8 +105,8 @@ pub(super) fn list(texts: &mut Vec<String>, text: &str) {
     }
 }
 
-/// The last good revision before the current one. After a rollback, that is one before the revision that it has restored: the user
-/// has left those in between.
+/// The last good revision before the current one. After a rollback, that is one before the revision that it has
+/// restored: the user has left those in between.
 pub(super) fn rollback_target(stack: &Stack) -> Option<&StackDeployment> {
     let newest = stack.newest()?;
     let before = if newest.is_good() { newest.origin } else { newest.number };
@@ -116,12 +117,14 @@ fn good_before(stack: &Stack, number: u64) -> Option<&StackDeployment> {
     stack.deployments.iter().find(|earlier| earlier.is_good() && earlier.number < number)
 }
 
-/// For a rollback by the managers, the revision that it has restored: users know that number. Otherwise the revision itself.
+/// For a rollback by the managers, the revision that it has restored: users know that number. Otherwise the revision
+/// itself.
 fn requested<'a>(stack: &'a Stack, good: &'a StackDeployment) -> &'a StackDeployment {
     stack.deployment(good.restores).filter(|_| good.undoes != 0).unwrap_or(good)
 }
 
-/// Starts a deployment with the content of an earlier revision. `deployment` has the request: author, time, `restores` and `undoes`.
+/// Starts a deployment with the content of an earlier revision. `deployment` has the request: author, time, `restores`
+/// and `undoes`.
 pub(super) fn roll_back(
     state: &State,
     stack: &mut Stack,
@@ -171,7 +174,8 @@ pub(super) fn roll_back(
     Ok(preview)
 }
 
-/// Refuses a rollback that changes a job, for a revision that was never good. It would count the job as done, and start what waits for it.
+/// Refuses a rollback that changes a job, for a revision that was never good. It would count the job as done, and start
+/// what waits for it.
 fn check_skipped_jobs(preview: &Preview, revision: u64) -> Result<(), Error> {
     let is_skipped = |job: &&Arc<Service>| job.has_run && !job.removing && preview.changes_service(job.name());
     let Some(job) = preview.after.services().find(is_skipped) else { return Ok(()) };

@@ -44,7 +44,8 @@ fn dependencies(state: &State, goal: Goal<'_>, job: &str) -> BTreeSet<String> {
     found
 }
 
-/// Describes the runs that began before a deployment, and have failed during it. Their own deployment has ended, and can't say so.
+/// Describes the runs that began before a deployment, and have failed during it. Their own deployment has ended, and
+/// can't say so.
 pub(super) fn failed_runs(state: &State, stack: &str, started: UnixTime) -> Vec<String> {
     let earlier = of_stack(state, stack).filter(|job| job.spec_ns < started.as_ns());
     let notes = earlier.filter_map(|job| {
@@ -78,8 +79,8 @@ pub(super) fn running(state: &State, stack: &str, name: &str) -> Option<Arc<Serv
     is_running.then_some(job)
 }
 
-/// For a job that the stack does not have yet: a job that the revision lacks, and that still runs. It is usually the same migration
-/// under its former name.
+/// For a job that the stack does not have yet: a job that the revision lacks, and that still runs. It is usually the
+/// same migration under its former name.
 fn former_job(state: &State, goal: Goal<'_>, wanted: &ServiceSpec) -> Option<Arc<Service>> {
     if goal.is_rollback || !runs_once(wanted) {
         return None;

@@ -1,11 +1,12 @@
 //! Stacks: applications whose revisions the leader deploys.
 //!
-//! The cluster API calls [`prepare`] for a deployment or rollback. It deploys the request on a copy of the state, which validates all
-//! of it and gives the plan, and returns the actions that store the revision. The leader's loop calls [`plan`], which takes the same
-//! steps on the real state: networks, secrets and configs, then each service after those that it depends on, then the removals.
+//! The cluster API calls [`prepare`] for a deployment or rollback. It deploys the request on a copy of the state, which
+//! validates all of it and gives the plan, and returns the actions that store the revision. The leader's loop calls
+//! [`plan`], which takes the same steps on the real state: networks, secrets and configs, then each service after those
+//! that it depends on, then the removals.
 //!
-//! Each command of [`plan`] is atomic, and records its steps in the stack. So a new leader continues where the last one has stopped,
-//! and no step is taken twice, which would undo what a user has changed since.
+//! Each command of [`plan`] is atomic, and records its steps in the stack. So a new leader continues where the last one
+//! has stopped, and no step is taken twice, which would undo what a user has changed since.
 //!
 //! Cost: the start and the end of a deployment read all volumes, and the waiting tasks whose data has no node. Between
 //! them, all nodes and the stack's tasks are read at intervals: twice a second with 10,000 nodes.
@@ -58,8 +59,8 @@ pub use view::{list, view};
 use crate::validate;
 use batch::StepBatch;
 
-/// How long the parts of a large request are kept although no revision refers to them. They are stored before the revision, and a
-/// request has 30 s.
+/// How long the parts of a large request are kept although no revision refers to them. They are stored before the
+/// revision, and a request has 30 s.
 pub(crate) const STAGING_TIME: Duration = Duration::from_secs(120);
 
 /// Why a request for a stack is refused.
@@ -108,7 +109,8 @@ impl Error {
 pub struct RoundTimes {
     /// The current time.
     pub now: UnixTime,
-    /// When this leader was elected. The time before does not count against a service: nodes may have had nobody to report to.
+    /// When this leader was elected. The time before does not count against a service: nodes may have had nobody to
+    /// report to.
     pub elected_at: UnixTime,
     /// See [`crate::nodes::reported_until`]. Only the time before counts in favour of a new task.
     pub reported_until: UnixTime,
@@ -119,16 +121,18 @@ pub struct RoundTimes {
 /// The next steps of all stacks.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StackRound {
-    /// Commands to propose in this order. The actions of each succeed or fail together. The next round replaces a refused one.
+    /// Commands to propose in this order. The actions of each succeed or fail together. The next round replaces a
+    /// refused one.
     pub commands: Vec<Vec<Action>>,
     /// When to plan again if nothing changes before.
     pub next_wake: Option<UnixTime>,
-    /// A command had no room for all steps that are due. The next round should follow before tasks are planned, so that those
-    /// do not follow an intermediate specification.
+    /// A command had no room for all steps that are due. The next round should follow before tasks are planned, so that
+    /// those do not follow an intermediate specification.
     pub continues: bool,
 }
 
-/// Plans the next steps of all stacks. `ids` generates unique ids. Call it after each round of the [`Planner`](crate::Planner).
+/// Plans the next steps of all stacks. `ids` generates unique ids. Call it after each round of the
+/// [`Planner`](crate::Planner).
 pub fn plan(state: &State, times: RoundTimes, ids: &mut dyn FnMut() -> String) -> StackRound {
     let mut round = StackRound::default();
     // Each stack sees the steps of those before it, so that their new networks get different subnets.

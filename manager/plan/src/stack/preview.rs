@@ -40,7 +40,8 @@ impl Preview {
     }
 }
 
-/// Deploys on a copy of the state, as if each service became healthy at once. Fails with the first step that is not possible.
+/// Deploys on a copy of the state, as if each service became healthy at once. Fails with the first step that is not
+/// possible.
 pub(super) fn run(
     before: &State,
     goal: Goal<'_>,

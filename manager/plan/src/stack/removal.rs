@@ -33,7 +33,8 @@ pub fn remove(state: &State, name: &str, now: UnixTime) -> Result<(Vec<Action>, 
     Ok((vec![Action::put(stack)], answer))
 }
 
-/// Whether all objects of a stack were removed one by one, as `docker stack rm` does. Its revisions would keep its secrets for ever.
+/// Whether all objects of a stack were removed one by one, as `docker stack rm` does. Its revisions would keep its
+/// secrets for ever.
 pub(super) fn is_abandoned(state: &State, stack: &Stack) -> bool {
     let is_member = |service: Arc<Service>| !service.removing && content::stack_of(&service) == Some(&*stack.id);
     let exists = |id: &str| state.service(ServiceId::new(id)).is_some_and(is_member);
@@ -41,7 +42,8 @@ pub(super) fn is_abandoned(state: &State, stack: &Stack) -> bool {
     !stack.work().steps.iter().any(|step| exists(&step.service_id)) && content::members(state, &stack.id).is_empty()
 }
 
-/// Takes the next steps of a removal. Returns whether the stack still exists afterwards: it does until its tasks have stopped.
+/// Takes the next steps of a removal. Returns whether the stack still exists afterwards: it does until its tasks have
+/// stopped.
 pub(super) fn advance(batch: &mut StepBatch, stack: &mut Stack) -> bool {
     if !stack.removing {
         return false;

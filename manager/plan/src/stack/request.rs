@@ -25,8 +25,8 @@ const MAX_NOTE: usize = 200;
 /// A request that was validated.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Prepared {
-    /// The parts of a revision that exceeds a log entry. They are proposed first, in any number of commands, and have no effect
-    /// without the commit.
+    /// The parts of a revision that exceeds a log entry. They are proposed first, in any number of commands, and have
+    /// no effect without the commit.
     pub staged: Vec<Action>,
     /// The command that stores the revision. Empty: the request changes nothing.
     pub commit: Vec<Action>,
@@ -123,7 +123,8 @@ fn target(state: &State, stack: &Stack, requested: u64) -> Result<u64, Error> {
     })
 }
 
-/// Decides about a document. If its deployment starts, adds that to `stack`, and returns the actions that store its content.
+/// Decides about a document. If its deployment starts, adds that to `stack`, and returns the actions that store its
+/// content.
 fn deploy(
     state: &State,
     stack: &mut Stack,
@@ -216,8 +217,8 @@ fn check_places(state: &State, given: &StackRevision, preview: &mut Preview) -> 
     Ok(findings.risks.iter().any(|risk| preview.changes_service(&risk.service)))
 }
 
-/// Refuses a service that would write to the data of one that the document lacks, and that stays. It is usually the same service with
-/// another name.
+/// Refuses a service that would write to the data of one that the document lacks, and that stays. It is usually the
+/// same service with another name.
 fn check_leftover_writers(
     state: &State,
     stack: &str,
@@ -293,7 +294,8 @@ fn problems(state: &State, content: &StackRevision, now: UnixTime) -> Vec<String
     problems
 }
 
-/// Gives a stack that has only labels a first revision with what runs now, so that a failed deployment can return to it.
+/// Gives a stack that has only labels a first revision with what runs now, so that a failed deployment can return to
+/// it.
 fn adopt(state: &State, stack: &mut Stack, members: &[StackObject], now: UnixTime) -> Vec<Action> {
     let mut content = StackRevision::default();
     content::capture(state, &mut content, members, false);

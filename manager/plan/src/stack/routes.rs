@@ -13,8 +13,8 @@ use crate::routing::report::RouteReport;
 /// How often a deployment looks again. Acknowledgements and certificates wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The state against which a specification is validated: the other services of the stack have the names that they will have at the
-/// end. Until then they really keep theirs, so a service that is renamed loses no request.
+/// The state against which a specification is validated: the other services of the stack have the names that they will
+/// have at the end. Until then they really keep theirs, so a service that is renamed loses no request.
 ///
 /// `later`: the specification of a service at the end of the deployment; `None`: it is removed.
 pub(super) fn after_handovers<'a>(

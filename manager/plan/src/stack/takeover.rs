@@ -1,7 +1,8 @@
-//! Keeps a service from writing to the data of one that it replaces, for example after a database has got another name in the file.
+//! Keeps a service from writing to the data of one that it replaces, for example after a database has got another name
+//! in the file.
 //!
-//! Services may share a volume, so neither the scheduler nor the node keeps their tasks apart. Only the stack knows that one of them
-//! is meant to end, or to give up the volume.
+//! Services may share a volume, so neither the scheduler nor the node keeps their tasks apart. Only the stack knows
+//! that one of them is meant to end, or to give up the volume.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ impl FormerWriter {
     }
 }
 
-/// The services of a stack that write to data which `wanted` adds to its service. `gives_up`: the revision takes that data from the
-/// service, or lacks the service.
+/// The services of a stack that write to data which `wanted` adds to its service. `gives_up`: the revision takes that
+/// data from the service, or lacks the service.
 pub(super) fn former_writers(
     state: &State,
     stack: &str,
@@ -56,8 +57,8 @@ fn added_data<'a>(state: &State, wanted: &'a ServiceSpec) -> Vec<&'a str> {
 
 /// Whether the tasks of a service have to stop before its own step.
 ///
-/// One replica is stopped in any case: its update would do the same. Several tasks go on serving through their update, unless that
-/// may in turn wait for the data. A job ends by itself.
+/// One replica is stopped in any case: its update would do the same. Several tasks go on serving through their update,
+/// unless that may in turn wait for the data. A job ends by itself.
 pub(super) fn has_to_yield(state: &State, revision: &StackRevision, service: &Service) -> bool {
     !service.is_job() && (service.spec().replicas() == Some(1) || may_wait_for_data(state, revision, service.name()))
 }

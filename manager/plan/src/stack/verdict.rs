@@ -1,5 +1,5 @@
-//! Decides whether a service of a deployment works, has failed, or needs more time. Each service gets a final verdict after a
-//! limited time.
+//! Decides whether a service of a deployment works, has failed, or needs more time. Each service gets a final verdict
+//! after a limited time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::orchestrate::update_config::config_of;
 use crate::round::slot_key::SlotKey;
 use crate::{defaults, progress};
 
-/// After so many failures in one slot, a service has failed. The first ones may only show that a dependency was not ready.
+/// After so many failures in one slot, a service has failed. The first ones may only show that a dependency was not
+/// ready.
 const MAX_FAILURES: u64 = 3;
 /// How long a changed service may make no progress: enough to fetch a large image.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(15);
@@ -24,7 +25,8 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 /// The same for a job whose task runs: a migration may take hours.
 pub(super) const JOB_TIMEOUT: Duration = Duration::from_hours(6);
-/// How long a new task may keep all published ports closed after its readiness timeout: enough for most servers that start slowly.
+/// How long a new task may keep all published ports closed after its readiness timeout: enough for most servers that
+/// start slowly.
 const PORTS_TIMEOUT: Duration = Duration::from_mins(1);
 /// The most tasks without a node that a verdict names.
 const MAX_NAMED: usize = 5;
@@ -80,7 +82,8 @@ impl DeploymentFailure {
 /// What counts for a verdict.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Watch {
-    /// When the service got its specification, and its revision then. Earlier failures do not count. `None`: there is no deployment.
+    /// When the service got its specification, and its revision then. Earlier failures do not count. `None`: there is
+    /// no deployment.
     applied: Option<(UnixTime, u64)>,
     is_changed: bool,
     /// Replaces the default for the time without progress.
@@ -178,7 +181,8 @@ impl Judge<'_> {
     fn failures_before(&self, task: &Task) -> u64 {
         let short_runs = u64::from(task.history().short_runs);
         let Some((at, _)) = self.watch.applied.filter(|_| task.history.is_some()) else { return short_runs };
-        // A health check may need longer than a short run to fail. The count of restarts begins again with each specification.
+        // A health check may need longer than a short run to fail. The count of restarts begins again with each
+        // specification.
         let restarts = if self.service.spec_ns >= at.as_ns() { task.history().restarts } else { 0 };
         let is_earlier =
             |other: &&Arc<Task>| SlotKey::of(other) == SlotKey::of(task) && other.meta().created_at() >= at;
@@ -225,7 +229,8 @@ impl Judge<'_> {
         new.filter_map(|task| self.state.node_of(task))
     }
 
-    /// By when these nodes have reported what happened while they had no leader or no session, for example in a power failure.
+    /// By when these nodes have reported what happened while they had no leader or no session, for example in a power
+    /// failure.
     fn reported_at(&self) -> Option<UnixTime> {
         let (since, elected_at) = (self.watch.since(), self.watch.times.elected_at);
         // A node could change its description for ever.

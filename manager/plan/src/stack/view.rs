@@ -56,7 +56,8 @@ fn dependencies(state: &State, deployment: &StackDeployment) -> BTreeMap<String,
     entries.collect()
 }
 
-/// The end of the log of the task that has failed a deployment. The rollback may have removed the task with its service.
+/// The end of the log of the task that has failed a deployment. The rollback may have removed the task with its
+/// service.
 fn log_of(state: &State, failed: &StackDeployment) -> Option<StackFailureLog> {
     let kept = state.service_failures(ServiceFailuresId::new(&failed.failed_service))?;
     // Not each repetition of a failure is kept.

@@ -61,8 +61,8 @@ pub fn clock(answer: GetRootCaResponse) -> Checked<Duration> {
     Checked(skep_proto::time::duration(now_ns))
 }
 
-/// Validates a message of a node's stream of logs. `asked`: the tasks whose logs the node still has to send. A task with a
-/// failure is removed from them, so that a node reports one failure for each.
+/// Validates a message of a node's stream of logs. `asked`: the tasks whose logs the node still has to send. A task
+/// with a failure is removed from them, so that a node reports one failure for each.
 ///
 /// # Errors
 /// The batch is too large.
@@ -76,7 +76,8 @@ pub fn log_batch(
     let LogBatch { lines, failures, covered_task_ids: _ } = batch.unwrap_or_default();
     at_most(lines.len() + failures.len(), MAX_LOG_ENTRIES, "lines in a batch of logs")?;
     let lines = lines.into_iter().filter_map(|LogLine { task_id, node_id: _, at_ns, stderr, mut data }| {
-        // Clients print the name of the task before each line. A further line could start with the name of another task.
+        // Clients print the name of the task before each line. A further line could start with the name of another
+        // task.
         let last = data.len().saturating_sub(1);
         if data[..last].contains(&b'\n') {
             let one_line = |(at, byte): (usize, &u8)| if *byte == b'\n' && at < last { b' ' } else { *byte };

@@ -1,5 +1,5 @@
-//! Validates what a node says about itself when it opens a session. Managers pass parts of it to all other nodes, and use its
-//! host name to place tasks and to forward requests.
+//! Validates what a node says about itself when it opens a session. Managers pass parts of it to all other nodes, and
+//! use its host name to place tasks and to forward requests.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
@@ -19,11 +19,11 @@ const MAX_BYTES: usize = 64 << 10;
 const MAX_WORD_CHARS: usize = 64;
 /// The most subnets of a node's interfaces.
 const MAX_SUBNETS: usize = 64;
-/// The widest subnet that a worker can add after it has joined. New networks avoid the subnets of nodes, so a wider one could
-/// cover the address pools.
+/// The widest subnet that a worker can add after it has joined. New networks avoid the subnets of nodes, so a wider one
+/// could cover the address pools.
 const MIN_NEW_PREFIX: u8 = 16;
-/// The MTUs that a node can make other nodes use. Every path that carries IPv6 has the smallest one. The two ends of a narrower
-/// path use their own measurements.
+/// The MTUs that a node can make other nodes use. Every path that carries IPv6 has the smallest one. The two ends of a
+/// narrower path use their own measurements.
 const PATH_MTUS: RangeInclusive<u32> = 1280..=65_535;
 /// Length of a WireGuard key in bytes.
 const TUNNEL_KEY_BYTES: usize = 32;
@@ -43,7 +43,8 @@ pub struct Registration {
     pub follows_redirect: bool,
 }
 
-/// A host name that is safe in tables, in names such as `n2/web`, and in commands that hints suggest. Other characters become `_`.
+/// A host name that is safe in tables, in names such as `n2/web`, and in commands that hints suggest. Other characters
+/// become `_`.
 pub fn hostname(reported: &str) -> String {
     let replace = |(at, c): (usize, char)| if c.is_alphanumeric() || (at > 0 && "-.".contains(c)) { c } else { '_' };
     reported.chars().take(MAX_WORD_CHARS).enumerate().map(replace).collect()
@@ -154,7 +155,8 @@ impl Claimant<'_> {
         self.node.description().data_path_address.is_empty()
     }
 
-    /// Another node among those that have a value. A machine that joins again has the values of its former node, which does not count.
+    /// Another node among those that have a value. A machine that joins again has the values of its former node, which
+    /// does not count.
     fn rival<'n>(&self, mut holders: impl Iterator<Item = &'n Arc<Node>>) -> Option<&'n Arc<Node>> {
         let is_former = |other: &Node| {
             // The source address alone proves nothing: machines behind NAT share it.
@@ -165,8 +167,8 @@ impl Claimant<'_> {
         holders.find(|other| other.id != self.node.id && !is_former(other))
     }
 
-    /// A node can't change its name to one that identifies another node: it would get the tasks and secrets of the constraint
-    /// `node.hostname==NAME`. Machines that join with the same name keep it, and that name is ambiguous.
+    /// A node can't change its name to one that identifies another node: it would get the tasks and secrets of the
+    /// constraint `node.hostname==NAME`. Machines that join with the same name keep it, and that name is ambiguous.
     fn hostname(&self, reported: String, notes: &mut Vec<String>) -> String {
         let known = hostname(&self.node.description().hostname);
         let known = if known.is_empty() { self.node.id.clone() } else { known };
@@ -183,7 +185,8 @@ impl Claimant<'_> {
         known
     }
 
-    /// Other nodes send the traffic for the node's containers to this address, and choose the key for it by the address.
+    /// Other nodes send the traffic for the node's containers to this address, and choose the key for it by the
+    /// address.
     fn address(&self, reported: &str) -> Result<IpAddr, Error> {
         let invalid = || Error::Invalid("data path address");
         let address: IpAddr = reported.parse().map_err(|_| invalid())?;

@@ -1,9 +1,9 @@
-//! Validates the messages that nodes send to managers, before anything uses them. The files of a worker's identity must give
-//! power over that worker's own tasks, and nothing else.
+//! Validates the messages that nodes send to managers, before anything uses them. The files of a worker's identity must
+//! give power over that worker's own tasks, and nothing else.
 //!
-//! Each message is destructured without `..`, so a new field does not compile until it has a rule here. Texts are cut and made
-//! printable instead of being refused, because an honest node must not lose its session over an unusual one. The answers of a
-//! node's Engine API are validated in `skep-api`, in `forward/answer.rs`.
+//! Each message is destructured without `..`, so a new field does not compile until it has a rule here. Texts are cut
+//! and made printable instead of being refused, because an honest node must not lose its session over an unusual one.
+//! The answers of a node's Engine API are validated in `skep-api`, in `forward/answer.rs`.
 
 mod answers;
 mod description;
@@ -42,7 +42,8 @@ const MAX_STATUSES: usize = 10_000;
 const MAX_NAME_CHARS: usize = 255;
 /// The most characters of an error.
 const MAX_ERROR_CHARS: usize = 2048;
-/// Limits for the output of a failed task. Each failure of a service writes the output of ten failures to the managers' log.
+/// Limits for the output of a failed task. Each failure of a service writes the output of ten failures to the managers'
+/// log.
 const MAX_OUTPUT_LINES: usize = 10;
 const MAX_OUTPUT_LINE_CHARS: usize = 300;
 const MAX_OUTPUT_BYTES: usize = 1500;
@@ -281,7 +282,8 @@ impl Untrusted for AttachContainerRequest {
         let Self { service_id, container_id, network, aliases, address, ipv6_address, labels } = self;
         let state = source.state;
         at_most(state.attachments_of_node(source.node_id).count() + 1, MAX_ATTACHMENTS, "attachments to networks")?;
-        // An id has precedence over a name, and lists show its start: a chosen id could attract the commands for a service.
+        // An id has precedence over a name, and lists show its start: a chosen id could attract the commands for a
+        // service.
         let is_free = |reference: &str| match state.find_service(reference) {
             Ok(service) => service.id == service_id && service.attached_node() == Some(source.node_id),
             Err(error) => error == FindError::NotFound,
@@ -308,8 +310,8 @@ impl Untrusted for DetachContainerRequest {
     }
 }
 
-/// Validates a request for a certificate. Its sender may be no node yet. The CA checks the token, and takes only the public key from
-/// `csr`.
+/// Validates a request for a certificate. Its sender may be no node yet. The CA checks the token, and takes only the
+/// public key from `csr`.
 pub fn certificate_request(request: IssueCertificateRequest) -> Checked<IssueCertificateRequest> {
     let availability = request.availability().into();
     let IssueCertificateRequest { csr, token, now_ns, availability: _, hostname: reported, networks } = request;

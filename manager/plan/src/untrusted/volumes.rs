@@ -13,7 +13,8 @@ const MAX_NAME: usize = 255;
 /// The largest size in bytes. Clients add up those of many volumes.
 const MAX_SIZE: u64 = 1 << 56;
 
-/// Leaves out what is invalid or too much. The report is partial then, so that no volume counts as missing because of that.
+/// Leaves out what is invalid or too much. The report is partial then, so that no volume counts as missing because of
+/// that.
 pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
     let NodeVolumes { present, mut removed, mut partial, kept } = report;
     let mut bytes = 0;

@@ -12,7 +12,8 @@ use crate::allocate::shortage;
 use crate::constraint::Class;
 use crate::orchestrate::update::is_updating;
 
-/// Refuses to add a network that lacks addresses for a running service. The update would stop a task whose successor can't start.
+/// Refuses to add a network that lacks addresses for a running service. The update would stop a task whose successor
+/// can't start.
 pub(crate) fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Service) -> Result<(), Error> {
     let added = spec.task().networks.iter().map(|it| it.target()).filter(|id| !is_attached(old.spec(), id));
     for id in added.filter(|id| ready_tasks_outside(state, old, id) > 0) {
@@ -29,8 +30,8 @@ pub(crate) fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Serv
     Ok(())
 }
 
-/// The number of addresses for a service and for all others that are joining the network, including the reserve for nodes.
-/// `None`: they need at most `free`.
+/// The number of addresses for a service and for all others that are joining the network, including the reserve for
+/// nodes. `None`: they need at most `free`.
 fn demand_above(state: &State, spec: &ServiceSpec, old: &Service, network: &NetworkId, free: u64) -> Option<u64> {
     let has_endpoint = |service: &Service| service.endpoint().virtual_ips.iter().any(|it| it.network_id() == network);
     let is_joining = |other: &&Arc<Service>| {
@@ -57,7 +58,8 @@ fn joining_tasks(state: &State, service: &Service, spec: &ServiceSpec, network: 
     wanted.replicas.saturating_sub(live.filter(|task| has_address(task, network)).count() as u64)
 }
 
-/// The number of suitable nodes without an address on the network. The allocator keeps one more address free if other nodes remain.
+/// The number of suitable nodes without an address on the network. The allocator keeps one more address free if other
+/// nodes remain.
 fn joining_nodes(state: &State, classes: &BTreeSet<Class>, network: &NetworkId) -> u64 {
     let outside = state.nodes().filter(|node| node.attachments.iter().all(|it| it.network_id() != network));
     let (suitable, others): (Vec<_>, Vec<_>) =

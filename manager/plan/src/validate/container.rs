@@ -50,8 +50,8 @@ fn check_program(container: &ContainerSpec) -> Result<(), Error> {
             return Err(invalid(field(name), why));
         }
     }
-    // Without a command, the entry point of the image is used. One empty word removes it, and the arguments or the image's
-    // command name the program.
+    // Without a command, the entry point of the image is used. One empty word removes it, and the arguments or the
+    // image's command name the program.
     let words = if container.command == [""] { &container.args } else { &container.command };
     if words.first().is_some_and(String::is_empty) {
         return Err(invalid(field("Command"), "the program to be run has an empty name"));

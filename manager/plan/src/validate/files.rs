@@ -1,4 +1,5 @@
-//! Validates the mounts, secrets and configs of a container. Each needs a different path, which the runtime does not use itself.
+//! Validates the mounts, secrets and configs of a container. Each needs a different path, which the runtime does not
+//! use itself.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,8 @@ const MOUNTS: &str = "TaskTemplate.ContainerSpec.Mounts";
 /// Base directories for relative targets of secrets and configs.
 const SECRETS: &str = "/run/secrets";
 const CONFIGS: &str = "/";
-/// Maximum size of all secrets and configs of a container. Workers keep them in memory, and receive them in each new session.
+/// Maximum size of all secrets and configs of a container. Workers keep them in memory, and receive them in each new
+/// session.
 const MAX_FILES_SIZE: usize = 16 << 20;
 /// Maximum length of a path in the kernel.
 const MAX_PATH: usize = 4095;
@@ -214,7 +216,8 @@ fn resolve<R: Reference>(state: &State, reference: &mut R, paths: &mut UsedPaths
 }
 
 fn check_target(field: &'static str, file: &FileTarget) -> Result<(), Error> {
-    // The path may lead out of the base directory, as in Docker: it is made absolute in the container's own file system.
+    // The path may lead out of the base directory, as in Docker: it is made absolute in the container's own file
+    // system.
     if ["", ".", ".."].contains(&file.name.rsplit('/').next().unwrap_or_default()) {
         return Err(invalid(format!("{field}.File.Name"), format!("target `{}` is not the path of a file", file.name)));
     }

@@ -1,4 +1,5 @@
-//! Validates labels: their names, those that the table of [`skep_common::labels`] defines, and whether they fit the rest of a service.
+//! Validates labels: their names, those that the table of [`skep_common::labels`] defines, and whether they fit the
+//! rest of a service.
 
 use skep_common::Hinted;
 use skep_common::labels::{self, Callers, Labels, Object, REBALANCE, Rebalance, SCHEDULE, ServiceSettings};

@@ -1,8 +1,8 @@
-//! Validates requests of clients before they are proposed, and completes them: names are replaced by ids, and missing values by
-//! defaults.
+//! Validates requests of clients before they are proposed, and completes them: names are replaced by ids, and missing
+//! values by defaults.
 //!
-//! Called by the cluster API on the leader, with the latest state. The state itself refuses conflicts between concurrent requests
-//! (names, ports, subnets). The errors here name the field and say what to do.
+//! Called by the cluster API on the leader, with the latest state. The state itself refuses conflicts between
+//! concurrent requests (names, ports, subnets). The errors here name the field and say what to do.
 
 mod addresses;
 mod container;
@@ -382,8 +382,8 @@ fn check_unused(users: &[User], name: fn(&User) -> String, text: impl FnOnce(Str
     }
 }
 
-/// The services whose specification or running tasks use an object. Tasks of a service that is being removed use it until they
-/// reach the state `until`.
+/// The services whose specification or running tasks use an object. Tasks of a service that is being removed use it
+/// until they reach the state `until`.
 fn users(state: &State, until: TaskState, uses: impl Fn(&TaskSpec) -> bool) -> Vec<User> {
     // Only the tasks of these services are read.
     let with_tasks: BTreeSet<_> = state.specs_of_tasks().filter(|(_, spec)| uses(spec)).map(|(id, _)| id).collect();

@@ -270,7 +270,8 @@ pub fn free_address(state: &State, network: &Network) -> Result<(), Error> {
     allocate::lack_of_addresses(state, network.id()).map_or(Ok(()), |why| Err(Error::InUse(why.to_string())))
 }
 
-/// Checks the address that a user chose for a container; empty: any address. A restarted container may still own the address.
+/// Checks the address that a user chose for a container; empty: any address. A restarted container may still own the
+/// address.
 pub(super) fn check_address(state: &State, network: &Network, address: &str, container: &str) -> Result<(), Error> {
     const FIELD: &str = "IPAMConfig.IPv4Address";
     if address.is_empty() {
@@ -374,8 +375,8 @@ pub fn network_removal(state: &State, network: &Network) -> Result<(), Error> {
     check_unused(&users, User::described, |users| format!("network {} is in use by {users}", network.name()))
 }
 
-/// Whether the service has a virtual IP address on the network. A service that is being removed keeps it until the planner removes
-/// the service, one round after its last task has ended.
+/// Whether the service has a virtual IP address on the network. A service that is being removed keeps it until the
+/// planner removes the service, one round after its last task has ended.
 fn has_address(service: &Service, network: &NetworkId) -> bool {
     service.endpoint().virtual_ips.iter().any(|v| v.network_id() == network && !v.address.is_empty())
 }

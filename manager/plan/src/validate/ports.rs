@@ -16,7 +16,8 @@ use crate::allocate::reserved::{self, Reserved};
 /// Maximum number of ports of a service.
 const MAX_PORTS: usize = 1000;
 
-/// Validates the ports of a service. `own_id`: its id; `None` for a new one. `on_host`: its tasks use the network `host`.
+/// Validates the ports of a service. `own_id`: its id; `None` for a new one. `on_host`: its tasks use the network
+/// `host`.
 pub(super) fn check(
     state: &State,
     endpoint: &EndpointSpec,
@@ -76,7 +77,8 @@ pub(super) fn set_addresses(
     Ok(())
 }
 
-/// Refuses an address of a manager (`host:port`) whose port a service publishes. Connections to it would go to the service.
+/// Refuses an address of a manager (`host:port`) whose port a service publishes. Connections to it would go to the
+/// service.
 pub fn manager_address(state: &State, address: &str) -> Result<(), Error> {
     let owner = |number| Some((number, state.port_owner(PublishedPort { number, protocol: Protocol::Tcp })?));
     let Some((port, owner)) = reserved::port(address).and_then(owner) else { return Ok(()) };
@@ -106,7 +108,8 @@ fn check_port(reserved: &Reserved, port: &PortConfig) -> Result<(), Error> {
     }
 }
 
-/// Refuses a port that another service publishes. Two services can use the same port with mode=host, on different nodes.
+/// Refuses a port that another service publishes. Two services can use the same port with mode=host, on different
+/// nodes.
 fn check_conflict(ports: &[PortConfig], other: &Service) -> Result<(), Error> {
     let (requested, allocated) = (&other.spec().endpoint().ports, &other.endpoint().ports);
     for other_port in requested.iter().chain(allocated).filter(|p| p.published_port != 0) {

@@ -104,7 +104,8 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     Ok(Valid(spec))
 }
 
-/// Refuses a new constraint with a host name that several nodes have: the tasks and their secrets could get to the wrong machine.
+/// Refuses a new constraint with a host name that several nodes have: the tasks and their secrets could get to the
+/// wrong machine.
 fn check_host_names(state: &State, task: &TaskSpec, old: Option<&Service>) -> Result<(), Error> {
     let is_new = |text: &&String| old.is_none_or(|old| !old.spec().task().placement().constraints.contains(text));
     for text in task.placement().constraints.iter().filter(is_new) {
@@ -146,8 +147,8 @@ fn check_host_ports(state: &State, endpoint: &EndpointSpec, task: &TaskSpec) -> 
     Ok(())
 }
 
-/// Refuses more replicas than all nodes can run. This is usually a typing error, and the pending tasks would keep the managers busy.
-/// If nodes were removed, a service can keep its number of replicas or return to its previous one.
+/// Refuses more replicas than all nodes can run. This is usually a typing error, and the pending tasks would keep the
+/// managers busy. If nodes were removed, a service can keep its number of replicas or return to its previous one.
 fn check_replicas(state: &State, replicas: u64, old: Option<&Service>) -> Result<(), Error> {
     let field = "Mode.Replicated.Replicas";
     if replicas > MAX_REPLICAS {

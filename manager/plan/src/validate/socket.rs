@@ -8,14 +8,16 @@ use super::{Error, invalid};
 
 const NAMES: [&str; 2] = [SOCKET.name, SOCKET_STACKS.name];
 
-/// Removes the labels that [`apply`] has copied from the service `old`. Clients send them back, whatever the user has changed.
+/// Removes the labels that [`apply`] has copied from the service `old`. Clients send them back, whatever the user has
+/// changed.
 pub(super) fn remove_copies(spec: &mut ServiceSpec, old: &Service) {
     if let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) {
         container.labels.retain(|name, value| !NAMES.contains(&name.as_str()) || old.labels().get(name) != Some(value));
     }
 }
 
-/// Copies the labels from the service to its containers, so that a change replaces the tasks and each task keeps its own rights.
+/// Copies the labels from the service to its containers, so that a change replaces the tasks and each task keeps its
+/// own rights.
 pub(super) fn apply(spec: &mut ServiceSpec) -> Result<(), Error> {
     let (Some(own), Some(container)) = (&spec.annotations, spec.task.as_mut().and_then(|task| task.container.as_mut()))
     else {

@@ -55,8 +55,8 @@ fn split_versions(spec: &ServiceSpec) -> (ServiceSpec, Vec<String>) {
     (spec, ids)
 }
 
-/// Whether `next` belongs to the same deployment as the service's change to new versions of secrets or configs. `docker stack deploy`
-/// updates these first and the service afterwards, and a rollback has to undo both.
+/// Whether `next` belongs to the same deployment as the service's change to new versions of secrets or configs.
+/// `docker stack deploy` updates these first and the service afterwards, and a rollback has to undo both.
 fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
     let is_open =
         matches!(service.update_status().state(), UpdateState::Unknown | UpdateState::Updating | UpdateState::Paused);
@@ -65,8 +65,8 @@ fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
     before == now && old != new && new.iter().all(|id| old.contains(id) || kept.contains(id))
 }
 
-/// Whether an update is unfinished and `next` replaces no task, for example because it only scales the service. The previous specification
-/// then has to stay: otherwise a rollback would replace working tasks with the failed version.
+/// Whether an update is unfinished and `next` replaces no task, for example because it only scales the service. The
+/// previous specification then has to stay: otherwise a rollback would replace working tasks with the failed version.
 fn continues_update(service: &Service, next: &ServiceSpec) -> bool {
     matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused)
         && !replaces_tasks(service.spec(), next)
@@ -79,7 +79,8 @@ impl Valid<ServiceSpec> {
         Service { id: id.to_string(), spec: Some(self.0), changed_by: created_by.to_owned(), ..Service::default() }
     }
 
-    /// The service with this specification instead of its own, which is kept as the previous one. `changed_by`: see [`Service`].
+    /// The service with this specification instead of its own, which is kept as the previous one. `changed_by`: see
+    /// [`Service`].
     pub fn update(mut self, service: &Service, changed_by: &str) -> Service {
         // Each change of the stored specification of its tasks runs a job again.
         if service.is_job() && is_same_task(service.spec().task(), self.0.task()) {

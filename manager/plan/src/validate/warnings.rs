@@ -1,5 +1,5 @@
-//! Warnings about settings without an effect. They are no errors, because many stack files have such settings. Clients print the
-//! warnings after they create or update a service.
+//! Warnings about settings without an effect. They are no errors, because many stack files have such settings. Clients
+//! print the warnings after they create or update a service.
 
 use std::collections::BTreeMap;
 

@@ -39,7 +39,8 @@ pub(crate) enum Reach {
 /// A mount with data that is on one node only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Binding {
-    /// The name of the volume, or the path of the directory. A name that depends on the node or the task keeps its placeholders.
+    /// The name of the volume, or the path of the directory. A name that depends on the node or the task keeps its
+    /// placeholders.
     pub(crate) source: String,
     pub(crate) reach: Reach,
     /// Each slot has another name.
@@ -86,8 +87,8 @@ impl<'a> Consumer<'a> {
         matches!(self.spec.mode, Some(Mode::Replicated(replicated)) if replicated.replicas == 0)
     }
 
-    /// The read-only bind mounts that influence the node of a stack's service: directories that another service has to fill, and,
-    /// with one replica, files that may exist only beside the Compose file.
+    /// The read-only bind mounts that influence the node of a stack's service: directories that another service has to
+    /// fill, and, with one replica, files that may exist only beside the Compose file.
     pub(super) fn read_paths(self) -> impl Iterator<Item = &'a Mount> {
         let is_shared = VOLUME_SHARED.parse(&self.container().labels).unwrap_or(true);
         let applies = self.stack().is_some() && !self.spec.is_global() && !is_shared;

@@ -34,7 +34,8 @@ pub struct Findings {
     pub notes: Vec<Finding>,
     /// Tasks would get empty volumes beside one with data. Each is among the notes, too.
     pub warnings: Vec<Finding>,
-    /// A service would leave its data, or write to that of another stack, so the user has to confirm. Each is among the notes, too.
+    /// A service would leave its data, or write to that of another stack, so the user has to confirm. Each is among the
+    /// notes, too.
     pub risks: Vec<Finding>,
     /// Why tasks would wait until the user changes something. Each says what.
     pub refusals: Vec<Finding>,
@@ -146,7 +147,8 @@ fn backup_note(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, m
     ))
 }
 
-/// Finds an existing volume that would get other driver options. Its node would refuse the new task after the old one has stopped.
+/// Finds an existing volume that would get other driver options. Its node would refuse the new task after the old one
+/// has stopped.
 fn changed_options(state: &State, consumer: Consumer<'_>) -> Option<String> {
     let options =
         |mount: &Mount| Some(mount.volume.as_ref()?.driver.as_ref()?.options.clone()).filter(|it| !it.is_empty());
@@ -185,7 +187,8 @@ fn warnings(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> V
     warnings.chain(directories.filter_map(|mount| divided_directory(state, mounters, consumer, mount))).collect()
 }
 
-/// Says that the replicas of a service do not all see a directory that it has used with one replica, or that another one writes to.
+/// Says that the replicas of a service do not all see a directory that it has used with one replica, or that another
+/// one writes to.
 fn divided_directory(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, mount: &Mount) -> Option<String> {
     if mount.r#type() != MountType::Bind || consumer.is_single() || consumer.spec.is_global() {
         return None;
@@ -200,8 +203,8 @@ fn divided_directory(state: &State, mounters: &Mounters<'_>, consumer: Consumer<
     ))
 }
 
-/// The data that a service gives up for a volume or directory that the cluster does not know. The usual cause is a deployment from
-/// another copy of the project, in which `./data` is another path.
+/// The data that a service gives up for a volume or directory that the cluster does not know. The usual cause is a
+/// deployment from another copy of the project, in which `./data` is another path.
 fn departures(state: &State, consumer: Consumer<'_>) -> Vec<String> {
     let bindings = consumer.bindings(consumer.container(), 1);
     let departure = |mount: &Mount| {
@@ -228,8 +231,8 @@ fn exists(state: &State, consumer: Consumer<'_>, mount: &Mount) -> bool {
     })
 }
 
-/// The data that a service no longer mounts, or exchanges for other data that exists. A line or an override file was usually
-/// forgotten, or a rollback returns to an older volume.
+/// The data that a service no longer mounts, or exchanges for other data that exists. A line or an override file was
+/// usually forgotten, or a rollback returns to an older volume.
 fn losses(state: &State, consumer: Consumer<'_>) -> Vec<String> {
     let Some(service) = state.service(ServiceId::new(consumer.id)) else { return Vec::new() };
     let (old, mounts) = (Consumer::of(&service), &consumer.container().mounts);
@@ -254,8 +257,8 @@ fn losses(state: &State, consumer: Consumer<'_>) -> Vec<String> {
     old.container().exclusive_mounts().filter_map(loss).collect()
 }
 
-/// The directories that a service would begin to share with its namesake in another stack. The usual cause is a deployment of the
-/// same file under another name, which runs two databases on one directory.
+/// The directories that a service would begin to share with its namesake in another stack. The usual cause is a
+/// deployment of the same file under another name, which runs two databases on one directory.
 fn twins(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<String> {
     fn name_in_file(consumer: Consumer<'_>) -> Option<&str> {
         consumer.name().strip_prefix(consumer.stack()?)

@@ -1,4 +1,5 @@
-//! What each node has to know about its data: what no prune may remove, and what it must not replace by an empty directory.
+//! What each node has to know about its data: what no prune may remove, and what it must not replace by an empty
+//! directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +32,8 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
             }
         }
     }
-    // A volume without an object may be the one that the user is about to choose, or that of a global service on a drained node.
+    // A volume without an object may be the one that the user is about to choose, or that of a global service on a
+    // drained node.
     let mounters = Mounters::new(state);
     read_report(state, node_id.as_str(), |report| {
         for name in report.present.keys() {
@@ -55,8 +57,8 @@ fn may_be_lost(state: &State, name: &str) -> bool {
     })
 }
 
-/// Whether a missing directory means that data is lost. The deployment that creates a service may begin with an empty one: its plan
-/// has said so, and users reset an application by removing its stack and its files.
+/// Whether a missing directory means that data is lost. The deployment that creates a service may begin with an empty
+/// one: its plan has said so, and users reset an application by removing its stack and its files.
 fn must_exist(state: &State, directory: &Volume) -> bool {
     let Some(service) = directory.services.first().and_then(|name| state.find_service(name).ok()) else { return false };
     let started_ns = state.stack(StackId::new(&directory.stack)).and_then(|stack| deploying_since(&stack));

@@ -1,11 +1,11 @@
 //! Keeps tasks with their data: no task starts on an empty volume while its data is on another node.
 //!
-//! A [`Volume`] stores the node of some data, and outlives the services that use it. It is created when the first task is placed.
-//! What nodes report counts only for a name without such an object, and for the question whether the node of an object still has
-//! its data. So a node can't attract a task by reporting a volume that is on another node.
+//! A [`Volume`] stores the node of some data, and outlives the services that use it. It is created when the first task
+//! is placed. What nodes report counts only for a name without such an object, and for the question whether the node of
+//! an object still has its data. So a node can't attract a task by reporting a volume that is on another node.
 //!
-//! The scheduler asks where a task has to run, and the planner's step keeps the objects up to date. [`check`] gives the same
-//! answers for a plan, before anything changes.
+//! The scheduler asks where a task has to run, and the planner's step keeps the objects up to date. [`check`] gives the
+//! same answers for a plan, before anything changes.
 //!
 //! # Walk: a volume
 //!

@@ -79,8 +79,9 @@ impl<'a> Mounters<'a> {
         found
     }
 
-    /// The services with one replica whose data a slot is meant to see, although its own mounts would not take it there: it is one of
-    /// several replicas with their volume, or it reads their directory. A slot that already has a volume of its own keeps that.
+    /// The services with one replica whose data a slot is meant to see, although its own mounts would not take it
+    /// there: it is one of several replicas with their volume, or it reads their directory. A slot that already has a
+    /// volume of its own keeps that.
     pub(super) fn companions(&self, state: &State, consumer: Consumer<'_>, slot: u64) -> Vec<Mounter<'a>> {
         let mut bindings = consumer.bindings(consumer.container(), slot);
         bindings.retain(|binding| binding.reach == Reach::Slot);
@@ -153,8 +154,8 @@ fn common_mounts(consumer: Consumer<'_>) -> impl Iterator<Item = Mounter<'_>> {
     })
 }
 
-/// The services of the deployments in progress. A deployment creates them one after the other, and the volume of the first one
-/// must be on a node that suits the later ones.
+/// The services of the deployments in progress. A deployment creates them one after the other, and the volume of the
+/// first one must be on a node that suits the later ones.
 fn deployed_services(state: &State) -> Vec<Consumer<'_>> {
     let services = state.deploying_revisions().flat_map(|revision| &revision.services);
     services.filter_map(|service| Some(Consumer { id: "", spec: service.spec.as_ref()? })).collect()
@@ -165,7 +166,8 @@ fn overlap(one: &str, other: &str) -> bool {
     Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }
 
-/// Each name and path that a service mounts begins with one of these texts. A name that depends on the node keeps its placeholders.
+/// Each name and path that a service mounts begins with one of these texts. A name that depends on the node keeps its
+/// placeholders.
 pub(super) fn name_prefixes(service: &Service) -> impl Iterator<Item = String> {
     let mounts = service.spec().task().container().exclusive_mounts();
     mounts.flat_map(|mount| [mount.source.clone(), source_prefix(&mount.source, service.name())])

@@ -15,8 +15,8 @@ use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot, changed_
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 
-/// The most directories and copies of removed services that are remembered for one node. Nobody removes these objects, so a
-/// cluster that runs tests in services with new names would collect them for ever.
+/// The most directories and copies of removed services that are remembered for one node. Nobody removes these objects,
+/// so a cluster that runs tests in services with new names would collect them for ever.
 const MAX_UNUSED: usize = 1000;
 
 /// The objects that the step has to look at.
@@ -51,7 +51,8 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyVolumes) {
     let changed = |difference: &Difference, dirty: &mut _| add_changed_services(&view, &mounters, difference, dirty);
     for (id, part) in dirty.services.take_with(&view, changed) {
         let Some(service) = view.service(&id).filter(|service| has_data(service)) else { continue };
-        // The tasks of a single replica share their data, and `volume_nodes` covers all slots. Other slots are independent.
+        // The tasks of a single replica share their data, and `volume_nodes` covers all slots. Other slots are
+        // independent.
         let is_whole = Consumer::of(&service).is_single() || !service.volume_nodes.is_empty();
         let (part, before) = (if is_whole { Dirty::Service } else { part }, draft.activity());
         adopt(draft, &mounters, &view, &service, &part);
@@ -137,7 +138,8 @@ pub(super) fn reported_names(facts: &Arc<NodeFacts>) -> impl Iterator<Item = &St
     facts.volumes.iter().flat_map(|report| report.present.keys())
 }
 
-/// Stores the nodes of data that a service has used without an object: in Docker Swarm, or with another number of replicas.
+/// Stores the nodes of data that a service has used without an object: in Docker Swarm, or with another number of
+/// replicas.
 fn adopt(draft: &mut Draft<'_>, mounters: &Mounters<'_>, view: &State, service: &Service, part: &Dirty) {
     for used in uses(view, service, part) {
         record(draft, mounters, Consumer::of(service), &used);

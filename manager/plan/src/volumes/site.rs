@@ -42,7 +42,8 @@ pub(crate) struct FirstPlacement {
 }
 
 impl Site {
-    /// The site of a task that has no node yet, or is one of a global service. Adds to `inputs` what the result depends on.
+    /// The site of a task that has no node yet, or is one of a global service. Adds to `inputs` what the result depends
+    /// on.
     pub(crate) fn of_task(
         state: &State,
         mounters: &Mounters<'_>,
@@ -241,8 +242,8 @@ impl<'a> SiteSearch<'a, '_> {
         Ok(())
     }
 
-    /// The directory with this path that a former service of the stack has used, usually the same one under another name. `None`
-    /// also if a present service of the stack has its directory with that path.
+    /// The directory with this path that a former service of the stack has used, usually the same one under another
+    /// name. `None` also if a present service of the stack has its directory with that path.
     fn left_directory(&mut self, consumer: Consumer<'_>, path: &str) -> Option<&'a Volume> {
         let (state, stack) = (self.state, consumer.stack()?);
         self.inputs.extend([SiteInput::Copies(path.to_owned()), SiteInput::Nodes]);
@@ -260,8 +261,8 @@ impl<'a> SiteSearch<'a, '_> {
         left.max_by_key(|left| (suits(left), left.meta().created_ns))
     }
 
-    /// Looks for a directory that has no object. Services of a stack that write to the same path usually mean the same files. That is
-    /// no rule, because two databases on two nodes may use the same path, too.
+    /// Looks for a directory that has no object. Services of a stack that write to the same path usually mean the same
+    /// files. That is no rule, because two databases on two nodes may use the same path, too.
     fn find_directory(&mut self, consumer: Consumer<'_>, path: &str) {
         self.depend_on_stack(consumer);
         let writers = self.mounters.writers(consumer, path);
@@ -325,7 +326,8 @@ impl<'a> SiteSearch<'a, '_> {
     }
 }
 
-/// The node on which a user has last deployed the stack of a service. For Compose, the sources of bind mounts are on that machine.
+/// The node on which a user has last deployed the stack of a service. For Compose, the sources of bind mounts are on
+/// that machine.
 fn home(state: &State, consumer: Consumer<'_>) -> Option<OwnedNodeId> {
     let stack = state.stack(StackId::new(consumer.stack()?))?;
     let of_files = stack.deployments.iter().find(|deployment| deployment.restores == 0)?;
@@ -338,7 +340,8 @@ fn reported(state: &State, name: &str) -> impl Iterator<Item = (OwnedNodeId, Opt
     copies(state, name).into_iter().map(|(node, facts)| (node.id().to_owned(), Some(facts)))
 }
 
-/// The nodes that have a volume with this name: those that report one, and those on which a service has a copy of its own.
+/// The nodes that have a volume with this name: those that report one, and those on which a service has a copy of its
+/// own.
 pub(super) fn holders(state: &State, mounters: &Mounters<'_>, name: &str) -> Holders {
     let mut holders: Holders = reported(state, name).collect();
     for other in mounters.followers(name) {

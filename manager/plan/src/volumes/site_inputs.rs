@@ -1,5 +1,5 @@
-//! Names the parts of the state from which a [`Site`](super::Site) was computed, and finds those that a change concerns. So a task that
-//! waits for its data is read again only if its site may differ.
+//! Names the parts of the state from which a [`Site`](super::Site) was computed, and finds those that a change
+//! concerns. So a task that waits for its data is read again only if its site may differ.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -1,4 +1,5 @@
-//! Derives the fields of a volume from the services that mount it and from the reports of its node, and decides when it ends.
+//! Derives the fields of a volume from the services that mount it and from the reports of its node, and decides when it
+//! ends.
 
 use skep_common::labels::BackupPlan;
 use skep_proto::id::{ServiceId, VolumeId};
@@ -56,8 +57,8 @@ fn has_ended(state: &State, volume: &Volume, copy: Option<&VolumeFacts>) -> bool
     }
 }
 
-/// Whether a task has got a container with a directory, which therefore exists. Tasks that ended before the object was stored say
-/// nothing about the present directory.
+/// Whether a task has got a container with a directory, which therefore exists. Tasks that ended before the object was
+/// stored say nothing about the present directory.
 fn has_run(state: &State, volume: &Volume) -> bool {
     tasks_with(state, volume).into_iter().any(|task| {
         let is_recent = volume.meta.is_some_and(|meta| task.meta().updated_ns >= meta.created_ns);
@@ -84,7 +85,8 @@ fn take_labels(state: &State, volume: &mut Volume, users: &[Mounter<'_>], has_sa
     volume.labels = labels;
 }
 
-/// Keeps the plan of the backups with the volume. Once its node has applied the plan, changes that users make there count.
+/// Keeps the plan of the backups with the volume. Once its node has applied the plan, changes that users make there
+/// count.
 fn follow_backup(state: &State, volume: &mut Volume, copy: Option<&VolumeFacts>) {
     let has_moved = volume.backup_node_id != volume.node_id;
     if (has_moved || is_lost(state, volume)) && !volume.backup_labels.is_empty() {
@@ -96,7 +98,8 @@ fn follow_backup(state: &State, volume: &mut Volume, copy: Option<&VolumeFacts>)
         Some(copy) if !volume.backup_pending => volume.backup_labels.clone_from(&copy.backup_labels),
         _ => {}
     }
-    // The results of backups stay on their node. The next one must not begin a repository where it lacks the disk of the old one.
+    // The results of backups stay on their node. The next one must not begin a repository where it lacks the disk of
+    // the old one.
     if let Some(copy) = copy.filter(|copy| copy.backup_ns != 0 && !copy.backup_failed)
         && let Ok(Some(plan)) = BackupPlan::parse(&copy.backup_labels)
     {

@@ -127,8 +127,8 @@ pub fn problems(state: &State) -> Vec<VolumeProblem> {
     missing.chain(ambiguous).collect()
 }
 
-/// The volumes that a service with one replica shares with a service whose replicas have other volumes with that name, and
-/// the directories whose readers run on another node.
+/// The volumes that a service with one replica shares with a service whose replicas have other volumes with that name,
+/// and the directories whose readers run on another node.
 pub(crate) fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
     let mounters = Mounters::new(state);
     let problem = |volume: &Volume| {
@@ -151,7 +151,8 @@ pub(crate) fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
     shared.filter_map(|volume| Some((volume, problem(volume)?))).chain(with_stray_readers).collect()
 }
 
-/// Finds a task that reads a directory on another node than its writer, and whose successor would run beside the writer.
+/// Finds a task that reads a directory on another node than its writer, and whose successor would run beside the
+/// writer.
 fn stray_reader(state: &State, mounters: &Mounters<'_>, directory: &Volume) -> Option<Hinted> {
     let (path, writer) = (directory.name(), mounters.of_volume(directory).first()?.consumer);
     let is_stray = |task: &&Arc<Task>| {
@@ -181,8 +182,8 @@ fn ambiguous_names(state: &State, mounters: &Mounters<'_>) -> Vec<(String, Holde
     open.filter(|(_, holders)| holders.len() > 1 && !site::is_shared(holders)).collect()
 }
 
-/// The action that ends a volume whose node has nothing to remove: it is missing, was never created, or is a directory. The next
-/// task starts on any node.
+/// The action that ends a volume whose node has nothing to remove: it is missing, was never created, or is a directory.
+/// The next task starts on any node.
 ///
 /// # Errors
 /// The volume is unknown, in use, or has data on its node.

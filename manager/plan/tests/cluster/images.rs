@@ -1,4 +1,5 @@
-//! Images: what names mean, which nodes keep copies, and that no task is stopped before its successor's node has the image.
+//! Images: what names mean, which nodes keep copies, and that no task is stopped before its successor's node has the
+//! image.
 
 use proptest::prelude::*;
 use skep_plan::assignment::{self, Delta, NodeAssignments};

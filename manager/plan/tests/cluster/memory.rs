@@ -1,5 +1,6 @@
-//! The planner's memory never changes a decision. [`World::plan`] compares each round with that of a new planner; these random histories
-//! have the features for which the planner keeps indexes, and plans of which the log takes only a part.
+//! The planner's memory never changes a decision. [`World::plan`] compares each round with that of a new planner; these
+//! random histories have the features for which the planner keeps indexes, and plans of which the log takes only a
+//! part.
 
 use proptest::prelude::*;
 use skep_proto::id::NodeId;

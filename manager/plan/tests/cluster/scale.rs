@@ -1,4 +1,5 @@
-//! Networks that grow, and tasks that wait. [`World::plan`] compares each round with that of a planner that remembers nothing.
+//! Networks that grow, and tasks that wait. [`World::plan`] compares each round with that of a planner that remembers
+//! nothing.
 
 use skep_plan::assignment::{self, Scope};
 use skep_plan::conditions::count_tasks;

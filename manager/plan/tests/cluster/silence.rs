@@ -42,8 +42,8 @@ fn scaling_down_removes_the_task_on_a_disconnected_node() {
 #[test]
 fn the_probe_of_a_silent_node_decides_about_its_tasks() {
     use NodeState::{Disconnected, Down, Ready};
-    // Seconds of silence, what the machine answers, the node's state; whether tasks that can run elsewhere do, whether the
-    // database gets requests.
+    // Seconds of silence, what the machine answers, the node's state; whether tasks that can run elsewhere do, whether
+    // the database gets requests.
     for (seconds, answer, state, replaced, served) in [
         (2, PortAnswer::None, Ready, false, true),
         (4, PortAnswer::None, Down, true, false),

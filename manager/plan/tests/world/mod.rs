@@ -291,8 +291,8 @@ impl World {
 
     /// Plans and applies until nothing is left to do at this moment. Everything planned has to be accepted.
     pub fn settle(&mut self) -> Plan {
-        // An update or its rollback replaces tasks without a node in turns, too. Each takes two rounds, and needs no report.
-        // The first round may create such tasks.
+        // An update or its rollback replaces tasks without a node in turns, too. Each takes two rounds, and needs no
+        // report. The first round may create such tasks.
         let mut replaceable = 0;
         for round in 0.. {
             if round <= 1 {
@@ -470,7 +470,8 @@ impl World {
             }
             assert_ne!(old.drain_version, 0, "{} was stopped in the middle of service", task.id);
             let forgotten = self.state.nodes().filter(|n| up(n)).all(|n| {
-                // A node without a task on a network sends nothing there. It gets its next task after the removal of this one.
+                // A node without a task on a network sends nothing there. It gets its next task after the removal of
+                // this one.
                 let sends = |id| before.is_host(id, n.id()) || before.ingress().is_some_and(|it| it.id() == id);
                 let mut common =
                     n.attachments.iter().filter(|a| task.networks.iter().any(|t| t.network_id == a.network_id));

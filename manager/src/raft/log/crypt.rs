@@ -1,13 +1,14 @@
 //! Encryption at rest, for all values of the log and the snapshots.
 //!
-//! **Nonces.** AES-256-GCM is broken if a key encrypts two values with the same nonce. Log indexes can't be nonces, because an
-//! index can be written twice, for example when a follower replaces uncommitted entries. So each [`Cipher`] creates a random
-//! 128-bit salt and derives its own key from the data-encryption key and the salt (HKDF-SHA256). Its nonces count up from
-//! zero. The counter is never stored: a new process has a new salt. After 2^32 values, a cipher creates a new salt. Each
-//! encrypted value contains its salt and counter, so that other ciphers with the same data-encryption key can decrypt it.
+//! **Nonces.** AES-256-GCM is broken if a key encrypts two values with the same nonce. Log indexes can't be nonces,
+//! because an index can be written twice, for example when a follower replaces uncommitted entries. So each [`Cipher`]
+//! creates a random 128-bit salt and derives its own key from the data-encryption key and the salt (HKDF-SHA256). Its
+//! nonces count up from zero. The counter is never stored: a new process has a new salt. After 2^32 values, a cipher
+//! creates a new salt. Each encrypted value contains its salt and counter, so that other ciphers with the same
+//! data-encryption key can decrypt it.
 //!
-//! The associated data of a value is its location (previous record, name, snapshot and chunk number), so that a value can't be
-//! decrypted at another location. Format in bytes: version 1, salt 16, counter 8, ciphertext, tag 16.
+//! The associated data of a value is its location (previous record, name, snapshot and chunk number), so that a value
+//! can't be decrypted at another location. Format in bytes: version 1, salt 16, counter 8, ciphertext, tag 16.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -32,8 +32,8 @@ impl Changes {
 
 /// The storage of the log.
 ///
-/// After an error of the kind `StorageFull`, the same call may be repeated. After any other error, the content of the disk is
-/// unknown, and nothing more may be written.
+/// After an error of the kind `StorageFull`, the same call may be repeated. After any other error, the content of the
+/// disk is unknown, and nothing more may be written.
 pub(crate) trait Storage: Send + Sync + 'static {
     /// Writes changes. Entries and votes are durable on return. The commit index only speeds up a restart.
     fn write(&self, changes: &Changes) -> io::Result<()>;

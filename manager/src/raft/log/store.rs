@@ -1,7 +1,7 @@
 //! The log as openraft uses it. Appended entries can be read immediately, and are acknowledged when they are durable.
 //!
-//! New entries are kept in memory at least until [`crate::raft::log::writer`] has synced them. The newest ones remain in memory, so
-//! that replication seldom reads the disk.
+//! New entries are kept in memory at least until [`crate::raft::log::writer`] has synced them. The newest ones remain
+//! in memory, so that replication seldom reads the disk.
 
 use std::fmt::Debug;
 use std::io;
@@ -32,7 +32,8 @@ use crate::raft::{Error, codec};
 
 /// Size limit in bytes for entries that are not durable yet. When it is reached, appends wait for the disk.
 const MAX_UNSYNCED_BYTES: u32 = 64 << 20;
-/// Size limit of the queue of jobs. More than there can be commands in flight, so that only `MAX_UNSYNCED_BYTES` limits appends.
+/// Size limit of the queue of jobs. More than there can be commands in flight, so that only `MAX_UNSYNCED_BYTES` limits
+/// appends.
 const MAX_JOBS: usize = 16_384;
 /// Size limit in bytes for the entries of an append request, and for reads of entries to apply.
 pub(crate) const READ_BYTES: usize = 1 << 20;
@@ -272,8 +273,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        // If the range was purged, return the first remaining entry, even if it is outside of the range. The caller would take
-        // an empty result for the end of the log. `network` detects the gap.
+        // If the range was purged, return the first remaining entry, even if it is outside of the range. The caller
+        // would take an empty result for the end of the log. `network` detects the gap.
         loop {
             let first = self.shared.state().first;
             let end = if start < first { end.max(first + 1) } else { end };

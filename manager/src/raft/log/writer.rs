@@ -1,8 +1,9 @@
-//! Writes the log. Takes jobs in order, writes all waiting jobs with one sync (group commit), and then reports their results.
+//! Writes the log. Takes jobs in order, writes all waiting jobs with one sync (group commit), and then reports their
+//! results.
 //!
-//! Truncate and purge are not part of a batch, because they remove entries that an append of the same batch may write. While no
-//! block is free, the writer repeats the write. After any other failed write or sync, nothing more is written, because the
-//! content of the disk is unknown: a repeated sync could succeed although data is lost.
+//! Truncate and purge are not part of a batch, because they remove entries that an append of the same batch may write.
+//! While no block is free, the writer repeats the write. After any other failed write or sync, nothing more is written,
+//! because the content of the disk is unknown: a repeated sync could succeed although data is lost.
 
 use std::io;
 use std::sync::Arc;

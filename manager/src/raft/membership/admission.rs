@@ -2,9 +2,9 @@
 //! [`crate::raft::Authorizer`] has checked the certificate.
 //!
 //! The certificate of a removed manager stays valid for some time. A removed manager must neither disturb elections nor
-//! replace the log. But the leader may be unknown to this manager, if it was added in an entry that this manager lacks. Such
-//! a leader differs from a removed manager: its log is longer than ours, because it contains the entry that made it a member.
-//! Calls of an unknown leader are accepted only if this manager has no other leader.
+//! replace the log. But the leader may be unknown to this manager, if it was added in an entry that this manager lacks.
+//! Such a leader differs from a removed manager: its log is longer than ours, because it contains the entry that made
+//! it a member. Calls of an unknown leader are accepted only if this manager has no other leader.
 
 use crate::raft::types::{LogId, Membership, Vote};
 

@@ -1,7 +1,8 @@
 //! Membership of the Raft group: adding and removing managers, transferring leadership.
 //!
-//! One change at a time. A new member first receives the log as a learner. It gets a vote when its log is nearly complete and it
-//! has confirmed that it will not cancel its join. A member is removed only if the remaining members have a quorum.
+//! One change at a time. A new member first receives the log as a learner. It gets a vote when its log is nearly
+//! complete and it has confirmed that it will not cancel its join. A member is removed only if the remaining members
+//! have a quorum.
 
 pub(super) mod admission;
 pub(super) mod status;
@@ -93,7 +94,8 @@ impl Inner {
         self.change(ChangeMembers::RemoveNodes(replaced), false, &deadline).await
     }
 
-    /// Checks that a new manager answers at its address. `gives_vote`: also asks it to confirm that it will not cancel its join.
+    /// Checks that a new manager answers at its address. `gives_vote`: also asks it to confirm that it will not cancel
+    /// its join.
     async fn probe(&self, id: u64, address: &str, gives_vote: bool, deadline: &Deadline) -> Result<()> {
         let started = tokio::time::Instant::now();
         let end = deadline.end.min(started + if gives_vote { CONFIRMATION_DEADLINE } else { PROBE_DEADLINE });
@@ -142,8 +144,8 @@ impl Inner {
         }
     }
 
-    /// Asks the other members for the newest entry that this one has acknowledged, and checks that the log contains it. Members
-    /// that do not answer within `within` are ignored.
+    /// Asks the other members for the newest entry that this one has acknowledged, and checks that the log contains it.
+    /// Members that do not answer within `within` are ignored.
     pub(crate) async fn detect_lost_entries(&self, within: Duration) {
         let last = self.log.position().last.map_or(0, |id| id.index);
         // The engine reports the members only some time after its start.
@@ -215,9 +217,9 @@ impl Inner {
         self.check_quorum_without(id, &BTreeSet::new()).await.map(|()| true)
     }
 
-    /// Checks whether there is a quorum without a member and without `others`, which are being removed. Only on the leader. A
-    /// member counts only if it has all entries that are committed now, or gets them soon: a member whose disk hangs is
-    /// reachable, but can't acknowledge entries.
+    /// Checks whether there is a quorum without a member and without `others`, which are being removed. Only on the
+    /// leader. A member counts only if it has all entries that are committed now, or gets them soon: a member whose
+    /// disk hangs is reachable, but can't acknowledge entries.
     pub(crate) async fn check_quorum_without(&self, id: u64, others: &BTreeSet<u64>) -> Result<()> {
         let metrics = self.metrics();
         let is_leaving = |voter: &u64| *voter == id || others.contains(voter);
@@ -240,7 +242,8 @@ impl Inner {
         if reachable < needed {
             return Err(Error::WouldLoseQuorum { id, reachable, needed });
         }
-        // A leader transfers leadership before its removal. Without a majority of other voters, its successor needs its vote.
+        // A leader transfers leadership before its removal. Without a majority of other voters, its successor needs its
+        // vote.
         let is_up = |voter: &u64| *voter != id && self.is_reachable(&metrics, *voter);
         let voters = || metrics.membership_config.voter_ids();
         if id == self.config.node && voters().filter(is_up).count() <= voters().count() / 2 {
@@ -316,7 +319,8 @@ impl Inner {
         }
     }
 
-    /// Waits until a learner has all entries that are committed now, and nearly all later ones. Returns false at the deadline.
+    /// Waits until a learner has all entries that are committed now, and nearly all later ones. Returns false at the
+    /// deadline.
     async fn wait_until_caught_up(&self, id: u64, deadline: &Deadline) -> Result<bool> {
         let committed = self.metrics().cluster_committed.map_or(0, |id| id.index);
         let is_caught_up = |metrics: &Metrics| {
@@ -333,7 +337,8 @@ impl Inner {
         }
     }
 
-    /// Commits a change. Waits if a change of an earlier leader is not complete, or if this leader has no committed entry yet.
+    /// Commits a change. Waits if a change of an earlier leader is not complete, or if this leader has no committed
+    /// entry yet.
     async fn change(&self, change: ChangeMembers<u64, Node>, retain: bool, deadline: &Deadline) -> Result<()> {
         let mut backoff = Backoff::default();
         loop {
@@ -356,8 +361,8 @@ impl Inner {
         }
     }
 
-    /// Returns when the metrics show the change, because the next decision reads the members there. openraft may answer earlier. The
-    /// caller sets the deadline.
+    /// Returns when the metrics show the change, because the next decision reads the members there. openraft may answer
+    /// earlier. The caller sets the deadline.
     async fn commit_change(
         &self,
         change: ChangeMembers<u64, Node>,
@@ -370,8 +375,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Completes a change of voters that an earlier leader has begun. Until then, commands need a majority of the old voters and one
-    /// of the new voters, so that the loss of a single manager can be too much.
+    /// Completes a change of voters that an earlier leader has begun. Until then, commands need a majority of the old
+    /// voters and one of the new voters, so that the loss of a single manager can be too much.
     pub(crate) async fn finish_change(self: Arc<Self>) {
         // Another change completes it.
         let Ok(_guard) = self.changes.try_lock() else { return };

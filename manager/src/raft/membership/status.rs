@@ -27,7 +27,8 @@ impl MemberStatus {
         }
     }
 
-    /// The leader is about to give this manager a vote. Returns false if the join was cancelled: then it must not get one.
+    /// The leader is about to give this manager a vote. Returns false if the join was cancelled: then it must not get
+    /// one.
     pub(crate) fn expect_vote(&self) -> bool {
         self.end_join(GETS_VOTE)
     }

@@ -1,11 +1,11 @@
-//! Decides whether this manager stops because another one has created a new cluster without it, with `--force-new-cluster` or from
-//! a backup. Pure.
+//! Decides whether this manager stops because another one has created a new cluster without it, with
+//! `--force-new-cluster` or from a backup. Pure.
 //! `Inner::monitor` calls it.
 //!
-//! There are two cases. The other manager may have been disconnected from a working group: then this group must continue. Or
-//! the group was abandoned, and its managers were started again later: then they must stop, even if they have a quorum. A
-//! group counts as working if it had a leader for some time before it learned of the new cluster. The leader decides for the
-//! group; without a leader, each manager decides for itself.
+//! There are two cases. The other manager may have been disconnected from a working group: then this group must
+//! continue. Or the group was abandoned, and its managers were started again later: then they must stop, even if they
+//! have a quorum. A group counts as working if it had a leader for some time before it learned of the new cluster. The
+//! leader decides for the group; without a leader, each manager decides for itself.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ use crate::raft::Leadership;
 
 /// A group that had the same leader for this long counts as working.
 const STABLE_AFTER: Duration = Duration::from_secs(3);
-/// A restored cluster needs longer to find the managers of an abandoned group: their group counts as working only after this time.
+/// A restored cluster needs longer to find the managers of an abandoned group: their group counts as working only after
+/// this time.
 const STABLE_AFTER_RETURN: Duration = Duration::from_secs(60);
 /// A group without a leader still counts as working for this long. Longer than an election.
 const STABLE_FOR: Duration = Duration::from_secs(30);
@@ -63,8 +64,8 @@ impl LeaderHistory {
         }
     }
 
-    /// Decides what to do after another manager has reported that it created a new cluster. `announced`: that manager looked for
-    /// this one, which did not call it.
+    /// Decides what to do after another manager has reported that it created a new cluster. `announced`: that manager
+    /// looked for this one, which did not call it.
     pub(crate) fn decide(&mut self, now: Instant, leadership: &Leadership, announced: bool) -> Decision {
         let informed = *self.informed.get_or_insert(now);
         let age = |at: Instant| now.saturating_duration_since(at);

@@ -19,8 +19,8 @@ use crate::raft::config::MAX_MESSAGE_BYTES;
 use crate::raft::progress::AcknowledgedEntries;
 use crate::raft::{Dialer, PROOF};
 
-/// A connection is replaced if calls get no answer for this long. For managers that accept connections and do not answer; the
-/// kernel detects all other failures earlier.
+/// A connection is replaced if calls get no answer for this long. For managers that accept connections and do not
+/// answer; the kernel detects all other failures earlier.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// The number of calls without an answer before a connection is replaced.
 const STALE_CALLS: u64 = 3;
@@ -133,12 +133,12 @@ pub(crate) struct ConnectionPool {
     pub(super) acknowledged: AcknowledgedEntries,
 }
 
-/// How long a refusal of this node as a non-member is valid. Without a leader, this node requests votes more often than that,
-/// and gets a new refusal.
+/// How long a refusal of this node as a non-member is valid. Without a leader, this node requests votes more often than
+/// that, and gets a new refusal.
 const REFUSAL_TTL: Duration = Duration::from_secs(10);
 
-/// Whether another manager has created a new cluster without this one: no; reported, but not decided; this manager stops;
-/// ignored; announced by the leader of that cluster, but not decided.
+/// Whether another manager has created a new cluster without this one: no; reported, but not decided; this manager
+/// stops; ignored; announced by the leader of that cluster, but not decided.
 const NOT_SUPERSEDED: u8 = 0;
 const SUPERSEDE_PENDING: u8 = 1;
 const SUPERSEDED: u8 = 2;
@@ -168,7 +168,8 @@ impl ConnectionPool {
         self.calls.lock().abort_all();
     }
 
-    /// Runs a call in its own task, so that it continues if the caller stops waiting. `None` if there are too many calls.
+    /// Runs a call in its own task, so that it continues if the caller stops waiting. `None` if there are too many
+    /// calls.
     pub(super) fn spawn<T: Send + 'static>(
         &self,
         call: impl Future<Output = T> + Send + 'static,
@@ -203,7 +204,8 @@ impl ConnectionPool {
         *last = Some((Instant::now(), message));
     }
 
-    /// Records that another manager has created a new cluster without this one. Returns whether this is the first report.
+    /// Records that another manager has created a new cluster without this one. Returns whether this is the first
+    /// report.
     pub(super) fn record_superseded(&self) -> bool {
         let (from, to) = (NOT_SUPERSEDED, SUPERSEDE_PENDING);
         self.superseded.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed).is_ok()
@@ -231,7 +233,8 @@ impl ConnectionPool {
         self.superseded.load(Ordering::Relaxed) == SUPERSEDED
     }
 
-    /// Sets whether this manager stops because another one has created a new cluster. Otherwise that cluster is ignored.
+    /// Sets whether this manager stops because another one has created a new cluster. Otherwise that cluster is
+    /// ignored.
     pub(crate) fn set_superseded(&self, stops: bool) {
         self.superseded.store(if stops { SUPERSEDED } else { SUPERSEDE_IGNORED }, Ordering::Relaxed);
     }

@@ -1,8 +1,8 @@
-//! Sends heartbeats on a stream. A heartbeat is then one frame in each direction; a call has several, and starts tasks on both
-//! sides.
+//! Sends heartbeats on a stream. A heartbeat is then one frame in each direction; a call has several, and starts tasks
+//! on both sides.
 //!
-//! The stream is opened after a call has succeeded. After any problem it is dropped, and the next heartbeat is a call again, so
-//! that errors and slow connections are handled in one place.
+//! The stream is opened after a call has succeeded. After any problem it is dropped, and the next heartbeat is a call
+//! again, so that errors and slow connections are handled in one place.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,8 @@ impl HeartbeatStream {
         if !matches!(self, Self::Open { .. }) {
             return None;
         }
-        // Taken out, so that the stream is dropped if the caller stops waiting: the next answer would be that of this heartbeat.
+        // Taken out, so that the stream is dropped if the caller stops waiting: the next answer would be that of this
+        // heartbeat.
         let Self::Open { requests, mut answers, health } = std::mem::take(self) else { return None };
         requests.send(request.clone()).await.ok()?;
         let answer = tokio::time::timeout(limit, answers.message()).await.ok()?.ok()??;

@@ -250,7 +250,8 @@ impl Cluster {
         self.net.cut(other, one);
     }
 
-    /// Starts a manager unless it runs. If the log of the manager is lost or damaged, it gets a new Raft id and joins again, as in the daemon.
+    /// Starts a manager unless it runs. If the log of the manager is lost or damaged, it gets a new Raft id and joins
+    /// again, as in the daemon.
     pub(super) async fn start(&mut self, node: usize) {
         if self.managers[node].running.is_some() {
             return;
@@ -349,8 +350,8 @@ impl Cluster {
         self.start(node).await;
     }
 
-    /// Crashes a manager and deletes its disk. No other manager may lose its disk until the group is complete again, because a
-    /// group that loses the majority of its disks loses its state.
+    /// Crashes a manager and deletes its disk. No other manager may lose its disk until the group is complete again,
+    /// because a group that loses the majority of its disks loses its state.
     pub(super) fn lose_disk(&mut self, node: usize) {
         self.crash(node);
         self.incomplete = true;
@@ -358,8 +359,8 @@ impl Cluster {
         (manager.disk, manager.files) = (Arc::default(), directory());
     }
 
-    /// Whether the committed membership consists of all managers as voters, and no former ones. During a change of voters, the group
-    /// may need more managers than a majority.
+    /// Whether the committed membership consists of all managers as voters, and no former ones. During a change of
+    /// voters, the group may need more managers than a majority.
     pub(super) fn is_complete(&self) -> bool {
         let Some(leader) = self.leader().and_then(|node| self.running(node)) else { return false };
         let metrics = leader.raft.inner.metrics();

@@ -1,5 +1,5 @@
-//! The invariants of the simulation: all managers apply the same entries, acknowledged commands are not lost, and a manager
-//! that was restarted does not lead again in the same term.
+//! The invariants of the simulation: all managers apply the same entries, acknowledged commands are not lost, and a
+//! manager that was restarted does not lead again in the same term.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -90,7 +90,8 @@ impl Invariants {
         self.records().acknowledged.len()
     }
 
-    /// Checks that the final state of a manager contains all acknowledged commands, and is the same as on other managers.
+    /// Checks that the final state of a manager contains all acknowledged commands, and is the same as on other
+    /// managers.
     pub(super) fn check_final_state(&self, manager: u64, state: &BTreeMap<u64, u64>) {
         let mut records = self.records();
         let lost = records.acknowledged.iter().filter(|(command, index)| state.get(index) != Some(command)).count();

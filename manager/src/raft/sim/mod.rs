@@ -1,8 +1,8 @@
 //! Simulation of managers in one process, with virtual time and random faults.
 //!
-//! The simulation runs the product's code except for the disk and HTTP/2. A seed determines the faults and the order of all
-//! events: `make sim SEED=123` repeats a failed run. Each seed runs in its own process, because Tokio has counters per
-//! process. `invariants` is checked after each step and at the end.
+//! The simulation runs the product's code except for the disk and HTTP/2. A seed determines the faults and the order of
+//! all events: `make sim SEED=123` repeats a failed run. Each seed runs in its own process, because Tokio has counters
+//! per process. `invariants` is checked after each step and at the end.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 
 mod cluster;

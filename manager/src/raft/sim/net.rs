@@ -1,5 +1,5 @@
-//! A network in memory. Messages have a random delay, links can fail in one or both directions, and crashed managers do not
-//! answer.
+//! A network in memory. Messages have a random delay, links can fail in one or both directions, and crashed managers do
+//! not answer.
 //!
 //! It connects the product's gRPC client with its service, without HTTP/2.
 
@@ -196,8 +196,8 @@ impl Net {
         }
     }
 
-    /// Transfers a body. Each frame is sent immediately, has its own delay, and arrives after the previous one. `head` is the
-    /// time when the headers arrive.
+    /// Transfers a body. Each frame is sent immediately, has its own delay, and arrives after the previous one. `head`
+    /// is the time when the headers arrive.
     fn transfer(
         self: &Arc<Self>,
         body: Body,

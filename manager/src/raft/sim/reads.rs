@@ -23,13 +23,14 @@ const VALUES_PER_CLIENT: u64 = 1 << 20;
 #[derive(Clone, Default)]
 pub(super) struct Reads(Arc<Mutex<Vec<Operation>>>);
 
-/// A command that replaces a version of the value. The commands of other clients are less than 2^32 and match no version.
+/// A command that replaces a version of the value. The commands of other clients are less than 2^32 and match no
+/// version.
 fn command(replaces: u64, value: u64) -> u64 {
     ((replaces + 1) << 32) | value
 }
 
-/// The value after these entries. A command replaces the value if it contains the current version, which is the index of an
-/// entry.
+/// The value after these entries. A command replaces the value if it contains the current version, which is the index
+/// of an entry.
 pub(super) fn state<'a>(entries: impl Iterator<Item = (&'a u64, &'a u64)>) -> State {
     entries.fold(State { version: 0, value: 0 }, |state, (index, command)| {
         if command >> 32 == state.version + 1 {

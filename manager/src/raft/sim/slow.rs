@@ -1,5 +1,5 @@
-//! Managers on slow machines and a slow network. They must keep their leader and accept all commands, and a crashed leader must
-//! be replaced soon.
+//! Managers on slow machines and a slow network. They must keep their leader and accept all commands, and a crashed
+//! leader must be replaced soon.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -146,8 +146,8 @@ impl State {
         Ok(())
     }
 
-    /// Refuses the second of two requests that were validated at the same time, and claim the same address. A rollback is never
-    /// refused, and within a stack an address may be on its way to another service.
+    /// Refuses the second of two requests that were validated at the same time, and claim the same address. A rollback
+    /// is never refused, and within a stack an address may be on its way to another service.
     fn check_routes(&self, service: &Service, old: Option<&Service>) -> Result<(), Refusal> {
         let Some(http) = service.spec().http() else { return Ok(()) };
         let mut wanted: BTreeSet<_> = http.addresses().collect();
@@ -307,7 +307,8 @@ impl State {
     }
 }
 
-/// Checks the version of an object: 0 creates it, any other value has to be its current version. Returns the new metadata.
+/// Checks the version of an object: 0 creates it, any other value has to be its current version. Returns the new
+/// metadata.
 fn check(
     now: CommandStamp,
     kind: ObjectKind,

@@ -116,8 +116,8 @@ impl State {
         }
     }
 
-    /// Checks that no service and no running task uses an object. Tasks of a service that is being removed use it until they
-    /// reach the state `until`: a running task has already received its secrets and configs.
+    /// Checks that no service and no running task uses an object. Tasks of a service that is being removed use it until
+    /// they reach the state `until`: a running task has already received its secrets and configs.
     fn check_no_service(
         &self,
         kind: ObjectKind,

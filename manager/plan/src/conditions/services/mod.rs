@@ -138,7 +138,8 @@ impl ExaminedService<'_> {
         format!("{} of {} tasks run", self.counts.running, self.counts.desired)
     }
 
-    /// Whether the totals show that each slot has one task, and that nothing is wrong with it. Then no task has to be read.
+    /// Whether the totals show that each slot has one task, and that nothing is wrong with it. Then no task has to be
+    /// read.
     fn is_flawless(&self) -> bool {
         let totals = self.state.task_totals(self.service.id());
         // Other services have no number of slots, so a slot whose task has ended for good would not show.

@@ -110,7 +110,8 @@ impl ExaminedService<'_> {
         self.nodes.harm(task.node_id()?)
     }
 
-    /// The last task of a slot, if the restart policy allows no other one. The policy also applies after a reboot of its node.
+    /// The last task of a slot, if the restart policy allows no other one. The policy also applies after a reboot of
+    /// its node.
     fn final_task<'t>(&self, slot: &SlotHistory<'t>) -> Option<&'t Task> {
         use TaskState::{Complete, Failed, Rejected};
         let last = slot.newest.filter(|task| task.drain_version == 0 && slot.live.is_none())?;
@@ -139,7 +140,8 @@ impl ExaminedService<'_> {
         Some(found.since(task.status().at()).hint(self.command(verb)).caused_by(self.cause_on_node(task)))
     }
 
-    /// The finding for the first task without a node, if no slot can have been given up. The tasks that wait behind it are not read.
+    /// The finding for the first task without a node, if no slot can have been given up. The tasks that wait behind it
+    /// are not read.
     fn first_unplaced(&self) -> Option<Finding> {
         let (id, policy) = (self.service.id(), self.service.spec().task().restart());
         let always_restarts = policy.condition() == RestartCondition::Any && policy.max_attempts == 0;
@@ -206,7 +208,8 @@ impl ExaminedService<'_> {
         Some(found.since(task.meta().updated_at()).hint(self.command("logs")).caused_by(self.cause_on_node(task)))
     }
 
-    /// Tasks that should run and do not. Those of an update or a job may take some time, unless something is wrong with their node.
+    /// Tasks that should run and do not. Those of an update or a job may take some time, unless something is wrong with
+    /// their node.
     fn missing(&self, slots: &[SlotHistory<'_>]) -> Option<Finding> {
         let finished =
             slots.iter().filter_map(|slot| self.final_task(slot)).filter(|task| task.slot != 0).count() as u64;

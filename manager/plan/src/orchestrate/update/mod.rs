@@ -1,13 +1,13 @@
-//! Rolling updates: replaces tasks that do not match the current specification, `parallelism` at a time. If too many new tasks
-//! fail, the update pauses or is rolled back.
+//! Rolling updates: replaces tasks that do not match the current specification, `parallelism` at a time. If too many
+//! new tasks fail, the update pauses or is rolled back.
 //!
-//! The progress of an update is derived from `Service.update_status` and the tasks. A slot is *outdated* while its task does
-//! not match the specification, and *settled* when its new task has run for the configured delay. A new task that failed counts
-//! as one that runs: the next slot follows, and the failure ratio decides what becomes of the update.
+//! The progress of an update is derived from `Service.update_status` and the tasks. A slot is *outdated* while its task
+//! does not match the specification, and *settled* when its new task has run for the configured delay. A new task that
+//! failed counts as one that runs: the next slot follows, and the failure ratio decides what becomes of the update.
 //!
-//! A slot whose new task has no node does not hold up the others. That is safe because a task that works is only stopped if its
-//! successor will have a node. Otherwise it is *kept*, and the update pauses after all other slots until a node is available.
-//! It is also only stopped when that node has the image: see `preparation`.
+//! A slot whose new task has no node does not hold up the others. That is safe because a task that works is only
+//! stopped if its successor will have a node. Otherwise it is *kept*, and the update pauses after all other slots until
+//! a node is available. It is also only stopped when that node has the image: see `preparation`.
 //!
 //! # Walk: an update
 //!
@@ -72,7 +72,8 @@ struct UpdateStep {
 /// The next step depends on resting slots. Nothing was decided that can't be decided twice.
 struct NeedsAllSlots;
 
-/// Continues the update of a service, or starts one if tasks are outdated. Then lets the slots rest that the next step does not depend on.
+/// Continues the update of a service, or starts one if tasks are outdated. Then lets the slots rest that the next step
+/// does not depend on.
 pub(super) fn run<'a>(
     draft: &mut Draft<'_>,
     view: &'a State,
@@ -107,8 +108,8 @@ pub(super) fn run<'a>(
     }
 }
 
-/// Lets the slots rest whose task works, and either waits for its turn or was ready at `settled_at`. The latest new task stays active,
-/// because the monitoring period begins with it.
+/// Lets the slots rest whose task works, and either waits for its turn or was ready at `settled_at`. The latest new
+/// task stays active, because the monitoring period begins with it.
 fn store(resting: &mut Resting, slots: &Slots<'_>, mut target: Target<'_>, settled_at: UnixTime) {
     let mut latest = None;
     resting.store(slots, |slot| {
@@ -229,7 +230,8 @@ fn halts(
     true
 }
 
-/// Stops the outdated successor of a ready task that has the present specification: a rollback has overtaken a start-first update.
+/// Stops the outdated successor of a ready task that has the present specification: a rollback has overtaken a
+/// start-first update.
 fn keep_predecessor(draft: &mut Draft<'_>, target: &mut Target<'_>, slot: &mut Slot<'_>) {
     if let [.., old, new] = slot.live[..]
         && !slot.created
@@ -242,8 +244,8 @@ fn keep_predecessor(draft: &mut Draft<'_>, target: &mut Target<'_>, slot: &mut S
     }
 }
 
-/// A new task that runs with an error, such as closed ports, and is held back or has old ones beside it that work. The next slots
-/// would end in the same way.
+/// A new task that runs with an error, such as closed ports, and is held back or has old ones beside it that work. The
+/// next slots would end in the same way.
 fn faulty_successor<'a>(target: &mut Target<'_>, survey: &Survey, list: &[&mut Slot<'a>]) -> Option<&'a Arc<Task>> {
     let has_error = |task: &Task| task.observed() == TaskState::Running && !task.status().error.is_empty();
     let mut tasks = list.iter().filter_map(|slot| current_task(slot));
@@ -252,8 +254,9 @@ fn faulty_successor<'a>(target: &mut Target<'_>, survey: &Survey, list: &[&mut S
     (!faulty.is_ready() || old.any(|task| works(task))).then_some(faulty)
 }
 
-/// Whether a new task stays out of the balancers although its node reports that its readiness timeout has ended: it has opened no
-/// port, and other tasks of its service work. Otherwise it would get requests, and take the place of a task that answers them.
+/// Whether a new task stays out of the balancers although its node reports that its readiness timeout has ended: it has
+/// opened no port, and other tasks of its service work. Otherwise it would get requests, and take the place of a task
+/// that answers them.
 pub fn is_held_back(state: &State, task: &Task, reported: &TaskStatus) -> bool {
     if task.is_ready() || reported.state() != TaskState::Running || reported.error.is_empty() {
         return false;
@@ -313,7 +316,8 @@ fn next_step<'v>(
     };
     let has_room = !survey.outdated.is_empty() && in_flight(&step) < limit;
     if has_room || survey.unassigned.iter().any(|at| was_refused(list[*at])) {
-        // A task that was refused although a node has room waits for something else, which may hit each further task too.
+        // A task that was refused although a node has room waits for something else, which may hit each further task
+        // too.
         for at in &survey.unassigned {
             let leaving: Vec<_> = list[*at].stopping.iter().copied().filter(|task| task.occupies_node()).collect();
             if places.reserve(list[*at].key, &leaving).is_none() && was_refused(list[*at]) {
@@ -335,8 +339,9 @@ fn next_step<'v>(
     step
 }
 
-/// The order in which the task of an outdated slot is replaced, after room is reserved for its successor. `None`: the task is kept.
-/// `may_stop_first`: other replicas serve, so the order start-first can be given up if only the old task's resources are missing.
+/// The order in which the task of an outdated slot is replaced, after room is reserved for its successor. `None`: the
+/// task is kept. `may_stop_first`: other replicas serve, so the order start-first can be given up if only the old
+/// task's resources are missing.
 fn order_for(
     state: &State,
     config: &UpdateConfig,
@@ -346,7 +351,8 @@ fn order_for(
 ) -> Option<UpdateOrder> {
     let (key, old) = (slot.key, on_nodes(slot));
     let is_reachable = |task: &Task| match key {
-        // A node may stay down for good while its host answers. That must not leave the update of a global service paused.
+        // A node may stay down for good while its host answers. That must not leave the update of a global service
+        // paused.
         SlotKey::Node(_) => !is_lost(state, task),
         SlotKey::Number(_) => state.node_of(task).is_some_and(|node| !is_unreachable(&node)),
     };
@@ -373,8 +379,9 @@ fn on_nodes<'a>(slot: &Slot<'a>) -> Vec<&'a Arc<Task>> {
     slot.live.iter().chain(&slot.stopping).copied().filter(|task| task.occupies_node()).collect()
 }
 
-/// Replaces the task of a slot. With the order start-first, creates the new task; the orchestrator stops the old one when the
-/// new one runs. With stop-first, stops the old task; the orchestrator creates the new one when the old one has ended.
+/// Replaces the task of a slot. With the order start-first, creates the new task; the orchestrator stops the old one
+/// when the new one runs. With stop-first, stops the old task; the orchestrator creates the new one when the old one
+/// has ended.
 fn replace(draft: &mut Draft<'_>, service: &Service, order: UpdateOrder, slot: &mut Slot<'_>, ids: &mut Ids<'_>) {
     if slot.state == SlotState::Done {
         create_task(draft, service, slot, None, ids);

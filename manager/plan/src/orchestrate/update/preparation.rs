@@ -1,7 +1,8 @@
 //! Keeps an old task running until the node of its successor has the images.
 //!
-//! That node is found with a dry run of the scheduler, and stored in `Service.preparation`. The node then gets a request for the
-//! images, and later the successor. If it can't get them, the update fails while the old task still serves.
+//! That node is found with a dry run of the scheduler, and stored in `Service.preparation`. The node then gets a
+//! request for the images, and later the successor. If it can't get them, the update fails while the old task still
+//! serves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,8 +69,8 @@ pub(super) fn take_failures(
     failures
 }
 
-/// Chooses nodes for the successors in these slots, and returns the slots whose task may be replaced now. `started`: when the
-/// update started, or now if it starts in this round.
+/// Chooses nodes for the successors in these slots, and returns the slots whose task may be replaced now. `started`:
+/// when the update started, or now if it starts in this round.
 pub(super) fn prepare(
     draft: &mut Draft<'_>,
     service: &Service,
@@ -148,8 +149,8 @@ fn deadline(place: &SuccessorPlace) -> UnixTime {
     UnixTime::from_ns(place.chosen_ns) + IMAGE_TIMEOUT
 }
 
-/// Whether a task that runs may be stopped before its successor runs. With the order start-first, the scheduler does that if the
-/// task has a port or the last replica that its node allows.
+/// Whether a task that runs may be stopped before its successor runs. With the order start-first, the scheduler does
+/// that if the task has a port or the last replica that its node allows.
 fn may_stop(service: &Service, slot: &Slot<'_>, order: UpdateOrder) -> bool {
     let may_be_in_the_way =
         host_ports::in_spec(service).next().is_some() || service.spec().task().placement().max_replicas != 0;

@@ -25,7 +25,8 @@ pub(super) struct End {
     pub(super) is_unfinished: bool,
 }
 
-/// Whether an update or a rollback is paused only because no node is suitable for its remaining tasks. It continues by itself.
+/// Whether an update or a rollback is paused only because no node is suitable for its remaining tasks. It continues by
+/// itself.
 ///
 /// An update that has paused after a failure has no time of completion.
 pub fn waits_for_nodes(status: &UpdateStatus) -> bool {

@@ -42,7 +42,8 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// `resting`: the number of further slots. Each has a task that works, and is settled or comes after the outdated ones in `list`.
+    /// `resting`: the number of further slots. Each has a task that works, and is settled or comes after the outdated
+    /// ones in `list`.
     pub(super) fn of(
         target: &mut Target<'_>,
         config: &UpdateConfig,

@@ -29,7 +29,8 @@ pub(super) struct Target<'a> {
 impl<'a> Target<'a> {
     pub(super) fn new(state: &'a State, service: &'a Service) -> Self {
         let spec = service.spec();
-        // Only the ingress network is not part of the task's specification: it follows from published ports and host names.
+        // Only the ingress network is not part of the task's specification: it follows from published ports and host
+        // names.
         let (networks, unused_ingress) = if uses_ingress(spec) {
             (networks_of(state, service, spec.task()).into_iter().map(|n| n.target.into()).collect(), None)
         } else {
@@ -90,15 +91,17 @@ pub fn is_current(service: &Service, task: &Task, task_spec: Option<&TaskSpec>, 
         && (task.spec_version == service.spec_version || task_spec.is_some_and(|old| !needs_new_task(old, spec.task())))
 }
 
-/// Whether a change of its service's placement, and not a change of its node, has made the node of a task unsuitable. Such a task is
-/// replaced by an update, so that a wrong constraint does not stop the service. `class`: that of the service.
+/// Whether a change of its service's placement, and not a change of its node, has made the node of a task unsuitable.
+/// Such a task is replaced by an update, so that a wrong constraint does not stop the service. `class`: that of the
+/// service.
 ///
 /// The constraints of a global service choose its nodes, and a task on another node gets no successor.
 pub(crate) fn is_displaced(state: &State, service: &Service, class: &Class, task: &Task) -> bool {
     if task.spec_version == service.spec_version || task.slot == 0 || task.job || !task.occupies_node() {
         return false;
     }
-    // The state does not show which label of a node has changed. An unrelated one must not stop what an update keeps running.
+    // The state does not show which label of a node has changed. An unrelated one must not stop what an update keeps
+    // running.
     let has_open_update = super::is_updating(service) || super::is_paused(service);
     state.node_of(task).is_some_and(|node| {
         class.check(&node).is_err()
@@ -107,8 +110,9 @@ pub(crate) fn is_displaced(state: &State, service: &Service, class: &Class, task
     })
 }
 
-/// The number of present tasks that are replaced if a service gets this specification. For a job, these are the tasks of its last
-/// run. Unlike [`replaces_tasks`], this knows the nodes of the tasks, and tasks that an earlier update has left.
+/// The number of present tasks that are replaced if a service gets this specification. For a job, these are the tasks
+/// of its last run. Unlike [`replaces_tasks`], this knows the nodes of the tasks, and tasks that an earlier update has
+/// left.
 pub fn tasks_to_replace(state: &State, service: &Service, new: &ServiceSpec) -> usize {
     let in_run = |task: &&Arc<Task>| !service.is_job() || service.is_in_run(task);
     let tasks: Vec<&Arc<Task>> = state.tasks_of_service(service.id()).filter(in_run).collect();

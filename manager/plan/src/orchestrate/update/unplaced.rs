@@ -30,8 +30,8 @@ enum Standing<'a> {
     Lost(&'a Task),
 }
 
-/// At most `limit` tasks that have no node. Empty while anything else still changes, or a node is about to become suitable: clients
-/// take this as the result of a change.
+/// At most `limit` tasks that have no node. Empty while anything else still changes, or a node is about to become
+/// suitable: clients take this as the result of a change.
 pub(crate) fn unplaced_tasks(state: &State, service: &Service, limit: usize) -> Vec<TaskProgress> {
     let status = service.update_status();
     let waits = waits_for_nodes(status);

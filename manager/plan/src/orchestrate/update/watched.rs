@@ -1,4 +1,5 @@
-//! Remembers the updates that wait for capacity, data or images, so that a round reads their tasks only if they may continue.
+//! Remembers the updates that wait for capacity, data or images, so that a round reads their tasks only if they may
+//! continue.
 //!
 //! This only saves time: an orchestrator that tries each of them in each round comes to the same result.
 //!
@@ -69,7 +70,8 @@ impl WatchedUpdates {
 }
 
 impl WatchedUpdate {
-    /// Whether the change of a node may alter the next step. A loss of capacity counts too: a start-first update then stops waiting for it.
+    /// Whether the change of a node may alter the next step. A loss of capacity counts too: a start-first update then
+    /// stops waiting for it.
     fn depends_on(&self, old: &State, new: &State, node: &NodeId) -> bool {
         // An update does not keep the task of a node that stops answering.
         let has_task = || new.tasks_of_node(node).any(|task| task.service_id() == self.service.id());

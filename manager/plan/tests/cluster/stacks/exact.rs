@@ -1,4 +1,5 @@
-//! The property of plans: a deployment does what its plan has said, and nothing else, also if the leader changes at any step.
+//! The property of plans: a deployment does what its plan has said, and nothing else, also if the leader changes at any
+//! step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,7 +111,8 @@ fn objects(shop: &Shop) -> BTreeMap<(StackObjectKind, String), String> {
     found
 }
 
-/// Runs until the stack is at rest. `elections`: for each round, whether its leader is lost before it can propose its steps.
+/// Runs until the stack is at rest. `elections`: for each round, whether its leader is lost before it can propose its
+/// steps.
 fn run_to_end(shop: &mut Shop, elections: &mut impl Iterator<Item = bool>) {
     for _ in 0..400 {
         if elections.next() == Some(true) {

@@ -1,4 +1,5 @@
-//! Property test: tasks and updates that wait for data miss no change. [`World::plan`] compares each round with that of a new planner.
+//! Property test: tasks and updates that wait for data miss no change. [`World::plan`] compares each round with that of
+//! a new planner.
 
 use proptest::prelude::*;
 use proptest::sample::select;
