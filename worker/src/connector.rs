@@ -18,7 +18,8 @@ pub trait Connector: Send + Sync + 'static {
     fn node(&self, address: &str, node_id: &NodeId) -> Result<Channel, Box<dyn std::error::Error + Send + Sync>>;
     /// Whether a call failed because the manager does not accept this node's certificate: it may have been removed.
     fn is_unknown_to_manager(&self, status: &Status) -> bool;
-    /// Adds the node's root certificate, the issuer of its own certificate and the subnets of its machine to the description for managers.
+    /// Adds the node's root certificate, the issuer of its own certificate and the subnets of its machine to the
+    /// description for managers.
     fn describe(&self, description: &mut NodeDescription);
     /// When the node's certificate expires, if it should have been renewed by now.
     fn overdue_certificate(&self) -> Option<SystemTime>;

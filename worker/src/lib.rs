@@ -424,7 +424,8 @@ impl Worker {
         })
     }
 
-    /// The programs and containers that use one of these ports of this node, and the ports' addresses that it does not have.
+    /// The programs and containers that use one of these ports of this node, and the ports' addresses that it does not
+    /// have.
     pub async fn port_owners(&self, mut ports: Vec<PortConfig>) -> FindPortOwnersResponse {
         // The managers know whether the router still needs its ports after the change, and for which service.
         if self.assignments().router().is_some() {
@@ -489,7 +490,8 @@ impl Worker {
         });
     }
 
-    /// Accepts VXLAN packets from the address from which a node has called, while that node is on a network of this one.
+    /// Accepts VXLAN packets from the address from which a node has called, while that node is on a network of this
+    /// one.
     pub fn set_peer_source(&self, node_id: &NodeId, source: IpAddr) {
         self.0.peer_sources.set(node_id, source);
     }

@@ -1,5 +1,6 @@
 //! How often a node tries to reach a manager. In a large cluster, the managers tell it to pause between its attempts:
-//! if 10,000 nodes each tried once a second, the managers would do nothing but accept connections that have been given up.
+//! if 10,000 nodes each tried once a second, the managers would do nothing but accept connections that have been given
+//! up.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,8 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Records an answer of a manager, with its period of heartbeats (0: the period stays) and the limit of the first pause.
+    /// Records an answer of a manager, with its period of heartbeats (0: the period stays) and the limit of the first
+    /// pause.
     pub fn answered(&mut self, heartbeat_ns: i64, spread_ns: i64) {
         (self.spread, self.factor) = (skep_proto::time::duration(spread_ns), 0);
         if heartbeat_ns != 0 {
@@ -42,7 +44,8 @@ impl Pace {
         self.heartbeat
     }
 
-    /// When the next heartbeat is due after an answer that has arrived at `now`: when the manager asks for it, and within the period.
+    /// When the next heartbeat is due after an answer that has arrived at `now`: when the manager asks for it, and
+    /// within the period.
     pub fn next_heartbeat(&self, answer: &ReportResponse, now: Instant) -> Instant {
         match skep_proto::time::duration(answer.next_heartbeat_ns) {
             Duration::ZERO => timer::aligned(timer::epoch(), now, self.heartbeat),

@@ -40,9 +40,11 @@ pub async fn request(channel: Channel, request: SessionRequest) -> Result<Sessio
     }
 }
 
-/// Opens a session, and returns it with the address of its manager. `ask` gets an address and `SessionRequest::follows_redirect`.
+/// Opens a session, and returns it with the address of its manager. `ask` gets an address and
+/// `SessionRequest::follows_redirect`.
 ///
-/// If the target of a redirect fails, the first manager has to take the node: it may be the only one that the node reaches.
+/// If the target of a redirect fails, the first manager has to take the node: it may be the only one that the node
+/// reaches.
 pub async fn open<S, F>(first: &str, ask: impl Fn(String, bool) -> F) -> Result<(String, S), Status>
 where
     F: Future<Output = Result<SessionAnswer<S>, Status>>,

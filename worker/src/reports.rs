@@ -7,8 +7,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Sends reports that are only heartbeats on a stream: one frame in each direction, where a call has five and starts tasks on both sides.
-/// The others are calls, because a stream keeps the buffers of its largest message.
+/// Sends reports that are only heartbeats on a stream: one frame in each direction, where a call has five and starts
+/// tasks on both sides. The others are calls, because a stream keeps the buffers of its largest message.
 #[derive(Debug)]
 pub struct ReportSender {
     client: DispatcherClient<Channel>,
@@ -30,7 +30,8 @@ impl ReportSender {
     }
 
     async fn heartbeat(&mut self, report: ReportRequest) -> Result<ReportResponse, Status> {
-        // Taken out, so that the stream is dropped if the caller stops waiting: the next answer would be that of this heartbeat.
+        // Taken out, so that the stream is dropped if the caller stops waiting: the next answer would be that of this
+        // heartbeat.
         let (requests, mut answers) = match self.stream.take() {
             Some(open) => open,
             None => {

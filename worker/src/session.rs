@@ -1,8 +1,8 @@
 //! The worker's side of a session: connects to a manager, receives assignments and sends reports. When a manager is
 //! lost, the worker connects to another one; tasks continue to run.
 //!
-//! The session has a thread of its own, on which nothing may wait for a disk. A disk that hangs can block all other threads of the
-//! daemon, and the managers have to learn of that.
+//! The session has a thread of its own, on which nothing may wait for a disk. A disk that hangs can block all other
+//! threads of the daemon, and the managers have to learn of that.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -9,7 +9,8 @@ use crate::history::History;
 pub struct FailedSchedule {
     /// The name of the volume.
     pub volume: String,
-    /// When the backup began, in Unix nanoseconds. 0: none can begin, because the labels or the secrets are invalid, or the volume is busy.
+    /// When the backup began, in Unix nanoseconds. 0: none can begin, because the labels or the secrets are invalid, or
+    /// the volume is busy.
     pub started_ns: i64,
     /// Why it failed.
     pub error: String,

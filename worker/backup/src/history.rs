@@ -61,8 +61,8 @@ pub(crate) struct PendingCommand {
 }
 
 impl History {
-    /// The last scheduled backup to a target, if it has an error and no backup to that target has succeeded since. A user who requests a
-    /// backup sees its error, so that is no failure of the schedule.
+    /// The last scheduled backup to a target, if it has an error and no backup to that target has succeeded since. A
+    /// user who requests a backup sees its error, so that is no failure of the schedule.
     pub(crate) fn scheduled_failure(&self, target: &str) -> Option<&Run> {
         let counts = |run: &&Run| run.target == target && (!run.on_request || run.error.is_empty());
         self.runs.iter().rfind(counts).filter(|run| !run.error.is_empty())
@@ -105,7 +105,8 @@ impl Histories {
         self.all.lock().get(volume).cloned()
     }
 
-    /// Changes the history of a volume, and blocks until it is on disk. Only the work that has made the volume busy calls this.
+    /// Changes the history of a volume, and blocks until it is on disk. Only the work that has made the volume busy
+    /// calls this.
     pub(crate) fn change(&self, volume: &str, change: impl FnOnce(&mut History)) -> io::Result<()> {
         let content = {
             let mut all = self.all.lock();

@@ -1,7 +1,8 @@
 //! Backups of volumes, in repositories that `restic` can read, too.
 //!
-//! [`Backups`] knows the volumes of this node: when each is backed up, which commands run in its containers, and how the last backups
-//! ended. The module `repository` reads and writes the files. The Engine API and the daemon call this crate.
+//! [`Backups`] knows the volumes of this node: when each is backed up, which commands run in its containers, and how
+//! the last backups ended. The module `repository` reads and writes the files. The Engine API and the daemon call this
+//! crate.
 #![forbid(unsafe_code)]
 
 mod backups;

@@ -1,5 +1,6 @@
-//! Tells this machine from others that use the same repository. Host names are not enough: clones of a virtual machine, or the nodes
-//! of a staging and a production cluster, may have the same one, and `--keep` must not remove the snapshots of the other.
+//! Tells this machine from others that use the same repository. Host names are not enough: clones of a virtual machine,
+//! or the nodes of a staging and a production cluster, may have the same one, and `--keep` must not remove the
+//! snapshots of the other.
 
 use std::io;
 use std::path::Path;

@@ -10,8 +10,8 @@ use skep_proto::time::NS_PER_SECOND;
 /// A backup may take this long, however soon the next one is due.
 const MIN_OVERRUN_NS: i64 = 60 * NS_PER_SECOND;
 
-/// When the next backup is due, in Unix nanoseconds. A time in the past: now, whether one or several were missed. `since_ns`: the last
-/// attempt, or the creation of the volume.
+/// When the next backup is due, in Unix nanoseconds. A time in the past: now, whether one or several were missed.
+/// `since_ns`: the last attempt, or the creation of the volume.
 pub fn due(plan: &BackupPlan, since_ns: i64, now_ns: i64) -> Option<i64> {
     let schedule = plan.schedule.as_ref()?;
     // An attempt in the future was made with a wrong clock, so its age is unknown. The next attempt replaces it.

@@ -110,8 +110,9 @@ pub trait Facilities: Send + Sync + 'static {
     /// The id of an image that the node lists under this name, although its store does not have the name.
     fn listed_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<String>>;
 
-    /// The id of the image that was last built or loaded under this name on any manager of the swarm. Copies it to this node.
-    /// `None`: there is none, the name has a digest, or the image is for another architecture than this machine's.
+    /// The id of the image that was last built or loaded under this name on any manager of the swarm. Copies it to this
+    /// node. `None`: there is none, the name has a digest, or the image is for another architecture than this
+    /// machine's.
     fn swarm_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<String>>>;
 
     /// Pulls an image. `always`: also if the node has it, because the registry can have a newer one. `platform`: for

@@ -104,8 +104,8 @@ pub struct CacheOptions {
     pub from: Vec<String>,
     /// Add cache metadata to the new image.
     pub inline: bool,
-    /// Use the steps of the image that has the first name in the swarm, and add cache metadata for the next build. So the same files
-    /// give the same image on each manager.
+    /// Use the steps of the image that has the first name in the swarm, and add cache metadata for the next build. So
+    /// the same files give the same image on each manager.
     pub from_swarm: bool,
     /// Builds share results and cache mounts only within a partition. Empty: that of the node's administrators.
     pub partition: String,

@@ -1,4 +1,5 @@
-//! Patterns of file names: wildcards of `COPY` and `ADD`, `--exclude`, the lines of `.dockerignore`, and image filters. Pure.
+//! Patterns of file names: wildcards of `COPY` and `ADD`, `--exclude`, the lines of `.dockerignore`, and image filters.
+//! Pure.
 
 /// A pattern that can't be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

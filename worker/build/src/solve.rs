@@ -145,15 +145,16 @@ pub(crate) fn merge(
     merged.map_err(StepError::Mount)
 }
 
-/// Runs blocking work on another thread. Unlike with `spawn_blocking`, the work starts only when it is awaited: a step that is
-/// found in the cache drops its work unstarted.
+/// Runs blocking work on another thread. Unlike with `spawn_blocking`, the work starts only when it is awaited: a step
+/// that is found in the cache drops its work unstarted.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StepError> + Send + 'static,
 ) -> Result<T, StepError> {
     skep_budget::blocking(work).await?
 }
 
-/// Runs work of the node in a task of its own. It takes locks of the node, so it must not wait for the threads of a budget.
+/// Runs work of the node in a task of its own. It takes locks of the node, so it must not wait for the threads of a
+/// budget.
 pub(crate) async fn on_node<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Result<T, StepError> {
     AbortOnDropHandle::new(tokio::spawn(work)).await.map_err(StepError::Aborted)
 }

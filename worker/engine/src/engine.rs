@@ -109,8 +109,8 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Sets how the node itself resolves names. Containers that run ask the new servers from now on; search domains and options
-    /// are those of containers that start later.
+    /// Sets how the node itself resolves names. Containers that run ask the new servers from now on; search domains and
+    /// options are those of containers that start later.
     pub fn set_dns(&self, dns: NodeDns) {
         self.networks.node.set_resolvers(dns.resolvers.clone());
         self.containers.0.dns.send_replace(Arc::new(dns));

@@ -27,7 +27,8 @@ pub(crate) struct Stored<T> {
 }
 
 impl<T: Message + Default> Records<T> {
-    /// Opens the directory, which is created if it is missing, and reads what is there. `id`: the name of a record's file.
+    /// Opens the directory, which is created if it is missing, and reads what is there. `id`: the name of a record's
+    /// file.
     pub(crate) fn open(dir: PathBuf, id: impl Fn(&T) -> &str) -> Result<(Self, Stored<T>)> {
         let copies = dir.with_extension("copies");
         let failed = |e: io::Error| Error::failed(&format!("{} can't be read", dir.display()), &e);

@@ -1,5 +1,6 @@
-//! Takes over images of another container engine on this machine. The files of their unpacked layers are not copied: both engines
-//! have hard links to them. Images that containers use are never changed, so the other engine can continue to use them.
+//! Takes over images of another container engine on this machine. The files of their unpacked layers are not copied:
+//! both engines have hard links to them. Images that containers use are never changed, so the other engine can continue
+//! to use them.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -46,8 +47,8 @@ impl Store {
 }
 
 impl Adoption {
-    /// Takes over an image: its original configuration, and its layers, the base first. Names with a digest are those that a
-    /// registry has for it. An image that exists already only gets the names.
+    /// Takes over an image: its original configuration, and its layers, the base first. Names with a digest are those
+    /// that a registry has for it. An image that exists already only gets the names.
     pub fn add(&mut self, config: &[u8], layers: &[UnpackedLayer<'_>], names: &[Reference]) -> Result<Loaded> {
         let store = self.workspace.store().clone();
         let id = Digest::of(config);

@@ -48,8 +48,8 @@ impl Digest {
     }
 }
 
-/// Computes a [`Digest`] from the parts of some content. It uses `ring`, which is twice as fast as `sha2` on processors without
-/// SHA instructions.
+/// Computes a [`Digest`] from the parts of some content. It uses `ring`, which is twice as fast as `sha2` on processors
+/// without SHA instructions.
 pub struct Digester(Context);
 
 impl Default for Digester {

@@ -69,7 +69,8 @@ pub struct PackEntry {
     pub shown: PathBuf,
 }
 
-/// Writes entries of open directories as a tar, each with everything below it. `first`: the user and group that are written as 0.
+/// Writes entries of open directories as a tar, each with everything below it. `first`: the user and group that are
+/// written as 0.
 ///
 /// # Errors
 /// A file can't be read, or the output can't be written.

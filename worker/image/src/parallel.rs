@@ -24,8 +24,8 @@ const GZIP_LEVEL: i32 = 1;
 /// Limits the memory for members.
 const MAX_THREADS: usize = 8;
 
-/// Decompresses a stream on a second thread while `consume` reads it. With `is_hashed`, a third one computes the digest of the content.
-/// That covers at least what `consume` has read.
+/// Decompresses a stream on a second thread while `consume` reads it. With `is_hashed`, a third one computes the digest
+/// of the content. That covers at least what `consume` has read.
 pub(crate) fn decompressed<T>(
     stream: impl Read + Send,
     is_hashed: bool,
@@ -64,7 +64,8 @@ pub(crate) fn decompressed<T>(
     })
 }
 
-/// Lets two functions read a stream at the same time, `second` on a thread of its own. Each sees an end when the other one returns.
+/// Lets two functions read a stream at the same time, `second` on a thread of its own. Each sees an end when the other
+/// one returns.
 pub(crate) fn teed<A, B: Send>(
     stream: impl Read,
     first: impl FnOnce(&mut dyn Read) -> A,
@@ -79,7 +80,8 @@ pub(crate) fn teed<A, B: Send>(
     })
 }
 
-/// Lets the disk write what a file has got so far, while the processors continue. Otherwise the final sync would have all of that work.
+/// Lets the disk write what a file has got so far, while the processors continue. Otherwise the final sync would have
+/// all of that work.
 pub(crate) fn start_writeback(file: &File) {
     // The kernel starts to write the dirty pages, and drops only the others. An error shows in the final sync.
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
@@ -128,8 +130,8 @@ impl Read for ChunkReader {
     }
 }
 
-/// Compresses a stream as a series of gzip members (RFC 1952, 2.2). The result does not depend on the number of cores or on the time,
-/// so the same content always has the same digest.
+/// Compresses a stream as a series of gzip members (RFC 1952, 2.2). The result does not depend on the number of cores
+/// or on the time, so the same content always has the same digest.
 pub(crate) struct ParallelGzip<R> {
     plain: R,
     /// The next members, two for each core: their times differ, and the reader needs time as well.

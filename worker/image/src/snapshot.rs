@@ -109,8 +109,8 @@ impl Store {
         Ok(Workspace { store: self.clone(), staging: Mutex::new(self.stage()?), cancelled: AtomicBool::default() })
     }
 
-    /// Writes all staged files to disk. Call it before they get their names in the store: a layer or blob that exists is never
-    /// written again, so one that a power failure has emptied would damage each later image with it.
+    /// Writes all staged files to disk. Call it before they get their names in the store: a layer or blob that exists
+    /// is never written again, so one that a power failure has emptied would damage each later image with it.
     pub(crate) fn sync(&self) -> Result<()> {
         let root = fs::File::open(self.path()).map_err(io_at("open", self.path()))?;
         rustix::fs::syncfs(&root).map_err(|errno| io_at("sync", self.path())(errno.into()))

@@ -33,7 +33,8 @@ pub enum Command {
     CloseSandboxAndRemoveFiles,
     /// Tell clients that the run has ended.
     ReportEnd(AfterRun),
-    /// Wait for this delay before a restart. A user's container also waits for the managers and the other containers that it needs.
+    /// Wait for this delay before a restart. A user's container also waits for the managers and the other containers
+    /// that it needs.
     AwaitRestart(Duration),
     /// Recreate the container of a task in the same sandbox, and keep its log.
     RenewContainer,
@@ -64,8 +65,8 @@ impl Command {
         matches!(self, Self::AwaitReady | Self::AwaitExit | Self::AwaitDrained | Self::AwaitRestart(_) | Self::Rest)
     }
 
-    /// Whether a failure of the command means that the container could not be started. Other commands are repeated after a
-    /// failure, so that no process, namespace or file remains.
+    /// Whether a failure of the command means that the container could not be started. Other commands are repeated
+    /// after a failure, so that no process, namespace or file remains.
     pub fn is_part_of_start(self) -> bool {
         match self {
             Self::BeginRun

@@ -1,8 +1,8 @@
 //! Resources that only one task of a node may use at a time: volumes that are not shared, ports of the node, addresses.
 //! Pure.
 //!
-//! Managers start the successor of a task once they know that the task has ended. They can be wrong about a node that was
-//! out of reach, so the node checks it again.
+//! Managers start the successor of a task once they know that the task has ended. They can be wrong about a node that
+//! was out of reach, so the node checks it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -122,8 +122,8 @@ pub struct Facts {
     pub readiness: Readiness,
     /// The last failed probe of a task that is unhealthy.
     pub failed_probe: Option<Probe>,
-    /// The owner or a failed health check has caused the stop of the process. A user's stop of a task does not count, so that
-    /// the managers replace the task.
+    /// The owner or a failed health check has caused the stop of the process. A user's stop of a task does not count,
+    /// so that the managers replace the task.
     pub stop_ordered: bool,
     /// A run has ended, and clients have not been told yet.
     pub end_unreported: bool,

@@ -51,7 +51,8 @@ impl Desired {
 pub struct Goal {
     /// The user or task that owns the container.
     pub owner: Owner,
-    /// For a task, the managers set it, and it only moves forward. For a user's container, requests and exits change it.
+    /// For a task, the managers set it, and it only moves forward. For a user's container, requests and exits change
+    /// it.
     pub desired: Desired,
     /// The restart policy.
     pub policy: Policy,

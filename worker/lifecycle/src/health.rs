@@ -57,7 +57,8 @@ impl Check {
         if last.is_zero() { FIRST.min(regular) } else { (last * 2).min(regular) }
     }
 
-    /// Whether a failure counts: not before the check would have run for the first time, nor while the container starts.
+    /// Whether a failure counts: not before the check would have run for the first time, nor while the container
+    /// starts.
     fn counts(&self, status: HealthStatus, since_start: Duration) -> bool {
         status != HealthStatus::Starting || since_start >= self.start_period.max(self.interval)
     }

@@ -1,5 +1,5 @@
-//! The life cycle of containers on their node, as pure functions. The engine (`skep-engine`) asks them what comes next and
-//! carries it out; nothing here touches a container, a network or a clock.
+//! The life cycle of containers on their node, as pure functions. The engine (`skep-engine`) asks them what comes next
+//! and carries it out; nothing here touches a container, a network or a clock.
 //!
 //! The containers of users and of tasks have the same life cycle, and their [`Owner`] is one of its inputs:
 //!

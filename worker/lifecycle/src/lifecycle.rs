@@ -1,5 +1,5 @@
-//! The state machine of every container. The container's supervisor calls [`Lifecycle::next`], carries out the [`Command`],
-//! records the result with [`Lifecycle::completed`] or [`Lifecycle::failed`], and calls again.
+//! The state machine of every container. The container's supervisor calls [`Lifecycle::next`], carries out the
+//! [`Command`], records the result with [`Lifecycle::completed`] or [`Lifecycle::failed`], and calls again.
 
 use std::time::Duration;
 
@@ -66,7 +66,8 @@ impl Lifecycle {
         self.goal.owner.is_task()
     }
 
-    /// Whether a restart by the restart policy has failed for a temporary reason. If a user's request fails, the user gets the error.
+    /// Whether a restart by the restart policy has failed for a temporary reason. If a user's request fails, the user
+    /// gets the error.
     fn retries_restart(&self) -> bool {
         let Self { goal, facts } = self;
         let is_temporary = facts.failure.as_ref().is_some_and(|failure| failure.temporary);
@@ -96,8 +97,8 @@ impl Lifecycle {
         }
     }
 
-    /// A user's container first releases its ports and addresses, because clients reuse them as soon as they learn of the end.
-    /// A task keeps its sandbox for now, because the node may restart it there.
+    /// A user's container first releases its ports and addresses, because clients reuse them as soon as they learn of
+    /// the end. A task keeps its sandbox for now, because the node may restart it there.
     fn end_run(&self) -> Command {
         if self.is_task() {
             return Command::ReportEnd(AfterRun::Nothing);
@@ -177,8 +178,8 @@ impl Lifecycle {
 
 /// Transitions.
 impl Lifecycle {
-    /// Accepts a request that [`crate::answer`] has allowed. A request can only stop the process of a task: the managers decide
-    /// what follows.
+    /// Accepts a request that [`crate::answer`] has allowed. A request can only stop the process of a task: the
+    /// managers decide what follows.
     pub fn request(&mut self, request: Request) {
         let goal = &mut self.goal;
         let (stop, start, desired) = match request {
@@ -199,8 +200,8 @@ impl Lifecycle {
         }
     }
 
-    /// Records that a command has succeeded. The caller records its result first, with [`Self::started`], [`Self::exited`]
-    /// or [`Facts::readiness`].
+    /// Records that a command has succeeded. The caller records its result first, with [`Self::started`],
+    /// [`Self::exited`] or [`Facts::readiness`].
     pub fn completed(&mut self, command: Command) {
         let facts = &mut self.facts;
         match command {
@@ -274,9 +275,9 @@ impl Lifecycle {
         (self.facts.end_unreported, self.facts.restarts.is_due) = (true, false);
     }
 
-    /// Records that a command has failed. After a failed start, a task ends, and a user's container waits for the next request.
-    /// A failed stop or removal cancels the user's request. In all other cases,
-    /// [`Self::next`] gives the same command again.
+    /// Records that a command has failed. After a failed start, a task ends, and a user's container waits for the next
+    /// request. A failed stop or removal cancels the user's request. In all other cases, [`Self::next`] gives the same
+    /// command again.
     pub fn failed(&mut self, command: Command, failure: Failure) {
         if command.is_part_of_start() {
             // The sandbox or the container may exist partly, so they must be cleaned up.

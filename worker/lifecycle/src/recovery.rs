@@ -39,8 +39,8 @@ pub enum RecoveredState {
 
 /// Decides the state of a container. `was_started`: the container was started, and not stopped since.
 ///
-/// A task never runs twice: the managers replace one that was lost. They keep an address for a container that waits for its
-/// start, so it can still start. A user's container gets its addresses with each start.
+/// A task never runs twice: the managers replace one that was lost. They keep an address for a container that waits for
+/// its start, so it can still start. A user's container gets its addresses with each start.
 pub fn found(owner: &Owner, seen: ShimState, was_started: bool) -> RecoveredState {
     match (seen, owner) {
         (ShimState::Missing, _) if was_started => RecoveredState::Lost,
@@ -55,7 +55,8 @@ pub fn found(owner: &Owner, seen: ShimState, was_started: bool) -> RecoveredStat
 }
 
 impl Lifecycle {
-    /// A user's container as a daemon finds it at its start. `was_stopped`: a user has stopped it, or its last run was final.
+    /// A user's container as a daemon finds it at its start. `was_stopped`: a user has stopped it, or its last run was
+    /// final.
     pub fn of_recovered_user_container(facts: Facts, policy: Policy, was_stopped: bool) -> Self {
         let starts = facts.exit().is_some_and(|exit| policy.starts_with_daemon(exit.code, was_stopped));
         let desired = if starts || facts.container == Container::Running { Desired::Running } else { Desired::Stopped };

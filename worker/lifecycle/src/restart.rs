@@ -92,7 +92,8 @@ impl Policy {
         (applies && attempts_left && !run.was_stopped).then_some(delay)
     }
 
-    /// Whether a container that is not running is started when the daemon starts. `code`: the exit code of its last run.
+    /// Whether a container that is not running is started when the daemon starts. `code`: the exit code of its last
+    /// run.
     pub fn starts_with_daemon(&self, code: i32, was_stopped: bool) -> bool {
         match self.condition {
             Condition::Never => false,

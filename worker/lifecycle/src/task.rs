@@ -7,8 +7,8 @@ use crate::{Command, Container, Desired, Lifecycle};
 impl Lifecycle {
     /// The state of the container's task. States never go back.
     ///
-    /// A terminal state is reported only once the sandbox is closed, because the managers may then give its addresses away. A
-    /// task that the node restarts without a manager stays RUNNING, because its end was never reported.
+    /// A terminal state is reported only once the sandbox is closed, because the managers may then give its addresses
+    /// away. A task that the node restarts without a manager stays RUNNING, because its end was never reported.
     pub fn task_state(&self) -> TaskState {
         let Self { goal, facts } = self;
         let is_at_rest = self.next() == Command::Rest;

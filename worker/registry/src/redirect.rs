@@ -1,8 +1,9 @@
-//! Follows redirects, and keeps credentials with the server that they are for. Registries, Git repositories and downloads of
-//! builds use it.
+//! Follows redirects, and keeps credentials with the server that they are for. Registries, Git repositories and
+//! downloads of builds use it.
 //!
-//! `reqwest` can't do this: it compares each address with the previous one, so the second redirect on a foreign host gets the
-//! `Authorization` header back. It also repeats bodies with tokens, and sends the previous address as `Referer`.
+//! `reqwest` can't do this: it compares each address with the previous one, so the second redirect on a foreign host
+//! gets the `Authorization` header back. It also repeats bodies with tokens, and sends the previous address as
+//! `Referer`.
 
 use http::{Method, StatusCode, header};
 use reqwest::{Client, RequestBuilder, Response, Url};
@@ -42,8 +43,8 @@ pub struct Redirects<'a> {
 }
 
 impl Redirects<'_> {
-    /// Sends a request, and follows its redirects. `prepare` completes each request. It may add credentials only if its second
-    /// argument is true.
+    /// Sends a request, and follows its redirects. `prepare` completes each request. It may add credentials only if its
+    /// second argument is true.
     ///
     /// # Errors
     /// See [`Error`]. A status that reports a failure is no error.
@@ -92,8 +93,8 @@ fn location(method: &Method, response: &Response) -> Option<Url> {
     response.url().join(std::str::from_utf8(location.as_bytes()).ok()?).ok()
 }
 
-/// Whether credentials for `server` may be sent to `other`: it has the same scheme, host and port, or it is the same host with
-/// HTTPS instead of HTTP.
+/// Whether credentials for `server` may be sent to `other`: it has the same scheme, host and port, or it is the same
+/// host with HTTPS instead of HTTP.
 pub fn is_same_server(server: &Url, other: &Url) -> bool {
     let is_upgrade = (server.scheme(), server.port(), other.scheme(), other.port()) == ("http", None, "https", None);
     server.origin() == other.origin() || (is_upgrade && server.host() == other.host())

@@ -274,7 +274,8 @@ impl Session {
     /// Gets an access token from the registry's token service.
     async fn token(&self, realm: &str, service: &str) -> Result<String> {
         let mut url = Url::parse(realm).map_err(|_| self.invalid("its token service has no address".to_owned()))?;
-        // Also without a password: a registry could name a service of this node or of its cloud, and would get the answer as the token.
+        // Also without a password: a registry could name a service of this node or of its cloud, and would get the
+        // answer as the token.
         if url.scheme() != "https" && self.endpoint.verify {
             return Err(self.invalid(format!(
                 "its token service {realm} has no TLS; only an insecure registry may have such a one"

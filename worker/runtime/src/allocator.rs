@@ -1,7 +1,8 @@
 //! The program's memory allocator.
 //!
-//! That of the C library needs the least memory in a small process, such as a shim or the daemon of a small cluster. With the millions of
-//! objects of a large cluster, it takes a fifth of a manager's time. So a daemon that has grown gets its small blocks from mimalloc.
+//! That of the C library needs the least memory in a small process, such as a shim or the daemon of a small cluster.
+//! With the millions of objects of a large cluster, it takes a fifth of a manager's time. So a daemon that has grown
+//! gets its small blocks from mimalloc.
 //!
 //! That costs memory: 150 log clients that do not read took 113 MiB after the change, and less than 75 MiB before.
 
@@ -18,11 +19,11 @@ const MAPPING_THRESHOLD: libc::c_int = 128 << 10;
 const GROWN_BYTES: usize = 128 << 20;
 /// The largest block from mimalloc, in bytes.
 const SMALL_BLOCK: usize = 32 << 10;
-/// In a grown process, each heap of the C library keeps at most this many free bytes at its end, and larger blocks are mappings of their own.
-/// By default, each of its many heaps keeps up to 64 MiB after a large plan.
+/// In a grown process, each heap of the C library keeps at most this many free bytes at its end, and larger blocks are
+/// mappings of their own. By default, each of its many heaps keeps up to 64 MiB after a large plan.
 const GROWN_THRESHOLD: libc::c_int = 4 << 20;
-/// A grown process returns the C library's free pages whenever this many bytes of its earlier small blocks were freed. Nothing else would
-/// use them again.
+/// A grown process returns the C library's free pages whenever this many bytes of its earlier small blocks were freed.
+/// Nothing else would use them again.
 const TRIM_BYTES: usize = 4 << 20;
 
 /// About what an allocator needs for each block besides its content, in bytes.
@@ -130,7 +131,8 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the caller passes a block of this allocator with its layout, and a size that is valid with its alignment.
+        // SAFETY: the caller passes a block of this allocator with its layout, and a size that is valid with its
+        // alignment.
         unsafe {
             if !Self::is_of_mimalloc(block, layout.size()) && !Self::is_for_mimalloc(size) {
                 skep_budget::count(size as isize - layout.size() as isize);
@@ -146,8 +148,8 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// From now on, this process returns large blocks to the kernel when they are freed. By default, the C library raises its limit
-/// to the largest freed block, and keeps twice as much for each thread.
+/// From now on, this process returns large blocks to the kernel when they are freed. By default, the C library raises
+/// its limit to the largest freed block, and keeps twice as much for each thread.
 pub fn release_large_blocks() {
     // SAFETY: the call takes two integers, and changes a setting under the allocator's lock.
     unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPING_THRESHOLD) };

@@ -18,7 +18,8 @@ use crate::limits::{self, Setting};
 pub(crate) const SHIMS: &str = "shims";
 /// The cgroup above all containers, below the parent cgroup.
 pub(crate) const WORKLOADS: &str = "workloads";
-/// The version 1 controllers in which every container has a cgroup. Java ignores a container's limits if it finds no cpuset.
+/// The version 1 controllers in which every container has a cgroup. Java ignores a container's limits if it finds no
+/// cpuset.
 const CONTROLLERS: [&str; 8] = ["blkio", "cpu", "cpuacct", "cpuset", "devices", "freezer", "memory", "pids"];
 /// The version 2 controllers that parent cgroups must enable for their children.
 const UNIFIED_CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];

@@ -1,7 +1,7 @@
 //! Limits which devices the processes of a version 2 cgroup can use. `cgroup` calls it for each new container.
 //!
-//! Version 1 takes rules such as `c 189:* rwm` in a file. Version 2 runs an eBPF program for each access instead, so this module
-//! compiles the same rules to a program. The numbers are from `linux/bpf.h` and RFC 9669.
+//! Version 1 takes rules such as `c 189:* rwm` in a file. Version 2 runs an eBPF program for each access instead, so
+//! this module compiles the same rules to a program. The numbers are from `linux/bpf.h` and RFC 9669.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -84,8 +84,8 @@ pub(crate) fn is_supported() -> bool {
     load(&compile(&[])).is_ok()
 }
 
-/// Denies each access that no rule allows, in the cgroup with this directory and its children. The kernel removes the filter
-/// together with the cgroup.
+/// Denies each access that no rule allows, in the cgroup with this directory and its children. The kernel removes the
+/// filter together with the cgroup.
 pub(crate) fn attach(cgroup: &Path, rules: &[String]) -> io::Result<()> {
     let parse =
         |rule: &String| DeviceRule::parse(rule).ok_or_else(|| io::Error::other(format!("invalid rule {rule:?}")));

@@ -143,7 +143,8 @@ impl Exec {
         Ok(exec)
     }
 
-    /// Waits until a detached program is executed: its helper's standard error is closed then. Returns the reason if it can't be.
+    /// Waits until a detached program is executed: its helper's standard error is closed then. Returns the reason if it
+    /// can't be.
     pub(crate) async fn failure(&mut self) -> io::Result<Option<String>> {
         let Some(errors) = self.stderr.take() else { return Ok(None) };
         let (mut errors, mut reason) = (errors.take(MAX_REASON), String::new());

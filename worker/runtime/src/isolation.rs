@@ -135,7 +135,8 @@ pub(crate) fn hosts(spec: &ContainerSpec) -> String {
     out
 }
 
-/// The default `PATH`, and then these variables (`NAME=value` or `NAME`). Each name keeps its first position and gets its last value.
+/// The default `PATH`, and then these variables (`NAME=value` or `NAME`). Each name keeps its first position and gets
+/// its last value.
 pub fn merge_variables<'a>(variables: impl IntoIterator<Item = &'a String>) -> Vec<String> {
     let (mut merged, mut positions) = (vec![format!("PATH={DEFAULT_PATH}")], BTreeMap::from([("PATH", 0)]));
     for variable in variables {
@@ -210,8 +211,8 @@ pub(crate) fn has_own_dev(spec: &ContainerSpec) -> bool {
     has_mount(spec, "/dev")
 }
 
-/// All mounts of a container, in the order in which they are made. `devices_filtered`: whether the devices cgroup limits
-/// access to devices; without it, device nodes on bind mounts are disabled.
+/// All mounts of a container, in the order in which they are made. `devices_filtered`: whether the devices cgroup
+/// limits access to devices; without it, device nodes on bind mounts are disabled.
 ///
 /// A mount replaces an earlier one with the same target, and a parent directory comes before its subdirectories. The
 /// kernel's file systems come last, so that a symbolic link in a volume can't redirect them.
@@ -253,8 +254,8 @@ pub(crate) fn mounts(spec: &ContainerSpec, files: &[PreparedFile], devices_filte
     order(list)
 }
 
-/// Whether the mount at `path` is a tmpfs with the mode 555. It becomes read-only, because root would ignore that mode. Stacks use it
-/// for a read-only directory whose files are configs.
+/// Whether the mount at `path` is a tmpfs with the mode 555. It becomes read-only, because root would ignore that mode.
+/// Stacks use it for a read-only directory whose files are configs.
 pub(crate) fn is_unwritable(spec: &ContainerSpec, path: &Path) -> bool {
     let mut mounts = spec.filesystem.mounts.iter();
     mounts.any(|mount| matches!(mount, Mount::Tmpfs { mode: Some(0o555), target, .. } if target == path))

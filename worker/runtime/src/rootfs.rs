@@ -69,7 +69,8 @@ pub(crate) fn make_skeleton(at: &Path) -> io::Result<()> {
 /// The options refer to directories by descriptor: so paths may contain any character, many layers fit into the
 /// options' limit of one page, and the mount table doesn't show the host's paths.
 ///
-/// `devices`: whether device nodes in it can be opened. Images may contain such nodes. `users`: the user namespace for the id mapping. `label`: the SELinux label of all files.
+/// `devices`: whether device nodes in it can be opened. Images may contain such nodes. `users`: the user namespace for
+/// the id mapping. `label`: the SELinux label of all files.
 pub(crate) fn mount_overlay(
     layers: &[PathBuf],
     upper: &Path,

@@ -92,8 +92,8 @@ impl ProcessId {
     /// Sends a signal. Returns `None` if the process is gone, or the kernel refuses.
     pub(crate) fn signal(&self, signal: i32) -> Option<()> {
         let handle = pidfd_open(Pid::from_raw(self.pid)?, PidfdFlags::empty()).ok()?;
-        // Checked with the pidfd open, so that the signal can't reach a process that reuses the number. A zombie counts: its
-        // other threads may run.
+        // Checked with the pidfd open, so that the signal can't reach a process that reuses the number. A zombie
+        // counts: its other threads may run.
         let stat = Stat::from_file(format!("/proc/{}/stat", self.pid)).ok()?;
         let is_same = self.boot == boot_id() && stat.starttime == self.start_time;
         is_same.then(|| send_signal(&handle, signal).ok())?

@@ -1,9 +1,10 @@
-//! Finds out whether the machine is short of memory, from the kernel's estimate and from how long programs wait for memory.
+//! Finds out whether the machine is short of memory, from the kernel's estimate and from how long programs wait for
+//! memory.
 
 use skep_proto::v1::MemoryFault;
 
-/// With less available memory, in percent, the machine is short of it if programs wait. Waits alone prove nothing: they also count
-/// containers at their own limits.
+/// With less available memory, in percent, the machine is short of it if programs wait. Waits alone prove nothing: they
+/// also count containers at their own limits.
 const LOW_PERCENT: u64 = 10;
 /// With less, the kernel is about to kill a process, also if no program has waited so far.
 const EXHAUSTED_PERCENT: u64 = 2;

@@ -1,4 +1,5 @@
-//! What this node reports about itself. Any part of the worker changes its part of the [`Facts`], and the session sends them.
+//! What this node reports about itself. Any part of the worker changes its part of the [`Facts`], and the session sends
+//! them.
 //!
 //! Each change becomes an entry in the managers' log. So facts are levels with hysteresis, and never raw measurements.
 
@@ -64,16 +65,16 @@ impl Facts {
         });
     }
 
-    /// Waits until the managers have stored the facts as they are now, or have answered that they store none because of their version.
-    /// The caller sets the deadline.
+    /// Waits until the managers have stored the facts as they are now, or have answered that they store none because of
+    /// their version. The caller sets the deadline.
     pub async fn delivered(&self) {
         let revision = self.0.borrow().revision;
         // The sender is `self`, so the channel stays open.
         let _ = self.0.subscribe().wait_for(|collected| collected.stored >= Some(revision)).await;
     }
 
-    /// Keeps the facts from being sent until the result is dropped. The first report of a daemon replaces those of the daemon before
-    /// it, so a part that needs time for its first value holds them meanwhile, for two seconds at most.
+    /// Keeps the facts from being sent until the result is dropped. The first report of a daemon replaces those of the
+    /// daemon before it, so a part that needs time for its first value holds them meanwhile, for two seconds at most.
     #[must_use]
     pub fn hold(&self) -> FactsHold {
         self.0.send_modify(|collected| collected.holds += 1);
@@ -99,7 +100,8 @@ impl Facts {
         });
     }
 
-    /// Compares this machine's clock with that of a manager, whose answer to a request of the time `sent` has just arrived.
+    /// Compares this machine's clock with that of a manager, whose answer to a request of the time `sent` has just
+    /// arrived.
     pub(crate) fn compare_clock(&self, sent: SystemTime, manager: UnixTime) {
         let known = match self.0.borrow().faults.get(&FaultSource::Clock).and_then(|faults| faults.first()) {
             Some(Kind::Clock(fault)) => Some(*fault),

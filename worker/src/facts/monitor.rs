@@ -1,7 +1,7 @@
 //! The loops that look for faults of this node. They run on the session's thread, and never wait for a disk there.
 //!
-//! Faults are confirmed by a number of rounds, and not by a time. A daemon that gets no processor makes no rounds, so starvation
-//! delays a report, and causes no false one.
+//! Faults are confirmed by a number of rounds, and not by a time. A daemon that gets no processor makes no rounds, so
+//! starvation delays a report, and causes no false one.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use super::disk::Disks;
 use super::{Facts, FactsHold, FaultSource};
 use crate::Connector;
 
-/// The time between two rounds while all is well. They are the cost of an idle node, so they are as rare as possible: with the 7 s
-/// that confirm a fault, the managers know it within 12 s.
+/// The time between two rounds while all is well. They are the cost of an idle node, so they are as rare as possible:
+/// with the 7 s that confirm a fault, the managers know it within 12 s.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The time between two rounds while the machine has a fault, or may have one.
 const FAULT_INTERVAL: Duration = Duration::from_secs(2);

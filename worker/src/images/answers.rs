@@ -1,5 +1,5 @@
-//! Limits the answers of a node that sends an image. Digests protect the content; these limits protect the memory and the time of
-//! the node that receives it.
+//! Limits the answers of a node that sends an image. Digests protect the content; these limits protect the memory and
+//! the time of the node that receives it.
 
 use std::time::Duration;
 
@@ -82,8 +82,8 @@ pub(super) async fn documents(channel: Channel, wanted: &WantedImage) -> Result<
     })
 }
 
-/// The bytes of a layer. Fails with `DEADLINE_EXCEEDED` if the node sends them too slowly. The time that the caller takes does not
-/// count.
+/// The bytes of a layer. Fails with `DEADLINE_EXCEEDED` if the node sends them too slowly. The time that the caller
+/// takes does not count.
 pub(super) fn blob(pieces: Streaming<BlobPiece>) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     stream::try_unfold((pieces, INITIAL_WAIT), |(mut pieces, left)| async move {
         let (began, slow) = (Instant::now(), || Status::deadline_exceeded("it sends the image too slowly"));

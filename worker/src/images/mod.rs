@@ -1,6 +1,6 @@
 //! Provides the images of this node's tasks. An image with a digest is copied from another node that has it, according
-//! to a manager. If no node has the image, one node pulls it from the registry, and the others copy it from that node. A node passes on what it has
-//! received so far.
+//! to a manager. If no node has the image, one node pulls it from the registry, and the others copy it from that node.
+//! A node passes on what it has received so far.
 
 mod answers;
 mod arrivals;
@@ -113,7 +113,8 @@ impl Images {
         let repository = if trust.digest_suffices { String::new() } else { name.repository() };
         let wanted = WantedImage { name: name.clone(), digest: digest.clone(), repository };
         if has_digest {
-            // The managers count this node as a holder. If it announced a transfer, two such nodes would wait for each other.
+            // The managers count this node as a holder. If it announced a transfer, two such nodes would wait for each
+            // other.
             let Err(why) = fetch_from_registry(&registries, &name, &credentials, &Transfer::default()).await else {
                 return Ok(());
             };

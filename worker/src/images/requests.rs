@@ -1,5 +1,5 @@
-//! Gets the images that managers ask for without a task: those of the next tasks of updates, and second copies of images that no
-//! registry has.
+//! Gets the images that managers ask for without a task: those of the next tasks of updates, and second copies of
+//! images that no registry has.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,8 @@ const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of images that are copied at the same time. A node that does not answer then delays only one of them.
 const PARALLEL_COPIES: usize = 3;
 
-/// Gets the images of each request, and reports the results in the node's facts. A request that is withdrawn is cancelled.
+/// Gets the images of each request, and reports the results in the node's facts. A request that is withdrawn is
+/// cancelled.
 pub(crate) async fn answer(images: Arc<Images>, mut assigned: watch::Receiver<Arc<Assignments>>, facts: Facts) {
     let (mut fetches, mut reported) = (JoinSet::new(), Vec::<ImageAnswer>::new());
     let mut accepted: BTreeMap<String, (AbortHandle, Option<ImageAnswer>)> = BTreeMap::new();

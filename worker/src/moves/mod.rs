@@ -1,7 +1,8 @@
-//! This node's part in moves of volumes. The managers order each step, and decide from the reports whether a move goes on.
+//! This node's part in moves of volumes. The managers order each step, and decide from the reports whether a move goes
+//! on.
 //!
-//! The loop here freezes, thaws and retires volumes, and keeps one task for each move to this node (`target`). That task pulls the
-//! content from the other node, where `source` answers.
+//! The loop here freezes, thaws and retires volumes, and keeps one task for each move to this node (`target`). That
+//! task pulls the content from the other node, where `source` answers.
 
 mod source;
 mod target;
@@ -97,7 +98,8 @@ impl Moves {
         })
     }
 
-    /// Carries out the orders that need only this node's disk, and passes all on. Returns whether nothing has to be repeated.
+    /// Carries out the orders that need only this node's disk, and passes all on. Returns whether nothing has to be
+    /// repeated.
     async fn apply(&self, orders: &MoveOrders) -> bool {
         let mut prepared = orders.clone();
         for order in orders.outgoing.iter().filter(|order| order.phase() == MovePhase::LastCopy) {

@@ -1,5 +1,5 @@
-//! Sends the content of a volume to the target of its move. The caller may be hostile: it gets only a volume of its own move, only
-//! the passes that the managers have ordered, and one thread for each volume.
+//! Sends the content of a volume to the target of its move. The caller may be hostile: it gets only a volume of its own
+//! move, only the passes that the managers have ordered, and one thread for each volume.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,7 +36,8 @@ impl Drop for SendingPermit {
 }
 
 impl Moves {
-    /// Checks a call of another node. Returns the answers, and the future that produces them until the move or the call ends.
+    /// Checks a call of another node. Returns the answers, and the future that produces them until the move or the call
+    /// ends.
     pub(crate) async fn send(
         self: Arc<Self>,
         caller: OwnedNodeId,

@@ -1,7 +1,8 @@
 //! Pulls the volumes of a move from their source, one pass for each order, and installs them after the switch.
 //!
-//! While the users run, a broken connection starts the copy again. Once they are stopped, it ends the move: they must not wait for
-//! a whole copy. Waits for the source have no deadline of their own, because the managers end a move that does not advance.
+//! While the users run, a broken connection starts the copy again. Once they are stopped, it ends the move: they must
+//! not wait for a whole copy. Waits for the source have no deadline of their own, because the managers end a move that
+//! does not advance.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

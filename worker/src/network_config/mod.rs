@@ -237,8 +237,8 @@ fn publishes_ports(task: &v1::Task) -> bool {
     task.desired_state() <= TaskState::Running
 }
 
-/// The address of another node. `None` if this node, with the address `own`, can't send to it: the kernel refuses an address of
-/// the other IP version, and that error would stop the changes of the whole network.
+/// The address of another node. `None` if this node, with the address `own`, can't send to it: the kernel refuses an
+/// address of the other IP version, and that error would stop the changes of the whole network.
 fn underlay_address(reported: &str, own: IpAddr) -> Option<IpAddr> {
     reported.parse().ok().filter(|address: &IpAddr| address.is_ipv4() == own.is_ipv4())
 }

@@ -1,9 +1,10 @@
-//! Finds out from which addresses the packets of other nodes arrive. A node accepts VXLAN packets from other nodes only.
+//! Finds out from which addresses the packets of other nodes arrive. A node accepts VXLAN packets from other nodes
+//! only.
 //!
-//! With NAT, the source of a node's packets may differ from its data-path address: on a cloud, packets to a public address
-//! come from the public address, and those to a private address from the private one. So a node behind NAT calls each node
-//! on its networks, and these call back. The certificate proves who calls, and TCP proves the source address. A source
-//! only opens the filter: it never decides where packets are sent. Without NAT, no node calls.
+//! With NAT, the source of a node's packets may differ from its data-path address: on a cloud, packets to a public
+//! address come from the public address, and those to a private address from the private one. So a node behind NAT
+//! calls each node on its networks, and these call back. The certificate proves who calls, and TCP proves the source
+//! address. A source only opens the filter: it never decides where packets are sent. Without NAT, no node calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};

@@ -1,7 +1,8 @@
 //! Checks which other nodes are reachable while there is no connection to a manager.
 //!
-//! Managers report lost nodes. Without a manager, each node connects to the others itself, and removes those that no longer
-//! answer from its balancers. A node that never answered is not removed, because a firewall may drop these connections.
+//! Managers report lost nodes. Without a manager, each node connects to the others itself, and removes those that no
+//! longer answer from its balancers. A node that never answered is not removed, because a firewall may drop these
+//! connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;

@@ -1,5 +1,5 @@
-//! The nodes that were removed from the cluster. Their certificates stay valid until they expire, so this node refuses their
-//! calls. The list comes from the managers, and is stored for a restart without a manager.
+//! The nodes that were removed from the cluster. Their certificates stay valid until they expire, so this node refuses
+//! their calls. The list comes from the managers, and is stored for a restart without a manager.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,7 +1,8 @@
-//! Gives the router of this node its desired state, and acknowledges a generation when the kernel and the router both have it.
+//! Gives the router of this node its desired state, and acknowledges a generation when the kernel and the router both
+//! have it.
 //!
-//! The managers stop a task, and let a CA validate, after that acknowledgement. So what they have to know besides is in the facts
-//! before it: the tasks that still answer a request, and why the router does not serve.
+//! The managers stop a task, and let a CA validate, after that acknowledgement. So what they have to know besides is in
+//! the facts before it: the tasks that still answer a request, and why the router does not serve.
 
 mod config;
 
@@ -20,7 +21,8 @@ use tokio::time::timeout;
 use crate::assignments::Assignments;
 use crate::facts::{Facts, FaultSource};
 
-/// Requests that end within this time only delay the acknowledgement. Longer ones cost two entries of the managers' log.
+/// Requests that end within this time only delay the acknowledgement. Longer ones cost two entries of the managers'
+/// log.
 const SHORT_REQUEST: Duration = Duration::from_millis(250);
 /// How long an acknowledgement waits for the facts before it. The managers wait five seconds for it.
 const FACTS_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,7 +13,8 @@ use tokio::time::{Instant, timeout_at};
 /// The most lines of one log, and the most characters of each. Managers keep no more.
 const LINES: usize = 10;
 const LINE_CHARS: usize = 300;
-/// The most logs for one report, those of the newest failures. Managers record only a few failures of a service in a minute.
+/// The most logs for one report, those of the newest failures. Managers record only a few failures of a service in a
+/// minute.
 const LOGS: usize = 16;
 /// How long a report waits for the logs. Reports are heartbeats too, and a node may miss three.
 const TIMEOUT: Duration = Duration::from_secs(1);

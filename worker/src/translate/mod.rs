@@ -193,9 +193,9 @@ fn describe(
     })
 }
 
-/// The resources that no other task of this node may use at the same time. A volume or directory belongs to one task of a
-/// slot; tasks of different slots may share it. The service's name is used instead of its id, because a new service may have
-/// the name and volumes of one that is still stopping.
+/// The resources that no other task of this node may use at the same time. A volume or directory belongs to one task of
+/// a slot; tasks of different slots may share it. The service's name is used instead of its id, because a new service
+/// may have the name and volumes of one that is still stopping.
 fn exclusive(assigned: &TaskAssignment, task: &Task, container: &LocalContainer) -> Exclusive {
     let place = match task.slot {
         0 => assigned.service_name.clone(),

@@ -1,4 +1,5 @@
-//! Applies the settings of a service's containers, and checks that the node allows those that give permissions over it. Pure.
+//! Applies the settings of a service's containers, and checks that the node allows those that give permissions over it.
+//! Pure.
 //!
 //! Only the node's own settings can allow permissions over the node, never an image.
 

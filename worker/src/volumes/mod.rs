@@ -1,5 +1,5 @@
-//! Connects the volumes of this node to the managers: passes their claims to the engine, applies their plans for backups, and
-//! reports which named volumes the node has.
+//! Connects the volumes of this node to the managers: passes their claims to the engine, applies their plans for
+//! backups, and reports which named volumes the node has.
 
 mod sizes;
 

@@ -1,5 +1,5 @@
-//! Measures the volumes for reports. A measurement reads all directories of a volume, and each new value is written to the
-//! managers' log, so both are rare. A volume that nothing uses is measured once.
+//! Measures the volumes for reports. A measurement reads all directories of a volume, and each new value is written to
+//! the managers' log, so both are rare. A volume that nothing uses is measured once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +83,8 @@ pub(super) async fn measure(
     }
 }
 
-/// The last values of a volume are exact, because users choose between copies by them. Those of a volume in use are not.
+/// The last values of a volume are exact, because users choose between copies by them. Those of a volume in use are
+/// not.
 fn is_worth_reporting(reported: ContentUsage, measured: ContentUsage, is_open: bool) -> bool {
     if !is_open {
         return reported != measured;

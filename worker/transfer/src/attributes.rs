@@ -15,8 +15,8 @@ use skep_tree::Owner;
 
 use crate::Error;
 
-/// The extended attributes that belong to the data. Others, such as the label of SELinux, belong to the node. Those of overlayfs
-/// are in the volumes of container engines that run in containers.
+/// The extended attributes that belong to the data. Others, such as the label of SELinux, belong to the node. Those of
+/// overlayfs are in the volumes of container engines that run in containers.
 const PREFIXES: [&[u8]; 4] = [b"user.", b"system.posix_acl_", b"security.capability", b"trusted.overlay."];
 /// Size limit for the extended attributes of one file, so that they fit into a piece.
 const MAX_EXTENDED_BYTES: usize = 512 << 10;
@@ -69,7 +69,8 @@ pub(crate) fn read(file: BorrowedFd<'_>, metadata: &Metadata) -> io::Result<File
     Ok(attributes)
 }
 
-/// Gives an open file exactly these attributes. The owner comes first, because its change clears setuid bits and capabilities.
+/// Gives an open file exactly these attributes. The owner comes first, because its change clears setuid bits and
+/// capabilities.
 pub(crate) fn set(file: BorrowedFd<'_>, attributes: &FileAttributes) -> Result<(), Error> {
     let (uid, gid) = owner(attributes)?;
     fchown(file, Some(uid), Some(gid))?;

@@ -1,5 +1,5 @@
-//! Finds the changed blocks of a file. The sender remembers a hash of each block that it has sent, so the receiver never has to
-//! read its copy.
+//! Finds the changed blocks of a file. The sender remembers a hash of each block that it has sent, so the receiver
+//! never has to read its copy.
 
 use std::fs::File;
 use std::io;

@@ -1,9 +1,10 @@
-//! Keeps a copy of a directory tree on another node up to date, in passes: [`TreeSender`] turns the changes since its last pass
-//! into messages, and [`TreeReceiver`] applies them. Called by the worker when a volume moves. All calls block.
+//! Keeps a copy of a directory tree on another node up to date, in passes: [`TreeSender`] turns the changes since its
+//! last pass into messages, and [`TreeReceiver`] applies them. Called by the worker when a volume moves. All calls
+//! block.
 //!
-//! The copy has the same owners, modes, times, extended attributes, links and holes. Nothing is trusted: containers change the
-//! tree while it is read, and the messages may come from a hostile node. Each step is relative to an open directory, no link is
-//! followed, and no device is opened.
+//! The copy has the same owners, modes, times, extended attributes, links and holes. Nothing is trusted: containers
+//! change the tree while it is read, and the messages may come from a hostile node. Each step is relative to an open
+//! directory, no link is followed, and no device is opened.
 //!
 //! A pass reads each changed file completely; on other file systems than ext4, XFS, Btrfs and F2FS, it reads all files.
 //! The sender needs about 300 bytes of memory for each file. After a broken connection, everything is copied again.

@@ -1,5 +1,5 @@
-//! Applies the changes of a sender, which may be hostile. The receiver's memory does not grow with the tree, it writes only below
-//! its two directories, and it leaves space on the disk.
+//! Applies the changes of a sender, which may be hostile. The receiver's memory does not grow with the tree, it writes
+//! only below its two directories, and it leaves space on the disk.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -99,8 +99,8 @@ impl TreeReceiver {
         Ok(syncfs(&self.top)?)
     }
 
-    /// Checks the copy after the last pass, and writes it to the disk. Removes the store, so that files have as many links as their
-    /// originals.
+    /// Checks the copy after the last pass, and writes it to the disk. Removes the store, so that files have as many
+    /// links as their originals.
     ///
     /// # Errors
     /// The disk fails, or another process has added, removed or cut a file. The sender would not send that file again.

@@ -1,5 +1,5 @@
-//! Walks a tree, and sends what differs from the receiver's copy. The sender remembers exactly what it has sent, so a pass over a
-//! tree that no longer changes makes the copy equal, whatever happened during the passes before it.
+//! Walks a tree, and sends what differs from the receiver's copy. The sender remembers exactly what it has sent, so a
+//! pass over a tree that no longer changes makes the copy equal, whatever happened during the passes before it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -23,8 +23,8 @@ use crate::{Error, MAX_PIECE_BYTES, attributes};
 const PIECE_BYTES: usize = 256 << 10;
 /// It is also sent after this time, so that the receiver sees progress while nothing differs.
 const PIECE_INTERVAL: Duration = Duration::from_millis(500);
-/// Smaller files with one name don't stay in the receiver's store. They travel again after a rename, but there can be millions of
-/// them, and the store has to be emptied while the users of the tree are stopped.
+/// Smaller files with one name don't stay in the receiver's store. They travel again after a rename, but there can be
+/// millions of them, and the store has to be emptied while the users of the tree are stopped.
 const MIN_STORED_BYTES: u64 = 64 << 10;
 
 /// Whether the tree may change during a pass.
@@ -207,7 +207,8 @@ impl SendingWalk<'_, '_> {
         self.require_unchanged(pinned, path)
     }
 
-    /// Updates an entry that is no directory, and returns the number of its file. `before`: the file that has the name in the copy.
+    /// Updates an entry that is no directory, and returns the number of its file. `before`: the file that has the name
+    /// in the copy.
     fn file(&mut self, pinned: &Pinned, path: &Path, name: &OsStr, before: Option<u64>) -> Result<u64, Error> {
         let (metadata, pass) = (&pinned.metadata, self.sender.passes);
         let named = |number| NamedFile { name: name.as_bytes().to_vec().into(), number };

@@ -1,14 +1,16 @@
 //! Decides whether a file is unchanged without reading it.
 //!
-//! The kernel sets a file's change time with each change, and no process can set it back. But equal times alone prove nothing:
+//! The kernel sets a file's change time with each change, and no process can set it back. But equal times alone prove
+//! nothing:
 //!
-//! - The clock of file systems has ticks of up to a second, so a second write in the same tick leaves the time as it is.
+//! - The clock of file systems has ticks of up to a second, so a second write in the same tick leaves the time as it
+//!   is.
 //! - `write` sets the time before it copies the data.
 //! - A store into mapped memory sets the time only if the page was clean.
 //!
-//! So a pass first writes the dirty pages of the file system back, and trusts only times that are clearly older than its own start.
-//! Such a file has no writable page and no write in progress, and its next change gets a later time. All other files are read
-//! again by the next pass.
+//! So a pass first writes the dirty pages of the file system back, and trusts only times that are clearly older than
+//! its own start. Such a file has no writable page and no write in progress, and its next change gets a later time. All
+//! other files are read again by the next pass.
 
 use std::fs::Metadata;
 use std::io;
@@ -18,8 +20,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seconds by which a trusted change time precedes the pass: more than the longest tick.
 const MARGIN_SECONDS: i64 = 2;
-/// File systems that protect clean pages of mappings, and set the times with this machine's clock: ext4, XFS, Btrfs and F2FS.
-/// tmpfs, for example, never cleans a page.
+/// File systems that protect clean pages of mappings, and set the times with this machine's clock: ext4, XFS, Btrfs and
+/// F2FS. tmpfs, for example, never cleans a page.
 const TRACKING: [u32; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010];
 
 /// The properties of a file of which at least one differs after any change.

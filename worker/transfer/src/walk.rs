@@ -99,7 +99,8 @@ pub(crate) fn unreadable(path: &Path) -> impl Fn(io::Error) -> Error {
     move |source| Error::Read { path: path.to_owned(), source }
 }
 
-/// The bytes that a copy of a directory's entries needs. `linked`: the files with several names that are counted already.
+/// The bytes that a copy of a directory's entries needs. `linked`: the files with several names that are counted
+/// already.
 pub(crate) fn measure(directory: &Pinned, path: &Path, depth: usize, linked: &mut HashSet<u64>) -> Result<u64, Error> {
     let mut bytes = 0_u64;
     for name in directory.open_directory(depth).map_err(unreadable(path))?.1 {

@@ -1,8 +1,8 @@
 //! Directory trees that containers or images have written: reads, copies and removes them.
 //!
-//! Every step is relative to an open directory, so no path gets longer than the kernel accepts and no symbolic link leads
-//! out of the tree, whatever a process changes meanwhile. Removal takes trees of any depth, with a constant stack and a
-//! bounded number of open files. Called by the container runtime, the image store, the builder and the lab.
+//! Every step is relative to an open directory, so no path gets longer than the kernel accepts and no symbolic link
+//! leads out of the tree, whatever a process changes meanwhile. Removal takes trees of any depth, with a constant stack
+//! and a bounded number of open files. Called by the container runtime, the image store, the builder and the lab.
 //!
 //! [`Root`] is the only way into a tree by a path, and [`user`] finds the owners that a tree's own files name.
 #![forbid(unsafe_code)]

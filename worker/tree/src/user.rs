@@ -1,7 +1,7 @@
 //! Users and groups by name or number, from the `/etc/passwd` and `/etc/group` of a tree.
 //!
-//! Pure, bounded, and never asks the host or a name service: the files belong to an image, so they may be hostile. Called by
-//! the shim of a container for its program, and by the builder for the owner of copied files.
+//! Pure, bounded, and never asks the host or a name service: the files belong to an image, so they may be hostile.
+//! Called by the shim of a container for its program, and by the builder for the owner of copied files.
 
 use std::io;
 use std::path::Path;
@@ -57,8 +57,8 @@ struct Account<'a> {
     home: &'a str,
 }
 
-/// The owner of files that are copied into a tree: `name|uid[:group|gid]`, empty is root. A number without a group has the
-/// group of that number.
+/// The owner of files that are copied into a tree: `name|uid[:group|gid]`, empty is root. A number without a group has
+/// the group of that number.
 ///
 /// # Errors
 /// A name that the tree's own files don't have, or files that can't be read.

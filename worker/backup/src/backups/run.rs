@@ -32,8 +32,8 @@ struct BackupTarget {
 }
 
 impl Backups {
-    /// Backs up a volume. `secrets`: `None` if they are in the plan's file. `save`: if the backup succeeds, the volume's labels get
-    /// this plan, and its schedule begins.
+    /// Backs up a volume. `secrets`: `None` if they are in the plan's file. `save`: if the backup succeeds, the
+    /// volume's labels get this plan, and its schedule begins.
     ///
     /// # Errors
     /// The volume does not exist or is busy, or the secrets are missing. All other errors are in [`Work::result`].

@@ -16,15 +16,16 @@ use crate::{command, plan};
 
 /// Maximum time between two checks of the schedules.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// The same while the secrets of a schedule are missing or a backup runs, so that the status soon shows a repair or an overrun.
+/// The same while the secrets of a schedule are missing or a backup runs, so that the status soon shows a repair or an
+/// overrun.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
-/// Time that the application of a volume gets to start before the commands of a new schedule run in it. The volume may just have
-/// moved here, or a deployment may have replaced its task.
+/// Time that the application of a volume gets to start before the commands of a new schedule run in it. The volume may
+/// just have moved here, or a deployment may have replaced its task.
 const START_TIME_NS: i64 = 60 * NS_PER_SECOND;
 /// Time from a change of the volumes to the next check. Each container that starts or ends is such a change.
 const CHANGE_DELAY: Duration = Duration::from_millis(200);
-/// Time after the start of the daemon in which a scheduled backup waits for the container that runs its commands: after a reboot,
-/// containers start one after the other.
+/// Time after the start of the daemon in which a scheduled backup waits for the container that runs its commands: after
+/// a reboot, containers start one after the other.
 const SETTLE_TIME: Duration = Duration::from_secs(300);
 /// Maximum number of concurrent backups and restores, at which scheduled backups wait. More would need too much memory.
 /// With a limit of one, a command that hangs would block all other backups.
@@ -38,7 +39,8 @@ impl<T> Work<T> {
 }
 
 impl Backups {
-    /// Backs up volumes when their schedules say so, until [`Backups::shutdown`]. Publishes the schedules that fail in `failed`.
+    /// Backs up volumes when their schedules say so, until [`Backups::shutdown`]. Publishes the schedules that fail in
+    /// `failed`.
     pub async fn follow_schedules(self, failed: watch::Sender<Vec<FailedSchedule>>) {
         let stop = self.0.stop.clone();
         let (mut refused, mut first_seen) = (BTreeSet::new(), BTreeMap::new());
@@ -61,7 +63,8 @@ impl Backups {
         }
     }
 
-    /// The schedules that have failed, will fail for lack of their secrets, or wait for a backup that does not end. Blocks.
+    /// The schedules that have failed, will fail for lack of their secrets, or wait for a backup that does not end.
+    /// Blocks.
     fn failures(&self) -> Vec<FailedSchedule> {
         let (busy, now) = (self.0.busy.lock().clone(), now_ns());
         let volumes = self.0.engine.volumes().list().into_iter();
@@ -137,8 +140,8 @@ impl Backups {
         pause.max(Duration::from_secs(1))
     }
 
-    /// Starts the command after a backup that an earlier daemon did not finish. Returns whether that command waits for its
-    /// container.
+    /// Starts the command after a backup that an earlier daemon did not finish. Returns whether that command waits for
+    /// its container.
     fn finish_interrupted(&self, volume: &str) -> bool {
         let Some(pending) = self.history(volume).and_then(|history| history.pending) else { return false };
         if command::container_of_pending(&self.0.engine, volume, &pending).is_none() {

@@ -19,7 +19,8 @@ use super::{Repository, Snapshot, Summary, invalid, library_error, read_tree};
 const TAG: &str = "skep";
 
 impl Repository {
-    /// Backs up a directory as `/NAME` at a time. Files that are as in the last snapshot of that name are not read again.
+    /// Backs up a directory as `/NAME` at a time. Files that are as in the last snapshot of that name are not read
+    /// again.
     ///
     /// # Errors
     /// A file that can't be read, or the repository can't be written. There is no new snapshot then.
@@ -81,8 +82,8 @@ impl Repository {
         Ok(Some(Snapshot::new(id.into(), file)))
     }
 
-    /// Counts the entries below a tree that are not directories. `None`: a blob is missing. Its pack file was lost, or the library
-    /// did not store it, because a blob of the other type has the same content.
+    /// Counts the entries below a tree that are not directories. `None`: a blob is missing. Its pack file was lost, or
+    /// the library did not store it, because a blob of the other type has the same content.
     fn count_stored_files(&self, top: TreeId) -> io::Result<Option<u64>> {
         let library = self.library()?.to_indexed().map_err(library_error)?;
         let packs: HashSet<PackId> = library.list::<PackId>().map_err(library_error)?.collect();
@@ -109,7 +110,8 @@ impl Repository {
         Ok(Some(files))
     }
 
-    /// Fails if one of these pack files is shorter than the index says. It is not removed, because restic can still read its start.
+    /// Fails if one of these pack files is shorter than the index says. It is not removed, because restic can still
+    /// read its start.
     fn require_complete_packs(&self, used: &HashSet<PackId>) -> io::Result<()> {
         let listed = self.backend.store.list(FileKind::Pack)?;
         let sizes: HashMap<PackId, u32> = listed.into_iter().map(|file| (file.id.into(), file.size)).collect();

@@ -112,8 +112,8 @@ impl Backend {
         Ok(content.get(inner as usize..(inner + length) as usize).map(Bytes::copy_from_slice).unwrap_or_default())
     }
 
-    /// Writes the key of a new repository. Of two programs, at least the one that writes its key later sees the key of the other
-    /// one, and gives up. So there is never a second configuration, with another key for the content.
+    /// Writes the key of a new repository. Of two programs, at least the one that writes its key later sees the key of
+    /// the other one, and gives up. So there is never a second configuration, with another key for the content.
     fn write_first_key(&self, id: &Id, content: Vec<u8>) -> io::Result<()> {
         let path = FileKind::Key.path(id);
         self.store.write(&path, content)?;

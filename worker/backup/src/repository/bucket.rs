@@ -1,4 +1,5 @@
-//! A repository in a bucket of Amazon S3 or a compatible server. The settings have the names that other S3 programs use.
+//! A repository in a bucket of Amazon S3 or a compatible server. The settings have the names that other S3 programs
+//! use.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,5 @@
-//! The key of a repository. The library does not export its cipher, which locks and the limit of decompressed sizes need.
+//! The key of a repository. The library does not export its cipher, which locks and the limit of decompressed sizes
+//! need.
 
 use std::io;
 
@@ -44,7 +45,8 @@ impl Cipher {
     }
 }
 
-/// Finds the key that a password gives access to. Key files are not authenticated, and the library accepts any cost in them.
+/// Finds the key that a password gives access to. Key files are not authenticated, and the library accepts any cost in
+/// them.
 pub(super) fn unlock(store: &dyn FileStore, target: &str, password: &str) -> io::Result<MasterKey> {
     // Backups with the same schedule derive their keys one after the other, so that the memory does not add up.
     static DERIVATION: Mutex<()> = Mutex::new(());

@@ -57,7 +57,8 @@ struct OwnLock<'a> {
 }
 
 impl Lock {
-    /// Whether it belongs to a process of this machine that has ended. The caller knows that this process does not hold it.
+    /// Whether it belongs to a process of this machine that has ended. The caller knows that this process does not hold
+    /// it.
     fn is_abandoned(&self, machine: &Machine) -> bool {
         // After a reboot, another process may have the same id: often the daemon itself.
         let is_other = |start: String| self.process_start.as_ref().is_some_and(|own| *own != start);
@@ -154,7 +155,8 @@ impl Repository {
         Ok((Id::new(digest.as_ref().try_into().map_err(io::Error::other)?), sealed))
     }
 
-    /// Finds a lock that excludes our own. Removes locks whose owners have ended. `first_seen`: since when we wait for each lock.
+    /// Finds a lock that excludes our own. Removes locks whose owners have ended. `first_seen`: since when we wait for
+    /// each lock.
     fn conflicting_lock(
         &self,
         own: &Id,

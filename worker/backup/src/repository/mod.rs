@@ -1,7 +1,8 @@
-//! Repositories in restic's format: encrypted, deduplicated and compressed. `restic` can read, check and change them, too.
+//! Repositories in restic's format: encrypted, deduplicated and compressed. `restic` can read, check and change them,
+//! too.
 //!
-//! `rustic_core` implements the format. This module adds what it lacks: restic's locks, limits for the content of a repository,
-//! and a reader and a writer that never leave a volume. `tests/library.rs` and `tests/hostile.rs` show why.
+//! `rustic_core` implements the format. This module adds what it lacks: restic's locks, limits for the content of a
+//! repository, and a reader and a writer that never leave a volume. `tests/library.rs` and `tests/hostile.rs` show why.
 //!
 //! All functions block. An error is an [`io::Error`] whose text says what failed.
 
@@ -52,7 +53,8 @@ const CREATE_PAUSE: Duration = Duration::from_millis(500);
 const CANCEL_INTERVAL: Duration = Duration::from_millis(100);
 /// Size of the pack files of a new repository, as restic's. Several are in memory at once.
 const PACK_SIZE: &str = "16MiB";
-/// Largest pack file and chunk that the configuration of a repository may ask for, in bytes. restic's limit for pack files.
+/// Largest pack file and chunk that the configuration of a repository may ask for, in bytes. restic's limit for pack
+/// files.
 const MAX_PACK_SIZE: u32 = 128 << 20;
 const MAX_CHUNK_SIZE: usize = 64 << 20;
 /// Threads that read and remove the files of one repository. At least two: one waits for the others.
@@ -68,7 +70,8 @@ pub(crate) struct Location {
     pub target: String,
     /// The password that protects the repository's key.
     pub password: String,
-    /// Settings of the connection to a bucket: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_ENDPOINT_URL` and others.
+    /// Settings of the connection to a bucket: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_ENDPOINT_URL` and
+    /// others.
     pub settings: BTreeMap<String, String>,
 }
 
@@ -94,7 +97,8 @@ pub struct Summary {
 pub struct BackupProgress {
     /// The work that is done.
     pub summary: Summary,
-    /// Bytes of files that were read, written or found unchanged. Unlike [`Summary::size`], it grows during a large file.
+    /// Bytes of files that were read, written or found unchanged. Unlike [`Summary::size`], it grows during a large
+    /// file.
     pub processed: u64,
     /// Size of all files of the snapshot that is restored, if the snapshot records it.
     pub total: Option<u64>,
@@ -132,7 +136,8 @@ impl Context {
         self.progress.send_modify(|progress| progress.processed = progress.processed.saturating_add(bytes));
     }
 
-    /// Waits for about this time. It varies, because two programs that wait for each other must not try again at the same moment.
+    /// Waits for about this time. It varies, because two programs that wait for each other must not try again at the
+    /// same moment.
     fn pause(&self, time: Duration) -> io::Result<()> {
         let until = Instant::now() + time.mul_f64(rand::random_range(0.5..1.5));
         while !self.stop.is_cancelled() {
@@ -205,8 +210,8 @@ impl Repository {
         Ok(library)
     }
 
-    /// Calls `work` with threads of its own. In the library's global pool, a slow repository would block all others, and a panic
-    /// would end the daemon.
+    /// Calls `work` with threads of its own. In the library's global pool, a slow repository would block all others,
+    /// and a panic would end the daemon.
     fn isolated<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         let panicked = || invalid("the repository has invalid content; `restic check` names it");
         let backend = Arc::clone(&self.backend);
@@ -227,8 +232,8 @@ fn connect(backend: &Arc<Backend>) -> io::Result<rustic_core::Repository<()>> {
     rustic_core::Repository::new(&RepositoryOptions::default().no_cache(true), &backends).map_err(library_error)
 }
 
-/// Creates a repository. `None`: it has files already, because another program creates it at this moment, or was killed while it
-/// did so.
+/// Creates a repository. `None`: it has files already, because another program creates it at this moment, or was killed
+/// while it did so.
 fn initialize(backend: &Arc<Backend>, password: &str, hostname: &str) -> io::Result<Option<MasterKey>> {
     if !backend.store.list(FileKind::Key)?.is_empty() || !backend.store.list(FileKind::Snapshot)?.is_empty() {
         return Ok(None);

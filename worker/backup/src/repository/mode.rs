@@ -1,4 +1,5 @@
-//! Modes of files in a repository, which has them in the form of Go's `os.FileMode`. The library does not export its conversion.
+//! Modes of files in a repository, which has them in the form of Go's `os.FileMode`. The library does not export its
+//! conversion.
 
 use rustic_core::repofile::NodeType;
 

@@ -13,11 +13,11 @@ use super::{Repository, Snapshot, library_error};
 const MAX_UNUSED: u64 = 20;
 
 impl Repository {
-    /// Keeps `count` snapshots of `/NAME` of this machine: `made`, and the newest other ones. Removes the data that only the removed
-    /// snapshots needed, and returns their number.
+    /// Keeps `count` snapshots of `/NAME` of this machine: `made`, and the newest other ones. Removes the data that
+    /// only the removed snapshots needed, and returns their number.
     ///
-    /// Snapshots from before `created`, when the volume was created, count separately. They are of a lost volume with the same
-    /// name, and the backups of its empty successor must not displace them.
+    /// Snapshots from before `created`, when the volume was created, count separately. They are of a lost volume with
+    /// the same name, and the backups of its empty successor must not displace them.
     ///
     /// # Errors
     /// Another program uses the repository, or it can't be changed. The kept snapshots stay complete.
@@ -73,8 +73,8 @@ pub(super) fn options() -> PruneOptions {
         .keep_pack(Span::new().years(-1000))
 }
 
-/// A file can have the same content as the tree blob of a directory: `{"nodes":[]}` and a line break. The library takes the two
-/// blobs for duplicates, and removes one. Returns one pack file for each of them.
+/// A file can have the same content as the tree blob of a directory: `{"nodes":[]}` and a line break. The library takes
+/// the two blobs for duplicates, and removes one. Returns one pack file for each of them.
 fn packs_with_ambiguous_blobs(mut packs: Vec<IndexPack>) -> HashSet<Id> {
     // The smallest pack file comes last, and replaces the others in the maps.
     packs.sort_by_key(|pack| std::cmp::Reverse((pack.blobs.len(), pack.id)));

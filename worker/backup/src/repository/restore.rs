@@ -1,6 +1,7 @@
 //! Restores a snapshot into an empty directory.
 //!
-//! The content of a repository is not trusted: names are checked, links are never followed, and nothing that exists is replaced.
+//! The content of a repository is not trusted: names are checked, links are never followed, and nothing that exists is
+//! replaced.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -47,7 +48,8 @@ impl Repository {
         backend.context.count(|summary| *summary = Summary::default());
         backend.context.begin(snapshot.size);
         self.with_lock(false, || {
-            // The checked index leaves out lost pack files, whose blobs may exist twice. It fails on any truncated file.
+            // The checked index leaves out lost pack files, whose blobs may exist twice. It fails on any truncated
+            // file.
             let library = match self.library()?.to_indexed_checked() {
                 Ok(library) => library,
                 Err(_) => self.library()?.to_indexed().map_err(library_error)?,

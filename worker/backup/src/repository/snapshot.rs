@@ -108,8 +108,9 @@ impl Repository {
         Ok(all)
     }
 
-    /// Fails if `newest` may be the backup of an empty successor: after a volume was lost, its schedule backs up the next volume
-    /// with its name. `created`: when the volume of this node was created, for snapshots that do not say it.
+    /// Fails if `newest` may be the backup of an empty successor: after a volume was lost, its schedule backs up the
+    /// next volume with its name. `created`: when the volume of this node was created, for snapshots that do not say
+    /// it.
     pub(crate) fn require_one_volume(
         &self,
         name: &str,

@@ -15,7 +15,8 @@ use super::{CANCEL_INTERVAL, cancelled, invalid, with_context};
 
 /// Maximum number of files of one kind: 64 TB in pack files.
 pub(super) const MAX_FILES: usize = 4_000_000;
-/// Maximum time of an operation on a directory, whose file server may be gone. As long as a request to a bucket may take.
+/// Maximum time of an operation on a directory, whose file server may be gone. As long as a request to a bucket may
+/// take.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// The same for work that was cancelled: time to remove its lock.
 const CANCELLED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -211,7 +212,8 @@ fn read_up_to(file: File, length: u64) -> io::Result<Vec<u8>> {
     file.take(length).read_to_end(&mut content).map(|_| content)
 }
 
-/// Opens a file, and returns it with its size. Checks its type first: opening a pipe blocks, and opening a device has effects.
+/// Opens a file, and returns it with its size. Checks its type first: opening a pipe blocks, and opening a device has
+/// effects.
 fn open_regular(path: &Path) -> io::Result<(File, u64)> {
     let found = File::from(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
     if !found.metadata()?.is_file() {

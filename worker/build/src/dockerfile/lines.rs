@@ -30,8 +30,8 @@ pub struct Heredoc {
 /// The error has the number of the line and the reason.
 pub(super) type Result<T> = std::result::Result<T, (usize, SyntaxError)>;
 
-/// The most bytes of an instruction without its here-documents: twice what the kernel allows for a shell command. It limits the work
-/// between two checkpoints.
+/// The most bytes of an instruction without its here-documents: twice what the kernel allows for a shell command. It
+/// limits the work between two checkpoints.
 const MAX_INSTRUCTION: usize = 256 << 10;
 
 /// Instructions that support here-documents.

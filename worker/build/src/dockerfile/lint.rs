@@ -1,4 +1,5 @@
-//! Finds questionable instructions in a Dockerfile, for `docker build --check`. The rules have the names of Docker's. Pure.
+//! Finds questionable instructions in a Dockerfile, for `docker build --check`. The rules have the names of Docker's.
+//! Pure.
 
 use std::collections::BTreeSet;
 

@@ -32,7 +32,8 @@ const EXIT_KILLED: i32 = 137;
 const EXIT_UNKNOWN: i32 = 255;
 /// How long output is still read after the process has exited.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Output that is waiting after that time is still sent, up to this many bytes: what two pipes of the largest size hold.
+/// Output that is waiting after that time is still sent, up to this many bytes: what two pipes of the largest size
+/// hold.
 const MAX_LATE_BYTES: usize = 2 << 20;
 /// How long a client may take to read the rest of the output. Long, because it may be a pager, or write to a slow disk.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -43,9 +44,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes read from a program at once, and the size of its pipes. The kernel provides this memory only when it is used.
 const CHUNK: usize = 256 << 10;
 
-/// The output and the input of a program. They are buffers in this process: with a socket, the kernel would copy each byte twice more.
+/// The output and the input of a program. They are buffers in this process: with a socket, the kernel would copy each
+/// byte twice more.
 ///
-/// `splice` would pass on references to the program's pages. A slow client would then get later changes of a file that `cat` has sent.
+/// `splice` would pass on references to the program's pages. A slow client would then get later changes of a file that
+/// `cat` has sent.
 pub type ExecStreams = Join<DuplexStream, DuplexStream>;
 
 /// A program that a user wants to run in a container.
@@ -197,12 +200,12 @@ impl Containers {
         self.0.execs.0.lock().iter().filter(|(_, entry)| runs(entry)).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Starts a program. Its streams are those of [`crate::Attachment::stream`]; none if it is detached. `raw`: its output comes
-    /// without frames.
+    /// Starts a program. Its streams are those of [`crate::Attachment::stream`]; none if it is detached. `raw`: its
+    /// output comes without frames.
     ///
     /// # Errors
-    /// `Conflict` if it was started before and is detached now. An attached client reads that in the stream, as with Docker:
-    /// `docker compose watch` starts each program twice.
+    /// `Conflict` if it was started before and is detached now. An attached client reads that in the stream, as with
+    /// Docker: `docker compose watch` starts each program twice.
     pub async fn start_exec(
         &self,
         id: &str,
@@ -321,7 +324,8 @@ impl ProgramStreams {
     }
 }
 
-/// A client's streams, the other end of its input, and that of its output. Each direction ends when one of its ends is dropped.
+/// A client's streams, the other end of its input, and that of its output. Each direction ends when one of its ends is
+/// dropped.
 fn streams() -> (ExecStreams, DuplexStream, DuplexStream) {
     let ((input, from_client), (to_client, output)) = (duplex(CHUNK), duplex(CHUNK));
     (tokio::io::join(output, input), from_client, to_client)
@@ -370,8 +374,8 @@ async fn finish(
     (if code == 125 { 126 } else { code }, client)
 }
 
-/// Sends the output of a program to its client. After the client has disconnected, the output is discarded. Once `late` is
-/// cancelled, only output that is waiting already is sent.
+/// Sends the output of a program to its client. After the client has disconnected, the output is discarded. Once `late`
+/// is cancelled, only output that is waiting already is sent.
 async fn output(
     mut stdout: Option<pipe::Receiver>,
     mut stderr: Option<pipe::Receiver>,
@@ -426,8 +430,8 @@ async fn read(stream: &mut Option<pipe::Receiver>, buffer: &mut [u8]) -> usize {
     0
 }
 
-/// Copies until either side closes. A stream that was closed stays ready, so `write_all` would loop for ever on a full terminal, or on
-/// a pipe that the program has opened again.
+/// Copies until either side closes. A stream that was closed stays ready, so `write_all` would loop for ever on a full
+/// terminal, or on a pipe that the program has opened again.
 async fn input(client: DuplexStream, program: Option<pipe::Sender>) {
     let Some(program) = program else { return };
     let mut client = BufReader::with_capacity(CHUNK, client);

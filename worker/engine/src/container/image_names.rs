@@ -1,5 +1,5 @@
-//! The names under which users know the images that this node has fetched for tasks. A node gets such an image by its digest, and the
-//! store has no tag for it: a stored tag would hide newer images of the swarm.
+//! The names under which users know the images that this node has fetched for tasks. A node gets such an image by its
+//! digest, and the store has no tag for it: a stored tag would hide newer images of the swarm.
 
 use skep_image::{Image, Reference};
 
@@ -7,7 +7,8 @@ use crate::container::Containers;
 use crate::error::{Error, Result};
 
 impl Containers {
-    /// The image names that the services of this node's tasks use, with the ids of their images. The newest task comes first.
+    /// The image names that the services of this node's tasks use, with the ids of their images. The newest task comes
+    /// first.
     pub fn image_names_of_tasks(&self) -> Vec<(String, String)> {
         let mut records: Vec<_> =
             self.all().iter().filter(|entry| entry.owner.is_task()).map(|entry| entry.record()).collect();
@@ -27,7 +28,8 @@ impl Containers {
         }
     }
 
-    /// Finds an image by one of [`Containers::image_names_of_tasks`], or by the repository of such a name with the image's digest.
+    /// Finds an image by one of [`Containers::image_names_of_tasks`], or by the repository of such a name with the
+    /// image's digest.
     pub async fn image_of_task(&self, name: &str) -> Option<Image> {
         let (wanted, names) = (Reference::parse(name).ok()?.or_latest(), self.image_names_of_tasks());
         let Some(digest) = wanted.digest() else {

@@ -1,7 +1,7 @@
 //! The register of this node's containers, which belong to users or to tasks.
 //!
-//! Each container has a [`supervisor`], which starts, stops and restarts it. [`requests`] passes users' requests to the supervisor.
-//! All other operations hold the container's lock while they change it.
+//! Each container has a [`supervisor`], which starts, stops and restarts it. [`requests`] passes users' requests to the
+//! supervisor. All other operations hold the container's lock while they change it.
 
 pub(crate) mod build;
 mod check;
@@ -251,7 +251,8 @@ impl Containers {
         self.containers().retain(|_, entry| entry.owner == Owner::User);
     }
 
-    /// Removes a container that does not run from the runtime and the register. `volumes`: also removes its anonymous volumes.
+    /// Removes a container that does not run from the runtime and the register. `volumes`: also removes its anonymous
+    /// volumes.
     pub(crate) async fn discard(&self, entry: &ContainerEntry, volumes: bool) -> Result<()> {
         let LocalContainer { id, name, .. } = &*entry.record();
         let removed = self.0.runtime.remove(id).await;
@@ -368,7 +369,8 @@ impl Containers {
         self.0.volumes.ended(id);
     }
 
-    /// Changes a container's record, on disk first. For a task, only the networks and limits that users have set are stored.
+    /// Changes a container's record, on disk first. For a task, only the networks and limits that users have set are
+    /// stored.
     pub(crate) fn change(&self, entry: &ContainerEntry, change: impl FnOnce(&mut LocalContainer)) -> Result<()> {
         let before = entry.record();
         let mut record = LocalContainer::clone(&before);

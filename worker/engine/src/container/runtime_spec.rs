@@ -1,5 +1,5 @@
-//! Collects what the runtime's specification of a container needs from this node: layers, mounts, namespaces and DNS settings.
-//! [`spec`] then builds the specification.
+//! Collects what the runtime's specification of a container needs from this node: layers, mounts, namespaces and DNS
+//! settings. [`spec`] then builds the specification.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -173,8 +173,8 @@ impl Containers {
     }
 }
 
-/// Makes sure that the source of a bind mount exists. An empty directory may hide that the data is on another node, so it is created
-/// only on request, and logged.
+/// Makes sure that the source of a bind mount exists. An empty directory may hide that the data is on another node, so
+/// it is created only on request, and logged.
 fn prepare_source(container_id: &str, source: &std::path::Path, create: bool) -> Result<()> {
     let shown = source.display();
     if source.exists() {

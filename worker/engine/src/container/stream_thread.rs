@@ -1,7 +1,8 @@
 //! Threads for the pipes of programs in containers.
 //!
-//! A program can hold the lock of its pipe for ever, for example in a `splice` from a silent socket. Each other read, write or close then
-//! waits in the kernel, also with `O_NONBLOCK`. On a thread of the runtime, that would stop the whole daemon.
+//! A program can hold the lock of its pipe for ever, for example in a `splice` from a silent socket. Each other read,
+//! write or close then waits in the kernel, also with `O_NONBLOCK`. On a thread of the runtime, that would stop the
+//! whole daemon.
 
 use std::io;
 

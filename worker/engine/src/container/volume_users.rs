@@ -46,8 +46,8 @@ impl Containers {
         Ok(volumes.mountpoint(name))
     }
 
-    /// Lets a copy be removed that only exited tasks have. They are kept for their logs, and their successors have the volume of
-    /// another node.
+    /// Lets a copy be removed that only exited tasks have. They are kept for their logs, and their successors have the
+    /// volume of another node.
     pub fn release_copy(&self, name: &str) {
         let volumes = &self.0.volumes;
         let has_exited = |id: &String| {
@@ -73,7 +73,8 @@ impl Containers {
         Err(Error::conflict(message, "stop these containers first, or scale their service to 0"))
     }
 
-    /// Adds what helps to the refusal to remove a volume, if only the containers of ended tasks have it. They are kept for their logs.
+    /// Adds what helps to the refusal to remove a volume, if only the containers of ended tasks have it. They are kept
+    /// for their logs.
     pub fn explain_use(&self, volume: &str, refusal: Error) -> Error {
         let ended_task = |id: &String| {
             let user = self.inspect(id).ok()?;
@@ -89,8 +90,9 @@ impl Containers {
         }
     }
 
-    /// Protects the volumes of tasks that an earlier daemon has started. A worker adopts these tasks later, or not at all while the
-    /// manager is locked or its identity is damaged. Removes the anonymous volumes of tasks that have no container.
+    /// Protects the volumes of tasks that an earlier daemon has started. A worker adopts these tasks later, or not at
+    /// all while the manager is locked or its identity is damaged. Removes the anonymous volumes of tasks that have no
+    /// container.
     pub(crate) async fn recover_task_volumes(&self) {
         let runtime = &self.0.runtime;
         for id in runtime.list().await.unwrap_or_default().into_iter().filter(|id| self.find(id).is_err()) {

@@ -9,15 +9,16 @@ use skep_net_plan::Ipv4Net;
 use crate::error::{Error, Result};
 use crate::network::settings::Pool;
 
-/// Subnets that new networks take, in this order: 172.17.0.0/16 to 172.31.0.0/16, then 192.168.0.0/20 and the next ones.
+/// Subnets that new networks take, in this order: 172.17.0.0/16 to 172.31.0.0/16, then 192.168.0.0/20 and the next
+/// ones.
 fn private() -> impl Iterator<Item = Ipv4Net> {
     let large = (17..=31).map(|second| Ipv4Net::new_assert(Ipv4Addr::new(172, second, 0, 0), 16));
     let small = (0..=240).step_by(16).map(|third| Ipv4Net::new_assert(Ipv4Addr::new(192, 168, third, 0), 20));
     large.chain(small)
 }
 
-/// The first subnet of the pools that overlaps none of `taken`, with the address of its gateway. Without pools: of private
-/// addresses.
+/// The first subnet of the pools that overlaps none of `taken`, with the address of its gateway. Without pools: of
+/// private addresses.
 pub(crate) fn free_subnet(taken: &[Ipv4Net], pools: &[Pool]) -> Result<Ipv4Net> {
     let is_free = |subnet: &Ipv4Net| !taken.iter().any(|other| subnet.overlaps(other));
     let mut chosen = pools.iter().filter_map(|pool| pool.base.subnets(pool.size).ok()).flatten();

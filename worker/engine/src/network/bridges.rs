@@ -1,5 +1,5 @@
-//! Networks of this node (bridge, macvlan, ipvlan and `--config-only`): the default one, which always exists, and those that
-//! users create.
+//! Networks of this node (bridge, macvlan, ipvlan and `--config-only`): the default one, which always exists, and those
+//! that users create.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

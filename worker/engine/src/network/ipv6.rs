@@ -1,7 +1,7 @@
 //! IPv6 addresses on the networks of this node. Pure.
 //!
-//! A container gets the address that its user chose. Otherwise it gets the one with the host part of its IPv4 address, or, if that
-//! one is not available, the first free one.
+//! A container gets the address that its user chose. Otherwise it gets the one with the host part of its IPv4 address,
+//! or, if that one is not available, the first free one.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -46,8 +46,8 @@ fn usable(text: &str, prefix: Ipv6Net) -> Option<Ipv6Addr> {
     text.parse().ok().filter(|address: &Ipv6Addr| prefix.contains(address) && *address != prefix.network())
 }
 
-/// Allocates the address of an attachment that has its IPv4 address. `taken`: the addresses of other containers. Returns an empty
-/// text on a network without IPv6.
+/// Allocates the address of an attachment that has its IPv4 address. `taken`: the addresses of other containers.
+/// Returns an empty text on a network without IPv6.
 pub(crate) fn allocate(network: &LocalNetwork, at: &LocalAttachment, mut taken: BTreeSet<Ipv6Addr>) -> Result<String> {
     let (name, wanted) = (&network.name, &at.wanted_ipv6_address);
     if !wanted.is_empty() && name == DEFAULT_NETWORK {

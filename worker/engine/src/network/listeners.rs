@@ -29,8 +29,8 @@ struct Listeners(BTreeMap<(Protocol, u16), Vec<Socket>>);
 type Socket = (Ipv4Addr, u64);
 
 impl Listeners {
-    /// Reads the listeners of the node's network namespace. `procfs` has no list of SCTP sockets, and reads the other lists
-    /// without a limit, although they contain each connection of the node.
+    /// Reads the listeners of the node's network namespace. `procfs` has no list of SCTP sockets, and reads the other
+    /// lists without a limit, although they contain each connection of the node.
     fn read() -> Self {
         let mut all = Self::default();
         for (protocol, path) in [

@@ -26,7 +26,8 @@ pub(crate) struct Local {
     pub(crate) swarm_attachments: BTreeMap<String, BTreeMap<OwnedNetworkId, OwnedServiceId>>,
     /// Attachments of tasks to networks whose addresses this node chooses, by task id and network id.
     pub(crate) tasks: BTreeMap<OwnedTaskId, BTreeMap<String, Attachment>>,
-    /// Task ids by container id, for tasks whose networks a user has changed. Their entries in `sandboxes` extend the task's sandbox.
+    /// Task ids by container id, for tasks whose networks a user has changed. Their entries in `sandboxes` extend the
+    /// task's sandbox.
     pub(crate) task_ids: BTreeMap<String, OwnedTaskId>,
     /// Addresses on the node's networks with IPv6, by the key of the container in `sandboxes` or `tasks`.
     pub(crate) ipv6_addresses: BTreeMap<String, Vec<ipv6::Allocated>>,

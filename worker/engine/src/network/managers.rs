@@ -12,14 +12,15 @@ pub trait SwarmNetworks: Send + Sync + std::fmt::Debug {
     /// Waits until this node has a session with a manager.
     fn session(&self) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
-    /// Attaches a container to a network. Returns the network's id. [`crate::Error::Unavailable`]: no manager has answered.
+    /// Attaches a container to a network. Returns the network's id. [`crate::Error::Unavailable`]: no manager has
+    /// answered.
     fn join<'a>(
         &'a self,
         container: &LocalContainer,
         attachment: &SwarmAttachment,
     ) -> Pin<Box<dyn Future<Output = Result<String>> + Send + 'a>>;
 
-    /// Detaches a container. A failure is not reported: the call is repeated when a manager next assigns the attachment to this
-    /// node.
+    /// Detaches a container. A failure is not reported: the call is repeated when a manager next assigns the attachment
+    /// to this node.
     fn leave(&self, service_id: &ServiceId) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 }

@@ -1,5 +1,5 @@
-//! The networks of this node: bridge networks and the addresses on them, and the node's part of the swarm's networks. Knows the
-//! records of containers, but not the containers themselves.
+//! The networks of this node: bridge networks and the addresses on them, and the node's part of the swarm's networks.
+//! Knows the records of containers, but not the containers themselves.
 
 pub(crate) mod address;
 pub(crate) mod attach;

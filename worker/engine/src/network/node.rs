@@ -1,5 +1,5 @@
-//! The network configuration of this node. It is merged from two parts: the agent sets that of the swarm, the engine that of
-//! local containers.
+//! The network configuration of this node. It is merged from two parts: the agent sets that of the swarm, the engine
+//! that of local containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -27,7 +27,8 @@ use crate::network::{attach, proxy};
 
 /// The underlay MTU that is assumed outside of a swarm.
 const LOCAL_MTU: u32 = 1500;
-/// How long a network stays in the kernel without containers: to make a bridge again takes longer than to start a container.
+/// How long a network stays in the kernel without containers: to make a bridge again takes longer than to start a
+/// container.
 const UNUSED_NETWORK_TTL: Duration = Duration::from_secs(10);
 /// How long a change of a container's network may take: longer than any transient failure, also on a busy machine.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -254,7 +255,8 @@ impl NodeNetwork {
     pub fn start(config: Config, in_swarm: bool) -> Result<Self> {
         let desired = watch::Sender::new(Arc::new(Desired::default()));
         let sandboxes = config.run_dir.join("netns");
-        // After a reboot, the kernel has nothing of the swarm that could be cut off, so containers need not wait for it.
+        // After a reboot, the kernel has nothing of the swarm that could be cut off, so containers need not wait for
+        // it.
         let has_balancers = !open_in(&config.run_dir.join("balancers")).is_empty();
         let remains = has_balancers || open_in(&sandboxes).iter().any(|id| !is_local(id));
         let driver = Driver::start(config, desired.subscribe())
@@ -281,7 +283,8 @@ impl NodeNetwork {
         open_in(&self.0.sandboxes).into_iter().filter(|id| !is_local(id)).map(OwnedTaskId::from).collect()
     }
 
-    /// Sets the swarm's part, and the addresses that users' containers have on its networks. The `swarm` field has to be set.
+    /// Sets the swarm's part, and the addresses that users' containers have on its networks. The `swarm` field has to
+    /// be set.
     pub fn set_swarm(&self, desired: Arc<Desired>, addresses: SwarmAddresses) {
         self.change(|parts| {
             parts.swarm = SwarmPart::Known(desired);
@@ -434,7 +437,8 @@ impl NodeNetwork {
         status.proxies.iter().filter(|from| from.ip().is_unspecified()).map(SocketAddr::port).collect()
     }
 
-    /// Whether an address is on one of this node's bridges. The node reaches the containers there, whatever their networks allow.
+    /// Whether an address is on one of this node's bridges. The node reaches the containers there, whatever their
+    /// networks allow.
     pub fn is_on_bridge(&self, address: IpAddr) -> bool {
         let desired = self.0.desired.borrow();
         let mut bridges = desired.networks.values().filter_map(|network| match &**network {

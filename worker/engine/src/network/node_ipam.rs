@@ -1,5 +1,5 @@
-//! Networks of the swarm whose addresses each node chooses itself, such as macvlan. A network of the node that was created with
-//! `--config-only` has their subnet and options.
+//! Networks of the swarm whose addresses each node chooses itself, such as macvlan. A network of the node that was
+//! created with `--config-only` has their subnet and options.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -37,7 +37,8 @@ impl Networks {
         Ok(())
     }
 
-    /// The addresses that this node has given to a task on the network of an attachment, and the node's configuration of that network.
+    /// The addresses that this node has given to a task on the network of an attachment, and the node's configuration
+    /// of that network.
     pub fn node_address_of_task(
         &self,
         task_id: &TaskId,

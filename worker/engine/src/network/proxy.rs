@@ -1,6 +1,7 @@
-//! Decides which published TCP ports need the proxy for IPv6 clients. Pure. The kernel forwards a port in one address family only;
-//! containers usually have IPv4 addresses, and nothing can be forwarded from `::1`. As Docker's proxy does, this one listens on IPv6
-//! addresses of the node and connects to the port's IPv4 side. The network driver runs it.
+//! Decides which published TCP ports need the proxy for IPv6 clients. Pure. The kernel forwards a port in one address
+//! family only; containers usually have IPv4 addresses, and nothing can be forwarded from `::1`. As Docker's proxy
+//! does, this one listens on IPv6 addresses of the node and connects to the port's IPv4 side. The network driver runs
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -10,15 +11,15 @@ use skep_net_plan::{BoundPort, Desired, Protocol, PublishedPort};
 
 use crate::network::local::Local;
 
-/// The address at which the proxy connects to a published port. Not 127.0.0.1: while a service has no ready task, the kernel does not
-/// forward its port, and other machines would reach a program that listens there.
+/// The address at which the proxy connects to a published port. Not 127.0.0.1: while a service has no ready task, the
+/// kernel does not forward its port, and other machines would reach a program that listens there.
 const RELAY: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 6, 1));
 
 /// IPv6 addresses with ports on which the node answers, each with the IPv4 address to connect to.
 type Forwards = BTreeMap<SocketAddr, SocketAddr>;
 
-/// The ports of services and of their tasks, each with its address (`None` = all) and number. Also has the ports that users'
-/// containers publish on all addresses.
+/// The ports of services and of their tasks, each with its address (`None` = all) and number. Also has the ports that
+/// users' containers publish on all addresses.
 fn tcp_ports<'a>(desired: &'a Desired, local: &'a Local) -> impl Iterator<Item = (Option<IpAddr>, u16)> + 'a {
     let ingress = desired.services.values().flat_map(|service| &service.ports);
     let ingress = ingress.map(|port| (port.address, port.protocol, port.published));

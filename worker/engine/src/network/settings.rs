@@ -15,7 +15,8 @@ pub struct NetworkSettings {
     pub pools: Vec<Pool>,
     /// Options that bridge networks have besides their own.
     pub options: BTreeMap<String, String>,
-    /// Address of the default network's bridge, with the prefix length of the subnet; `None` = in a subnet of the pools.
+    /// Address of the default network's bridge, with the prefix length of the subnet; `None` = in a subnet of the
+    /// pools.
     pub default_gateway: Option<Ipv4Net>,
     /// Where containers of the default network get their addresses from; `None` = from all of its subnet.
     pub default_range: Option<Ipv4Net>,
@@ -39,7 +40,8 @@ impl Pool {
 }
 
 impl NetworkSettings {
-    /// The default network for these settings. `current`: the current one, whose subnet is kept if the settings allow it.
+    /// The default network for these settings. `current`: the current one, whose subnet is kept if the settings allow
+    /// it.
     pub(crate) fn default_network(&self, current: Option<&LocalNetwork>) -> NewNetwork {
         let current = current.and_then(|network| network.gateway.parse::<Ipv4Net>().ok());
         let kept = current.filter(|subnet| self.pools.is_empty() || self.pools.iter().any(|pool| pool.has(subnet)));

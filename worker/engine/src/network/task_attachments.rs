@@ -10,8 +10,8 @@ use skep_proto::v1::LocalContainer;
 use crate::error::Result;
 use crate::records::Records;
 
-/// Attachments of tasks to networks whose addresses this node chooses. They are also on disk, because the next daemon must not give their
-/// addresses to other tasks.
+/// Attachments of tasks to networks whose addresses this node chooses. They are also on disk, because the next daemon
+/// must not give their addresses to other tasks.
 #[derive(Debug)]
 pub(crate) struct TaskAttachments {
     pub(super) records: Records<LocalContainer>,

@@ -1,5 +1,5 @@
-//! Stores the networks and limits that users give to the running container of a task, because such a container has no record on
-//! disk. The changes end with the task: its successor has the networks and limits of the service.
+//! Stores the networks and limits that users give to the running container of a task, because such a container has no
+//! record on disk. The changes end with the task: its successor has the networks and limits of the service.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -60,7 +60,8 @@ impl TaskChanges {
         }
     }
 
-    /// Whether a task uses the attachment that this hidden service represents. Also works before the task is registered.
+    /// Whether a task uses the attachment that this hidden service represents. Also works before the task is
+    /// registered.
     pub(crate) fn uses_attachment(&self, service_id: &ServiceId) -> bool {
         self.by_container
             .lock()
@@ -78,8 +79,8 @@ impl TaskChanges {
 }
 
 impl Containers {
-    /// Discards the changes of a task whose network namespace is gone. Works in the background, because a request may hold the
-    /// container's lock for a long time.
+    /// Discards the changes of a task whose network namespace is gone. Works in the background, because a request may
+    /// hold the container's lock for a long time.
     pub(crate) fn discard_task_changes(&self, entry: &Arc<ContainerEntry>) {
         let (containers, entry) = (self.clone(), Arc::clone(entry));
         let discard = async move {
@@ -92,7 +93,8 @@ impl Containers {
         self.0.jobs.tasks.spawn(discard.in_current_span());
     }
 
-    /// Restores the networks that users have connected to tasks. Deletes the records of tasks without a network namespace.
+    /// Restores the networks that users have connected to tasks. Deletes the records of tasks without a network
+    /// namespace.
     pub(crate) fn recover_task_changes(&self, local: &mut Local) {
         let tasks =
             self.0.networks.node.task_sandboxes().into_iter().map(|task_id| (task_container_id(&task_id), task_id));

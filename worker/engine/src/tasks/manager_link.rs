@@ -1,5 +1,5 @@
-//! What the supervisor of a task has in addition to that of a user's container: the goal comes from the managers, the status
-//! goes to them, and the node limits how many tasks start at a time.
+//! What the supervisor of a task has in addition to that of a user's container: the goal comes from the managers, the
+//! status goes to them, and the node limits how many tasks start at a time.
 //!
 //! A task's status names the reason for each wait that has lasted for [`SLOW`].
 
@@ -26,8 +26,8 @@ use crate::container::supervisor::executor::describe;
 use crate::container::supervisor::{CommandOutcome, RETRY, RETRY_MAX};
 use crate::error::{Error, Result};
 
-/// How long the state of a task from an earlier daemon may be unreadable before the task fails. Its shim may only be slow,
-/// so it is asked several times.
+/// How long the state of a task from an earlier daemon may be unreadable before the task fails. Its shim may only be
+/// slow, so it is asked several times.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// A step that takes longer is named in the task's status.
 pub(super) const SLOW: Duration = Duration::from_secs(5);
@@ -120,8 +120,8 @@ impl ManagerLink {
         self.context.disk_refusals.lock().get(&task.disk.as_ref()?.stack).cloned()
     }
 
-    /// Reads the existing state of the task. If it stays unreadable, its container is removed, and the task fails. `None`: the
-    /// daemon stops.
+    /// Reads the existing state of the task. If it stays unreadable, its container is removed, and the task fails.
+    /// `None`: the daemon stops.
     pub(super) async fn find(&mut self, steps: &impl TaskSteps, entry: &Arc<ContainerEntry>) -> Option<Facts> {
         let begun = Instant::now();
         let mut pauses = RETRY.build();
@@ -256,7 +256,8 @@ impl ManagerLink {
     /// Acquires the permit that the command needs, and releases a permit that it does not need.
     async fn acquire_permit(&mut self, command: Command) -> CommandOutcome {
         let Some(kind) = permits::needed(command) else {
-            // A start keeps its permit while it connects to the networks, so that early tasks do not wait for later tasks.
+            // A start keeps its permit while it connects to the networks, so that early tasks do not wait for later
+            // tasks.
             if !matches!(command, Command::AwaitNetworks | Command::ReportEnd(_)) {
                 self.permit = None;
             }

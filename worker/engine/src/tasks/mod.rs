@@ -1,5 +1,5 @@
-//! The containers of tasks. They have the same supervisor as users' containers (see [`crate::container::supervisor`]). This module
-//! starts one for each assigned task, and connects it to the managers.
+//! The containers of tasks. They have the same supervisor as users' containers (see [`crate::container::supervisor`]).
+//! This module starts one for each assigned task, and connects it to the managers.
 
 mod changes;
 mod disk;
@@ -75,7 +75,8 @@ impl TaskContainer {
         self.disk.as_ref().is_some_and(|limit| limit.of_tokens)
     }
 
-    /// [`Self::routed_at`] with its port. `None` also if that needs the image, and `record` does not expose exactly one TCP port.
+    /// [`Self::routed_at`] with its port. `None` also if that needs the image, and `record` does not expose exactly one
+    /// TCP port.
     fn http_address(&self, record: &LocalContainer) -> Option<SocketAddr> {
         let mut address = self.routed_at?;
         if address.port() == 0 {
@@ -114,7 +115,8 @@ pub trait Agent: Send + Sync + 'static {
     fn image<'a>(&'a self, spec: &'a ContainerSpec) -> Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
     /// Describes why the image transfer is delayed, if there is an unusual reason.
     fn image_waits_for(&self, spec: &ContainerSpec) -> Option<String>;
-    /// The files of a task's secrets and configs, once this node has them; an error names one that did not come in time.
+    /// The files of a task's secrets and configs, once this node has them; an error names one that did not come in
+    /// time.
     fn files<'a>(&'a self, task_id: &'a TaskId)
     -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>>> + Send + 'a>>;
 }
@@ -265,8 +267,8 @@ pub struct Tasks {
 }
 
 impl Containers {
-    /// Runs the containers of tasks, from now until [`Tasks::stop_supervisors`]. `connected`: the manager with which a session is
-    /// open; without one the node restarts containers by itself.
+    /// Runs the containers of tasks, from now until [`Tasks::stop_supervisors`]. `connected`: the manager with which a
+    /// session is open; without one the node restarts containers by itself.
     ///
     /// Call inside a Tokio runtime.
     pub fn tasks(&self, agent: Arc<dyn Agent>, connected: watch::Receiver<Option<String>>) -> Tasks {

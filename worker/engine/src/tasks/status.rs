@@ -83,7 +83,8 @@ pub(super) fn status(
     }
 }
 
-/// The error of an unhealthy task. The probe's output becomes one line without control characters, because terminals show it.
+/// The error of an unhealthy task. The probe's output becomes one line without control characters, because terminals
+/// show it.
 fn unhealthy_error(probe: Option<&Probe>) -> String {
     const ERROR: &str = "task: unhealthy container";
     let Some(Probe { exit_code, output, .. }) = probe else { return ERROR.to_owned() };

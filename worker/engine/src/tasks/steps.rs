@@ -31,8 +31,8 @@ use crate::network::bridges::check_own;
 use crate::network::listeners;
 use crate::volumes::{self, VOLUMES_LABEL};
 
-/// How long a container may take to answer on one of its own addresses. Usually it takes microseconds; a firewall in the
-/// container may leave it without an answer.
+/// How long a container may take to answer on one of its own addresses. Usually it takes microseconds; a firewall in
+/// the container may leave it without an answer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Label of the runtime's record that lists the task's exclusive resources, one per line.
@@ -46,7 +46,8 @@ const OWN_LABELS: [&str; 5] = [spec::IMAGE_LABEL, spec::MOUNTED_LABEL, HEALTH_LA
 pub(crate) enum RequiredPorts {
     /// Each one, until the readiness timeout.
     All,
-    /// At least one, afterwards: many services publish a port that they do not use. For a routed task, the port of its route.
+    /// At least one, afterwards: many services publish a port that they do not use. For a routed task, the port of its
+    /// route.
     Any,
 }
 
@@ -73,7 +74,8 @@ impl TaskSteps for NodeSteps {
     async fn find(&self, entry: &Arc<ContainerEntry>, task: &AssignedTask) -> Result<Facts> {
         let (containers, runtime, id) = (&self.0, &self.0.0.runtime, &entry.record().id);
         let state = match runtime.state(id).await {
-            // The process may never have started. So it counts as running only if the task has to end, and then gets its signals.
+            // The process may never have started. So it counts as running only if the task has to end, and then gets
+            // its signals.
             silent @ Err(skep_runtime::Error::Unresponsive(_)) if task.container.desired > Desired::Running => silent,
             state => Ok(state.map_err(|e| Error::failed("the container can't be read", &e))?),
         };
@@ -230,8 +232,8 @@ impl Containers {
         })
     }
 
-    /// Checks the host-mode ports of a task, and allocates the addresses that this node chooses. The managers have allocated
-    /// all other addresses.
+    /// Checks the host-mode ports of a task, and allocates the addresses that this node chooses. The managers have
+    /// allocated all other addresses.
     pub(crate) async fn allocate_for_task(&self, task: &TaskContainer, has_sandbox: bool) -> Result<()> {
         // Checks the ports first: once the task is attached, it receives their traffic.
         let mut ports = Vec::new();
@@ -295,7 +297,8 @@ impl Containers {
                 at.address = given.address;
             }
         }
-        // An empty directory would hide that the data of earlier tasks is gone, for example with a disk that is not mounted.
+        // An empty directory would hide that the data of earlier tasks is gone, for example with a disk that is not
+        // mounted.
         for mount in container.spec.iter_mut().flat_map(|spec| &mut spec.mounts) {
             mount.create_source &= !self.0.volumes.claim(&mount.source).has_data;
         }

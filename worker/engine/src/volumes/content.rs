@@ -12,8 +12,8 @@ use crate::error::{Error, Result};
 use crate::events::VolumeAction;
 use crate::{names, new_id};
 
-/// Access of the daemon to the content of a volume. As long as it exists, the volume can't be removed, and its file system stays
-/// mounted.
+/// Access of the daemon to the content of a volume. As long as it exists, the volume can't be removed, and its file
+/// system stays mounted.
 #[derive(Debug)]
 pub struct VolumeContent {
     volumes: Volumes,
@@ -41,8 +41,8 @@ impl Volumes {
         spawn_blocking(open).await?
     }
 
-    /// Creates a volume that has no directory yet, with what `fill` writes into an empty one. The volume appears when that content
-    /// is on disk, so no container starts on a part of it. Blocks.
+    /// Creates a volume that has no directory yet, with what `fill` writes into an empty one. The volume appears when
+    /// that content is on disk, so no container starts on a part of it. Blocks.
     ///
     /// # Errors
     /// The name is invalid, the volume was created meanwhile or moves here, or an error of `fill`.
@@ -88,8 +88,8 @@ impl VolumeContent {
         &self.path
     }
 
-    /// Replaces the content by what `fill` writes into an empty directory. `force`: also if the volume has content. Blocks
-    /// until the new content is on disk. `require_unused` is called before and after `fill`.
+    /// Replaces the content by what `fill` writes into an empty directory. `force`: also if the volume has content.
+    /// Blocks until the new content is on disk. `require_unused` is called before and after `fill`.
     ///
     /// # Errors
     /// The volume has content, or an error of `require_unused` or `fill`. The content stays as it was then.

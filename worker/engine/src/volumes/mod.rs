@@ -39,7 +39,8 @@ const REPLACEMENT: &str = "_restored";
 pub const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 /// Label under which the record of a task's container keeps the names of its volumes.
 pub const VOLUMES_LABEL: &str = "io.skep.volumes";
-/// Marks the anonymous volumes of tasks. Its value is the container's id and the path of the mount, from which the name follows.
+/// Marks the anonymous volumes of tasks. Its value is the container's id and the path of the mount, from which the name
+/// follows.
 const TASK_MOUNT_LABEL: &str = "io.skep.task-mount";
 /// The only driver.
 pub const DRIVER: &str = "local";
@@ -234,7 +235,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Removes an anonymous volume whose container is gone. If another container has the volume, it belongs to the user from now on.
+    /// Removes an anonymous volume whose container is gone. If another container has the volume, it belongs to the user
+    /// from now on.
     pub(crate) async fn remove_anonymous(&self, volume: &LocalVolume) {
         let Err(error) = self.remove(&volume.name).await else { return };
         tracing::warn!(volume = volume.name, %error, "the volume stays");
@@ -265,7 +267,8 @@ impl Volumes {
             if self.has_directory(volume) {
                 return Ok((Arc::clone(volume), false));
             }
-            // Its directory was removed. The new time of creation separates the backups of the empty volume from the former ones.
+            // Its directory was removed. The new time of creation separates the backups of the empty volume from the
+            // former ones.
             new.labels = volume.labels.clone();
         }
         self.require_not_moving(&table, &new.name)?;
@@ -298,8 +301,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Exchanges the content of a volume with another directory, unless somebody else has opened it. Without `force`, the volume
-    /// must still be empty: a container may have written to it while the replacement was prepared.
+    /// Exchanges the content of a volume with another directory, unless somebody else has opened it. Without `force`,
+    /// the volume must still be empty: a container may have written to it while the replacement was prepared.
     fn exchange(&self, name: &str, user: &str, replacement: &Path, force: bool) -> Result<()> {
         let table = self.0.table.lock();
         if let Some((other, _)) = table.running.iter().find(|(id, volumes)| *id != user && volumes.contains(name)) {
@@ -414,8 +417,8 @@ fn missing(name: &str) -> Error {
     Error::NoVolume(name.to_owned())
 }
 
-/// The mounts of a container: those of its specification, and a volume for each path for which its image wants one. Volumes
-/// without a name get one, the same for the same container and path. Pure.
+/// The mounts of a container: those of its specification, and a volume for each path for which its image wants one.
+/// Volumes without a name get one, the same for the same container and path. Pure.
 pub(crate) fn all_mounts<'a>(
     container: &str,
     spec: &v1::ContainerSpec,
@@ -439,7 +442,8 @@ fn anonymous_name(container: &str, target: &str) -> String {
     hex::encode(Sha256::digest(format!("skep volume {container} {target}")))
 }
 
-/// Marks the anonymous volumes among the mounts of a task's container, so that a later daemon can remove them without the container.
+/// Marks the anonymous volumes among the mounts of a task's container, so that a later daemon can remove them without
+/// the container.
 pub(crate) fn mark_for_task(container: &str, mounts: &mut [v1::Mount]) {
     for mount in mounts.iter_mut().filter(|mount| mount.source == anonymous_name(container, &mount.target)) {
         let value = format!("{container} {}", mount.target);

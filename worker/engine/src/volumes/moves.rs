@@ -1,11 +1,13 @@
-//! The copies of a volume that moves between nodes. The worker decides; all calls block, and can be repeated after a crash.
+//! The copies of a volume that moves between nodes. The worker decides; all calls block, and can be repeated after a
+//! crash.
 //!
-//! - On the source, the volume is *frozen* before its last copy: a file beside its content keeps containers from mounting it. Later
-//!   it is either thawed, or *retired*: its directory is renamed into `.kept`, and removed after a day,
-//!   unless it may be the last data of the volume.
+//! - On the source, the volume is *frozen* before its last copy: a file beside its content keeps containers from
+//!   mounting it. Later it is either thawed, or *retired*: its directory is renamed into `.kept`, and removed after a
+//!   day, unless it may be the last data of the volume.
 //! - On the target, the copy grows in `.incoming`, and is *installed* when the volume belongs to this node.
 //!
-//! Names of volumes can't start with a dot, and the copies are on the file system of the volumes, so each step is a rename.
+//! Names of volumes can't start with a dot, and the copies are on the file system of the volumes, so each step is a
+//! rename.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
@@ -166,7 +168,8 @@ impl Volumes {
         self.install(volume, &self.incoming(name).join(CONTENT))
     }
 
-    /// Discards the copies of all other volumes, which belong to moves that have ended. [`Volumes::sweep`] removes them.
+    /// Discards the copies of all other volumes, which belong to moves that have ended. [`Volumes::sweep`] removes
+    /// them.
     ///
     /// # Errors
     /// A copy can not be removed from the disk.
@@ -214,8 +217,8 @@ impl Volumes {
         copies.map(|(name, copy)| (name, frozen_at(copy).map_or(UnixTime::EPOCH, UnixTime::from))).collect()
     }
 
-    /// Discards the kept copies whose day is over. One that may be the last data of its volume gets another day. Returns the time
-    /// until the next one expires.
+    /// Discards the kept copies whose day is over. One that may be the last data of its volume gets another day.
+    /// Returns the time until the next one expires.
     pub fn expire_kept(&self, now: SystemTime, may_be_last: impl Fn(&str) -> bool) -> Option<Duration> {
         let copies = entries(&self.0.dir.join(KEPT)).into_iter().filter(|(name, _)| !name.starts_with(DISCARDED));
         let time_left = |(name, path): (String, PathBuf)| {
@@ -254,7 +257,8 @@ impl Volumes {
 
     /// Finds the frozen volumes when the engine starts. One whose retirement was interrupted has only its record left.
     pub(super) fn load_frozen(&self) {
-        // A full disk is a reason for a move, and would have no block for it then. `retire` tries again, and reports errors.
+        // A full disk is a reason for a move, and would have no block for it then. `retire` tries again, and reports
+        // errors.
         let _ = create_private(&self.0.dir.join(KEPT));
         let is_frozen = |name: &String| {
             let own = self.0.dir.join(name);

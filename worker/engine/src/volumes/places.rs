@@ -17,7 +17,8 @@ pub struct VolumePlace {
 }
 
 impl Volumes {
-    /// The volumes that containers have, by name. Never waits. `None`: a change holds the table, which lasts as long as its disk hangs.
+    /// The volumes that containers have, by name. Never waits. `None`: a change holds the table, which lasts as long as
+    /// its disk hangs.
     pub fn try_list_used(&self) -> Option<BTreeMap<String, VolumePlace>> {
         let table = self.0.table.try_lock()?;
         let place = |name: &String| {

@@ -1,4 +1,5 @@
-//! What the swarm expects of this node's volumes, and what the node tells it about them. The worker connects both to the managers.
+//! What the swarm expects of this node's volumes, and what the node tells it about them. The worker connects both to
+//! the managers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,7 +47,8 @@ pub struct VolumeInventory {
     pub present: Vec<PresentVolume>,
     /// The claimed volumes that a user has removed.
     pub removed: Vec<String>,
-    /// The copies from before a move, with the time of their content. A copy is left out once the swarm's volume is back on this node.
+    /// The copies from before a move, with the time of their content. A copy is left out once the swarm's volume is
+    /// back on this node.
     pub kept: BTreeMap<String, UnixTime>,
 }
 
@@ -64,7 +66,8 @@ pub(super) struct SwarmSide {
 struct Known {
     /// `None`: the node is in no swarm, or has not heard from its managers.
     claims: Option<VolumeClaims>,
-    /// Claimed volumes that a user has removed. If the daemon ends before the managers know, they count as missing, which is safe.
+    /// Claimed volumes that a user has removed. If the daemon ends before the managers know, they count as missing,
+    /// which is safe.
     removed: BTreeSet<String>,
     /// Volumes whose data the managers have stopped to expect here since the last inventory.
     released: BTreeSet<String>,
@@ -109,7 +112,8 @@ impl Volumes {
         self.0.swarm.changes.subscribe()
     }
 
-    /// Notes up to which of the [`Volumes::changes`] the managers know the inventory. `None`: it is not reported any more.
+    /// Notes up to which of the [`Volumes::changes`] the managers know the inventory. `None`: it is not reported any
+    /// more.
     pub fn set_reported(&self, change: Option<u64>) {
         self.0.swarm.reported.send_replace(change);
     }
@@ -167,7 +171,8 @@ impl Volumes {
         VolumeInventory { present: present.collect(), removed, kept }
     }
 
-    /// Removes the record of a volume whose directory is gone. Its schedule would create an empty one, and back that up.
+    /// Removes the record of a volume whose directory is gone. Its schedule would create an empty one, and back that
+    /// up.
     fn forget_lost(&self, name: &str) {
         let mut table = self.0.table.lock();
         if table.frozen.contains(name) || table.volumes.get(name).is_none_or(|record| self.has_directory(record)) {
@@ -189,7 +194,8 @@ impl Volumes {
         !record.options.is_empty() || self.mountpoint(&record.name).try_exists().unwrap_or(true)
     }
 
-    /// Refuses to replace lost data by an empty directory. The managers learn of the loss only with the next report. Blocks.
+    /// Refuses to replace lost data by an empty directory. The managers learn of the loss only with the next report.
+    /// Blocks.
     pub(super) fn require_data(&self, name: &str) -> Result<()> {
         if !self.claim(name).has_data || self.is_present(name) || self.0.swarm.known.lock().removed.contains(name) {
             return Ok(());

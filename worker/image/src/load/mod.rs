@@ -166,7 +166,8 @@ impl Store {
     }
 }
 
-/// Stages an uncompressed tar as the blob of a base layer, and unpacks it meanwhile. Returns the blob and the layer's directory.
+/// Stages an uncompressed tar as the blob of a base layer, and unpacks it meanwhile. Returns the blob and the layer's
+/// directory.
 pub(crate) fn stage_base_layer(tar: impl Read, staging: &mut Staging, limits: &Limits) -> Result<(Staged, PathBuf)> {
     let (path, dir) = (staging.fresh(), staging.fresh());
     let (target, mut budgets) = (new_layer(&dir)?, Budgets::new(limits));

@@ -24,7 +24,8 @@ pub struct Reference {
     digest: Option<Digest>,
 }
 
-/// The parts of a name as it is written, neither checked nor normalised: for what is shown, or passed on to a node that checks it.
+/// The parts of a name as it is written, neither checked nor normalised: for what is shown, or passed on to a node that
+/// checks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parts<'a> {
     /// Everything before the digest: `registry:5000/web:1`.

@@ -69,8 +69,8 @@ pub(crate) fn create<T>(path: PathBuf, write: impl FnOnce(&mut dyn Write) -> io:
     Ok((Staged { digest, size, compression: Compression::None, path, packed: true, new: true }, written))
 }
 
-/// Like `io::copy`, but with different errors for reading and writing. A second thread writes, because the compression takes about
-/// as long as the digest.
+/// Like `io::copy`, but with different errors for reading and writing. A second thread writes, because the compression
+/// takes about as long as the digest.
 fn copy(from: &mut impl Read, to: &mut (impl Write + Send), disk: &File, path: &Path) -> Result<()> {
     let (chunks, queued) = mpsc::sync_channel::<Vec<u8>>(QUEUED_CHUNKS);
     let mut write =
@@ -147,8 +147,8 @@ impl Blobs {
         fs::rename(&blob.path, &path).map_err(io_at("create", &path))
     }
 
-    /// Replaces the store's copy of a blob with one that was just verified and synced: the old one may be damaged. The caller must hold
-    /// the lock.
+    /// Replaces the store's copy of a blob with one that was just verified and synced: the old one may be damaged. The
+    /// caller must hold the lock.
     pub(crate) fn refresh(&self, blob: &Staged) -> Result<()> {
         if !blob.new || !self.contains(&blob.digest) || !blob.path.exists() {
             return Ok(());
@@ -163,7 +163,8 @@ impl Blobs {
         [false, true].into_iter().any(|packed| self.path(digest, packed).exists())
     }
 
-    /// The original content. If it is damaged, the last read fails and the blob is removed, so that a transfer of the image restores it.
+    /// The original content. If it is damaged, the last read fails and the blob is removed, so that a transfer of the
+    /// image restores it.
     pub(crate) fn open(&self, digest: &Digest) -> Result<Box<dyn Read + Send>> {
         let (path, packed) = self.file(digest);
         let inode = match fs::metadata(&path) {

@@ -1,5 +1,5 @@
-//! Marks the images that a node may remove by itself when nothing uses them: those that came for tasks, and builds that have lost
-//! their last tag to another image. An image that a user pulls, loads, builds or tags loses the mark.
+//! Marks the images that a node may remove by itself when nothing uses them: those that came for tasks, and builds that
+//! have lost their last tag to another image. An image that a user pulls, loads, builds or tags loses the mark.
 //!
 //! The mark is removed before a name is stored and set afterwards, so a crash in between keeps the image.
 
@@ -17,7 +17,8 @@ impl Store {
         }
     }
 
-    /// Marks those of the images that have no tag any more and did not come from a registry. The caller must hold the lock.
+    /// Marks those of the images that have no tag any more and did not come from a registry. The caller must hold the
+    /// lock.
     pub(crate) fn release(&self, replaced: impl IntoIterator<Item = Digest>, references: &References) {
         for id in replaced {
             let has_tag = references.iter().any(|(name, target)| *target == id && !name.contains('@'));

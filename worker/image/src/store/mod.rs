@@ -187,8 +187,8 @@ impl Store {
 
     /// Finds an image by name, digest, or prefix of its id.
     ///
-    /// A name without a tag means `:latest`. If there is a tag and a digest, the digest is used. An image is found by a name
-    /// with a digest only if it has a name in that repository; see [`crate::reference::by_content`].
+    /// A name without a tag means `:latest`. If there is a tag and a digest, the digest is used. An image is found by a
+    /// name with a digest only if it has a name in that repository; see [`crate::reference::by_content`].
     pub fn resolve(&self, name_or_id: &str) -> Result<Image> {
         let references = self.references()?;
         let (id, _) = self.find(name_or_id, &references)?;

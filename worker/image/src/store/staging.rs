@@ -88,7 +88,8 @@ impl Drop for Staging {
     }
 }
 
-/// Removes the staging directories of ended processes. The caller must hold the store's lock. Returns whether there was one.
+/// Removes the staging directories of ended processes. The caller must hold the store's lock. Returns whether there was
+/// one.
 pub(crate) fn sweep(tmp: &Path) -> Result<bool> {
     let mut found = false;
     for entry in fs::read_dir(tmp).map_err(io_at("read", tmp))? {

@@ -114,7 +114,8 @@ impl Store {
         Ok(bytes)
     }
 
-    /// Removes the complete download of a blob if its file has another digest, as after a power loss. Returns whether it did.
+    /// Removes the complete download of a blob if its file has another digest, as after a power loss. Returns whether
+    /// it did.
     pub fn remove_damaged_download(&self, source: &str, digest: &Digest) -> Result<bool> {
         let path = self.downloaded(source, digest);
         let mut file = match File::open(&path) {

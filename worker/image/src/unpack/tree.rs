@@ -1,5 +1,6 @@
-//! The directory tree that a layer is unpacked into: every path is resolved inside of it ([`skep_tree::Root`]), so a link in
-//! the tree can lead anywhere in the tree and nowhere else. No function here takes a path from the file system's root.
+//! The directory tree that a layer is unpacked into: every path is resolved inside of it ([`skep_tree::Root`]), so a
+//! link in the tree can lead anywhere in the tree and nowhere else. No function here takes a path from the file
+//! system's root.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

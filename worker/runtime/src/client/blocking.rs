@@ -161,7 +161,8 @@ impl Inner {
             Liveness::Alive => return Err(Error::Exists(id)),
             Liveness::Exited(exit) => exit,
         };
-        // After a power failure the record may be damaged. The new one then only lacks the creation time and the number of restarts.
+        // After a power failure the record may be damaged. The new one then only lacks the creation time and the number
+        // of restarts.
         let record = dirs.read_record().unwrap_or_else(|error| {
             tracing::warn!(container.id = id, %error, "the container's record is damaged; it is written again");
             None

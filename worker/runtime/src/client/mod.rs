@@ -252,7 +252,8 @@ impl Runtime {
     /// The kernel ignores signals to process 1 for which it has no handler, except SIGKILL and SIGSTOP.
     pub async fn signal(&self, id: &str, signal: i32) -> Result<()> {
         let (liveness, init) = (self.read_liveness(id).await?, self.inner.dirs(id).init_pid());
-        // Directly, because a container that holds the lock of a pipe blocks its shim. If that fails, the shim has the reason.
+        // Directly, because a container that holds the lock of a pipe blocks its shim. If that fails, the shim has the
+        // reason.
         let directly = self.blocking(move |_| Ok(blocking::signal_process(&init, signal)));
         if !(matches!(liveness, Liveness::Alive) && directly.await?) {
             self.command(id, Request::Signal(signal)).await?;

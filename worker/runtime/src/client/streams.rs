@@ -28,8 +28,8 @@ impl Runtime {
         attached.map_err(|_| Error::Unresponsive(id.into()))?.map_err(io_error("attach to", &dirs.run))
     }
 
-    /// Runs another program in a running container, with the same limits, seccomp filter and capabilities. Returns once a
-    /// detached one is executed.
+    /// Runs another program in a running container, with the same limits, seccomp filter and capabilities. Returns once
+    /// a detached one is executed.
     pub async fn exec(&self, id: &str, exec: &ExecSpec) -> Result<Exec> {
         if !matches!(self.state(id).await?, State::Running { .. }) {
             return Err(Error::NotRunning(id.into()));

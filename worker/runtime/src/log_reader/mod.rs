@@ -55,7 +55,8 @@ pub struct LogLine {
 pub enum LineGrouping {
     /// One line, or a part of a long one.
     Single,
-    /// Adjacent lines with the same stream and time, and the newlines between them. This saves an allocation for each line.
+    /// Adjacent lines with the same stream and time, and the newlines between them. This saves an allocation for each
+    /// line.
     ByWrite,
 }
 
@@ -348,7 +349,8 @@ fn skip_lines(file: &mut File, lines: usize) -> io::Result<u64> {
     file.seek(SeekFrom::Start(at))
 }
 
-/// The text of a JSON string whose only escape is the newline at its end, without that newline. The parser would copy it twice.
+/// The text of a JSON string whose only escape is the newline at its end, without that newline. The parser would copy
+/// it twice.
 fn plain_line(json: &[u8]) -> Option<&str> {
     let text = json.strip_prefix(b"\"")?.strip_suffix(br#"\n""#)?;
     let is_plain = text.iter().all(|byte| !matches!(byte, ..b' ' | b'"' | b'\\'));

@@ -58,8 +58,8 @@ pub(super) fn create(root: &Root, device: &DeviceNode, namespaces: &Namespaces) 
     }
 }
 
-/// Mounts device nodes on the files of a `/dev` that belongs to the host. There, device nodes can't be created, and without a
-/// devices cgroup they are disabled. `nodes`: an empty file system for the nodes.
+/// Mounts device nodes on the files of a `/dev` that belongs to the host. There, device nodes can't be created, and
+/// without a devices cgroup they are disabled. `nodes`: an empty file system for the nodes.
 pub(super) fn mount_on_files(
     root: &Root,
     nodes: &OwnedFd,

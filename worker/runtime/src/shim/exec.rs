@@ -42,7 +42,8 @@ pub(crate) struct ExecRequest {
     /// The container's specification, with the arguments, environment, user and directory of this program.
     pub(crate) spec: ContainerSpec,
     pub(crate) security: SecurityContext,
-    /// The program's output is discarded. Standard error is closed when the program is executed, and says why if it can't be.
+    /// The program's output is discarded. Standard error is closed when the program is executed, and says why if it
+    /// can't be.
     pub(crate) detached: bool,
 }
 
@@ -105,7 +106,8 @@ fn enter_and_run() -> Result<i32, Error> {
     }
 }
 
-/// Lets the program's user open `/dev/stdout` and the other streams again. A stream that is no pipe may be a file of the node.
+/// Lets the program's user open `/dev/stdout` and the other streams again. A stream that is no pipe may be a file of
+/// the node.
 fn give_pipes_to(spec: &ContainerSpec, identity: &Identity) -> io::Result<()> {
     let (uid, _) = spec.namespaces.owner(identity.uid, identity.gid);
     for stream in [rustix::stdio::stdin(), rustix::stdio::stdout(), rustix::stdio::stderr()] {
@@ -184,8 +186,8 @@ fn exec_program(
     (code, Error::Container(reason))
 }
 
-/// Creates a session, and sets up the terminal and descriptors. `null`: replaces standard error, which is returned and closed by
-/// the execution of the program.
+/// Creates a session, and sets up the terminal and descriptors. `null`: replaces standard error, which is returned and
+/// closed by the execution of the program.
 fn set_up_session(terminal: Option<&OwnedFd>, null: Option<&OwnedFd>) -> Result<Option<OwnedFd>, Error> {
     rustix::process::setsid().map_err(failed("make a session"))?;
     let errors = match null {

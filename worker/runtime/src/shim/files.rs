@@ -22,7 +22,8 @@ pub(super) fn prepare(spec: &ContainerSpec, directory: &Path, label: Option<&str
     let mut out = Vec::new();
     let keeps = |target: &str| spec.filesystem.keep_hostname_file && target == "/etc/hostname";
     for (target, content) in isolation::network_files(spec).iter().filter(|(target, _)| !keeps(target)) {
-        // Readable for everybody. The container's root user may write to them, unless its root file system is read-only.
+        // Readable for everybody. The container's root user may write to them, unless its root file system is
+        // read-only.
         write_file(directory, out.len(), content.as_bytes(), spec.namespaces.owner(0, 0), 0o644)?;
         let is_writable = !spec.filesystem.read_only;
         out.push(PreparedFile { target: PathBuf::from(target), is_writable, is_program: false });

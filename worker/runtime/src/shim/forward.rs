@@ -152,7 +152,8 @@ impl Forwarder {
     }
 }
 
-/// The datagrams of a message. Only GELF can split one: each part has a magic number, the id of the message, and its position.
+/// The datagrams of a message. Only GELF can split one: each part has a magic number, the id of the message, and its
+/// position.
 fn datagrams(message: &[u8], format: LogFormat) -> Vec<Cow<'_, [u8]>> {
     if format != LogFormat::Gelf || message.len() <= GELF_PART {
         return vec![Cow::Borrowed(message)];

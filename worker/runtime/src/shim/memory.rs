@@ -11,7 +11,8 @@ const STACK_RESERVE: usize = 4 << 10;
 /// Size of a page, in bytes.
 const PAGE: usize = 4096;
 
-/// Frees the code that created and started the container, unused heap memory and the unused part of the stack. Errors are ignored.
+/// Frees the code that created and started the container, unused heap memory and the unused part of the stack. Errors
+/// are ignored.
 pub(super) fn release_memory() {
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let stack = stack_start(&maps);
@@ -24,14 +25,16 @@ pub(super) fn release_memory() {
     }
     // Last, because the steps above need code.
     for range in unchanged {
-        // SAFETY: this process has not written to the range, so the kernel reads the same bytes from the file when they are used again.
+        // SAFETY: this process has not written to the range, so the kernel reads the same bytes from the file when they
+        // are used again.
         unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) };
     }
 }
 
 /// Frees the stack from its lowest address to the current frame.
 ///
-/// It needs a small frame of its own. In that of a caller, `here` may be above a buffer that is larger than the reserve.
+/// It needs a small frame of its own. In that of a caller, `here` may be above a buffer that is larger than the
+/// reserve.
 #[inline(never)]
 fn release_stack(start: usize) {
     let here = 0u8;
@@ -41,14 +44,15 @@ fn release_stack(start: usize) {
     unsafe { libc::madvise(start as *mut libc::c_void, end.saturating_sub(start), libc::MADV_DONTNEED) };
 }
 
-/// Lowest address of the main thread's stack. `procfs` would allocate for each mapping, in the heap that was just trimmed.
+/// Lowest address of the main thread's stack. `procfs` would allocate for each mapping, in the heap that was just
+/// trimmed.
 fn stack_start(maps: &str) -> Option<usize> {
     let line = maps.lines().find(|line| line.ends_with("[stack]"))?;
     usize::from_str_radix(line.split('-').next()?, 16).ok().filter(|start| start % PAGE == 0)
 }
 
-/// The addresses in a line of `/proc/self/maps` if they have the code of a file, or its first, read-only part. Later read-only parts
-/// were writable at the start, and have relocated addresses.
+/// The addresses in a line of `/proc/self/maps` if they have the code of a file, or its first, read-only part. Later
+/// read-only parts were writable at the start, and have relocated addresses.
 fn unchanged_file_range(line: &str) -> Option<Range<usize>> {
     let mut fields = line.split(' ');
     let (range, rights, offset, inode) = (fields.next()?, fields.next()?, fields.next()?, fields.nth(1)?);

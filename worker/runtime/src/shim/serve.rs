@@ -33,8 +33,8 @@ const MAX_DRAIN: usize = 1 << 20;
 const MAX_REASON: usize = 4096;
 /// How long attached clients may take to read the remaining output after the container has ended.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long after the container's start the shim returns its memory. Until then it needs its code for the daemon, and for the end of a
-/// short program.
+/// How long after the container's start the shim returns its memory. Until then it needs its code for the daemon, and
+/// for the end of a short program.
 const RELEASE_DELAY: Duration = Duration::from_millis(10);
 
 /// The state of the container's process.

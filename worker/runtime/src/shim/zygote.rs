@@ -103,8 +103,8 @@ fn prepare(cgroup_parent: &Path) -> Result<Cgroups, Error> {
     // Separates this process and the shims from the daemon's terminal and process group.
     rustix::process::setsid().map_err(failed("make a session"))?;
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM, libc::SIGPIPE, libc::SIGCHLD] {
-        // SAFETY: ignoring a signal installs no handler. Ignoring SIGCHLD lets the kernel reap children. The defaults are
-        // restored before the container's program is executed.
+        // SAFETY: ignoring a signal installs no handler. Ignoring SIGCHLD lets the kernel reap children. The defaults
+        // are restored before the container's program is executed.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }
     let _ = rustix::thread::set_name(c"skep-zygote");

@@ -14,7 +14,8 @@ const DATA_INODES: &[Threshold] =
     &[(DiskState::Exhausted, 100, 32), (DiskState::Full, 50, 2000), (DiskState::Low, 10, 50_000)];
 const VOLUME_BYTES: &[Threshold] = &[(DiskState::Full, 20, 32 * MIB), (DiskState::Low, 10, 2048 * MIB)];
 const VOLUME_INODES: &[Threshold] = &[(DiskState::Full, 100, 100), (DiskState::Low, 10, 50_000)];
-/// With this much in the blocks that are reserved for root, the daemon can still start containers. Twice what ext4 keeps for itself.
+/// With this much in the blocks that are reserved for root, the daemon can still start containers. Twice what ext4
+/// keeps for itself.
 const ROOT_BYTES: u64 = 32 * MIB;
 
 /// Bytes or inodes. File systems without a limit have a total of 0.

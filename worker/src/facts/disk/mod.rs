@@ -1,7 +1,7 @@
 //! Checks the disk of the data directory, and those of volumes on other file systems.
 //!
-//! A call to a disk that hangs never returns and can't be interrupted. So each measurement has a thread of its own, and a disk gets
-//! no further one while the last has not returned. A measurement writes nothing.
+//! A call to a disk that hangs never returns and can't be interrupted. So each measurement has a thread of its own, and
+//! a disk gets no further one while the last has not returned. A measurement writes nothing.
 
 mod level;
 
@@ -20,7 +20,8 @@ use level::{DiskUsage, Supply};
 
 /// How long a round waits for a measurement.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// A disk does not answer if a measurement outlasts this many rounds: at least 7 s, which a disk that is only busy does not need.
+/// A disk does not answer if a measurement outlasts this many rounds: at least 7 s, which a disk that is only busy does
+/// not need.
 const STALLED_AFTER: u8 = 4;
 /// The most volumes that are measured in a round.
 const MAX_VOLUMES: usize = 32;
@@ -171,8 +172,8 @@ fn read_from_device(file: &Path) -> Result<(), Errno> {
     rustix::io::read(&file, &mut block.0[..]).map(drop)
 }
 
-/// Begins a change that does nothing. The kernel asks for write access before it looks up the name: so this waits while the file
-/// system is frozen, and fails if that is read-only.
+/// Begins a change that does nothing. The kernel asks for write access before it looks up the name: so this waits while
+/// the file system is frozen, and fails if that is read-only.
 fn begin_write(directory: &Path) -> Result<(), Errno> {
     rustix::fs::rmdir(directory.join(ABSENT)).or_else(|errno| if errno == Errno::NOENT { Ok(()) } else { Err(errno) })
 }

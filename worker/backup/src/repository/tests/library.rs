@@ -1,5 +1,5 @@
-//! What `rustic_core` alone gets wrong for our users, and what the code around it does then. When the first half of a test fails
-//! with a new version of the library, that code can be removed.
+//! What `rustic_core` alone gets wrong for our users, and what the code around it does then. When the first half of a
+//! test fails with a new version of the library, that code can be removed.
 
 use std::io::Cursor;
 

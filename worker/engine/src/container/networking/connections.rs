@@ -32,7 +32,8 @@ fn needs_service_update(container: &LocalContainer, network: &str) -> Error {
 }
 
 impl Containers {
-    /// Allocates the addresses and ports of a user's container for its next run, and adds it to the node's network configuration.
+    /// Allocates the addresses and ports of a user's container for its next run, and adds it to the node's network
+    /// configuration.
     pub(crate) async fn allocate(&self, entry: &ContainerEntry) -> Result<()> {
         let record = entry.record();
         let network = &self.0.networks.node;
@@ -216,7 +217,8 @@ impl Containers {
         self.change(entry, |record| record.set_network_mode(LocalNetworkMode::Bridge))
     }
 
-    /// Takes a container off a network that was removed while it did not run. `None`: it was on none with that name or id.
+    /// Takes a container off a network that was removed while it did not run. `None`: it was on none with that name or
+    /// id.
     fn forget_network(&self, entry: &ContainerEntry, name: &str) -> Option<Result<()>> {
         let is_named = |at: &LocalAttachment| [&at.network, &at.network_id].into_iter().any(|known| known == name);
         let at = entry.record().networks.iter().position(is_named)?;
@@ -229,7 +231,8 @@ impl Containers {
         self.leave_swarm_networks(entry);
     }
 
-    /// Removes the network namespace of a user's container or a build step, and releases its addresses and ports on this node.
+    /// Removes the network namespace of a user's container or a build step, and releases its addresses and ports on
+    /// this node.
     pub(crate) async fn close_local_sandbox(&self, id: &str) {
         if let Err(error) = self.0.networks.node.driver().close_sandbox(id).await {
             tracing::error!(container.id = id, %error, "the container's network namespace can't be removed");

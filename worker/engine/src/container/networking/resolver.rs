@@ -1,5 +1,6 @@
-//! `--dns` on the default network, where containers have no names: `/etc/resolv.conf` names the given servers, as in Docker.
-//! When the container is connected to another network, the file names the node's resolver, which forwards to these servers.
+//! `--dns` on the default network, where containers have no names: `/etc/resolv.conf` names the given servers, as in
+//! Docker. When the container is connected to another network, the file names the node's resolver, which forwards to
+//! these servers.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,5 +1,5 @@
-//! Users' containers on attachable networks of the swarm. The managers give a container its address there; the agent passes
-//! the requests on.
+//! Users' containers on attachable networks of the swarm. The managers give a container its address there; the agent
+//! passes the requests on.
 
 use skep_common::labels::Callers;
 use skep_proto::id::ServiceId;
@@ -94,7 +94,8 @@ impl Containers {
         network.await_addresses(&entry.record()).await
     }
 
-    /// Attaches a container to one more network of the swarm, also while it runs. The caller holds the container's lock.
+    /// Attaches a container to one more network of the swarm, also while it runs. The caller holds the container's
+    /// lock.
     pub(crate) async fn connect_to_swarm(&self, entry: &ContainerEntry, new: LocalAttachment) -> Result<()> {
         let network = &new.network_id;
         let is_named = |at: &SwarmAttachment| at.network == *network || at.network_id == *network;

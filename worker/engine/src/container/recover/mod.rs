@@ -28,8 +28,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_PARALLEL_QUERIES: usize = 64;
 
 impl Containers {
-    /// Reads the state of users' containers after a restart of the daemon, and starts their supervisors. Containers that have
-    /// ended start in the background if their restart policy requires it. The agent starts the supervisors of tasks later.
+    /// Reads the state of users' containers after a restart of the daemon, and starts their supervisors. Containers
+    /// that have ended start in the background if their restart policy requires it. The agent starts the supervisors of
+    /// tasks later.
     pub async fn recover(&self) {
         if let Err(error) = self.0.runtime.restore_network_mounts().await {
             tracing::error!(%error, "network namespaces of running containers can't be mounted");
@@ -58,7 +59,8 @@ impl Containers {
         // A single update, so that running containers never lose their networks.
         self.0.networks.node.set_local(|current, _| *current = local);
         self.remove_lost_steps().await;
-        // All containers that are going to start are marked before the first one starts, because others may have to wait for them.
+        // All containers that are going to start are marked before the first one starts, because others may have to
+        // wait for them.
         let mut lifecycles = Vec::new();
         for (entry, facts) in recovered {
             lifecycles.push((self.recovered_lifecycle(&entry, facts).await, entry));
@@ -68,7 +70,8 @@ impl Containers {
         }
     }
 
-    /// The life cycle of a user's container that an earlier daemon has left. Releases the networks of one that has exited.
+    /// The life cycle of a user's container that an earlier daemon has left. Releases the networks of one that has
+    /// exited.
     async fn recovered_lifecycle(&self, entry: &ContainerEntry, mut facts: Facts) -> Lifecycle {
         match facts.exit() {
             Some(exit) => {
@@ -107,8 +110,9 @@ impl Containers {
         }
     }
 
-    /// Takes over a container from an earlier daemon: sets its phase, and resumes its health check. `state`: the runtime's answer.
-    /// `was_started`: the container was started, and not stopped since. The caller adds the sandbox to the result.
+    /// Takes over a container from an earlier daemon: sets its phase, and resumes its health check. `state`: the
+    /// runtime's answer. `was_started`: the container was started, and not stopped since. The caller adds the sandbox
+    /// to the result.
     pub(crate) async fn adopt(
         &self,
         entry: &ContainerEntry,

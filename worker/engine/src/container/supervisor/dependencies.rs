@@ -1,5 +1,6 @@
-//! What a user's container needs for its start besides this node: the managers for networks of the swarm, and other containers whose
-//! namespaces it joins or to which it is linked. A restart by the restart policy waits for them, because no user would see its error.
+//! What a user's container needs for its start besides this node: the managers for networks of the swarm, and other
+//! containers whose namespaces it joins or to which it is linked. A restart by the restart policy waits for them,
+//! because no user would see its error.
 
 use skep_proto::NamespaceMode;
 use skep_proto::v1::{LocalContainer, LocalNetworkMode};
@@ -9,8 +10,9 @@ use crate::container::state::ContainerEntry;
 use crate::error::Error;
 
 impl Containers {
-    /// Waits until this node has a session with a manager, and until the containers that are going to restart have done so. It does
-    /// not wait for what will not come: the start then fails with the reason. `inspect` shows what the container waits for.
+    /// Waits until this node has a session with a manager, and until the containers that are going to restart have done
+    /// so. It does not wait for what will not come: the start then fails with the reason. `inspect` shows what the
+    /// container waits for.
     ///
     /// The wait has no deadline: it holds no lock, and each request for the container ends it.
     pub(crate) async fn await_dependencies(&self, entry: &ContainerEntry) {

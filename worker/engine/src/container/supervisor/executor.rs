@@ -1,4 +1,5 @@
-//! Carries out the commands of a container's life cycle: calls the [`Steps`], records their results, and emits the events.
+//! Carries out the commands of a container's life cycle: calls the [`Steps`], records their results, and emits the
+//! events.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -25,7 +26,8 @@ pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
-/// The intervals after the readiness timeout, while no port accepts connections. The task has traffic already, so nothing is urgent.
+/// The intervals after the readiness timeout, while no port accepts connections. The task has traffic already, so
+/// nothing is urgent.
 const LATE_PROBES: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(250))
     .with_max_delay(LATE_PROBE_INTERVAL_MAX)

@@ -1,8 +1,9 @@
 //! The supervisor of one container: asks `skep-lifecycle` for the next command, carries it out, and asks again.
 //!
 //! Every container has a supervisor, which starts, stops and restarts it. Only signals bypass the supervisor. The goal
-//! comes from users' requests ([`UserRequest`]), and for a task from its [`ManagerLink`]. A supervisor ends when its container
-//! is gone or when the daemon stops. In the second case the container runs on, and the next daemon supervises it.
+//! comes from users' requests ([`UserRequest`]), and for a task from its [`ManagerLink`]. A supervisor ends when its
+//! container is gone or when the daemon stops. In the second case the container runs on, and the next daemon supervises
+//! it.
 
 pub(super) mod dependencies;
 pub(crate) mod executor;
@@ -59,8 +60,8 @@ pub(crate) struct Supervisor<S> {
     stop: CancellationToken,
 }
 
-/// A sequence of commands that ends when the container is idle. It holds the container's lock, so requests see only stable
-/// states. A task takes no lock for the changes that managers want: they must not wait for a slow client.
+/// A sequence of commands that ends when the container is idle. It holds the container's lock, so requests see only
+/// stable states. A task takes no lock for the changes that managers want: they must not wait for a slow client.
 struct Transition {
     _lock: ContainerLock,
     /// `None`: an exit or the restart policy has caused the transition.

@@ -1,7 +1,7 @@
 //! Users' requests that start, stop or remove a container.
 //!
-//! A request takes the container's lock, is checked against the container's state, and goes to the supervisor together with the
-//! lock. The supervisor completes the request also if the client disconnects.
+//! A request takes the container's lock, is checked against the container's state, and goes to the supervisor together
+//! with the lock. The supervisor completes the request also if the client disconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,8 +64,8 @@ impl Containers {
         self.request(&entry, lock, Request::Stop, RequestOptions { signal, grace, ..RequestOptions::default() }).await
     }
 
-    /// Stops a container if it runs, and starts it. A task's container is only stopped: the service's restart policy decides
-    /// what follows.
+    /// Stops a container if it runs, and starts it. A task's container is only stopped: the service's restart policy
+    /// decides what follows.
     ///
     /// # Errors
     /// Those of [`Containers::start`].
@@ -78,8 +78,8 @@ impl Containers {
         self.request(&entry, entry.lock().await, Request::Restart, options).await
     }
 
-    /// Sends a signal to a container's process. For a user's container, SIGKILL and the stop signal also prevent restarts.
-    /// Waits for the exit only after SIGKILL.
+    /// Sends a signal to a container's process. For a user's container, SIGKILL and the stop signal also prevent
+    /// restarts. Waits for the exit only after SIGKILL.
     ///
     /// # Errors
     /// `Conflict` if the container does not run.
@@ -125,7 +125,8 @@ impl Containers {
     }
 
     /// Removes a container with its log and writable layer. `force`: kills a running container first. `volumes`: also
-    /// removes its anonymous volumes. A task's container that runs is only killed, because the managers need its exit status.
+    /// removes its anonymous volumes. A task's container that runs is only killed, because the managers need its exit
+    /// status.
     ///
     /// # Errors
     /// `Conflict` if it runs and `force` is false.
@@ -137,7 +138,8 @@ impl Containers {
             // The task stays until the managers remove it, and its supervisor emits the event then.
             return self.discard(&entry, true).await;
         }
-        // The end of a run with automatic removal always removes the anonymous volumes, and so does the removal of a task.
+        // The end of a run with automatic removal always removes the anonymous volumes, and so does the removal of a
+        // task.
         let is_automatic = entry.owner.is_task() || (entry.record().auto_remove && entry.phase().is_running());
         let keeps_volumes = !volumes && !is_automatic;
         let options = RequestOptions { signal: None, grace: Some(Duration::ZERO), keeps_volumes };
@@ -178,8 +180,8 @@ impl Containers {
         entry.request(lock, request, options).await
     }
 
-    /// Records that a container is no longer wanted. If the disk refuses that, it is stored later: the container may be the one
-    /// that fills the disk, so it must be possible to end it.
+    /// Records that a container is no longer wanted. If the disk refuses that, it is stored later: the container may be
+    /// the one that fills the disk, so it must be possible to end it.
     pub(super) fn prevent_restarts(&self, entry: &ContainerEntry) {
         if let Err(error) = self.change(entry, |record| record.wanted = false) {
             let mut record = Arc::unwrap_or_clone(entry.record());
@@ -191,7 +193,8 @@ impl Containers {
         }
     }
 
-    /// Tries to save the record of a stopped container until that succeeds, and for the last time when the daemon stops.
+    /// Tries to save the record of a stopped container until that succeeds, and for the last time when the daemon
+    /// stops.
     async fn save_end(self, id: String) {
         for pause in RETRY.build() {
             let is_last = self.0.jobs.stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none();
@@ -212,8 +215,8 @@ impl Containers {
         }
     }
 
-    /// Takes the container's lock. Another request may hold it while it waits for the container to stop. After `timeout`
-    /// the container is killed, so that this request can go on.
+    /// Takes the container's lock. Another request may hold it while it waits for the container to stop. After
+    /// `timeout` the container is killed, so that this request can go on.
     async fn lock_within(&self, entry: &ContainerEntry, timeout: Duration) -> ContainerLock {
         if let Ok(lock) = tokio::time::timeout(timeout, entry.lock()).await {
             return lock;

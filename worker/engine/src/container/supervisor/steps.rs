@@ -30,8 +30,8 @@ pub(crate) trait Steps: Send + Sync + 'static {
     fn begin_run(&self, entry: &ContainerEntry, restarts: u64) -> Result<()>;
     /// Waits until the managers and the other containers that the restart of a user's container needs are there.
     fn await_dependencies(&self, entry: &ContainerEntry) -> impl Future<Output = ()> + Send;
-    /// Allocates the addresses and ports that the container still lacks, and creates the network namespace. Fails if a port of
-    /// the node is in use.
+    /// Allocates the addresses and ports that the container still lacks, and creates the network namespace. Fails if a
+    /// port of the node is in use.
     fn open_sandbox(&self, entry: &ContainerEntry, task: Option<&AssignedTask>) -> impl StepFuture<()>;
     /// Waits until the networks are connected.
     fn await_networks(&self, entry: &ContainerEntry) -> impl StepFuture<()>;

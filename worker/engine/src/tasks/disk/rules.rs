@@ -61,7 +61,8 @@ impl FreeSpace {
         self.free.saturating_mul(100).checked_div(self.reserve()).unwrap_or(u64::MAX)
     }
 
-    /// Whether more than one stack's half is gone. Then tokens can't pull or build, and their stacks are measured frozen.
+    /// Whether more than one stack's half is gone. Then tokens can't pull or build, and their stacks are measured
+    /// frozen.
     pub(super) fn is_low(self) -> bool {
         self.percent() < 33
     }
