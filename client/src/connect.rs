@@ -191,8 +191,8 @@ impl NodeAddress {
         Self { transport, token: Some(token), host: self.host }
     }
 
-    /// The address of a node that `ssh` reaches with these arguments. The command there reads `first` before the connection starts.
-    /// `host` is for messages.
+    /// The address of a node that `ssh` reaches with these arguments. The command there reads `first` before the
+    /// connection starts. `host` is for messages.
     pub fn through_ssh(arguments: Vec<String>, first: Secret, host: String) -> Self {
         Self { transport: Transport::Ssh(arguments, first), token: None, host }
     }

@@ -16,7 +16,8 @@ use skep_model::docker::{
 
 use crate::{ByteStream, Client, Connection, Filters, Frames, LogOptions, Request, Result, escape, frames};
 
-/// The calls for containers. A `container` is a name, an id or a prefix of an id; on a manager also a task or `NODE/NAME`.
+/// The calls for containers. A `container` is a name, an id or a prefix of an id; on a manager also a task or
+/// `NODE/NAME`.
 #[derive(Debug, Clone, Copy)]
 pub struct Containers<'a>(pub(crate) &'a Client);
 
@@ -111,8 +112,8 @@ impl<'a> Containers<'a> {
         self.0.post("/containers/create").query("name", name).body(body).json().await
     }
 
-    /// Creates a container with the settings that another engine has stored. They are sent unchanged, so that the node can
-    /// report those that it does not know.
+    /// Creates a container with the settings that another engine has stored. They are sent unchanged, so that the node
+    /// can report those that it does not know.
     pub async fn recreate(self, name: &str, stored: &Value) -> Result<ContainerCreateResponse> {
         self.0.post("/containers/create").query("name", name).body(stored).json().await
     }
@@ -122,7 +123,8 @@ impl<'a> Containers<'a> {
         unless_unchanged(self.change(container, "start").done().await)
     }
 
-    /// Stops a container, and kills it after `seconds`; by default after its own timeout. One that does not run is not an error.
+    /// Stops a container, and kills it after `seconds`; by default after its own timeout. One that does not run is not
+    /// an error.
     pub async fn stop(self, container: &str, seconds: Option<i64>) -> Result<()> {
         unless_unchanged(self.change(container, "stop").query_each("t", seconds).done().await)
     }

@@ -134,7 +134,8 @@ fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// The part of a text that is shown: its start, or the place where it begins to differ from the most similar one of `others`.
+/// The part of a text that is shown: its start, or the place where it begins to differ from the most similar one of
+/// `others`.
 fn excerpt(text: &str, others: &[String]) -> String {
     let same = |other: &String| text.chars().zip(other.chars()).take_while(|(a, b)| a == b).count();
     let same = others.iter().map(same).max().unwrap_or(0);

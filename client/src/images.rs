@@ -1,4 +1,5 @@
-//! Images of a node, and the registries that they come from. Calls that reach a registry use [`Client::with_credentials`].
+//! Images of a node, and the registries that they come from. Calls that reach a registry use
+//! [`Client::with_credentials`].
 
 use std::io;
 
@@ -129,7 +130,8 @@ async fn transfer(request: Request<'_>) -> Result<Transfer> {
     until_error(request, |message: &mut CreateImageInfo| message.error_detail.take()).await
 }
 
-/// The messages of a response whose status is sent before the work is done, so that a failure can only be one of the messages.
+/// The messages of a response whose status is sent before the work is done, so that a failure can only be one of the
+/// messages.
 pub(crate) async fn until_error<T: DeserializeOwned + 'static>(
     request: Request<'_>,
     take_error: fn(&mut T) -> Option<ErrorDetail>,

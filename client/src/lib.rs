@@ -1,7 +1,8 @@
 //! A typed client for the Engine API of a Skep node. It opens a connection for each request.
 //!
-//! Each resource has a module with its calls, such as `client.services().list(&filters)`, and with extension traits that read
-//! the optional members of its objects. Calls named `inspect` return the JSON unchanged, for output that shows all of it.
+//! Each resource has a module with its calls, such as `client.services().list(&filters)`, and with extension traits
+//! that read the optional members of its objects. Calls named `inspect` return the JSON unchanged, for output that
+//! shows all of it.
 #![forbid(unsafe_code)]
 
 mod connect;

@@ -21,7 +21,8 @@ impl Program<'_> {
         self.client.get("/program").filters(&Filters::of_node(self.node)).json().await
     }
 
-    /// Replaces the program by `content`, which has this digest. The daemon restarts, possibly before its response arrives.
+    /// Replaces the program by `content`, which has this digest. The daemon restarts, possibly before its response
+    /// arrives.
     pub async fn replace(
         self,
         digest: &str,

@@ -74,7 +74,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Adds the fields of a struct as query parameters. `None` is left out, a list repeats its parameter, and a map is JSON.
+    /// Adds the fields of a struct as query parameters. `None` is left out, a list repeats its parameter, and a map is
+    /// JSON.
     pub fn params(self, params: &impl Serialize) -> Self {
         match serde_json::to_value(params).and_then(serde_json::from_value::<serde_json::Map<_, _>>) {
             Ok(fields) => fields.iter().fold(self, |request, (name, value)| request.param(name, value)),
@@ -96,7 +97,8 @@ impl<'a> Request<'a> {
         self.query_json("filters", filters)
     }
 
-    /// Adds the parameter `version`, with which the node refuses an update of an object that has changed since it was read.
+    /// Adds the parameter `version`, with which the node refuses an update of an object that has changed since it was
+    /// read.
     pub fn version(self, version: Option<&ObjectVersion>) -> Self {
         self.query("version", version.and_then(|version| version.index).unwrap_or(0))
     }
@@ -132,7 +134,8 @@ impl<'a> Request<'a> {
         Self { body: Err(Error::Encode(error)), ..self }
     }
 
-    /// Sends the request. Returns when the node has accepted it, which can be long before the body of the response ends.
+    /// Sends the request. Returns when the node has accepted it, which can be long before the body of the response
+    /// ends.
     pub async fn send(self) -> Result<Response> {
         let Self { client, path, query, head, body } = self;
         if path.ends_with('/') || path.contains("//") {

@@ -34,8 +34,8 @@ impl Secrets<'_> {
         Ok(created.id)
     }
 
-    /// Replaces the spec of an object, and updates the services that use it. Fails if the object has changed since `current`
-    /// was read.
+    /// Replaces the spec of an object, and updates the services that use it. Fails if the object has changed since
+    /// `current` was read.
     pub async fn update(self, current: &Secret, spec: &SecretSpec) -> Result<()> {
         let request = self.client.post(self.path(current.id.as_deref().unwrap_or_default()) + "/update");
         request.version(current.version.as_ref()).body(spec).done().await

@@ -19,7 +19,8 @@ impl<'a> Services<'a> {
         self.0.get("/services").filters(filters).query("status", true).json().await
     }
 
-    /// Lists all services for a table. A spec may have only its name, labels, mode and image, so it must not be sent back.
+    /// Lists all services for a table. A spec may have only its name, labels, mode and image, so it must not be sent
+    /// back.
     pub async fn list_briefly(self) -> Result<Vec<Service>> {
         self.0.get("/services").query("status", true).query("brief", true).json().await
     }
@@ -39,8 +40,8 @@ impl<'a> Services<'a> {
         self.0.post("/services/create").body(spec).json().await
     }
 
-    /// Replaces the spec of a service, unless the service has changed since `current` was read. With `resolve_image`, the
-    /// managers look up the digest of the image even if its name is unchanged.
+    /// Replaces the spec of a service, unless the service has changed since `current` was read. With `resolve_image`,
+    /// the managers look up the digest of the image even if its name is unchanged.
     pub async fn update(self, current: &Service, spec: &ServiceSpec, resolve_image: bool) -> Result<Updated> {
         self.change(current).query("resolveImage", resolve_image).body(spec).json().await
     }
@@ -142,7 +143,8 @@ pub trait ServiceSpecExt {
     fn label(&self, name: &str) -> Option<&str>;
     /// A spec without a mode has one replica.
     fn mode(&self) -> Mode;
-    /// Removes the labels of autoscaling, so that a number of replicas has an effect. Returns the range that the service had.
+    /// Removes the labels of autoscaling, so that a number of replicas has an effect. Returns the range that the
+    /// service had.
     fn end_autoscaling(&mut self) -> Option<String>;
 }
 

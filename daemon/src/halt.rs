@@ -1,5 +1,5 @@
-//! Ends what outlives the daemon: containers and networks. Called before Skep is removed from a machine. For the next daemon it is
-//! as if the machine had been restarted.
+//! Ends what outlives the daemon: containers and networks. Called before Skep is removed from a machine. For the next
+//! daemon it is as if the machine had been restarted.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! Removes unused images: old ones, and more when the disk is nearly full. [`select`] decides and is pure.
 //!
-//! By default only *leftovers* are removed: images that came for tasks or were replaced by a newer build. The settings can extend
-//! this to the images of users. An image that a container uses, or that a service or a rollback needs, is never removed.
+//! By default only *leftovers* are removed: images that came for tasks or were replaced by a newer build. The settings
+//! can extend this to the images of users. An image that a container uses, or that a service or a rollback needs, is
+//! never removed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -135,7 +136,8 @@ mod tests {
         Duration::from_secs(hours * 3600)
     }
 
-    /// Each image has a tenth of the disk. `images`: the id, for how long it was not used, and whether it is a leftover.
+    /// Each image has a tenth of the disk. `images`: the id, for how long it was not used, and whether it is a
+    /// leftover.
     fn removed(policy: Policy, used: u64, images: &[(&str, Duration, bool)]) -> String {
         let now = SystemTime::UNIX_EPOCH + hours(1000);
         let image = |&(id, unused, leftover): &(&str, Duration, bool)| ImageUse {

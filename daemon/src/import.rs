@@ -1,5 +1,5 @@
-//! The objects of a new cluster that takes over another swarm. Pure, except for the checks of [`review`]: the caller generates the
-//! ids.
+//! The objects of a new cluster that takes over another swarm. Pure, except for the checks of [`review`]: the caller
+//! generates the ids.
 //!
 //! Each object is validated like a request of a client, with a state that has the objects before it.
 

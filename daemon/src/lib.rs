@@ -1,7 +1,7 @@
 //! One node: settings, identity, role, and the Engine HTTP API.
 //!
-//! The only crate that depends on both the manager and the worker. It starts and stops them, and connects them to the Engine
-//! API. The command line calls [`run`].
+//! The only crate that depends on both the manager and the worker. It starts and stops them, and connects them to the
+//! Engine API. The command line calls [`run`].
 #![forbid(unsafe_code)]
 
 mod addresses;
@@ -48,12 +48,12 @@ use skep_api::{Api, ClientOrigin, EventHub, Figures, Gate, Images, Swarm, UsageH
 /// Version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// How long to wait for the lock on the data directory. The kernel releases the lock of a killed daemon only after it has freed
-/// the daemon's memory.
+/// How long to wait for the lock on the data directory. The kernel releases the lock of a killed daemon only after it
+/// has freed the daemon's memory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long API requests wait for the swarm's state when the daemon starts. After that, requests about the swarm fail until it is
-/// loaded, and the others are answered.
+/// How long API requests wait for the swarm's state when the daemon starts. After that, requests about the swarm fail
+/// until it is loaded, and the others are answered.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An orderly stop that takes longer is forced.
@@ -68,8 +68,9 @@ pub enum Ended {
     Replaced,
 }
 
-/// Runs the daemon until SIGTERM or SIGINT. A second signal forces the stop. SIGHUP reloads the settings file and applies the
-/// log level. When the program was replaced, this process continues with the new one, except under a service manager.
+/// Runs the daemon until SIGTERM or SIGINT. A second signal forces the stop. SIGHUP reloads the settings file and
+/// applies the log level. When the program was replaced, this process continues with the new one, except under a
+/// service manager.
 pub fn run(options: Options) -> Result<Ended> {
     skep_runtime::Allocator::adapt();
     let config = config::load(&options)?;

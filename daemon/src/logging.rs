@@ -33,13 +33,14 @@ pub(crate) fn init(format: LogFormat, filter: &str) -> Result<Level> {
     Ok(Level(handle))
 }
 
-/// A directive before every filter; the filter can override it. After a normal stop or demotion, openraft logs an error for each
-/// call that comes too late. `skep_manager` logs real failures of openraft itself.
+/// A directive before every filter; the filter can override it. After a normal stop or demotion, openraft logs an error
+/// for each call that comes too late. `skep_manager` logs real failures of openraft itself.
 const DEFAULT_DIRECTIVE: &str = "openraft::raft=off";
 
 fn parse(filter: &str) -> Result<EnvFilter> {
     let advice = || format!("log level {filter:?}: give off, error, warn, info or debug, or crate=level pairs");
-    // `EnvFilter` reads a mistyped level as the name of a crate: it would log everything of that crate and nothing else.
+    // `EnvFilter` reads a mistyped level as the name of a crate: it would log everything of that crate and nothing
+    // else.
     if !filter.contains('[') && !filter.split(',').all(has_valid_level) {
         anyhow::bail!(advice());
     }

@@ -64,8 +64,8 @@ fn invalid(error: validate::Error) -> ApiError {
     ApiError::bad_request(error)
 }
 
-/// The cluster and its first node, and a state with both, which the validation of further objects needs: the subnets of networks
-/// come from the cluster's pools and must not overlap the node's own networks.
+/// The cluster and its first node, and a state with both, which the validation of further objects needs: the subnets of
+/// networks come from the cluster's pools and must not overlap the node's own networks.
 pub(crate) fn cluster_and_node(cluster_settings: &NewCluster, root: &RootCa) -> Result<(Vec<Action>, State), ApiError> {
     let stored = root.to_stored();
     let tokens = match &cluster_settings.tokens {

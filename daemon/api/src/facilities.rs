@@ -1,5 +1,5 @@
-//! The traits through which the API calls the daemon, which depends on this crate. The cluster's objects are the messages of
-//! `skep.v1`, so a manager's gRPC service can be used directly as [`Control`].
+//! The traits through which the API calls the daemon, which depends on this crate. The cluster's objects are the
+//! messages of `skep.v1`, so a manager's gRPC service can be used directly as [`Control`].
 //!
 //! The methods return boxed futures instead of using `async_trait`: its `Send` bounds on every method made the compiler
 //! check the whole manager again for each method, which doubled this crate's compile time.
@@ -178,8 +178,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Creates a swarm with this node as its only manager. Returns the node's id.
     fn init(&self, request: Init) -> BoxFuture<'_, Result<OwnedNodeId, ApiError>>;
 
-    /// Creates a swarm with the objects of another one. Returns those that were left out. Changes nothing if there are some and
-    /// `request.skip_refused` is false.
+    /// Creates a swarm with the objects of another one. Returns those that were left out. Changes nothing if there are
+    /// some and `request.skip_refused` is false.
     fn import(&self, request: Import) -> BoxFuture<'_, Result<Vec<Refused>, ApiError>>;
 
     /// The whole state of the swarm with its keys and secrets, encoded. `user`: who asks for it.
@@ -209,7 +209,8 @@ pub trait Cluster: Send + Sync + 'static {
 
 /// This manager's copy of the swarm's state, for the checks of tokens.
 pub trait Authority: Send + Sync + 'static {
-    /// Returns when the copy has all acknowledged changes, revocations included. Fails on workers, and without a quorum.
+    /// Returns when the copy has all acknowledged changes, revocations included. Fails on workers, and without a
+    /// quorum.
     fn confirm(&self) -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// The caller with this credential. `None`: it is not valid, or this node is not a manager.
@@ -257,7 +258,8 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// Finds the container of a task by the task's id, by its name with or without the id, or by the container's id.
     fn task_container(&self, reference: &str) -> Option<TaskContainer>;
 
-    /// The names of the running tasks of the service with this name, without their ids: `web.1`. `None`: there is no such service.
+    /// The names of the running tasks of the service with this name, without their ids: `web.1`. `None`: there is no
+    /// such service.
     fn running_tasks(&self, service_name: &str) -> Option<Vec<String>>;
 
     /// Opens a connection to the Engine API of another node.
@@ -438,7 +440,8 @@ pub trait ImageResolver: Send + Sync + 'static {
     /// The digest that an image name has on the managers. Asks no registry.
     fn known_digest<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<String>, ApiError>>;
 
-    /// The paths for which an image asks for volumes. `None`: neither this node nor the registry has described the image.
+    /// The paths for which an image asks for volumes. `None`: neither this node nor the registry has described the
+    /// image.
     fn volumes<'a>(&'a self, name: &'a str, digest: &'a str, auth: &'a str) -> BoxFuture<'a, Option<BTreeSet<String>>>;
 }
 
@@ -447,7 +450,8 @@ pub trait ImageResolver: Send + Sync + 'static {
 pub struct ResolvedImage {
     /// `sha256:…`.
     pub digest: String,
-    /// Why the registry has not said whether it has a newer image. The digest is then the last one that the swarm knows.
+    /// Why the registry has not said whether it has a newer image. The digest is then the last one that the swarm
+    /// knows.
     pub registry_failure: Option<String>,
 }
 

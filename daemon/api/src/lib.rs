@@ -1,8 +1,9 @@
 //! The Docker Engine API, which the `docker` command, its SDKs and `skep` use.
 //!
-//! [`routes`] has the table of all routes. Each other module has the handlers of one resource. Handlers call the container engine and
-//! the image store directly, and the daemon through the traits in [`facilities`]. [`convert`] converts between the API's objects and
-//! the cluster's messages. The daemon mounts [`routes`] in an [`Api`], and passes it to [`serve`].
+//! [`routes`] has the table of all routes. Each other module has the handlers of one resource. Handlers call the
+//! container engine and the image store directly, and the daemon through the traits in [`facilities`]. [`convert`]
+//! converts between the API's objects and the cluster's messages. The daemon mounts [`routes`] in an [`Api`], and
+//! passes it to [`serve`].
 //!
 //! # Walk: a request with a token
 //!

@@ -25,7 +25,8 @@ fn matches_filters(id: &str, annotations: Option<&v1::Annotations>, filters: &Fi
         && filters.labels("label", &annotations.labels)
 }
 
-/// Defines the handlers of one resource, from the methods of the cluster's API and the functions that convert its objects.
+/// Defines the handlers of one resource, from the methods of the cluster's API and the functions that convert its
+/// objects.
 macro_rules! resource_routes {
     (
         $kind:ident at $path:literal: $list:ident($list_request:ident), $create:ident($create_request:ident), $get:ident,

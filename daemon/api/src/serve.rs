@@ -78,8 +78,8 @@ impl Api {
         Self { gate: Some(gate), ..self }
     }
 
-    /// The same API, in which a manager passes requests about the containers and volumes of other nodes on to these nodes.
-    /// `list_all_containers`: lists have the containers of all nodes unless the client asks for another scope.
+    /// The same API, in which a manager passes requests about the containers and volumes of other nodes on to these
+    /// nodes. `list_all_containers`: lists have the containers of all nodes unless the client asks for another scope.
     #[must_use]
     pub fn forwarding(&self, engine: Engine, nodes: Arc<dyn OtherNodes>, list_all_containers: bool) -> Self {
         let Self { local, table, ending, .. } = self.clone();
@@ -120,8 +120,9 @@ pub async fn serve_metrics(figures: Figures, mut listener: tokio::net::TcpListen
     }
 }
 
-/// Serves the API on a listener (unix socket or TCP, with or without TLS) until `api`'s token is cancelled. Returns when the
-/// running requests have finished, after ten seconds at most. `origin`: who is at the other end of a connection.
+/// Serves the API on a listener (unix socket or TCP, with or without TLS) until `api`'s token is cancelled. Returns
+/// when the running requests have finished, after ten seconds at most. `origin`: who is at the other end of a
+/// connection.
 pub async fn serve<L>(api: Api, mut listener: L, origin: impl Fn(&L::Io, L::Addr) -> ClientOrigin)
 where
     L: Listener,
@@ -184,7 +185,8 @@ fn call(
     Box::pin(async move { Ok(negotiated(&api, &client, request.map(Body::new)).await) })
 }
 
-/// Answers a request in its span. The span has the path of the route only: a query may have secrets, such as build arguments.
+/// Answers a request in its span. The span has the path of the route only: a query may have secrets, such as build
+/// arguments.
 async fn negotiated(api: &Api, client: &ConnectionHandle, request: Request) -> Response {
     // Version negotiation changes the path, so it comes before routing.
     let split = negotiate::split(request.uri());

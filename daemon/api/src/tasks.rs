@@ -27,11 +27,13 @@ use crate::protocol::params::{Params, Path};
 const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "label", "runtime", "_up-to-date"];
 /// The label with the name of a service's stack.
 const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// The list of all tasks is read and sent in pages, so its memory does not grow with the cluster. Most clusters need only the first one.
+/// The list of all tasks is read and sent in pages, so its memory does not grow with the cluster. Most clusters need
+/// only the first one.
 const FIRST_PAGE_SIZE: u32 = 1000;
 /// Later pages are smaller, because a list keeps several of them in memory.
 const PAGE_SIZE: u32 = 250;
-/// The pages that all lists convert at a time, and that one list prepares for its client. More would take the processors from Raft.
+/// The pages that all lists convert at a time, and that one list prepares for its client. More would take the
+/// processors from Raft.
 const PAGE_THREADS: usize = 3;
 /// Enough for the JSON of a simple task.
 const TASK_BYTES: usize = 1024;
@@ -48,8 +50,9 @@ struct TaskSelection {
 impl TaskSelection {
     fn includes(&self, view: &v1::TaskView) -> bool {
         let Some(task) = &view.task else { return false };
-        // `docker stack rm --detach=false` counts ended tasks again in each poll, and never returns once that sum exceeds the length
-        // of the list. Without the ended tasks of removed services, it returns when the last task has ended.
+        // `docker stack rm --detach=false` counts ended tasks again in each poll, and never returns once that sum
+        // exceeds the length of the list. Without the ended tasks of removed services, it returns when the last task
+        // has ended.
         let is_over =
             |existing: &BTreeMap<_, _>| task.observed().is_terminal() && !existing.contains_key(task.service_id());
         self.services.as_ref().is_none_or(|s| s.contains(task.service_id()))
@@ -108,7 +111,8 @@ pub(crate) async fn list(swarm: Swarm, params: Params) -> Result<Response, ApiEr
 /// A JSON array that is being written.
 struct TaskList {
     swarm: Swarm,
-    /// The manager that answered the first page. After a demotion and a promotion, the node has a new manager with an empty state.
+    /// The manager that answered the first page. After a demotion and a promotion, the node has a new manager with an
+    /// empty state.
     manager: Weak<Control>,
     request: v1::ListTasksRequest,
     selection: TaskSelection,
@@ -118,7 +122,8 @@ struct TaskList {
 }
 
 impl TaskList {
-    /// The texts of the pages, beginning at `from_id`. The thread that has read a page converts it, while another one reads the next.
+    /// The texts of the pages, beginning at `from_id`. The thread that has read a page converts it, while another one
+    /// reads the next.
     fn pages(self: Arc<Self>, from_id: String) -> impl Stream<Item = Result<Bytes, ApiError>> {
         let started = stream::unfold(from_id, move |from_id| {
             let (list, runtime, (sender, next_id)) = (Arc::clone(&self), Handle::current(), oneshot::channel());
@@ -227,8 +232,8 @@ fn inherit_errors(views: &mut [v1::TaskView]) {
     }
 }
 
-/// For tasks of global services that an update has not replaced yet, returns their future replacements. These are created
-/// only when the old tasks have ended, but clients need the total number of nodes that the update affects.
+/// For tasks of global services that an update has not replaced yet, returns their future replacements. These are
+/// created only when the old tasks have ended, but clients need the total number of nodes that the update affects.
 fn successors<'a>(
     all: impl Iterator<Item = &'a v1::TaskView>,
     current: &[v1::TaskView],

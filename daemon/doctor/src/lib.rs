@@ -1,8 +1,9 @@
-//! Checks whether a machine can be a node: kernel, control groups, ports, firewalls of other programs, clock, routes, disk and
-//! memory.
+//! Checks whether a machine can be a node: kernel, control groups, ports, firewalls of other programs, clock, routes,
+//! disk and memory.
 //!
-//! [`Machine::read`] collects a record without external programs, in some milliseconds. [`findings::of`] is pure: it turns the
-//! record into findings, each with a severity and what to do. `skep doctor` prints them, and the daemon logs them at its start.
+//! [`Machine::read`] collects a record without external programs, in some milliseconds. [`findings::of`] is pure: it
+//! turns the record into findings, each with a severity and what to do. `skep doctor` prints them, and the daemon logs
+//! them at its start.
 #![forbid(unsafe_code)]
 
 pub mod findings;
@@ -19,8 +20,8 @@ pub use machine::{
     Uplink, UsedPort,
 };
 
-/// The prefix length of the widest route that overlay networks avoid. Wider routes are summaries, such as all of 10.0.0.0/8, and would
-/// forbid most subnets that stack files name.
+/// The prefix length of the widest route that overlay networks avoid. Wider routes are summaries, such as all of
+/// 10.0.0.0/8, and would forbid most subnets that stack files name.
 pub const WIDEST_AVOIDED_ROUTE: u8 = 16;
 
 /// A port on which the daemon listens.

@@ -36,7 +36,8 @@ pub struct Machine {
 pub struct Kernel {
     /// The release that the kernel reports, such as `6.1.0-44-amd64`.
     pub release: String,
-    /// Features that the kernel refused, with its error messages. `None`: they could not be tried without root's rights.
+    /// Features that the kernel refused, with its error messages. `None`: they could not be tried without root's
+    /// rights.
     pub missing: Option<BTreeMap<Feature, String>>,
 }
 

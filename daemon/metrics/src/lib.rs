@@ -1,7 +1,8 @@
 //! The figures of a node: what its machine, containers and router do, now and during the last 30 days.
 //!
-//! [`Meter`] reads the counters every ten seconds for the history, and again for each request of Prometheus. `reading` is the
-//! edge to the kernel. `history` turns two readings into rates, and stores them. `prometheus` gives them their names.
+//! [`Meter`] reads the counters every ten seconds for the history, and again for each request of Prometheus. `reading`
+//! is the edge to the kernel. `history` turns two readings into rates, and stores them. `prometheus` gives them their
+//! names.
 #![forbid(unsafe_code)]
 
 mod history;

@@ -81,7 +81,8 @@ pub(crate) enum Error {
     Unreachable { flag: &'static str, text: String },
 }
 
-/// Chooses the addresses of a node that creates or joins a swarm. Without an explicit address, the machine must have exactly one.
+/// Chooses the addresses of a node that creates or joins a swarm. Without an explicit address, the machine must have
+/// exactly one.
 pub(crate) fn choose(
     listen: &str,
     advertise: &str,
@@ -105,7 +106,8 @@ pub(crate) fn choose(
     if data_path.is_unspecified() || data_path.is_multicast() {
         return Err(Error::Unreachable { flag: "--data-path-addr", text: data_path.to_string() });
     }
-    // Clients send 0.0.0.0 as the default. It does not include IPv6, so it becomes [::] if the advertised address is IPv6.
+    // Clients send 0.0.0.0 as the default. It does not include IPv6, so it becomes [::] if the advertised address is
+    // IPv6.
     let needs_ipv6 = advertise.is_ipv6() && listen.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     let listen = if needs_ipv6 { SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), listen.port()) } else { listen };
     Ok(Addresses { listen, advertise, data_path })
@@ -135,7 +137,8 @@ pub(crate) fn foreign(addresses: &Addresses, interfaces: &[Interface]) -> Option
     ))
 }
 
-/// The advertised address, and the one at which this machine reaches its own manager. `None`: the machine has the first one.
+/// The advertised address, and the one at which this machine reaches its own manager. `None`: the machine has the first
+/// one.
 pub(crate) fn detour(addresses: &Addresses) -> Option<(String, String)> {
     let Addresses { listen, advertise, .. } = addresses;
     if interfaces().ok()?.iter().any(|interface| interface.address == advertise.ip()) {
@@ -159,7 +162,8 @@ pub(crate) fn change(
 ) -> Result<Addresses, Error> {
     let or = |given: &str, old: String| if given.is_empty() { old } else { given.to_owned() };
     let listen = resolve("--listen-addr", &or(listen, old.listen.to_string()), PORT, interfaces)?;
-    // If the advertised port was the listen port, it follows the new listen port. Otherwise, the user had set it, so it stays.
+    // If the advertised port was the listen port, it follows the new listen port. Otherwise, the user had set it, so it
+    // stays.
     let port = if old.advertise.port() == old.listen.port() { listen.port() } else { old.advertise.port() };
     let new_advertise = or(advertise, SocketAddr::new(old.advertise.ip(), port).to_string());
     let new_data_path =
@@ -167,8 +171,8 @@ pub(crate) fn change(
     choose(&listen.to_string(), &new_advertise, &new_data_path, interfaces)
 }
 
-/// Whether a text has the syntax of an address or an interface name. Does not check that the interface exists: it may be created
-/// after the settings are read.
+/// Whether a text has the syntax of an address or an interface name. Does not check that the interface exists: it may
+/// be created after the settings are read.
 pub(crate) fn may_be_address(text: &str) -> bool {
     let name = match text.rsplit_once(':') {
         Some((name, port)) => port.parse::<u16>().is_ok().then_some(name),

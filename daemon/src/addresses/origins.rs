@@ -1,4 +1,5 @@
-//! Decides which addresses a member uses after its machine has got other ones, or after its settings have changed. Pure.
+//! Decides which addresses a member uses after its machine has got other ones, or after its settings have changed.
+//! Pure.
 //!
 //! An address that the machine had follows its interface. An address that the machine never had is behind NAT, and only
 //! the settings change it.
@@ -17,8 +18,8 @@ pub(crate) struct Origins {
     listen: Option<AddressOrigin>,
     advertise: Option<AddressOrigin>,
     data_path: Option<AddressOrigin>,
-    /// The daemon's settings when the addresses were chosen. `swarm init` and `swarm join` may override the settings, so
-    /// only a change of them has an effect.
+    /// The daemon's settings when the addresses were chosen. `swarm init` and `swarm join` may override the settings,
+    /// so only a change of them has an effect.
     settings: Option<AddressSettings>,
 }
 
@@ -34,7 +35,8 @@ pub(crate) struct AddressSettings {
 struct AddressOrigin {
     address: IpAddr,
     interface: String,
-    /// The machine's other addresses at that time. They never replace this one: they were not chosen, and may be public.
+    /// The machine's other addresses at that time. They never replace this one: they were not chosen, and may be
+    /// public.
     others: Vec<IpAddr>,
 }
 

@@ -1,5 +1,5 @@
-//! Plans the swarm that is restored from a backup: which nodes it admits, and which node the new manager replaces. Pure, except
-//! for the new join tokens.
+//! Plans the swarm that is restored from a backup: which nodes it admits, and which node the new manager replaces.
+//! Pure, except for the new join tokens.
 //!
 //! A backup does not know what happened after it was made. So the plan never restores a way into the swarm in silence.
 
@@ -36,8 +36,8 @@ pub(crate) struct Chosen {
     pub(crate) excluded: BTreeSet<String>,
 }
 
-/// The nodes that have answered, by id, each with the nodes that it knows as removed. A node may lie, so its report only
-/// makes the restore ask the user.
+/// The nodes that have answered, by id, each with the nodes that it knows as removed. A node may lie, so its report
+/// only makes the restore ask the user.
 pub(crate) type Survey = BTreeMap<String, BTreeSet<String>>;
 
 /// The state of the restored swarm, and what its user has to know.
@@ -111,8 +111,8 @@ pub(crate) fn plan(
     Ok(RestorePlan { backup, warnings: warnings(&state, own, &predecessors, &kept, survey) })
 }
 
-/// Whether a node with the new manager's host name ran on the new manager's machine. A host name alone does not show that: the
-/// tasks of another machine would start with empty volumes.
+/// Whether a node with the new manager's host name ran on the new manager's machine. A host name alone does not show
+/// that: the tasks of another machine would start with empty volumes.
 fn is_same_machine(state: &State, node: &Node, own: &NewManager) -> bool {
     let volumes = volumes_of(state, node);
     match volumes.is_empty() {

@@ -1,4 +1,5 @@
-//! The settings of the daemon. Flags take precedence over the TOML file, and the file over the defaults. Pure except [`load`].
+//! The settings of the daemon. Flags take precedence over the TOML file, and the file over the defaults. Pure except
+//! [`load`].
 //!
 //! An unknown key in the file is an error, because it is probably a mistyped setting.
 

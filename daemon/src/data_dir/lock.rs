@@ -35,8 +35,8 @@ pub(crate) enum Error {
     },
 }
 
-/// Locks a data directory, and creates it if it does not exist. Waits up to `timeout`: after a daemon was killed, the kernel needs
-/// a moment to release the lock.
+/// Locks a data directory, and creates it if it does not exist. Waits up to `timeout`: after a daemon was killed, the
+/// kernel needs a moment to release the lock.
 pub(crate) fn take(data_dir: &Path, timeout: Duration) -> Result<Lock, Error> {
     let until = Instant::now() + timeout;
     loop {

@@ -1,11 +1,12 @@
-//! Encrypts the secrets of a manager on disk if the swarm has autolock: the private key of its certificate and the key of its Raft
-//! log.
+//! Encrypts the secrets of a manager on disk if the swarm has autolock: the private key of its certificate and the key
+//! of its Raft log.
 //!
-//! Each node generates a key for this. The file `autolock` contains the node's key, encrypted with the unlock key of the swarm, so
-//! a new unlock key changes only this file. Unencrypted secrets are read too: the daemon may stop while it encrypts them.
+//! Each node generates a key for this. The file `autolock` contains the node's key, encrypted with the unlock key of
+//! the swarm, so a new unlock key changes only this file. Unencrypted secrets are read too: the daemon may stop while
+//! it encrypts them.
 //!
-//! When autolock ends, the file first gets the node's key without encryption. So a daemon that stops while it decrypts the secrets
-//! needs no unlock key, which the swarm does not have any more.
+//! When autolock ends, the file first gets the node's key without encryption. So a daemon that stops while it decrypts
+//! the secrets needs no unlock key, which the swarm does not have any more.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;

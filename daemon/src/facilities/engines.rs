@@ -17,8 +17,8 @@ use crate::identity::{self, Dialer};
 use crate::node::Node;
 use crate::servers::engine as engine_server;
 
-/// How long the kernel of another node may take to accept a connection. Users learn within a second that a node can't be reached, and
-/// a second attempt still succeeds with a round trip of 600 ms.
+/// How long the kernel of another node may take to accept a connection. Users learn within a second that a node can't
+/// be reached, and a second attempt still succeeds with a round trip of 600 ms.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 /// The most characters of the error with which a node refuses a connection.
 const MAX_ERROR_CHARS: usize = 512;
@@ -43,7 +43,8 @@ fn engine_node(node: &v1::Node, own_id: &NodeId) -> EngineNode {
     }
 }
 
-/// The node with this id or host name. The start of an id is not enough: clients try `nginx` and `a/b` as containers, too.
+/// The node with this id or host name. The start of an id is not enough: clients try `nginx` and `a/b` as containers,
+/// too.
 pub(crate) fn named_node(node: &Node, name: &str) -> Result<EngineNode, ApiError> {
     let unknown = || ApiError::not_found(format!("No such node: {name}"));
     let (Some(member), Some(manager)) = (node.member(), node.manager()) else { return Err(unknown()) };
@@ -105,8 +106,8 @@ fn slot_name(task: &Task) -> Option<&str> {
     task.name.strip_suffix(&task.id)?.strip_suffix('.')
 }
 
-/// Of several tasks in a slot, the newest one that runs has precedence. Only what managers have decided counts: a node could report
-/// that its former task runs for ever, with any time, and older managers stored any id of a container.
+/// Of several tasks in a slot, the newest one that runs has precedence. Only what managers have decided counts: a node
+/// could report that its former task runs for ever, with any time, and older managers stored any id of a container.
 fn find<'a>(tasks: impl Iterator<Item = &'a Task>, reference: &str) -> Option<TaskContainer> {
     let is_short = |id: &str| reference.len() >= SHORT_ID && id.starts_with(reference);
     let in_slot = |task: &Task| slot_name(task) == Some(reference);
@@ -170,7 +171,8 @@ mod tests {
             Task { desired_state: TaskState::Shutdown.into(), ..task(3, "e", 9, TaskState::Running) },
             task(3, "f", 10, TaskState::Starting),
             Task { desired_state: TaskState::Shutdown.into(), ..task(4, "g", 11, TaskState::Running) },
-            // A rollback has taken the newer task out of service. It is told to stop when the balancers have removed it.
+            // A rollback has taken the newer task out of service. It is told to stop when the balancers have removed
+            // it.
             task(5, "h", 12, TaskState::Running),
             Task { drain_version: 7, ..task(5, "i", 13, TaskState::Running) },
         ];

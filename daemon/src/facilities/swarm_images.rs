@@ -1,5 +1,5 @@
-//! The names of images in the swarm, and the images that it uses. Only managers give names: a name that a worker gives to an
-//! image would decide what the whole swarm runs.
+//! The names of images in the swarm, and the images that it uses. Only managers give names: a name that a worker gives
+//! to an image would decide what the whole swarm runs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -85,7 +85,8 @@ pub(crate) async fn used(node: &Node, references: Vec<String>) -> Result<BTreeSe
     };
     match (member.worker().used_images(&references).await, member.manager()) {
         (Ok(used), _) => Ok(used),
-        // A full disk may be the reason why the managers have no quorum, so a manager must be able to prune without one.
+        // A full disk may be the reason why the managers have no quorum, so a manager must be able to prune without
+        // one.
         (Err(_), Some(manager)) => Ok(skep_plan::images::used(&manager.store().view().state)),
         (Err(status), None) => Err(status.into()),
     }
@@ -97,7 +98,8 @@ fn in_process<T>(message: T) -> Request<T> {
     request
 }
 
-/// The newest image of this name that another manager built or loaded, and that no registry has. `None` on workers, too.
+/// The newest image of this name that another manager built or loaded, and that no registry has. `None` on workers,
+/// too.
 pub(crate) async fn find(node: &Node, name: &str) -> Option<Distribution> {
     let (member, manager) = (node.member()?, node.manager()?);
     if let Ok(Some(image)) = named(node, name).await

@@ -1,5 +1,5 @@
-//! How this machine resolves names: the DNS servers, search domains and options of its resolv.conf, which containers use too. The
-//! file changes with the machine's network, so it is read again from time to time.
+//! How this machine resolves names: the DNS servers, search domains and options of its resolv.conf, which containers
+//! use too. The file changes with the machine's network, so it is read again from time to time.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -10,7 +10,8 @@ use skep_engine::{Engine, NodeDns};
 use crate::config::Dns;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// Time between two reads. The file is often a link to one that other programs replace, so the kernel can't report every change.
+/// Time between two reads. The file is often a link to one that other programs replace, so the kernel can't report
+/// every change.
 const INTERVAL: Duration = Duration::from_secs(3);
 /// Servers and search domains that resolvers use, as in resolv.conf(5).
 const MAX_SERVERS: usize = 3;

@@ -1,7 +1,7 @@
 //! Paths of Docker's engine that programs expect on each node: its socket and its volumes.
 //!
-//! Stack files of web interfaces and proxies mount them. While the daemon runs, they are symbolic links to Skep's own socket
-//! and volumes. On a machine with Docker, nothing is created.
+//! Stack files of web interfaces and proxies mount them. While the daemon runs, they are symbolic links to Skep's own
+//! socket and volumes. On a machine with Docker, nothing is created.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,5 @@
-//! The setting `userns-remap`: the subordinate ids to which user namespaces map the users of containers. Pure except [`read`].
+//! The setting `userns-remap`: the subordinate ids to which user namespaces map the users of containers. Pure except
+//! [`read`].
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Accepts TLS connections, for the port of managers and for the Engine API.
 //!
-//! The number of concurrent handshakes is limited, and each has a deadline. Above the limit, [`ConnectionSlots`] closes inactive
-//! connections first, so that they can't block other clients.
+//! The number of concurrent handshakes is limited, and each has a deadline. Above the limit, [`ConnectionSlots`] closes
+//! inactive connections first, so that they can't block other clients.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,7 +31,8 @@ const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 const HANDSHAKES: ConnectionLimits = ConnectionLimits { total: 1024, per_address: 256 };
 /// The limits of connections that wait for their handshake. After a failure of the network, all nodes connect at once.
 const WAITING: ConnectionLimits = ConnectionLimits { total: 4096, per_address: 256 };
-/// So many addresses begin a handshake at a time. Thousands would share the processors until all have reached their deadlines.
+/// So many addresses begin a handshake at a time. Thousands would share the processors until all have reached their
+/// deadlines.
 const TURNS: usize = 32;
 /// A handshake that takes longer no longer keeps others waiting.
 const TURN_TIME: Duration = Duration::from_secs(1);
@@ -39,10 +40,11 @@ const TURN_TIME: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// So many unfinished handshakes run on the daemon's own runtime. [`second_runtime`] gets the others, except those of managers.
+/// So many unfinished handshakes run on the daemon's own runtime. [`second_runtime`] gets the others, except those of
+/// managers.
 const HANDSHAKES_ON_MAIN_RUNTIME: usize = 32;
-/// So many connections are accepted before other tasks can run. Tokio's own limit of 128 lets the kernel's queue overflow, and
-/// thousands delay Raft's messages.
+/// So many connections are accepted before other tasks can run. Tokio's own limit of 128 lets the kernel's queue
+/// overflow, and thousands delay Raft's messages.
 const ACCEPT_BATCH: u32 = 512;
 /// The most addresses in [`ManagerAddresses`].
 const MAX_MANAGERS: usize = 16;
@@ -53,7 +55,8 @@ pub(crate) const ACCEPT_QUEUE: usize = 64;
 /// A connection after its handshake, and the address of the client.
 pub(crate) type Accepted = (TlsStream<TcpStream>, SocketAddr);
 
-/// The last addresses from which managers have connected. Their next connections do not wait among those of workers. Clones share them.
+/// The last addresses from which managers have connected. Their next connections do not wait among those of workers.
+/// Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ManagerAddresses(Arc<Mutex<VecDeque<IpAddr>>>);
 
@@ -71,8 +74,8 @@ impl ManagerAddresses {
     }
 }
 
-/// Accepts connections until the future is dropped, which also closes unfinished handshakes. Calls `config` for each handshake, so
-/// that a renewed certificate is used.
+/// Accepts connections until the future is dropped, which also closes unfinished handshakes. Calls `config` for each
+/// handshake, so that a renewed certificate is used.
 pub(crate) async fn accept(
     listener: TcpListener,
     config: impl Fn() -> Arc<ServerConfig> + Clone + Send + Sync + 'static,
@@ -132,8 +135,8 @@ pub(crate) async fn accept(
 
 /// Waits until a client has sent data, and may begin its handshake. `None`: it has closed the connection.
 ///
-/// The order is random: in a long queue, each client would reach its deadline just before its turn. An address takes one turn at most,
-/// so that it can't keep others waiting.
+/// The order is random: in a long queue, each client would reach its deadline just before its turn. An address takes
+/// one turn at most, so that it can't keep others waiting.
 async fn admit<'a>(
     tcp: &TcpStream,
     address: IpAddr,
@@ -187,8 +190,8 @@ async fn handshake(
     }
 }
 
-/// Reads until the client closes the connection: closing a socket with unread data resets it, and the client would lose the TLS
-/// alert.
+/// Reads until the client closes the connection: closing a socket with unread data resets it, and the client would lose
+/// the TLS alert.
 async fn close_politely(mut tcp: TcpStream) {
     let _ = tcp.shutdown().await;
     let mut rest = [0; 4096];

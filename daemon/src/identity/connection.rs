@@ -1,5 +1,5 @@
-//! Closes connections between nodes when the other node loses its rights. TLS checks a certificate only in the handshake, and
-//! connections and their streams may stay open for months.
+//! Closes connections between nodes when the other node loses its rights. TLS checks a certificate only in the
+//! handshake, and connections and their streams may stay open for months.
 
 use std::io;
 use std::pin::Pin;
@@ -16,8 +16,8 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::Holder;
 
-/// Returns the reason when the node with this certificate loses its rights: the certificate expires, this node trusts another root
-/// CA, or the node is removed from the swarm. `chain` starts with `certificate`.
+/// Returns the reason when the node with this certificate loses its rights: the certificate expires, this node trusts
+/// another root CA, or the node is removed from the swarm. `chain` starts with `certificate`.
 pub(super) fn rights_lost(
     holder: &Holder,
     certificate: &Certificate,
@@ -27,7 +27,8 @@ pub(super) fn rights_lost(
     let (node_id, chain) = (certificate.subject.node_id.clone(), chain.to_vec());
     // A node that was removed earlier needs its connection to learn that. Its calls are refused.
     let was_removed = removed.borrow().contains(&node_id);
-    // A timer of the monotonic clock: a jump of the wall clock must not separate a leader from the managers that could replace it.
+    // A timer of the monotonic clock: a jump of the wall clock must not separate a leader from the managers that could
+    // replace it.
     let expired = tokio::time::sleep(certificate.not_after.duration_since(holder.clock().now()).unwrap_or_default());
     Box::pin(async move {
         let is_untrusted = async { identity.wait_for(|identity| !identity.trusts(&chain)).await.is_ok() };

@@ -1,8 +1,8 @@
 //! Limits the connections without a certificate of this cluster, in total and for each address.
 //!
-//! A new connection is never refused. Above a limit, another connection is closed: one from the same address or from the address
-//! with the most connections, inactive ones first, then the oldest. A node sends data at once and needs only one or two
-//! connections, so it can always connect, even if a task on the same machine opens many.
+//! A new connection is never refused. Above a limit, another connection is closed: one from the same address or from
+//! the address with the most connections, inactive ones first, then the oldest. A node sends data at once and needs
+//! only one or two connections, so it can always connect, even if a task on the same machine opens many.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;

@@ -35,12 +35,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout of a TLS handshake. It is longer than the TCP timeout: the other process may have to wait for CPU time.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `TCP_USER_TIMEOUT`: closes the connection if sent data is not acknowledged. The kernel acknowledges it, even if the other process
-/// is slow.
+/// `TCP_USER_TIMEOUT`: closes the connection if sent data is not acknowledged. The kernel acknowledges it, even if the
+/// other process is slow.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When further attempts to open a TCP connection start. The kernel repeats a lost SYN only after a second, which is later than
-/// most deadlines.
+/// When further attempts to open a TCP connection start. The kernel repeats a lost SYN only after a second, which is
+/// later than most deadlines.
 const ATTEMPT_DELAYS: [Duration; 2] = [Duration::from_millis(150), Duration::from_millis(450)];
 
 /// The TLS alerts for a certificate of an unknown CA. The second one is for a CA with the same name and another key.
@@ -61,8 +61,8 @@ pub(crate) enum ConnectError {
     /// The certificate belongs to another cluster or not to a manager.
     #[error("{address} is not a manager of this cluster: {reason}")]
     Untrusted { address: String, reason: String },
-    /// The manager's certificate is expired or not valid yet, according to this machine's clock. `state`: `valid from …` or
-    /// `valid until …`.
+    /// The manager's certificate is expired or not valid yet, according to this machine's clock. `state`:
+    /// `valid from …` or `valid until …`.
     #[error("the certificate of manager {address} is {state}, and this machine's clock says {now}; compare the clocks")]
     PeerClock { address: String, state: String, now: String },
     /// The certificate of this node can't be used.
@@ -95,9 +95,9 @@ impl Dialer {
         &self.holder
     }
 
-    /// A channel to the manager at `address` (`host` or `host:port`). It connects at the first call, and reconnects with the
-    /// certificate that is current then. `deadline` applies to the TCP connection. Without a connection, calls fail with
-    /// `UNAVAILABLE`; `explain` returns the cause.
+    /// A channel to the manager at `address` (`host` or `host:port`). It connects at the first call, and reconnects
+    /// with the certificate that is current then. `deadline` applies to the TCP connection. Without a connection, calls
+    /// fail with `UNAVAILABLE`; `explain` returns the cause.
     ///
     /// # Errors
     /// The address is not valid.
@@ -130,8 +130,8 @@ impl Dialer {
         })))
     }
 
-    /// Reads the clock and the certificate of the node at `address`, whatever the clocks say. `node_id`: `None` accepts any node of
-    /// the cluster. Returns `None` if the node does not answer. The caller sets the deadline.
+    /// Reads the clock and the certificate of the node at `address`, whatever the clocks say. `node_id`: `None` accepts
+    /// any node of the cluster. Returns `None` if the node does not answer. The caller sets the deadline.
     pub(crate) async fn read_clock(&self, address: &str, node_id: Option<&NodeId>) -> Option<NodeClock> {
         let config = super::tls::for_clock(&self.holder.current(), node_id).ok()?;
         let stream = connect(address, config, Duration::from_secs(1)).await.ok()?;
@@ -275,8 +275,9 @@ pub(crate) fn explain(error: &(dyn std::error::Error + 'static)) -> Option<Strin
     })
 }
 
-/// Whether a call failed because a manager, whose own certificate this node accepts, does not know the CA of this node's certificate.
-/// Managers forget a CA only when all nodes of the cluster have certificates of the next one. So this node is not one of them.
+/// Whether a call failed because a manager, whose own certificate this node accepts, does not know the CA of this
+/// node's certificate. Managers forget a CA only when all nodes of the cluster have certificates of the next one. So
+/// this node is not one of them.
 pub(crate) fn is_unknown_to_manager(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     causes.any(|error| received_alert(error).is_some_and(|alert| UNKNOWN_CA.contains(&alert.as_str())))
@@ -303,7 +304,8 @@ fn received_alert(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     if let Some(TlsError::AlertReceived(alert)) = tls_error(error) {
         return Some(format!("{alert:?}"));
     }
-    // In TLS 1.3, a client receives this alert after its handshake; the HTTP/2 library then keeps only the text of the error.
+    // In TLS 1.3, a client receives this alert after its handshake; the HTTP/2 library then keeps only the text of the
+    // error.
     let text = error.downcast_ref::<io::Error>()?.to_string();
     text.strip_prefix("received fatal alert: ").map(str::to_owned)
 }

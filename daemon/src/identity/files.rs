@@ -1,5 +1,5 @@
-//! Stores the identity on disk: `ca.crt`, `node.crt` and `node.key` in their own directory. All three are replaced atomically: they
-//! are written to a new directory, which is then exchanged with the old one.
+//! Stores the identity on disk: `ca.crt`, `node.crt` and `node.key` in their own directory. All three are replaced
+//! atomically: they are written to a new directory, which is then exchanged with the old one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};

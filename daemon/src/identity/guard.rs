@@ -1,5 +1,5 @@
-//! Authenticates the requests of other nodes: adds the caller's [`Peer`] and [`Address`] to each request. Callers without a valid
-//! certificate of this cluster can call only the certificate authority.
+//! Authenticates the requests of other nodes: adds the caller's [`Peer`] and [`Address`] to each request. Callers
+//! without a valid certificate of this cluster can call only the certificate authority.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -19,8 +19,8 @@ use super::Clock;
 /// The service that can be called without a certificate.
 const PUBLIC_SERVICE: &str = "/skep.v1.CertificateAuthority/";
 
-/// An additional check of callers with a certificate. An error is returned to the caller. This runs for every request, so it must
-/// not block.
+/// An additional check of callers with a certificate. An error is returned to the caller. This runs for every request,
+/// so it must not block.
 pub type PeerCheck = Arc<dyn Fn(&Peer) -> Result<(), Status> + Send + Sync>;
 
 /// The client of a connection.

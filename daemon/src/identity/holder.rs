@@ -84,8 +84,8 @@ impl Holder {
         Ok(())
     }
 
-    /// Sets the advertised address of this node's manager and the one to connect to instead, if the machine does not have the first
-    /// one: behind NAT, a machine often can't reach itself there.
+    /// Sets the advertised address of this node's manager and the one to connect to instead, if the machine does not
+    /// have the first one: behind NAT, a machine often can't reach itself there.
     pub(crate) fn set_detour(&self, detour: Option<(String, String)>) {
         *self.0.detour.lock() = detour;
     }

@@ -1,5 +1,5 @@
-//! Joins a cluster: downloads the root certificate from the given address, compares its digest with the join token, connects again
-//! to a manager with a certificate of this root, and only then sends the token.
+//! Joins a cluster: downloads the root certificate from the given address, compares its digest with the join token,
+//! connects again to a manager with a certificate of this root, and only then sends the token.
 
 use std::error::Error as _;
 use std::io;
@@ -25,8 +25,8 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 /// The deadline of the request for the root certificate. A manager without a leader answers after 3 s.
 const ROOT_DEADLINE: Duration = Duration::from_secs(12);
 
-/// The deadline of the request for the node's certificate. The manager may have to wait for an election before it can register the
-/// node.
+/// The deadline of the request for the node's certificate. The manager may have to wait for an election before it can
+/// register the node.
 const ISSUE_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Why a node could not join.
@@ -90,8 +90,8 @@ pub struct JoiningNode {
     pub networks: Vec<String>,
 }
 
-/// Requests the first certificate from the manager at `address` (`host` or `host:port`). Writes nothing to disk. Takes at most
-/// about 45 s.
+/// Requests the first certificate from the manager at `address` (`host` or `host:port`). Writes nothing to disk. Takes
+/// at most about 45 s.
 pub async fn join(address: &str, join_token: &str, node: &JoiningNode, clock: &Clock) -> Result<Identity, JoinError> {
     let token = JoinToken::parse(join_token)?;
     let address = crate::addresses::with_port(address);

@@ -1,9 +1,9 @@
 //! The identity of this node: its private key and certificate. Nodes connect with mutual TLS 1.3.
 //!
-//! `join` requests the first certificate, and `renew` the next ones. [`serve`] adds the verified identity of the caller to
-//! each request; without a certificate, a caller reaches only the certificate authority. [`Dialer`] connects to other nodes and
-//! verifies their certificates. The gRPC services check the role of the caller. Both ends close a connection when the other
-//! one loses its rights.
+//! `join` requests the first certificate, and `renew` the next ones. [`serve`] adds the verified identity of the caller
+//! to each request; without a certificate, a caller reaches only the certificate authority. [`Dialer`] connects to
+//! other nodes and verifies their certificates. The gRPC services check the role of the caller. Both ends close a
+//! connection when the other one loses its rights.
 
 pub(crate) mod accept;
 mod clock;
@@ -75,8 +75,8 @@ impl std::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Checks that the certificate is a node's, belongs to this key, and is signed by this root. [`Identity::check`] checks
-    /// whether it is valid now.
+    /// Checks that the certificate is a node's, belongs to this key, and is signed by this root. [`Identity::check`]
+    /// checks whether it is valid now.
     ///
     /// # Errors
     /// A part can't be parsed, or the parts do not belong together.
@@ -111,8 +111,8 @@ impl Identity {
         })
     }
 
-    /// Creates a key and has its certificate signed by the cluster's CA. Only for the first or only manager of a cluster: other nodes
-    /// request a certificate from a manager.
+    /// Creates a key and has its certificate signed by the cluster's CA. Only for the first or only manager of a
+    /// cluster: other nodes request a certificate from a manager.
     ///
     /// # Errors
     /// The system provides no random numbers, or the CA can't sign.
@@ -153,8 +153,8 @@ impl Identity {
         self.subject.role == Role::Manager
     }
 
-    /// When to renew the certificate: after `fraction` (0 to 1) of its lifetime. The lifetime starts when the certificate was
-    /// issued, which is later than its backdated `not_before`.
+    /// When to renew the certificate: after `fraction` (0 to 1) of its lifetime. The lifetime starts when the
+    /// certificate was issued, which is later than its backdated `not_before`.
     pub fn renewal_at(&self, fraction: f64) -> SystemTime {
         renewal_at(self.not_before, self.not_after, fraction)
     }

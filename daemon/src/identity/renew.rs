@@ -1,5 +1,6 @@
-//! Renews the certificate at a random time between 50 and 80 % of its lifetime, so that the nodes of a large cluster do not renew at
-//! the same time. Renews it at once when the node's role changes. Failures are retried with increasing pauses.
+//! Renews the certificate at a random time between 50 and 80 % of its lifetime, so that the nodes of a large cluster do
+//! not renew at the same time. Renews it at once when the node's role changes. Failures are retried with increasing
+//! pauses.
 //!
 //! With an expired certificate, a node can't connect to managers. A manager then signs its own certificate.
 
@@ -50,10 +51,11 @@ enum RenewalFailure {
 /// The CA for signing the own certificate, and the lifetime of that certificate.
 pub(crate) type Authority = (Issuer, Duration);
 
-/// Renews the certificate until `stop` is cancelled. `managers` returns the addresses to try, in this order; `authority` returns the
-/// cluster's CA if this node is a manager that can't get a valid certificate from another one.
+/// Renews the certificate until `stop` is cancelled. `managers` returns the addresses to try, in this order;
+/// `authority` returns the cluster's CA if this node is a manager that can't get a valid certificate from another one.
 ///
-/// Returns a message if the node was removed from the cluster. A quorum has confirmed that, or has rotated the root CA since then.
+/// Returns a message if the node was removed from the cluster. A quorum has confirmed that, or has rotated the root CA
+/// since then.
 pub(crate) async fn renew(
     holder: Holder,
     managers: impl Fn() -> Vec<String> + Send + Sync,
@@ -124,8 +126,8 @@ fn report(holder: &Holder, error: &RenewalFailure, now: SystemTime) {
     }
 }
 
-/// The pause after a renewal if the new certificate is due at once: half of its remaining lifetime, so that it does not expire
-/// during the pause.
+/// The pause after a renewal if the new certificate is due at once: half of its remaining lifetime, so that it does not
+/// expire during the pause.
 fn pause_after_renewal(not_after: SystemTime, now: SystemTime) -> Duration {
     (not_after.duration_since(now).unwrap_or_default() / 2).max(MIN_PAUSE)
 }

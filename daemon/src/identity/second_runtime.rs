@@ -12,7 +12,8 @@ pub(super) fn handle() -> Option<&'static Handle> {
     RUNTIME.handle()
 }
 
-/// Lets the runtime wait for the events of a socket. `None`: the process lacks threads or descriptors, and nothing has changed.
+/// Lets the runtime wait for the events of a socket. `None`: the process lacks threads or descriptors, and nothing has
+/// changed.
 pub(super) fn adopt(socket: &mut TcpStream) -> Option<&'static Handle> {
     let runtime = handle()?;
     let _entered = runtime.enter();

@@ -1,7 +1,7 @@
 //! Serves gRPC to other nodes: accepts connections with [`accept()`] and authenticates requests with [`super::guard`].
 //!
-//! Connections without a certificate are for joining only. Their number is limited by [`ConnectionSlots`], and each is closed after
-//! a deadline.
+//! Connections without a certificate are for joining only. Their number is limited by [`ConnectionSlots`], and each is
+//! closed after a deadline.
 //!
 //! In a large cluster, [`second_runtime`] serves most connections of workers.
 
@@ -46,11 +46,12 @@ const SECOND_QUEUE: usize = 1024;
 /// Connections without a certificate are closed after this time. A join needs two calls.
 const UNAUTHENTICATED_DEADLINE: Duration = Duration::from_secs(30);
 
-/// The HTTP/2 flow-control window of a call. A slow reader of logs needs this much memory for each worker that sends logs.
+/// The HTTP/2 flow-control window of a call. A slow reader of logs needs this much memory for each worker that sends
+/// logs.
 const STREAM_WINDOW: u32 = 128 << 10;
 
-/// The flow-control window of a connection. A worker sends up to 128 logs at a time. Even if none of them is read, the window must
-/// have space for the worker's heartbeats: without them, the worker is marked as down.
+/// The flow-control window of a connection. A worker sends up to 128 logs at a time. Even if none of them is read, the
+/// window must have space for the worker's heartbeats: without them, the worker is marked as down.
 const CONNECTION_WINDOW: u32 = 160 * STREAM_WINDOW;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);

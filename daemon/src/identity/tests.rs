@@ -126,7 +126,8 @@ impl NodeRegistry for State {
     }
 }
 
-/// A test service: `report` checks the identity of the caller or, for [`MANAGERS_ONLY`], its role; `session` is a stream.
+/// A test service: `report` checks the identity of the caller or, for [`MANAGERS_ONLY`], its role; `session` is a
+/// stream.
 struct TestDispatcher {
     ticks: watch::Receiver<u64>,
 }

@@ -1,8 +1,8 @@
-//! TLS settings: version 1.3, HTTP/2, and certificates of the cluster's root on both sides. Session resumption is off, because a
-//! resumed session would continue with the old certificate after its renewal.
+//! TLS settings: version 1.3, HTTP/2, and certificates of the cluster's root on both sides. Session resumption is off,
+//! because a resumed session would continue with the old certificate after its renewal.
 //!
-//! Nodes accept a certificate before its validity begins. That only shows that the clock of this node or of the signing manager
-//! was wrong, and a refusal would separate the nodes until that time.
+//! Nodes accept a certificate before its validity begins. That only shows that the clock of this node or of the signing
+//! manager was wrong, and a refusal would separate the nodes until that time.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -70,8 +70,8 @@ pub(super) fn for_node(identity: &Identity, node_id: &NodeId, clock: &Clock) -> 
     client(Accepted::node(identity, Some(node_id)), Some(own), clock)
 }
 
-/// Client settings for reading the clock of a node, which must work with any clocks: the node's certificate may have expired, and
-/// this node shows none. `node_id`: `None` accepts any node of the cluster.
+/// Client settings for reading the clock of a node, which must work with any clocks: the node's certificate may have
+/// expired, and this node shows none. `node_id`: `None` accepts any node of the cluster.
 pub(super) fn for_clock(identity: &Identity, node_id: Option<&NodeId>) -> Result<Arc<ClientConfig>, Error> {
     client(Accepted::node(identity, node_id), None, &Clock::new(|| SystemTime::UNIX_EPOCH))
 }
@@ -81,8 +81,8 @@ pub(super) fn joining_client(root_pem: &str, clock: &Clock) -> Result<Arc<Client
     client(Accepted::managers(Arc::new(roots(root_pem)?))?, None, clock)
 }
 
-/// Client settings for the download of the root certificate, whose digest the caller checks. The server is not authenticated: never
-/// send a secret over such a connection.
+/// Client settings for the download of the root certificate, whose digest the caller checks. The server is not
+/// authenticated: never send a secret over such a connection.
 pub(super) fn unauthenticated_client(clock: &Clock) -> Result<Arc<ClientConfig>, Error> {
     client(Accepted::Any, None, clock)
 }
@@ -115,7 +115,8 @@ fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: std::sync::OnceLock<Arc<CryptoProvider>> = std::sync::OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| {
         use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
-        // AES-128 with SHA-256 comes first: CPUs accelerate SHA-256 but not SHA-384, which took most of the time of a handshake.
+        // AES-128 with SHA-256 comes first: CPUs accelerate SHA-256 but not SHA-384, which took most of the time of a
+        // handshake.
         let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
         Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
     }))
@@ -202,8 +203,8 @@ impl ClientCertVerifier for ExpiryOnly {
 #[derive(Debug)]
 enum Accepted {
     Managers(Arc<WebPkiServerVerifier>),
-    /// One node of the cluster, or any. Certificates of workers are client certificates without a host name, so they are verified
-    /// like those of clients, and the node id is compared.
+    /// One node of the cluster, or any. Certificates of workers are client certificates without a host name, so they
+    /// are verified like those of clients, and the node id is compared.
     Node {
         verifier: Arc<dyn ClientCertVerifier>,
         node_id: Option<OwnedNodeId>,

@@ -1,7 +1,7 @@
 //! The unix sockets of the Engine API.
 //!
-//! systemd keeps them while the daemon restarts: requests wait instead of failing, and containers that have mounted the socket
-//! can still use it.
+//! systemd keeps them while the daemon restarts: requests wait instead of failing, and containers that have mounted the
+//! socket can still use it.
 
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -27,8 +27,8 @@ impl KeptSockets {
         Self(sockets.collect())
     }
 
-    /// Returns the kept socket with this path, or binds a new one for root and the group `docker`. Replaces the socket file of an earlier
-    /// daemon.
+    /// Returns the kept socket with this path, or binds a new one for root and the group `docker`. Replaces the socket
+    /// file of an earlier daemon.
     pub(crate) fn listen(&mut self, path: &Path) -> Result<tokio::net::UnixListener> {
         let shown = path.display();
         let is_same = |socket: &UnixListener| socket.local_addr().is_ok_and(|own| own.as_pathname() == Some(path));

@@ -1,4 +1,5 @@
-//! Chooses the certificate of the Engine API's TLS port: the user's own, or one that this manager signs with the swarm's CA.
+//! Chooses the certificate of the Engine API's TLS port: the user's own, or one that this manager signs with the
+//! swarm's CA.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -39,8 +40,8 @@ impl ServerCertificates {
         Self { node, of_user: of_user.map(Arc::new), last: Mutex::default() }
     }
 
-    /// A certificate for the name that a client has asked for. The manager does not know under which names it is reached, and the key
-    /// never leaves it.
+    /// A certificate for the name that a client has asked for. The manager does not know under which names it is
+    /// reached, and the key never leaves it.
     fn of_swarm(&self, name: &str) -> Result<Arc<CertifiedKey>> {
         let node = self.node.upgrade().context("the daemon stops")?;
         let manager = node.manager().context("this node is not a manager")?;

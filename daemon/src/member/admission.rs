@@ -1,5 +1,5 @@
-//! Keeps a manager in the Raft group: repeats an interrupted join, and joins again if the log was lost or is older than it was
-//! before the restart. Also announces a new address.
+//! Keeps a manager in the Raft group: repeats an interrupted join, and joins again if the log was lost or is older than
+//! it was before the restart. Also announces a new address.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -133,8 +133,8 @@ pub(super) struct Resumed {
     pub(super) group_error: Option<String>,
 }
 
-/// Starts the manager with the Raft log on its disk. If the log is missing or damaged, the manager starts with an empty log and
-/// a new Raft id, and [`Member::admission_loop`] joins the group again.
+/// Starts the manager with the Raft log on its disk. If the log is missing or damaged, the manager starts with an empty
+/// log and a new Raft id, and [`Member::admission_loop`] joins the group again.
 pub(super) async fn resume(
     config: &Config,
     identity: &Holder,
@@ -172,8 +172,9 @@ fn set_log_aside(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether this manager is a voter and has a leader. A manager that is not a voter has an incomplete join. One without a leader
-/// may have been removed without knowing it; if the group just has no leader, another join request does no harm.
+/// Whether this manager is a voter and has a leader. A manager that is not a voter has an incomplete join. One without
+/// a leader may have been removed without knowing it; if the group just has no leader, another join request does no
+/// harm.
 fn is_admitted(members: &[raft::Member], raft_id: u64, has_leader: bool) -> bool {
     has_leader && members.iter().any(|m| m.id == raft_id && m.voter)
 }
@@ -193,8 +194,8 @@ fn require_other_managers(data_dir: &Path, membership: &SwarmRecord) -> Result<(
     Ok(())
 }
 
-/// Stores and returns the swarm record with a new Raft id, for a manager that has lost its log: under its old id, it may have
-/// voted already.
+/// Stores and returns the swarm record with a new Raft id, for a manager that has lost its log: under its old id, it
+/// may have voted already.
 fn with_new_raft_id(data_dir: &Path, membership: SwarmRecord) -> Result<SwarmRecord> {
     require_other_managers(data_dir, &membership)?;
     let next = SwarmRecord { raft_id: swarm_record::new_raft_id(), ..membership };

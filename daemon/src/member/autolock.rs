@@ -17,7 +17,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a quorum to confirm that this manager has the current state.
 const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The unlock key in this manager's state, which may be old. Empty if autolock is off; `None` if the manager has no state yet.
+/// The unlock key in this manager's state, which may be old. Empty if autolock is off; `None` if the manager has no
+/// state yet.
 fn unlock_key(manager: &Manager) -> Option<Vec<u8>> {
     manager.store().view().state.cluster().map(|cluster| cluster.unlock_key.to_vec())
 }

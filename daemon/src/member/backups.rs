@@ -1,5 +1,5 @@
-//! Passes the failures of scheduled backups to the worker, which reports them. Backups also run on a node without a swarm, so they
-//! don't know the worker.
+//! Passes the failures of scheduled backups to the worker, which reports them. Backups also run on a node without a
+//! swarm, so they don't know the worker.
 
 use skep_backup::FailedSchedule;
 use skep_proto::v1::BackupFault;

@@ -17,7 +17,8 @@ impl Member {
         let managers = self.worker.managers();
         let authority = || self.manager().and_then(|manager| clock::own_authority(&manager, &self.identity));
         let own = self.membership().addresses.advertise.to_string();
-        // This node's own manager comes last: if it has just been demoted, it finds no leader and the request times out.
+        // This node's own manager comes last: if it has just been demoted, it finds no leader and the request times
+        // out.
         let managers = move || {
             let mut managers = managers.borrow().clone();
             managers.sort_by_key(|manager| *manager == own);
@@ -56,8 +57,8 @@ impl Member {
         }
     }
 
-    /// Checks whether this node was removed when a manager does not list it. That manager's state may be old, so this requests a
-    /// certificate: the answer to that is confirmed by a quorum.
+    /// Checks whether this node was removed when a manager does not list it. That manager's state may be old, so this
+    /// requests a certificate: the answer to that is confirmed by a quorum.
     pub(super) async fn membership_check_loop(self: Arc<Self>) {
         let mut known = self.worker.known();
         while known.wait_for(|known| !known).await.is_ok() {

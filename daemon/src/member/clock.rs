@@ -43,8 +43,8 @@ impl Member {
     }
 }
 
-/// The cluster's CA, if this manager must sign its own certificate: it is the only manager, or its certificate has expired. The
-/// certificates of all managers may have expired, and then they can't elect a leader.
+/// The cluster's CA, if this manager must sign its own certificate: it is the only manager, or its certificate has
+/// expired. The certificates of all managers may have expired, and then they can't elect a leader.
 pub(super) fn own_authority(manager: &Manager, holder: &Holder) -> Option<identity::Authority> {
     let (raft, identity) = (manager.raft(), holder.current());
     let cluster = manager.store().view().state.cluster()?;

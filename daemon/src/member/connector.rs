@@ -66,7 +66,8 @@ impl skep_worker::Connector for WorkerConnector {
     }
 }
 
-/// A VPN may come up after the daemon. Managers must not give its subnet to a network, or containers could not reach the VPN.
+/// A VPN may come up after the daemon. Managers must not give its subnet to a network, or containers could not reach
+/// the VPN.
 async fn interfaces_changed(sent: &NodeDescription) {
     loop {
         tokio::time::sleep(SUBNET_CHECK_INTERVAL).await;

@@ -57,8 +57,8 @@ impl Member {
         Ok(warning)
     }
 
-    /// Stops this member because the swarm has removed the node: other tasks may get the addresses of its tasks. The state on disk
-    /// stays until `swarm leave`, so that `info` shows the removal also after a restart.
+    /// Stops this member because the swarm has removed the node: other tasks may get the addresses of its tasks. The
+    /// state on disk stays until `swarm leave`, so that `info` shows the removal also after a restart.
     pub(crate) async fn stop_after_removal(&self) {
         self.dismiss_tasks().await;
         self.worker.announce_leave(Duration::ZERO).await;
@@ -73,8 +73,8 @@ impl Member {
         self.tasks.wait().await;
     }
 
-    /// Waits until the tasks of a node that has left are stopped, then removes its networks. Cancelling `released` ends the wait:
-    /// the worker of the next swarm then stops the remaining tasks.
+    /// Waits until the tasks of a node that has left are stopped, then removes its networks. Cancelling `released` ends
+    /// the wait: the worker of the next swarm then stops the remaining tasks.
     pub(crate) async fn finish(&self, released: &CancellationToken) {
         let tasks_removed = released.run_until_cancelled(self.worker.tasks_removed()).await;
         self.worker.shutdown().await;

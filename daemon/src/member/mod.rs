@@ -148,7 +148,8 @@ impl Member {
             }
             Role::Worker => None,
         };
-        // A manager that has moved opens no session for some seconds, and the managers would replace this node's tasks meanwhile.
+        // A manager that has moved opens no session for some seconds, and the managers would replace this node's tasks
+        // meanwhile.
         let moved = running.as_ref().map(|running| &*running.manager).filter(|manager| manager.has_moved());
         let managers = moved.map(Manager::other_managers).filter(|others| !others.is_empty()).unwrap_or(managers);
         let worker_config = dependencies.worker_config(&identity, &membership, managers)?;

@@ -67,8 +67,8 @@ impl Member {
             && self.identity.current().subject.role == Role::Manager
             && let Some(manager) = self.manager()
         {
-            // Leave the Raft group first: if the others refuse, because they would have no quorum, nothing has changed yet. The
-            // worker's list of managers may be newer than the manager's.
+            // Leave the Raft group first: if the others refuse, because they would have no quorum, nothing has changed
+            // yet. The worker's list of managers may be newer than the manager's.
             let known = self.worker.managers().borrow().clone();
             self.stop.run_until_cancelled(manager.leave(&known)).await.context(STOPPED)??;
         }
@@ -100,7 +100,8 @@ impl Member {
         Ok(())
     }
 
-    /// The swarm record with an unused Raft id if this node has no Raft log: under its old id, it may have voted already.
+    /// The swarm record with an unused Raft id if this node has no Raft log: under its old id, it may have voted
+    /// already.
     fn with_unused_raft_id(&self) -> Result<SwarmRecord> {
         let has_log = self.config.data_dir.join("raft").exists();
         self.update_record(|membership| {

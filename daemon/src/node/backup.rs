@@ -104,7 +104,8 @@ impl Node {
     }
 }
 
-/// Fails if a former manager still runs. There would be two swarms with the same nodes, and the state of that manager is newer.
+/// Fails if a former manager still runs. There would be two swarms with the same nodes, and the state of that manager
+/// is newer.
 async fn require_lost_managers(dialer: &Dialer, addresses: Vec<String>) -> Result<(), ApiError> {
     let answers = addresses.iter().map(async |address| is_manager(dialer, address).await.then_some(address));
     match join_all(answers).await.into_iter().flatten().next() {
@@ -123,8 +124,8 @@ struct NodeAnswer {
     facts: WorkerFacts,
 }
 
-/// Asks the nodes of the backup what has happened since. Fails if one still has a manager: this machine may be cut off from that
-/// manager, or the backup was restored on another machine before.
+/// Asks the nodes of the backup what has happened since. Fails if one still has a manager: this machine may be cut off
+/// from that manager, or the backup was restored on another machine before.
 async fn ask_nodes(dialer: &Dialer, state: &State, chosen: &Chosen) -> Result<Survey, ApiError> {
     let nodes: Vec<_> = state.nodes().filter(|node| !chosen.excluded.contains(&node.id)).cloned().collect();
     let deadline = tokio::time::Instant::now() + LOSS_TIMEOUT;
@@ -155,8 +156,8 @@ async fn ask_nodes(dialer: &Dialer, state: &State, chosen: &Chosen) -> Result<Su
     }
 }
 
-/// Fails if a daemon runs at the address of a node that has not answered. After a rotation of the CA, the nodes of a working swarm
-/// refuse the certificates of an earlier backup.
+/// Fails if a daemon runs at the address of a node that has not answered. After a rotation of the CA, the nodes of a
+/// working swarm refuse the certificates of an earlier backup.
 async fn require_no_daemon(silent: Vec<Arc<v1::Node>>) -> Result<(), ApiError> {
     let probes = stream::iter(silent).map(|node| async move {
         let address = SocketAddr::new(node.description().data_path_address.parse().ok()?, PORT);

@@ -1,8 +1,8 @@
-//! `swarm init --force-new-cluster`: a manager that has lost the other managers permanently becomes the only manager of a new
-//! cluster with the same state.
+//! `swarm init --force-new-cluster`: a manager that has lost the other managers permanently becomes the only manager of
+//! a new cluster with the same state.
 //!
-//! Decides whether this node may do so; `skep_manager` does the work. Called by `init`, and at the daemon's start if it stopped
-//! during an earlier attempt.
+//! Decides whether this node may do so; `skep_manager` does the work. Called by `init`, and at the daemon's start if it
+//! stopped during an earlier attempt.
 
 use std::time::Duration;
 
@@ -22,8 +22,9 @@ use skep_api::facilities::Init;
 const LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Makes this manager the only one of a new cluster. Validates the request before it stops the member. Once `swarm.json` has
-    /// `forcing`, this can't be cancelled: after a failure, the next start or the next request continues.
+    /// Makes this manager the only one of a new cluster. Validates the request before it stops the member. Once
+    /// `swarm.json` has `forcing`, this can't be cancelled: after a failure, the next start or the next request
+    /// continues.
     pub(super) async fn force_new_cluster(&self, request: &Init) -> Result<OwnedNodeId, ApiError> {
         let member = self.member();
         let (old, identity) = self.require_manager_state(member.as_deref())?;
@@ -114,8 +115,8 @@ impl Node {
     }
 }
 
-/// Fails while the Raft group has a leader, or if it has removed this node: the other managers would continue as a second
-/// cluster. Waits a moment, because a manager does not notice the loss of the quorum at once.
+/// Fails while the Raft group has a leader, or if it has removed this node: the other managers would continue as a
+/// second cluster. Waits a moment, because a manager does not notice the loss of the quorum at once.
 async fn require_no_leader(manager: &skep_manager::Manager) -> Result<(), ApiError> {
     let mut leadership = manager.raft().leadership();
     match tokio::time::timeout(LEADER_LOSS_TIMEOUT, leadership.wait_for(|l| l.leader.is_none())).await {

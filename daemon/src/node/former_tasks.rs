@@ -1,4 +1,5 @@
-//! Stops the tasks of a swarm that the node has left. This runs in the background, because each task has a grace period.
+//! Stops the tasks of a swarm that the node has left. This runs in the background, because each task has a grace
+//! period.
 //!
 //! Call [`FormerTasks::release`] before the node enters the next swarm, and before the daemon stops.
 
@@ -33,8 +34,8 @@ impl FormerTasks {
         *self.0.lock() = Some(Stopping { released, task });
     }
 
-    /// Stops waiting for the remaining tasks. The next worker, in this daemon or after a restart, stops them within the same
-    /// grace period.
+    /// Stops waiting for the remaining tasks. The next worker, in this daemon or after a restart, stops them within the
+    /// same grace period.
     pub(super) async fn release(&self) {
         let stopping = self.0.lock().take();
         if let Some(Stopping { released, task }) = stopping {

@@ -1,5 +1,5 @@
-//! `swarm join`. As in Docker, a node that finds no manager stays pending and joins when a manager answers: nodes may boot before
-//! their managers. It continues after a restart of the daemon.
+//! `swarm join`. As in Docker, a node that finds no manager stays pending and joins when a manager answers: nodes may
+//! boot before their managers. It continues after a restart of the daemon.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -24,7 +24,8 @@ use crate::member::{self, ManagerStart, Withdrawn};
 
 /// How long a client waits for a manager, as with Docker. An attempt that has found one is not interrupted.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a manager's machine may refuse connections. Then the join fails and the client can repeat it, as with Docker.
+/// How long a manager's machine may refuse connections. Then the join fails and the client can repeat it, as with
+/// Docker.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

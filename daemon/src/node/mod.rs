@@ -1,7 +1,7 @@
 //! One node: the image store, the engine, and the node's swarm, if it is in one.
 //!
-//! Decides when a node may create, join or leave a swarm, and runs one such change at a time. The facilities of the Engine API
-//! call it.
+//! Decides when a node may create, join or leave a swarm, and runs one such change at a time. The facilities of the
+//! Engine API call it.
 
 mod address_change;
 mod backup;
@@ -164,7 +164,8 @@ impl Node {
         (&self.engine_id, &self.host_info.hostname)
     }
 
-    /// Starts the member again if this node is in a swarm. If that fails, `info` shows the error, and the node can still leave.
+    /// Starts the member again if this node is in a swarm. If that fails, `info` shows the error, and the node can
+    /// still leave.
     pub(crate) async fn resume(&self) {
         let _guard = self.changes.exclusive.lock().await;
         self.resume_with(seal::take_over(&self.config.run_dir).filter(|_| seal::is_locked(&self.config.data_dir)))
@@ -376,8 +377,8 @@ impl Node {
         Ok(())
     }
 
-    /// Removes all state of the swarm from the disk. `swarm.json` is removed last: if the daemon stops before that, the next
-    /// start repeats the removal.
+    /// Removes all state of the swarm from the disk. `swarm.json` is removed last: if the daemon stops before that, the
+    /// next start repeats the removal.
     fn forget(&self) -> std::io::Result<()> {
         for dir in ["raft", "identity"] {
             let _ = std::fs::remove_dir_all(self.config.data_dir.join(dir));

@@ -1,7 +1,7 @@
 //! The file of this program: describes it, and replaces it by another version that a manager sends.
 //!
-//! The new program is written beside the old one, checked on this node, and renamed into place. Then the daemon stops as for any
-//! restart, while its containers run on, and the new program starts.
+//! The new program is written beside the old one, checked on this node, and renamed into place. Then the daemon stops
+//! as for any restart, while its containers run on, and the new program starts.
 
 mod check;
 
@@ -202,7 +202,8 @@ async fn ask_version(path: &Path) -> Result<ProgramVersion, ApiError> {
     let run = async {
         loop {
             match command.output().await {
-                // Another thread has started a process while the file was open for writing. That process closes it at once.
+                // Another thread has started a process while the file was open for writing. That process closes it at
+                // once.
                 Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -220,8 +221,8 @@ async fn ask_version(path: &Path) -> Result<ProgramVersion, ApiError> {
     String::from_utf8_lossy(&output.stdout).parse::<ProgramVersion>().map_err(|error| failed(error.to_string()))
 }
 
-/// Ends the DNS resolver and the port proxy if the program in `path` is too old to take them over. Such a program opens their
-/// sockets itself, which fails while they exist.
+/// Ends the DNS resolver and the port proxy if the program in `path` is too old to take them over. Such a program opens
+/// their sockets itself, which fails while they exist.
 pub(crate) async fn release_resolver(path: &Path, config: &crate::Config) -> anyhow::Result<()> {
     let mut command = tokio::process::Command::new(path);
     command.args(["resolver", "--help"]).stdin(Stdio::null()).kill_on_drop(true);

@@ -1,7 +1,7 @@
 //! Tells managers the time of this machine, at the port that all nodes have.
 //!
-//! The call needs no certificate, because it must work when certificates have expired or clocks are wrong. It is the same call as at
-//! a manager's port, and returns no root certificate here.
+//! The call needs no certificate, because it must work when certificates have expired or clocks are wrong. It is the
+//! same call as at a manager's port, and returns no root certificate here.
 
 use std::time::SystemTime;
 

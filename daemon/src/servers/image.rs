@@ -1,4 +1,5 @@
-//! Serves the images of this node to other nodes of the swarm. A manager confirms that the other node has a task with the image.
+//! Serves the images of this node to other nodes of the swarm. A manager confirms that the other node has a task with
+//! the image.
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -55,7 +56,8 @@ pub(crate) struct NodeServices {
     pub(crate) announced: Announced,
 }
 
-/// Serves until `stop` is cancelled. If the port is in use, the other nodes get their images from other nodes or the registry.
+/// Serves until `stop` is cancelled. If the port is in use, the other nodes get their images from other nodes or the
+/// registry.
 pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder, stop: CancellationToken) {
     let NodeServices { images: store, worker, engine, announced } = services;
     let address = SocketAddr::from((address, PORT));

@@ -1,5 +1,5 @@
-//! Checks that a caller with a manager's certificate still is a manager: the certificate stays valid after a demotion. The
-//! services that this node offers to managers use it.
+//! Checks that a caller with a manager's certificate still is a manager: the certificate stays valid after a demotion.
+//! The services that this node offers to managers use it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,8 +36,8 @@ impl ManagerCheck {
         Self { worker, confirmed: Arc::new(Mutex::new(confirmed)) }
     }
 
-    /// Refuses callers without a manager's certificate, and those that are known to be demoted. While no manager answers, the
-    /// certificate is enough: use this only for calls that change nothing, or together with a proof.
+    /// Refuses callers without a manager's certificate, and those that are known to be demoted. While no manager
+    /// answers, the certificate is enough: use this only for calls that change nothing, or together with a proof.
     pub(crate) async fn require<T: Sync>(&self, request: &Request<T>) -> Result<(), Status> {
         let caller = require_manager(request)?.node_id;
         let list = {

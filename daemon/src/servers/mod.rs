@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 
 use tokio::net::TcpListener;
 
-/// The connections that the kernel accepts before the daemon does; the default is 128. All nodes connect at once after a failure. And
-/// a node whose daemon hangs looks like a lost one when its queue is full.
+/// The connections that the kernel accepts before the daemon does; the default is 128. All nodes connect at once after
+/// a failure. And a node whose daemon hangs looks like a lost one when its queue is full.
 const BACKLOG: i32 = 4096;
 
 /// Binds a port for other nodes.

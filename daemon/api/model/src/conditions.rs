@@ -34,7 +34,8 @@ pub struct HealthReport {
     pub spare_managers: Option<u32>,
     /// The objects that the parameter `name` selects.
     pub selected: Vec<ObjectState>,
-    /// The newest failure of the selected services; without a name, of all services within the last day. It has no `Output`.
+    /// The newest failure of the selected services; without a name, of all services within the last day. It has no
+    /// `Output`.
     pub last_failure: Option<TaskFailure>,
 }
 

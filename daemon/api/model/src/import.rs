@@ -1,4 +1,5 @@
-//! `POST /swarm/import`: a new swarm with the objects of another one. The request has keys and secrets, so its types lack `Debug`.
+//! `POST /swarm/import`: a new swarm with the objects of another one. The request has keys and secrets, so its types
+//! lack `Debug`.
 
 use std::collections::BTreeMap;
 use std::fmt;

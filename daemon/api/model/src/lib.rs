@@ -1,8 +1,8 @@
 //! The JSON bodies and the queries of the Engine API. The server and the client use the same types.
 //!
-//! [`docker`] has Docker's objects. The other modules have those of Skep's own routes, and those of Docker's objects for which the
-//! type in [`docker`] would lose fields. Times are RFC 3339 strings, as in Docker's objects. A missing field has its default value,
-//! so that a client can read the answers of an older daemon.
+//! [`docker`] has Docker's objects. The other modules have those of Skep's own routes, and those of Docker's objects
+//! for which the type in [`docker`] would lose fields. Times are RFC 3339 strings, as in Docker's objects. A missing
+//! field has its default value, so that a client can read the answers of an older daemon.
 #![forbid(unsafe_code)]
 
 pub mod access;

@@ -6,7 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// A program's version and the versions of the formats that it knows. `skep --version` prints them after the program's name.
+/// A program's version and the versions of the formats that it knows. `skep --version` prints them after the program's
+/// name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ProgramVersion {

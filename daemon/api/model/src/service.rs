@@ -7,7 +7,8 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::docker;
 
-/// A service as in `GET /services/{id}`. Docker's type lacks `PreviousSpec`, the health check and the addresses of ports.
+/// A service as in `GET /services/{id}`. Docker's type lacks `PreviousSpec`, the health check and the addresses of
+/// ports.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Service {

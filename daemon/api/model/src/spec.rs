@@ -1,7 +1,7 @@
 //! Reads and writes the specs of services and tasks as Docker does, for `#[serde(with = …)]`.
 //!
-//! Docker writes `Healthcheck` in a container's spec, but its OpenAPI document, and so the type in [`crate::docker`], has
-//! `HealthCheck`. Without this module, a client that reads a spec and sends it back would remove the health check.
+//! Docker writes `Healthcheck` in a container's spec, but its OpenAPI document, and so the type in [`crate::docker`],
+//! has `HealthCheck`. Without this module, a client that reads a spec and sends it back would remove the health check.
 
 use serde::de::DeserializeOwned;
 use serde::ser::SerializeStruct;
@@ -40,8 +40,8 @@ fn rename_health_check(spec: &mut Value) {
     }
 }
 
-/// Wraps a serializer, and each value that it writes. It renames the health check, and sorts hash maps so that the text is
-/// deterministic. A `Value` of the whole spec would do both, but takes most of the time of a list.
+/// Wraps a serializer, and each value that it writes. It renames the health check, and sorts hash maps so that the text
+/// is deterministic. A `Value` of the whole spec would do both, but takes most of the time of a list.
 struct OnWire<T>(T);
 
 impl<T: Serialize> Serialize for OnWire<T> {

@@ -8,8 +8,9 @@ use utoipa::ToSchema;
 
 use crate::docker;
 
-/// An application, with the names that its objects have in the cluster. It has only the objects that belong to the stack: any other
-/// network, secret or config that a service names has to exist. The managers add the label with the stack's name to each object.
+/// An application, with the names that its objects have in the cluster. It has only the objects that belong to the
+/// stack: any other network, secret or config that a service names has to exist. The managers add the label with the
+/// stack's name to each object.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 #[schema(as = StackDocument)]
@@ -29,7 +30,8 @@ pub struct Document {
     pub external_volumes: Vec<String>,
     /// What happens if the deployment fails.
     pub on_failure: OnFailure,
-    /// Sentences for the plan about what differs from the user's files, such as a bridge network that becomes an overlay.
+    /// Sentences for the plan about what differs from the user's files, such as a bridge network that becomes an
+    /// overlay.
     pub notes: Vec<String>,
 }
 
@@ -51,12 +53,14 @@ pub struct DocumentService {
     pub depends_on: Vec<ServiceDependency>,
     /// The service keeps its digest if the name of its image is unchanged.
     pub keep_image: bool,
-    /// The id of the image that the client has built under the name in the spec. The service gets it, also if another build has taken
-    /// the name since. Empty: the name is resolved.
+    /// The id of the image that the client has built under the name in the spec. The service gets it, also if another
+    /// build has taken the name since. Empty: the name is resolved.
     pub built_image: String,
-    /// No registry resolves the name of the image. The document is refused unless a manager has built, loaded or pulled it.
+    /// No registry resolves the name of the image. The document is refused unless a manager has built, loaded or pulled
+    /// it.
     pub never_pull: bool,
-    /// Credentials for the image's registry, as in the header `X-Registry-Auth`. Empty: the service keeps those that it has.
+    /// Credentials for the image's registry, as in the header `X-Registry-Auth`. Empty: the service keeps those that it
+    /// has.
     pub registry_auth: String,
 }
 
@@ -132,8 +136,8 @@ pub struct RollbackRequest {
 pub struct DeployOptions {
     /// Only returns the plan.
     pub dry_run: bool,
-    /// The request is refused unless this is the newest revision; 0: the stack has none. Absent: the request replaces a deployment
-    /// in progress.
+    /// The request is refused unless this is the newest revision; 0: the stack has none. Absent: the request replaces a
+    /// deployment in progress.
     pub expected_revision: Option<u64>,
     /// A line for the history, such as the id of a commit.
     pub note: String,

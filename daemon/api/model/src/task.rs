@@ -8,7 +8,8 @@ use serde_json::Value;
 use crate::service::Port;
 use crate::{docker, is_default};
 
-/// A task as in `GET /tasks/{id}`. Docker's type lacks `NetworksAttachments`, the health check and the addresses of ports.
+/// A task as in `GET /tasks/{id}`. Docker's type lacks `NetworksAttachments`, the health check and the addresses of
+/// ports.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Task {

@@ -12,7 +12,8 @@ pub struct UsageQuery {
     pub history: bool,
 }
 
-/// The resources that a running container uses. Fields have no defaults, because managers validate the answers of nodes with it.
+/// The resources that a running container uses. Fields have no defaults, because managers validate the answers of nodes
+/// with it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerUsage {
@@ -38,8 +39,8 @@ pub struct ContainerUsage {
     pub received: u64,
     /// Sent bytes per second.
     pub sent: u64,
-    /// The readings of the last hour, the oldest first. Each has Unix seconds, CPU nanoseconds so far, bytes of memory, and the bytes
-    /// that were received and sent so far.
+    /// The readings of the last hour, the oldest first. Each has Unix seconds, CPU nanoseconds so far, bytes of memory,
+    /// and the bytes that were received and sent so far.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<Vec<u64>>>)]
     pub history: Option<Vec<Reading>>,

@@ -176,7 +176,8 @@ pub struct RestoredVolume {
     pub files: u64,
     /// Their size in bytes.
     pub size: u64,
-    /// The node is in a swarm, and has no word from the managers that services follow this volume. They may use that of another node.
+    /// The node is in a swarm, and has no word from the managers that services follow this volume. They may use that of
+    /// another node.
     #[serde(default)]
     pub is_unclaimed: bool,
 }

@@ -1,6 +1,7 @@
 //! Records the requests to a manager that change something, enter a container, or are refused.
 //!
-//! An entry has the route and the name of the object. It has no other value of the query or the body, which may have secrets.
+//! An entry has the route and the name of the object. It has no other value of the query or the body, which may have
+//! secrets.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -177,7 +178,8 @@ pub(super) struct PendingEntry<'a> {
 }
 
 impl PendingEntry<'_> {
-    /// Adds the result. A change of the swarm, and a request with a token, is in the log before its client gets the answer.
+    /// Adds the result. A change of the swarm, and a request with a token, is in the log before its client gets the
+    /// answer.
     pub(super) async fn finish(mut self, status: StatusCode, error: Option<&ApiError>) {
         let has_proof = self.caller.as_ref().is_some_and(|caller| caller.proof.is_some());
         if status == StatusCode::FORBIDDEN && has_proof || status == StatusCode::UNAUTHORIZED && self.caller.is_none() {

@@ -28,8 +28,8 @@ use crate::routes::route::{On, Route};
 use crate::routes::target::Target;
 use crate::{ApiError, Swarm};
 
-/// How often the credentials of open connections are checked. A connection ends at the second check that fails, so that the request
-/// which revokes its own token gets an answer.
+/// How often the credentials of open connections are checked. A connection ends at the second check that fails, so that
+/// the request which revokes its own token gets an answer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a manager with such connections makes sure that it would learn of a revocation.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(15);

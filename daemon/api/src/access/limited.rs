@@ -1,6 +1,7 @@
 //! Answers the request of a caller with limited rights, as the table of routes declares.
 //!
-//! The object in the path is resolved once, and the request goes on with its id. So no later look-up can find another object.
+//! The object in the path is resolved once, and the request goes on with its id. So no later look-up can find another
+//! object.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -171,7 +172,8 @@ pub(super) fn resolve(permit: &Permit, target: &Target, right: Right) -> Result<
     permit.resolve(kind, &name, right).map(Some)
 }
 
-/// Makes a request for containers independent of the hidden ones. Returns its limit, which has to be applied after they are removed.
+/// Makes a request for containers independent of the hidden ones. Returns its limit, which has to be applied after they
+/// are removed.
 async fn without_order(request: &mut Request) -> Result<usize, ApiError> {
     let ListQuery { filters, limit, .. } =
         ListQuery::parse(&request.extract_parts::<Params>().await?, &["node", "scope"])?;

@@ -181,8 +181,8 @@ impl Builder {
         }))
     }
 
-    /// Removes the given entries of the build cache, then the oldest others until at most `keep` bytes are left. `all`: also
-    /// removes the directories of cache mounts.
+    /// Removes the given entries of the build cache, then the oldest others until at most `keep` bytes are left. `all`:
+    /// also removes the directories of cache mounts.
     pub(crate) async fn prune(&self, keys: Vec<Digest>, keep: u64, all: bool) -> Result<Pruned, ApiError> {
         let pruned = self.images.blocking(move |store| {
             if all {
@@ -211,8 +211,8 @@ fn open(store: &Store, id: &str) -> Result<(OwnedFd, Workspace), ApiError> {
 const SINGLE_FILE: &str = "context";
 const GIT_TOKEN: &str = "GIT_AUTH_TOKEN";
 
-/// Fetches the files of an address. Returns their directory, and whether they are a whole build context: otherwise there is one
-/// file, [`SINGLE_FILE`].
+/// Fetches the files of an address. Returns their directory, and whether they are a whole build context: otherwise
+/// there is one file, [`SINGLE_FILE`].
 pub(crate) async fn fetch_files(
     workspace: &Arc<Workspace>,
     url: &str,

@@ -1,5 +1,5 @@
-//! Fetches the files of one commit from a Git repository and its submodules, for builds. The server is untrusted: it can't
-//! make the daemon use much memory, and no file gets out of the directory.
+//! Fetches the files of one commit from a Git repository and its submodules, for builds. The server is untrusted: it
+//! can't make the daemon use much memory, and no file gets out of the directory.
 
 mod errors;
 mod http;
@@ -58,9 +58,9 @@ struct Submodule {
     to: PathBuf,
 }
 
-/// Writes the files of a repository's commit and of its submodules to an empty directory, and returns the id of the commit.
-/// `token`: for private repositories on the same server. `scratch`: an empty directory for temporary files. Dropping the future
-/// stops the work.
+/// Writes the files of a repository's commit and of its submodules to an empty directory, and returns the id of the
+/// commit. `token`: for private repositories on the same server. `scratch`: an empty directory for temporary files.
+/// Dropping the future stops the work.
 pub(super) async fn checkout(
     repository: &Repository,
     token: Option<&str>,

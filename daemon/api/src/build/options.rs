@@ -117,7 +117,8 @@ pub(crate) fn hosts(text: &str) -> Result<Vec<(String, Vec<String>)>, ApiError> 
     list.into_iter().map(host).collect()
 }
 
-/// Checks the target platform. `RUN` commands for another architecture need an emulator that is registered in the kernel.
+/// Checks the target platform. `RUN` commands for another architecture need an emulator that is registered in the
+/// kernel.
 pub(crate) fn platform(text: &str) -> Result<String, ApiError> {
     if text.is_empty() {
         return Ok(String::new());

@@ -1,7 +1,7 @@
 //! The output of a build for clients without BuildKit: `Step 1/3 : FROM busybox`. Pure.
 //!
-//! Stages are built in parallel, but their output is shown in the order of the Dockerfile: the output of a step is buffered
-//! until all earlier steps are complete.
+//! Stages are built in parallel, but their output is shown in the order of the Dockerfile: the output of a step is
+//! buffered until all earlier steps are complete.
 
 use skep_build::{Event, PlannedStep};
 

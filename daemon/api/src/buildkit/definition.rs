@@ -1,5 +1,5 @@
-//! The result of a build as a definition of BuildKit. Clients keep it, and send it back when another build uses that result as its
-//! context: `target:` in bake files. Pure.
+//! The result of a build as a definition of BuildKit. Clients keep it, and send it back when another build uses that
+//! result as its context: `target:` in bake files. Pure.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,5 @@
-//! Answers questions about a Dockerfile without a build: `docker build --check`, and `--call` with `outline` or `targets`.
+//! Answers questions about a Dockerfile without a build: `docker build --check`, and `--call` with `outline` or
+//! `targets`.
 
 use std::collections::HashMap;
 

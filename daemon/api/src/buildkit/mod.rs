@@ -1,8 +1,8 @@
 //! `/grpc` and `/session`: the endpoints for BuildKit clients, `docker buildx build` and `docker compose build`.
 //!
-//! On `/grpc` the node serves BuildKit's `Control` and gateway services. On `/session` the roles are reversed: the client
-//! serves gRPC, and the node requests the build context, secrets and the SSH agent. This module translates options and
-//! progress; the crate `skep-build` executes the build.
+//! On `/grpc` the node serves BuildKit's `Control` and gateway services. On `/session` the roles are reversed: the
+//! client serves gRPC, and the node requests the build context, secrets and the SSH agent. This module translates
+//! options and progress; the crate `skep-build` executes the build.
 
 pub(crate) mod active;
 mod control;

@@ -46,7 +46,8 @@ pub(crate) async fn build(builder: Builder, params: &Params, request: Request) -
         let dockerfile = attributes.get("filename").map_or("Dockerfile", String::as_str).to_owned();
         let body = SharedBody::new(request);
         let received = builder.receive(body.upload(), dockerfile).await;
-        // An error becomes the result of the build: dockerode closes its session only at the end of a response with status 200.
+        // An error becomes the result of the build: dockerode closes its session only at the end of a response with
+        // status 200.
         build.context = Some(body.drain_on_error(received).await.map_err(Status::from));
     } else {
         body::discard(request.into_body()).await;

@@ -46,7 +46,8 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Creates a gRPC client on a connection that the build's client has opened. `guard` is dropped when the connection closes.
+    /// Creates a gRPC client on a connection that the build's client has opened. `guard` is dropped when the connection
+    /// closes.
     pub(super) async fn open<T>(connection: T, guard: impl Send + 'static) -> Result<Self, tonic::transport::Error>
     where
         T: AsyncRead + AsyncWrite + Send + Unpin + 'static,

@@ -30,8 +30,8 @@ use crate::{ApiError, ApiVersion};
 
 /// How long a client may keep writing after the process has ended. Closing earlier could cut off the last output.
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The SDK for Python loses output that arrives before it has read the headers of the response. Docker needs about this time to start
-/// a process, which hides that.
+/// The SDK for Python loses output that arrives before it has read the headers of the response. Docker needs about this
+/// time to start a process, which hides that.
 const PYTHON_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of one frame of a container's output, in bytes.
 const MAX_FRAME: usize = 1 << 20;
@@ -168,8 +168,8 @@ pub(crate) fn connect_client(
     ([(header::CONTENT_TYPE, media)], upgraded("tcp")).into_response()
 }
 
-/// Copies in both directions until the process closes its output or the client disconnects. Drops `guard` after the last
-/// output was sent.
+/// Copies in both directions until the process closes its output or the client disconnects. Drops `guard` after the
+/// last output was sent.
 pub(crate) async fn copy_streams<T>(
     client: impl AsyncRead + AsyncWrite,
     program: impl AsyncRead + AsyncWrite,
@@ -182,7 +182,8 @@ pub(crate) async fn copy_streams<T>(
         // The process sees the end of its input, and may continue to write output.
         let _ = input.shutdown().await;
         match copied {
-            // The process takes no more input, but the client still waits for output. Unread input would reset its connection.
+            // The process takes no more input, but the client still waits for output. Unread input would reset its
+            // connection.
             Err(CopyError::Write) => copy(&mut from_client, &mut tokio::io::sink()).await.is_ok(),
             copied => copied.is_ok(),
         }
@@ -205,7 +206,8 @@ enum CopyError {
     Write,
 }
 
-/// Like `tokio::io::copy`, with a buffer that grows while reads fill it. A terminal needs little memory, and a large stream few calls.
+/// Like `tokio::io::copy`, with a buffer that grows while reads fill it. A terminal needs little memory, and a large
+/// stream few calls.
 async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> Result<(), CopyError> {
     let mut buffer = Vec::with_capacity(*COPY_BYTES.start());
     while from.read_buf(&mut buffer).await.map_err(|_| CopyError::Read)? > 0 {

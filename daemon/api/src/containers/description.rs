@@ -252,8 +252,8 @@ fn status(run_state: &RunState, paused: bool, health: Option<Health>, execs: Vec
     status
 }
 
-/// The ports of a running container: those that are published, and the others that it exposes. `ipv6`: the ports at which the
-/// node also answers IPv6 clients.
+/// The ports of a running container: those that are published, and the others that it exposes. `ipv6`: the ports at
+/// which the node also answers IPv6 clients.
 fn with_exposed(record: &LocalContainer, ipv6: &BTreeSet<u16>) -> Vec<PortConfig> {
     let port = |port: &PortConfig| (port.target_port, port.protocol);
     let published: BTreeSet<_> = record.ports.iter().map(port).collect();

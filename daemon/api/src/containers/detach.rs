@@ -1,5 +1,5 @@
-//! The keys that detach a client from a terminal in `attach` and `exec`. Command line clients find them by themselves; SDKs rely on
-//! the daemon.
+//! The keys that detach a client from a terminal in `attach` and `exec`. Command line clients find them by themselves;
+//! SDKs rely on the daemon.
 
 use std::io;
 

@@ -150,7 +150,8 @@ fn host(gateway: Option<skep_net_plan::Ipv4Net>) -> String {
     gateway.map(|gateway| gateway.addr().to_string()).unwrap_or_default()
 }
 
-/// The IPv4 address of a container, and its IPv6 address with the prefix length. Empty: it has none. `chosen`: see [`shown_with`].
+/// The IPv4 address of a container, and its IPv6 address with the prefix length. Empty: it has none. `chosen`: see
+/// [`shown_with`].
 pub(super) fn addresses(ipv6: Option<&Ipv6>, subnet: &str, allocated: &str, chosen: &str) -> (String, String) {
     let (mut v4, mut v6) = (String::new(), String::new());
     for address in shown_with(ipv6, subnet, allocated, chosen) {

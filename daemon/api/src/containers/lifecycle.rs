@@ -271,8 +271,8 @@ pub(crate) async fn prune(
     Ok(Json(json!({ "ContainersDeleted": inspect::list(&deleted), "SpaceReclaimed": freed })))
 }
 
-/// `POST /containers/{id}/wait`. The response headers are sent immediately, because clients wait for them before they start
-/// the container.
+/// `POST /containers/{id}/wait`. The response headers are sent immediately, because clients wait for them before they
+/// start the container.
 pub(crate) async fn wait(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let condition = match params.text("condition") {
         "" | "not-running" => WaitCondition::NotRunning,

@@ -1,4 +1,5 @@
-//! `/containers/{id}/logs`, and the logs of tasks: one frame for each line, optionally with a timestamp and the line's origin.
+//! `/containers/{id}/logs`, and the logs of tasks: one frame for each line, optionally with a timestamp and the line's
+//! origin.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -127,7 +128,8 @@ pub(crate) async fn of_task(Path(reference): Path, request: TaskLogRequest) -> R
     of_tasks(request, vec![view], None, tty).await
 }
 
-/// The logs of the given tasks, on any node. With `follow` and a service id, also the logs of the service's later tasks.
+/// The logs of the given tasks, on any node. With `follow` and a service id, also the logs of the service's later
+/// tasks.
 async fn of_tasks(
     TaskLogRequest { swarm, logs, version, params }: TaskLogRequest,
     tasks: Vec<TaskView>,
@@ -167,8 +169,8 @@ fn attributes_of_task(view: &TaskView) -> BTreeMap<String, String> {
     attributes(spec.log_driver.as_ref(), &container.env, &container.labels)
 }
 
-/// The attributes of a container's log lines: the variables and labels that its log options `env` and `labels` name, and its
-/// tag.
+/// The attributes of a container's log lines: the variables and labels that its log options `env` and `labels` name,
+/// and its tag.
 fn attributes(
     driver: Option<&Driver>,
     variables: &[String],

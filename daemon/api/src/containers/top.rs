@@ -84,7 +84,8 @@ const ALIASES: [(&str, &str); 10] = [
     ("nice", "ni"),
 ];
 
-/// The formats of ps: whether the options have no dash, the letters that select a format, and its columns. The first match counts.
+/// The formats of ps: whether the options have no dash, the letters that select a format, and its columns. The first
+/// match counts.
 const FORMATS: [(bool, &str, &str); 11] = [
     (true, "u", "user,pid,pcpu,pmem,vsz,rss,tty=TTY,stat,start,time,args"),
     (true, "j", "ppid,pid,pgid,sid,tty=TTY,tpgid,stat,uid,time,args"),

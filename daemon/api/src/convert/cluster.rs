@@ -21,7 +21,8 @@ const NAME: &str = "default";
 const ELECTION_TICK: i64 = 10;
 const HEARTBEAT_TICK: i64 = 1;
 const LOG_ENTRIES_FOR_SLOW_FOLLOWERS: u64 = 500;
-/// The highest number of ended tasks that managers keep per slot. A negative limit, which means all in Docker, becomes this one.
+/// The highest number of ended tasks that managers keep per slot. A negative limit, which means all in Docker, becomes
+/// this one.
 const MAX_TASK_HISTORY: i64 = 1000;
 
 /// Converts the swarm's settings. Fields that the client leaves out are zero, or `None` where zero has a meaning.
@@ -132,8 +133,8 @@ pub(crate) fn cluster_out(cluster: &v1::Cluster, tokens: bool) -> Value {
     value
 }
 
-/// The root certificate that is trusted, and the subject and the public key of the CA that signs certificates, in base64. Clients
-/// compare a node's with the swarm's to find outdated certificates.
+/// The root certificate that is trusted, and the subject and the public key of the CA that signs certificates, in
+/// base64. Clients compare a node's with the swarm's to find outdated certificates.
 pub(super) fn tls_out(root_pem: &str, issuer_pem: &str) -> models::TlsInfo {
     let issuer = x509_parser::pem::parse_x509_pem(issuer_pem.as_bytes()).ok().map(|(_, pem)| pem);
     let issuer = issuer.as_ref().and_then(|pem| pem.parse_x509().ok());

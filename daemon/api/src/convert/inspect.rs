@@ -1,5 +1,5 @@
-//! A container's configuration as `inspect` shows it: as the client gave it, completed from the image and with defaults.
-//! Programs read it, change one value and create the container again. Pure.
+//! A container's configuration as `inspect` shows it: as the client gave it, completed from the image and with
+//! defaults. Programs read it, change one value and create the container again. Pure.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -100,7 +100,8 @@ pub(crate) fn config(record: &LocalContainer, image: &ImageConfig, hostname: &st
     config
 }
 
-/// The settings for an image that is committed from a container: the container's `config`, and those that a request has `given`.
+/// The settings for an image that is committed from a container: the container's `config`, and those that a request has
+/// `given`.
 pub(crate) fn committed(mut config: Value, given: &Value) -> Map<String, Value> {
     let mut settings = Map::new();
     for name in [

@@ -320,8 +320,8 @@ pub(super) fn fine_limits_in(host: &mut models::HostConfig) -> Result<v1::FineLi
     })
 }
 
-/// Adds mounts of another container, except for paths where this container has a mount of its own. They are not filled with the
-/// files of this container's image.
+/// Adds mounts of another container, except for paths where this container has a mount of its own. They are not filled
+/// with the files of this container's image.
 pub fn add_mounts(container: &mut LocalContainer, mounts: Vec<v1::Mount>, read_only: bool) {
     let own = &mut container.spec.get_or_insert_default().mounts;
     let is_new = |mount: &v1::Mount| !own.iter().any(|other| same_path(&other.target, &mount.target));
@@ -451,7 +451,8 @@ pub(crate) fn attachment(network: String, settings: models::EndpointSettings) ->
     })
 }
 
-/// Refuses labels that are unknown or invalid, and those that would not limit the access to a container as they are meant to.
+/// Refuses labels that are unknown or invalid, and those that would not limit the access to a container as they are
+/// meant to.
 fn check_labels(labels: &Labels, network_mode: LocalNetworkMode) -> Result<(), Error> {
     if let Some(label) = labels.keys().find(|label| labels::ports::is_address_label(label)) {
         let why = format!("label {label} is for services: give the address with the port, as in -p 127.0.0.1:80:80");

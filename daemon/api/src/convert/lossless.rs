@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::Error;
 
-/// Checks that each field of `given` is also in `honoured`, the request after conversion to Skep's messages and back. Zeros,
-/// `false` and empty values count as absent. `honoured` may have additional fields, such as defaults.
+/// Checks that each field of `given` is also in `honoured`, the request after conversion to Skep's messages and back.
+/// Zeros, `false` and empty values count as absent. `honoured` may have additional fields, such as defaults.
 ///
 /// # Errors
 /// The first field that the conversion loses.

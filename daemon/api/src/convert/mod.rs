@@ -1,7 +1,7 @@
 //! Converts between objects of the Engine API (`bollard` models) and the cluster's messages. Pure: no I/O, no clock.
 //!
-//! No field is dropped silently: each spec is converted to its message and back, and a field that is missing afterwards is
-//! not supported by Skep. The request is then refused with the field's name (`lossless`).
+//! No field is dropped silently: each spec is converted to its message and back, and a field that is missing afterwards
+//! is not supported by Skep. The request is then refused with the field's name (`lossless`).
 
 pub(crate) mod cluster;
 pub(crate) mod container_spec;

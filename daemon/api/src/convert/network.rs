@@ -146,7 +146,8 @@ pub fn network_out(network: &v1::Network) -> Value {
     };
     let ipv6 = network.ipv6.as_ref().map(|ipv6| ipv6_config(ipv6, &network.subnet, &network.gateway));
     let has_ipv4 = !spec.ipv6_only && !network.subnet.is_empty();
-    // For additional subnets, the request may have left out the gateway. Those of a network that has grown are not in the request.
+    // For additional subnets, the request may have left out the gateway. Those of a network that has grown are not in
+    // the request.
     let mut requested = ipam.config.iter().flatten().filter(is_ipv4).skip(1);
     let more = network.more_subnets.iter().filter_map(|subnet| subnet.parse::<Ipv4Net>().ok()).map(|gateway| {
         let (subnet, gateway) = (Some(gateway.trunc().to_string()), Some(gateway.addr().to_string()));
@@ -295,7 +296,8 @@ pub fn bridge_in(model: &models::NetworkCreateRequest) -> Result<Option<skep_eng
     Ok(Some(new))
 }
 
-/// The IPv6 prefix of a local network, from the `EnableIPv4` and `EnableIPv6` fields and the IPv6 subnet's configuration.
+/// The IPv6 prefix of a local network, from the `EnableIPv4` and `EnableIPv6` fields and the IPv6 subnet's
+/// configuration.
 fn ipv6_in(
     (ipv4, ipv6): (Option<bool>, Option<bool>),
     config: Option<models::IpamConfig>,

@@ -71,7 +71,8 @@ pub(crate) fn cpu_conflicts(before: &HostConfig, change: &HostConfig) -> Result<
     Ok(())
 }
 
-/// Checks the weights for the I/O of block devices. Removes those that the node's kernel can't apply, with Docker's warnings.
+/// Checks the weights for the I/O of block devices. Removes those that the node's kernel can't apply, with Docker's
+/// warnings.
 pub(crate) fn block_weights(
     weight: &mut Option<u16>,
     devices: &mut Option<Vec<ResourcesBlkioWeightDevice>>,

@@ -27,7 +27,8 @@ pub fn spec_in(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
     Ok(spec)
 }
 
-/// Moves `Networks` into the task template, where older clients do not put it, and removes fields without a meaning in Skep.
+/// Moves `Networks` into the task template, where older clients do not put it, and removes fields without a meaning in
+/// Skep.
 fn normalised(mut model: models::ServiceSpec) -> models::ServiceSpec {
     let beside = model.networks.take().filter(|networks| !networks.is_empty());
     let Some(task) = &mut model.task_template else { return model };
@@ -164,8 +165,8 @@ fn update_out(config: &v1::UpdateConfig) -> models::ServiceSpecUpdateConfig {
     }
 }
 
-/// Converts between the models for updates and rollbacks, which have the same members. Validation refuses the one value that only
-/// updates have, the action `rollback`.
+/// Converts between the models for updates and rollbacks, which have the same members. Validation refuses the one value
+/// that only updates have, the action `rollback`.
 fn same_content<T: DeserializeOwned>(config: &impl Serialize) -> Option<T> {
     serde_json::from_value(write(config)).ok()
 }

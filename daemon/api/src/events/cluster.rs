@@ -32,8 +32,8 @@ impl Published {
     }
 }
 
-/// Publishes the swarm's events on this node until the daemon stops. Run it as one task per node. While the node is not a
-/// manager, it sleeps.
+/// Publishes the swarm's events on this node until the daemon stops. Run it as one task per node. While the node is not
+/// a manager, it sleeps.
 pub async fn follow_cluster(swarm: Swarm, hub: Arc<EventHub>) {
     let Follower { follows, wake } = &swarm.follower;
     let mut published = Published::default();

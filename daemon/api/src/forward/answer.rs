@@ -1,8 +1,9 @@
-//! Validates what the Engine API of another node answers. The node may be hostile, and clients believe what a manager sends them:
-//! they follow its redirects, print its texts, and use its ids in their next requests.
+//! Validates what the Engine API of another node answers. The node may be hostile, and clients believe what a manager
+//! sends them: they follow its redirects, print its texts, and use its ids in their next requests.
 //!
-//! No response of a node reaches a client. [`check`] builds a new one from an allowed status, allowed headers and printable JSON.
-//! Only the output and the files of the node's own containers pass unchanged. [`super::entries`] validates the elements of lists.
+//! No response of a node reaches a client. [`check`] builds a new one from an allowed status, allowed headers and
+//! printable JSON. Only the output and the files of the node's own containers pass unchanged. [`super::entries`]
+//! validates the elements of lists.
 
 use std::io;
 use std::time::Duration;
@@ -193,8 +194,8 @@ fn allowed_headers(sent: &HeaderMap, upgrades: bool) -> HeaderMap {
     headers
 }
 
-/// Checks that a document is about an object of its node. Otherwise a client would send its next requests to an object of another
-/// node, or to another path of the API.
+/// Checks that a document is about an object of its node. Otherwise a client would send its next requests to an object
+/// of another node, or to another path of the API.
 async fn about(forwarder: &Forwarder, node: &EngineNode, subject: &Subject, document: &str) -> Result<Value, ApiError> {
     let Value::Object(mut members) = parse(node, document.as_bytes())? else {
         return Err(invalid(node, "it is not an object"));
@@ -261,8 +262,8 @@ fn lines(body: Body, printable: fn(&str) -> String) -> Body {
     }))
 }
 
-/// A JSON text on one line, whose keys and strings have passed `printable`. It builds no tree, so it needs little memory.
-/// `None`: the text is not JSON.
+/// A JSON text on one line, whose keys and strings have passed `printable`. It builds no tree, so it needs little
+/// memory. `None`: the text is not JSON.
 fn printable_json(json: &[u8], printable: fn(&str) -> String) -> Option<String> {
     let mut rest = std::str::from_utf8(json).ok()?;
     serde_json::from_str::<IgnoredAny>(rest).ok()?;

@@ -21,7 +21,8 @@ use crate::facilities::EngineNode;
 use crate::system::unsupported::page_not_found;
 use crate::{ApiError, ApiVersion};
 
-/// The headers of a client that another node gets. Others may have credentials for the manager, or for a proxy before it.
+/// The headers of a client that another node gets. Others may have credentials for the manager, or for a proxy before
+/// it.
 const REQUEST_HEADERS: [&str; 9] = [
     "connection",
     "content-length",

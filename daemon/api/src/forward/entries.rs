@@ -1,7 +1,7 @@
 //! Validates the elements of other nodes' lists and streams of events, before they are merged with those of the swarm.
 //!
-//! Each element passes through a type, so that one node can't make the merged list unreadable for a client. Scripts pass the ids
-//! and names in lists to further commands, so these must not identify an object of another node.
+//! Each element passes through a type, so that one node can't make the merged list unreadable for a client. Scripts
+//! pass the ids and names in lists to further commands, so these must not identify an object of another node.
 
 use std::collections::{BTreeMap, HashSet};
 

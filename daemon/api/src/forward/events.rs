@@ -31,8 +31,8 @@ use crate::{ApiError, ApiVersion, EventKind};
 
 /// The longest event, in bytes.
 const MAX_EVENT: usize = 1 << 20;
-/// How long the response waits for the nodes, so that its warning can name those that are missing. The events of slower nodes
-/// follow later.
+/// How long the response waits for the nodes, so that its warning can name those that are missing. The events of slower
+/// nodes follow later.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node may take to end its stream after the time `until`.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
@@ -203,7 +203,8 @@ impl NodeEvents {
         until_end(events, &uri)
     }
 
-    /// The next event with the label of its node. `None`: there are no more, because the client gave an end or the node has left.
+    /// The next event with the label of its node. `None`: there are no more, because the client gave an end or the node
+    /// has left.
     async fn next(&mut self, forwarder: &Forwarder, version: ApiVersion, uri: &Uri) -> Option<Bytes> {
         loop {
             if let Some(lines) = &mut self.lines {

@@ -45,7 +45,8 @@ impl Forwarder {
     }
 }
 
-/// The nodes of the newest processes that were created through this manager. Other processes are looked up on all nodes.
+/// The nodes of the newest processes that were created through this manager. Other processes are looked up on all
+/// nodes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ExecNodes(Arc<Mutex<VecDeque<RemoteExec>>>);
 

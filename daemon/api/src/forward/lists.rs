@@ -101,8 +101,8 @@ fn full_name(listed: &ListedNode, name: &str) -> String {
     if listed.node.is_self { name.to_owned() } else { format!("{}/{}", listed.prefix, name.trim_start_matches('/')) }
 }
 
-/// Collects the elements of a list from these nodes. Also returns why nodes are missing. Fails if the only node can't answer.
-/// `pointer`: where the list is in an answer. `check` validates an element of another node.
+/// Collects the elements of a list from these nodes. Also returns why nodes are missing. Fails if the only node can't
+/// answer. `pointer`: where the list is in an answer. `check` validates an element of another node.
 async fn gather<T: DeserializeOwned>(
     forwarder: &Forwarder,
     version: ApiVersion,

@@ -33,8 +33,8 @@ use connection::forward;
 use entries::is_id;
 use forwarder::{ExecNodes, Forwarder, SilentNodes};
 
-/// The value of the filter `scope` that selects the containers of all nodes. Lists accept `swarm` too, but for events Docker has given
-/// that value another meaning.
+/// The value of the filter `scope` that selects the containers of all nodes. Lists accept `swarm` too, but for events
+/// Docker has given that value another meaning.
 const CLUSTER_SCOPE: &str = "cluster";
 /// The most names of tasks in a hint; more would not fit on a line or two.
 const MAX_LISTED_TASKS: usize = 10;
@@ -100,7 +100,8 @@ async fn answer(
             let describes_volume =
                 is_get && matches!(target.route.forwarding, Forwarding::Volume(Reply::VolumeDetails, _));
             let Some(node_name) = target.node.filter(|_| describes_volume) else { return Ok(response) };
-            // SDKs use the name in the answer for their next request. Without the node, it would select a volume of this node.
+            // SDKs use the name in the answer for their next request. Without the node, it would select a volume of
+            // this node.
             let mut volume = connection::document(&node, response).await?;
             debug_assert!(volume.is_object(), "`answer::check` has validated the volume");
             volume["Name"] = format!("{node_name}/{}", target.name).into();
@@ -210,7 +211,8 @@ async fn container_place(
     })
 }
 
-/// The name of the only running task of a service; `None` if the name is not that of a service, or is that of a container of this node.
+/// The name of the only running task of a service; `None` if the name is not that of a service, or is that of a
+/// container of this node.
 fn only_task(forwarder: &Forwarder, name: &str) -> Result<Option<String>, ApiError> {
     // The name must be exact: `db` is also the beginning of some ids.
     if forwarder.engine.containers().inspect(name).is_ok_and(|container| container.record.name == name) {
@@ -232,14 +234,15 @@ fn only_task(forwarder: &Forwarder, name: &str) -> Result<Option<String>, ApiErr
     Err(ApiError::new(StatusCode::CONFLICT, refusal))
 }
 
-/// Whether a text is the id of a task or its beginning, and neither the task's name, which has dots, nor its container's id.
+/// Whether a text is the id of a task or its beginning, and neither the task's name, which has dots, nor its
+/// container's id.
 fn is_task_id(forwarder: &Forwarder, text: &str) -> bool {
     !text.contains('.')
         && forwarder.others.task_container(text).is_some_and(|task| !task.container_id.starts_with(text))
 }
 
-/// Finds the node of a container, and the id or name by which that node knows it. The node is `None` if it is this one, or if no
-/// node has the container. `node_name`: the node that the client has named.
+/// Finds the node of a container, and the id or name by which that node knows it. The node is `None` if it is this one,
+/// or if no node has the container. `node_name`: the node that the client has named.
 async fn locate(
     forwarder: &Forwarder,
     version: ApiVersion,
@@ -285,8 +288,8 @@ async fn change_network(forwarder: &Forwarder, version: ApiVersion, request: Req
     }
 }
 
-/// Places a commit. It is not forwarded: the image would be on the other node, and the client's next `run` or `push` would use an
-/// older image of this node with the same name.
+/// Places a commit. It is not forwarded: the image would be on the other node, and the client's next `run` or `push`
+/// would use an older image of this node with the same name.
 async fn commit_place(forwarder: &Forwarder, version: ApiVersion, uri: &Uri) -> Result<Destination, ApiError> {
     let name = parameter(uri, "container").unwrap_or_default();
     let (node_name, container) = split_container(&name);
@@ -304,7 +307,8 @@ async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &
         return Ok(Destination::Here(None));
     }
     let node = match forwarder.execs.get(id) {
-        // Clients ask for the exit code next. They would report success for a process that still runs, or whose output is lost.
+        // Clients ask for the exit code next. They would report success for a process that still runs, or whose output
+        // is lost.
         Some(exec) if exec.is_interrupted => {
             let node = forwarder.others.node(exec.node_id.as_str())?.name;
             return Err(ApiError::unavailable(Hinted::new(

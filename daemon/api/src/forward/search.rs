@@ -1,5 +1,5 @@
-//! Finds the node of a container or process that the managers do not know, by asking all nodes. A hostile node may say that it has
-//! everything, to get the files and the input that were meant for another one.
+//! Finds the node of a container or process that the managers do not know, by asking all nodes. A hostile node may say
+//! that it has everything, to get the files and the input that were meant for another one.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ const REVEALED: usize = 2;
 /// How long the other nodes have to contradict the first one that has the container.
 const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The other node with a container whose id starts with `id`. Nodes list their containers, and do not learn which one is wanted.
+/// The other node with a container whose id starts with `id`. Nodes list their containers, and do not learn which one
+/// is wanted.
 ///
 /// # Errors
 /// Several nodes have it, or none that has answered.
@@ -65,8 +66,8 @@ pub(super) async fn container(
     Ok(Some(first))
 }
 
-/// The other node with a process that was not created through this manager. Nodes can't list their processes and learn the id, so
-/// all others must answer that they do not have it.
+/// The other node with a process that was not created through this manager. Nodes can't list their processes and learn
+/// the id, so all others must answer that they do not have it.
 ///
 /// # Errors
 /// Several nodes have it, or one did not answer.

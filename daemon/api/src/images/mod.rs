@@ -1,5 +1,5 @@
-//! `/images`: the node's image store. Image names contain slashes, so all requests for one image share a wildcard route,
-//! and the end of the path selects the operation.
+//! `/images`: the node's image store. Image names contain slashes, so all requests for one image share a wildcard
+//! route, and the end of the path selects the operation.
 
 pub(crate) mod commit;
 pub(crate) mod disk_usage;
@@ -138,8 +138,8 @@ pub(super) fn summary(image: &Image, containers: &[ContainerInfo], shared: Optio
 
 // ---- streamed archives --------------------------------------------------------------------------------------
 
-/// A request body that is given to the image store. If the store stops reading because of an error, the rest can still be
-/// read, so that a client that is still writing gets the error instead of a broken pipe.
+/// A request body that is given to the image store. If the store stops reading because of an error, the rest can still
+/// be read, so that a client that is still writing gets the error instead of a broken pipe.
 #[derive(Clone)]
 pub(super) struct SharedBody(Arc<Mutex<Body>>);
 

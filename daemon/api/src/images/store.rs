@@ -1,5 +1,5 @@
-//! [`Images`]: the node's image store, with its events. The store is synchronous: every call runs on the blocking pool, and
-//! uploads reach it through a bounded pipe.
+//! [`Images`]: the node's image store, with its events. The store is synchronous: every call runs on the blocking pool,
+//! and uploads reach it through a bounded pipe.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -75,7 +75,8 @@ impl Images {
         }
     }
 
-    /// The name, or the id of the image if the store does not have the name: see [`skep_engine::Containers::image_names_of_tasks`].
+    /// The name, or the id of the image if the store does not have the name: see
+    /// [`skep_engine::Containers::image_names_of_tasks`].
     pub(super) async fn stored(&self, name: &str) -> Result<String, ApiError> {
         let (image, wanted) = (self.inspect(name).await?, name.to_owned());
         let is_stored = self.blocking(move |store| Ok(store.resolve(&wanted).is_ok())).await?;
@@ -172,7 +173,8 @@ impl Images {
         self.blocking(move |store| Ok(store.damaged_id(&name))).await
     }
 
-    /// The images that containers of this node use, including stopped ones: the image's id, and the id of one of its containers.
+    /// The images that containers of this node use, including stopped ones: the image's id, and the id of one of its
+    /// containers.
     ///
     /// # Errors
     /// Containers that can't be listed.

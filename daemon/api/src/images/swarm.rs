@@ -1,4 +1,5 @@
-//! What the images of this node mean to its swarm: the names that a manager gives, and the images that services still need.
+//! What the images of this node mean to its swarm: the names that a manager gives, and the images that services still
+//! need.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::ApiError;
 const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Images {
-    /// Tells the swarm that these names now mean this image of this node. A command reports success only afterwards, so that
-    /// the next deployment on any manager uses the image.
+    /// Tells the swarm that these names now mean this image of this node. A command reports success only afterwards, so
+    /// that the next deployment on any manager uses the image.
     pub(crate) async fn publish_names(
         &self,
         image: &str,
@@ -26,7 +27,8 @@ impl Images {
         self.publish_names_for("", "", image, names, naming).await
     }
 
-    /// Like [`Self::publish_names`], for an image that was built for a stack. `token_stack`: that of the token whose code it has.
+    /// Like [`Self::publish_names`], for an image that was built for a stack. `token_stack`: that of the token whose
+    /// code it has.
     pub(crate) async fn publish_names_for(
         &self,
         stack: &str,
@@ -50,8 +52,8 @@ impl Images {
         })
     }
 
-    /// Tells the swarm that an image has lost these names. That may fail: a user must be able to free a disk without a leader,
-    /// and a deployment of an image that is gone fails before it stops a task.
+    /// Tells the swarm that an image has lost these names. That may fail: a user must be able to free a disk without a
+    /// leader, and a deployment of an image that is gone fails before it stops a task.
     pub(super) async fn withdraw_names(&self, image: &NamedImage, names: &[String]) {
         if let Err(error) = self.nodes.change_image_names(changes(image, names, ImageNaming::Removed)).await {
             tracing::warn!(image.id = image.id, %error, "the swarm still knows the names of a removed image");
@@ -81,8 +83,9 @@ impl Images {
         }
     }
 
-    /// The id of the image that was last built or loaded under this name on any manager, after copying it to this node. `None`:
-    /// there is none for this architecture. Without a leader there is none either: a build then can't give its result a name.
+    /// The id of the image that was last built or loaded under this name on any manager, after copying it to this node.
+    /// `None`: there is none for this architecture. Without a leader there is none either: a build then can't give its
+    /// result a name.
     pub(crate) async fn fetch_newest(&self, name: &str) -> Result<Option<String>, ApiError> {
         if name.contains('@') {
             return Ok(None);
@@ -107,8 +110,8 @@ impl Images {
         Some(self.nodes.named_image(name).await.ok()??.token_stack).filter(|stack| !stack.is_empty())
     }
 
-    /// Gives a name of this node to the swarm's newest build with that name. Otherwise `tag` and `push` would make an older image of
-    /// this node the newest one.
+    /// Gives a name of this node to the swarm's newest build with that name. Otherwise `tag` and `push` would make an
+    /// older image of this node the newest one.
     pub(super) async fn follow_swarm(&self, name: &str) -> Result<(), ApiError> {
         let Some(id) = self.fetch_newest(name).await? else { return Ok(()) };
         let name = name.to_owned();

@@ -1,5 +1,5 @@
-//! Transfers images from and to registries, and resolves their names. Dropping a stream of updates cancels the transfer. An error
-//! before the first update fails the whole request.
+//! Transfers images from and to registries, and resolves their names. Dropping a stream of updates cancels the
+//! transfer. An error before the first update fails the whole request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,8 +38,8 @@ impl Images {
         Self { registries: Arc::new(registries), ..self.clone() }
     }
 
-    /// Pulls an image, from a registry or else from another manager that has it. A name without a tag or digest pulls all tags.
-    /// `platform`: e.g. `linux/arm64`; empty: this node's.
+    /// Pulls an image, from a registry or else from another manager that has it. A name without a tag or digest pulls
+    /// all tags. `platform`: e.g. `linux/arm64`; empty: this node's.
     pub(crate) async fn pull(
         &self,
         given: &str,
@@ -120,9 +120,9 @@ impl Images {
         self.local(by_content(name).to_owned()).await.map(|(found, _)| found.descriptor.digest.to_string())
     }
 
-    /// Returns the manifest descriptor of an image name. On a manager, the image that last got the name on any manager counts. If
-    /// that one came from a registry, or if there is none, the registry is asked for a newer one. Also returns why the registry has
-    /// not confirmed an image that came from it.
+    /// Returns the manifest descriptor of an image name. On a manager, the image that last got the name on any manager
+    /// counts. If that one came from a registry, or if there is none, the registry is asked for a newer one. Also
+    /// returns why the registry has not confirmed an image that came from it.
     pub(crate) async fn distribution(
         &self,
         name: &str,
@@ -173,8 +173,8 @@ impl Images {
         Ok(Some((local, in_registry)))
     }
 
-    /// Stores a name that this node has had since before it became a manager, so that the image gets a second copy. If another
-    /// manager has another image with the name, it is not known which one got it last.
+    /// Stores a name that this node has had since before it became a manager, so that the image gets a second copy. If
+    /// another manager has another image with the name, it is not known which one got it last.
     async fn adopt(&self, name: &str, local: &Distribution) {
         // Only the names that are stored count: `name` may also be the id of an image.
         let tagged = skep_proto::image::tagged_name(name);
@@ -212,8 +212,8 @@ impl Images {
         Ok(())
     }
 
-    /// Resolves a name on this node. Also returns whether the image is in a registry. An image that was built or loaded here
-    /// takes precedence over a registry's image with the same name.
+    /// Resolves a name on this node. Also returns whether the image is in a registry. An image that was built or loaded
+    /// here takes precedence over a registry's image with the same name.
     async fn local(&self, name: String) -> Option<(Distribution, bool)> {
         let store = self.store();
         let look = move || {

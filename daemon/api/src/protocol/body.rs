@@ -31,8 +31,8 @@ const JSON_TIMEOUT: Duration = Duration::from_secs(30);
 const DISCARD_MAX: usize = 64 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reads and drops the rest of a body. Without this, a client that is still writing reports a broken pipe instead of the
-/// response.
+/// Reads and drops the rest of a body. Without this, a client that is still writing reports a broken pipe instead of
+/// the response.
 pub(crate) async fn discard<B>(body: B)
 where
     B: Body,
@@ -168,7 +168,8 @@ fn no_body() -> ApiError {
     ApiError::bad_request("invalid JSON: the request has no body")
 }
 
-/// A JSON array. Each item is written and dropped before the next one is made, so a long list needs only the memory of its text.
+/// A JSON array. Each item is written and dropped before the next one is made, so a long list needs only the memory of
+/// its text.
 pub(crate) fn json_list(items: impl Iterator<Item = impl Serialize>) -> Result<Response, ApiError> {
     let mut text = Vec::new();
     let written = serde_json::Serializer::new(&mut text).collect_seq(items);

@@ -1,5 +1,5 @@
-//! Formats and parses times of the Engine API: RFC 3339 with nanoseconds; requests may also use Unix seconds. Pure except
-//! for [`now_ns`].
+//! Formats and parses times of the Engine API: RFC 3339 with nanoseconds; requests may also use Unix seconds. Pure
+//! except for [`now_ns`].
 
 use std::time::SystemTime;
 
@@ -31,8 +31,8 @@ pub(crate) fn rfc3339_fixed(ns: i64) -> String {
     DateTimePrinter::new().precision(Some(9)).timestamp_to_string(&timestamp(ns))
 }
 
-/// Parses a `since` or `until` parameter into Unix nanoseconds: `1700000000`, `1700000000.123`, RFC 3339, or an age such as
-/// `24h`. Empty: 0.
+/// Parses a `since` or `until` parameter into Unix nanoseconds: `1700000000`, `1700000000.123`, RFC 3339, or an age
+/// such as `24h`. Empty: 0.
 pub(crate) fn parse(name: &str, text: &str) -> Result<i64, ApiError> {
     if text.is_empty() {
         return Ok(0);

@@ -7,7 +7,8 @@ use serde::Deserialize;
 
 use crate::ApiError;
 
-/// The compiled size of a regular expression, about 500 characters, and that of all in a filter. The time of a match is proportional to it.
+/// The compiled size of a regular expression, about 500 characters, and that of all in a filter. The time of a match is
+/// proportional to it.
 const MAX_PATTERN_BYTES: usize = 16 << 10;
 const MAX_FILTER_BYTES: usize = 256 << 10;
 

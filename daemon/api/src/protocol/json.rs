@@ -1,6 +1,6 @@
-//! Parses JSON like Docker, which is written in Go: field names match regardless of case, unknown fields are ignored, and
-//! `null` is an empty string, list or object. All request bodies are parsed with [`read`]. Keys of maps (labels, options) are
-//! user data and stay unchanged.
+//! Parses JSON like Docker, which is written in Go: field names match regardless of case, unknown fields are ignored,
+//! and `null` is an empty string, list or object. All request bodies are parsed with [`read`]. Keys of maps (labels,
+//! options) are user data and stay unchanged.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ const MAX_REPORTED_LENGTH: usize = 100;
 /// Obsolete fields that clients still send; these cause no warning.
 const OBSOLETE: [&str; 1] = ["CheckDuplicate"];
 
-/// The unknown fields of one request. They are ignored, and a response header names them, because most are typing errors.
+/// The unknown fields of one request. They are ignored, and a response header names them, because most are typing
+/// errors.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UnknownFields(Arc<Mutex<Vec<String>>>);
 

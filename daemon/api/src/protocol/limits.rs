@@ -1,5 +1,5 @@
-//! Limits for the number and size of values in a JSON body. They are checked for all endpoints before a body is processed,
-//! because later steps may take time proportional to the square of the number of values.
+//! Limits for the number and size of values in a JSON body. They are checked for all endpoints before a body is
+//! processed, because later steps may take time proportional to the square of the number of values.
 
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
 //! Limits the lists of the swarm that are made or sent at a time.
 //!
-//! A list of a large cluster takes megabytes until its client has read it. Without a limit, a thousand clients would take the memory
-//! and the processors that Raft needs.
+//! A list of a large cluster takes megabytes until its client has read it. Without a limit, a thousand clients would
+//! take the memory and the processors that Raft needs.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -88,8 +88,9 @@ impl ListTurns {
         })
     }
 
-    /// Awaits `work`, and takes one of the threads for each poll. A poll may convert a thousand objects, and the runtime looks at its
-    /// timers and sockets only after dozens of polls. While `work` waits, for example for the leader, others can use the thread.
+    /// Awaits `work`, and takes one of the threads for each poll. A poll may convert a thousand objects, and the
+    /// runtime looks at its timers and sockets only after dozens of polls. While `work` waits, for example for the
+    /// leader, others can use the thread.
     async fn compute<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {

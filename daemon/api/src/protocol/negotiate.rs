@@ -1,5 +1,5 @@
-//! API version negotiation: removes `/v1.NN` from the path, refuses unsupported versions, and adds the supported version to
-//! each response. A path without a version uses the newest one.
+//! API version negotiation: removes `/v1.NN` from the path, refuses unsupported versions, and adds the supported
+//! version to each response. A path without a version uses the newest one.
 
 use http::{HeaderMap, HeaderValue, Uri};
 

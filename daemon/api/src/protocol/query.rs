@@ -9,8 +9,8 @@ pub(crate) fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
     format!("{path}{query}").parse().ok()
 }
 
-/// Removes a filter from the `filters` parameter of a URI. Returns its values and the URI without it; `None` if it has no such
-/// filter.
+/// Removes a filter from the `filters` parameter of a URI. Returns its values and the URI without it; `None` if it has
+/// no such filter.
 pub(crate) fn take_filter(uri: &Uri, name: &str) -> Option<(Vec<String>, Uri)> {
     let mut taken = None;
     let rest = change_filters(uri, |filters| taken = filters.remove(name))?;

@@ -1,8 +1,10 @@
-//! Percent-encodes the characters of request lines that Docker's server accepts and hyper does not, such as the quotes in
-//! `?filters={"status":["running"]}`. hyper has no option for that, so the connection is changed before hyper reads it.
+//! Percent-encodes the characters of request lines that Docker's server accepts and hyper does not, such as the quotes
+//! in `?filters={"status":["running"]}`. hyper has no option for that, so the connection is changed before hyper reads
+//! it.
 //!
-//! To find each request line of a connection, [`Scanner`] follows the framing of requests (RFC 9112). It validates nothing: hyper
-//! closes the connection after a malformed request. Headers, bodies and upgraded connections are never changed.
+//! To find each request line of a connection, [`Scanner`] follows the framing of requests (RFC 9112). It validates
+//! nothing: hyper closes the connection after a malformed request. Headers, bodies and upgraded connections are never
+//! changed.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -1,4 +1,5 @@
-//! What the handlers of a group of routes can depend on. Each handler extracts only the parts that it needs, with `State`.
+//! What the handlers of a group of routes can depend on. Each handler extracts only the parts that it needs, with
+//! `State`.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The routes of the API, in groups by what their handlers depend on. The daemon mounts all groups, and a test mounts those that
-//! it needs. `table.rs` lists the routes.
+//! The routes of the API, in groups by what their handlers depend on. The daemon mounts all groups, and a test mounts
+//! those that it needs. `table.rs` lists the routes.
 
 mod context;
 #[cfg(test)]
@@ -66,7 +66,8 @@ pub fn figures(figures: Figures) -> Routes {
     Routes::mount(table::figures(), figures)
 }
 
-/// Only `/metrics`, for a port whose clients are not authenticated. Serve it with [`serve_metrics`](crate::serve_metrics).
+/// Only `/metrics`, for a port whose clients are not authenticated. Serve it with
+/// [`serve_metrics`](crate::serve_metrics).
 pub(crate) fn metrics(figures: Figures) -> Router {
     Router::new().route("/metrics", axum::routing::get(crate::system::figures::metrics)).with_state(figures)
 }

@@ -1,4 +1,5 @@
-//! Generates the reference of the API in `docs/reference/`, and fails if the files there differ. `INSTA_UPDATE=always` writes them.
+//! Generates the reference of the API in `docs/reference/`, and fails if the files there differ. `INSTA_UPDATE=always`
+//! writes them.
 
 #![allow(clippy::unwrap_used)]
 use std::collections::BTreeSet;

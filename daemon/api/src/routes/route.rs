@@ -11,7 +11,8 @@ use skep_plan::access::Right;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) verb: Verb,
-    /// The path without the version. It has at most one variable: `{name}` is one segment, and `{*name}` the rest of the path.
+    /// The path without the version. It has at most one variable: `{name}` is one segment, and `{*name}` the rest of
+    /// the path.
     pub(crate) path: &'static str,
     pub(crate) access: Access,
     pub(crate) forwarding: Forwarding,

@@ -1,6 +1,8 @@
-//! The table of routes: method, path, handler, kind of access, and which node answers. The paths have no version prefix.
+//! The table of routes: method, path, handler, kind of access, and which node answers. The paths have no version
+//! prefix.
 //!
-//! `docs/reference/api.md` is generated from this table. A route of Skep's own also needs a description in `reference.rs`.
+//! `docs/reference/api.md` is generated from this table. A route of Skep's own also needs a description in
+//! `reference.rs`.
 
 use std::sync::Arc;
 

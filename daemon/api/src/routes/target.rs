@@ -1,6 +1,7 @@
 //! Finds the route of a request, and the object that its path names. Pure.
 //!
-//! The router can't do this for a manager: there, the name of a container or volume may begin with its node and a slash.
+//! The router can't do this for a manager: there, the name of a container or volume may begin with its node and a
+//! slash.
 
 use std::cell::LazyCell;
 
@@ -27,8 +28,9 @@ impl Target {
         let similar = table.iter().filter(|route| route.path.starts_with(&path[..end]));
         let candidates = similar.filter_map(|route| {
             let rank = route.verb.rank(method);
-            // `GET /volumes/n2/backup` can only be about a volume of n2. For a request that may change something, a route with
-            // another method counts too, so that a wrong method is an error and does not select another object.
+            // `GET /volumes/n2/backup` can only be about a volume of n2. For a request that may change something, a
+            // route with another method counts too, so that a wrong method is an error and does not select another
+            // object.
             if rank.is_none() && method == Method::GET {
                 return None;
             }
@@ -88,7 +90,8 @@ pub(crate) fn split_container(name: &str) -> (Option<&str>, &str) {
     name.split_once('/').map_or((None, name), |(node, container)| ((!node.is_empty()).then_some(node), container))
 }
 
-/// Splits `n2/data` and `n2%2Fdata` into the node and the volume. `db:/srv` is a directory of a service, and has no node.
+/// Splits `n2/data` and `n2%2Fdata` into the node and the volume. `db:/srv` is a directory of a service, and has no
+/// node.
 fn split_volume(name: &str) -> (Option<&str>, &str) {
     let is_directory = |start: &str| [":", "%3A", "%3a"].iter().any(|colon| start.ends_with(colon));
     match ["%2F", "%2f", "/"].into_iter().find_map(|slash| name.split_once(slash)) {

@@ -1,5 +1,5 @@
-//! Resolves the image name of a service to a digest when the service is created or updated, so that all nodes run the same
-//! image.
+//! Resolves the image name of a service to a digest when the service is created or updated, so that all nodes run the
+//! same image.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +26,8 @@ pub(crate) struct NameLookup<'a> {
     pub(crate) built_image: &'a str,
 }
 
-/// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied from
-/// `before`, the current spec. Returns a warning if the image was not found, or may not be the newest.
+/// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied
+/// from `before`, the current spec. Returns a warning if the image was not found, or may not be the newest.
 pub(crate) async fn resolve(
     swarm: &Swarm,
     resolver: &dyn ImageResolver,
@@ -115,8 +115,8 @@ fn repositories(container: &v1::ContainerSpec) -> BTreeSet<String> {
     skep_proto::image::all(container).iter().map(|it| skep_plan::access::repository(&it.image)).collect()
 }
 
-/// The digest of the image with this id among those that have had a name. `None`: there is no id, or the managers are too old to
-/// store names.
+/// The digest of the image with this id among those that have had a name. `None`: there is no id, or the managers are
+/// too old to store names.
 async fn digest_of_build(swarm: &Swarm, image: &str, id: &str) -> Result<Option<String>, ApiError> {
     if id.is_empty() {
         return Ok(None);
@@ -164,8 +164,8 @@ pub(crate) async fn add_ids(swarm: &Swarm, revisions: &mut [Revision]) -> Result
     Ok(())
 }
 
-/// Keeps the current notation if the image is the same. Clients add the digest to the name only if they can resolve it, and
-/// any difference in the spec would replace all tasks.
+/// Keeps the current notation if the image is the same. Clients add the digest to the name only if they can resolve it,
+/// and any difference in the spec would replace all tasks.
 fn keep_notation(container: &mut v1::ContainerSpec, before: Option<&v1::ContainerSpec>) {
     let digest = skep_proto::image::digest(container);
     if let Some(before) = before.filter(|before| digest.is_some() && skep_proto::image::digest(before) == digest)
@@ -176,7 +176,8 @@ fn keep_notation(container: &mut v1::ContainerSpec, before: Option<&v1::Containe
     }
 }
 
-/// Whether two texts differ only in their notation. The `docker` client adds `:latest` in each update, also when it scales.
+/// Whether two texts differ only in their notation. The `docker` client adds `:latest` in each update, also when it
+/// scales.
 fn is_same_reference(one: &str, other: &str) -> bool {
     let parsed = |image| Reference::parse(image).ok().map(Reference::or_latest);
     one == other || parsed(one).is_some_and(|one| Some(one) == parsed(other))
@@ -186,8 +187,8 @@ fn name(image: &str) -> Option<Reference> {
     Reference::parse(image).ok().map(|name| name.without_digest().or_latest())
 }
 
-/// Finds the digest that another service uses for the same image name, or confirms the digest in the name: nodes have that
-/// image. The most recently updated service has precedence.
+/// Finds the digest that another service uses for the same image name, or confirms the digest in the name: nodes have
+/// that image. The most recently updated service has precedence.
 async fn in_services(swarm: &Swarm, wanted: &v1::ContainerSpec) -> Result<Option<String>, ApiError> {
     let listed = swarm.control().await?.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner();
     let mut services: Vec<_> = listed.services.into_iter().filter_map(|view| view.service).collect();

@@ -69,9 +69,9 @@ fn matches_filters(service: &v1::Service, filters: &Filters) -> bool {
         && filters.labels("label", &annotations.labels)
 }
 
-/// Refuses a spec that publishes a port which a process or container on some node already uses, because the service would
-/// receive its traffic. `before`: the current spec, whose ports are not checked again. Returns a warning if a port is for an
-/// address that no node has: it may be a floating one.
+/// Refuses a spec that publishes a port which a process or container on some node already uses, because the service
+/// would receive its traffic. `before`: the current spec, whose ports are not checked again. Returns a warning if a
+/// port is for an address that no node has: it may be a floating one.
 pub(crate) async fn check_ports(
     swarm: &Swarm,
     spec: &v1::ServiceSpec,

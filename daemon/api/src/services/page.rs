@@ -1,7 +1,7 @@
 //! `POST /page`: serves the web page under a host name.
 //!
-//! The page is an ordinary service, so it gets certificates, conditions and limits like any other, and what faces the internet is no
-//! part of a manager. Its image is empty: the node gives it its own program.
+//! The page is an ordinary service, so it gets certificates, conditions and limits like any other, and what faces the
+//! internet is no part of a manager. Its image is empty: the node gives it its own program.
 
 use axum::Json;
 use axum::extract::State;
@@ -19,11 +19,13 @@ use super::image::{self, NameLookup};
 use crate::protocol::body::JsonBody;
 use crate::{ApiError, Images, Swarm, convert};
 
-/// The name of the service and of its image. The names of a stack's objects have an underscore, so no token can take it.
+/// The name of the service and of its image. The names of a stack's objects have an underscore, so no token can take
+/// it.
 const NAME: &str = "skep-page";
 const PORT: u16 = 8080;
 
-/// Creates the service `skep-page`, which serves the web page under a host name. If it exists, it gets this name and new tasks.
+/// Creates the service `skep-page`, which serves the web page under a host name. If it exists, it gets this name and
+/// new tasks.
 #[cfg_attr(test, utoipa::path(
     post, path = "/page", operation_id = "PagePublish", request_body = PageRequest,
     responses((status = 200, description = "The service is stored. Its progress tells when the page answers.", body = PageService)),

@@ -1,5 +1,5 @@
-//! Names the anonymous volumes of a stack in its plan. Compose gives such a volume to the next container, and a swarm can't: a database
-//! whose volume is missing, or is mounted at the wrong path, would lose its data with each update.
+//! Names the anonymous volumes of a stack in its plan. Compose gives such a volume to the next container, and a swarm
+//! can't: a database whose volume is missing, or is mounted at the wrong path, would lose its data with each update.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! `/swarm/backup`, `/swarm/restore` and `/swarm/follow`: the whole state of the swarm, with the key of its CA and all secrets. Only Skep has these
-//! requests; `skep swarm backup` encrypts what it gets.
+//! `/swarm/backup`, `/swarm/restore` and `/swarm/follow`: the whole state of the swarm, with the key of its CA and all
+//! secrets. Only Skep has these requests; `skep swarm backup` encrypts what it gets.
 //!
-//! A caller needs the same access as for a container with root's rights. `POST` also for reading, so that a proxy that passes only
-//! requests that read does not give the keys away.
+//! A caller needs the same access as for a container with root's rights. `POST` also for reading, so that a proxy that
+//! passes only requests that read does not give the keys away.
 
 use axum::Json;
 use axum::extract::Request;

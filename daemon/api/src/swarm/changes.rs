@@ -1,4 +1,5 @@
-//! `/swarm/changes`: tells a client when to read the swarm again. It needs no connection to other nodes, unlike their events.
+//! `/swarm/changes`: tells a client when to read the swarm again. It needs no connection to other nodes, unlike their
+//! events.
 
 use std::time::Duration;
 

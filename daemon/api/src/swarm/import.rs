@@ -1,7 +1,8 @@
-//! `/swarm/import`: creates a swarm with the objects of another one. Only Skep has this request; `skep migrate` sends it.
+//! `/swarm/import`: creates a swarm with the objects of another one. Only Skep has this request; `skep migrate` sends
+//! it.
 //!
-//! The objects are in the format of the Engine API, each with its id. Each one is converted like a request of its own, so that the
-//! same fields are supported.
+//! The objects are in the format of the Engine API, each with its id. Each one is converted like a request of its own,
+//! so that the same fields are supported.
 
 use axum::extract::{Request, State};
 use bollard_stubs::models;

@@ -37,7 +37,8 @@ pub struct Swarm {
     pub(crate) caller: Caller,
 }
 
-/// The [`Swarm`] with the node's own rights. A handler extracts `Swarm` instead, whose calls have the rights of its client.
+/// The [`Swarm`] with the node's own rights. A handler extracts `Swarm` instead, whose calls have the rights of its
+/// client.
 #[derive(Clone)]
 pub(crate) struct NodeSwarm(pub(crate) Swarm);
 
@@ -129,8 +130,8 @@ impl Swarm {
         request
     }
 
-    /// Like [`Self::authored_call`], for the only change of a request that has `status` if the call succeeds. The audit log gets its entry
-    /// with the same commit.
+    /// Like [`Self::authored_call`], for the only change of a request that has `status` if the call succeeds. The audit
+    /// log gets its entry with the same commit.
     pub(crate) fn deciding_call<T>(&self, message: T, status: StatusCode) -> Request<T> {
         let mut request = self.authored_call(message);
         if let Some(entry) = self.caller.audit_entry() {
@@ -141,7 +142,8 @@ impl Swarm {
         request
     }
 
-    /// Names the object in a request's body for the audit log. For a limited caller, it joins the stack with which its name begins.
+    /// Names the object in a request's body for the audit log. For a limited caller, it joins the stack with which its
+    /// name begins.
     pub(crate) fn adopt(&self, annotations: &mut Option<v1::Annotations>) {
         let Some(annotations) = annotations else { return };
         if let Some(permit) = self.caller.permit() {
@@ -150,8 +152,8 @@ impl Swarm {
         self.caller.note_object(&annotations.name, annotations.stack());
     }
 
-    /// Repeats a call while it is refused because tasks are still stopping. Clients often remove a service, and immediately
-    /// afterwards the networks, secrets and configs that it used.
+    /// Repeats a call while it is refused because tasks are still stopping. Clients often remove a service, and
+    /// immediately afterwards the networks, secrets and configs that it used.
     pub(crate) async fn retry_while_draining<'a, T>(
         &self,
         remove: impl Fn() -> BoxFuture<'a, Result<T, Status>>,
@@ -181,8 +183,8 @@ pub(crate) struct Follower {
 }
 
 impl Follower {
-    /// Waits until the event stream of a swarm that the node has just joined is open, so that a client receives all events
-    /// that happen after the response.
+    /// Waits until the event stream of a swarm that the node has just joined is open, so that a client receives all
+    /// events that happen after the response.
     pub(crate) async fn catch_up(&self) {
         let mut follows = self.follows.subscribe();
         if follows.borrow().is_some() {

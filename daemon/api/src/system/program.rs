@@ -1,4 +1,5 @@
-//! `/program`: describes and replaces the program of the node's daemon. Only Skep has this request; `skep upgrade` sends it.
+//! `/program`: describes and replaces the program of the node's daemon. Only Skep has this request; `skep upgrade`
+//! sends it.
 
 use std::sync::Arc;
 
@@ -19,8 +20,8 @@ pub trait Program: Send + Sync + 'static {
     /// Describes the program that the daemon runs now.
     fn facts(&self) -> BoxFuture<'_, Result<ProgramFacts, ApiError>>;
 
-    /// Replaces the file by the upload, and restarts the daemon after the response. Changes nothing if the upload has another
-    /// digest, does not run on this node, or can't read its data.
+    /// Replaces the file by the upload, and restarts the daemon after the response. Changes nothing if the upload has
+    /// another digest, does not run on this node, or can't read its data.
     fn replace(&self, digest: Digest, upload: Upload) -> BoxFuture<'_, Result<(), ApiError>>;
 }
 

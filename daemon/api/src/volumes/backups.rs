@@ -169,7 +169,8 @@ pub(crate) async fn restore(swarm: Swarm, job: Job) -> Result<Response, ApiError
 
 /// Answers with the progress and the result of some work. It is cancelled if the client disconnects.
 ///
-/// `measure` finds the total size if the work does not know it. It starts with the first message, so short work does not pay for it.
+/// `measure` finds the total size if the work does not know it. It starts with the first message, so short work does
+/// not pay for it.
 fn respond<T: Send + 'static, R: Serialize + 'static>(
     work: Work<T>,
     measure: impl Future<Output = Option<u64>> + Send + 'static,

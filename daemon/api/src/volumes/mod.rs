@@ -148,8 +148,8 @@ pub(crate) async fn remove(
     let (volumes, owned) = (engine.volumes().clone(), name.clone());
     let has_only_kept =
         tokio::task::spawn_blocking(move || volumes.find(&owned).is_err() && volumes.is_kept(&owned)).await?;
-    // `kept`: the user has named this node, and so means its copy from before a move, and never the volume of another node. The
-    // name of a service's directory has slashes without naming a node.
+    // `kept`: the user has named this node, and so means its copy from before a move, and never the volume of another
+    // node. The name of a service's directory has slashes without naming a node.
     let claim = engine.volumes().claim(&name);
     let is_owner = !has_only_kept && (claim.named || claim.has_data);
     let is_local = params.flag("kept") && !name.contains(':') && !is_owner;
@@ -172,8 +172,8 @@ pub(crate) async fn remove(
 /// Since this version, only anonymous volumes are pruned, unless the filter `all` is set.
 const ANONYMOUS_ONLY_SINCE: ApiVersion = ApiVersion(1, 42);
 
-/// Removes volumes that no container uses. Those of services and stacks stay, also while they have no tasks. What a removed service
-/// has left goes only with the filter `all`.
+/// Removes volumes that no container uses. Those of services and stacks stay, also while they have no tasks. What a
+/// removed service has left goes only with the filter `all`.
 pub(crate) async fn prune(
     State(engine): State<Engine>,
     cluster: Swarm,

@@ -49,7 +49,8 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
     }
 }
 
-/// On a manager, ends a volume that this node does not have: one that is missing, or a directory. Returns whether there was one.
+/// On a manager, ends a volume that this node does not have: one that is missing, or a directory. Returns whether there
+/// was one.
 ///
 /// # Errors
 /// The volume is on another node. Its data is removed only by a request that names the node.

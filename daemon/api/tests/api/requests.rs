@@ -1,5 +1,5 @@
-//! Tests of the Engine API over a unix socket, with an in-memory node. The routes that need a container engine are tested
-//! with a daemon, in `tests/tests/clusters/engine/api.rs`.
+//! Tests of the Engine API over a unix socket, with an in-memory node. The routes that need a container engine are
+//! tested with a daemon, in `tests/tests/clusters/engine/api.rs`.
 
 use crate::api_fake::Mount;
 use crate::server::{DEADLINE, Server, service};

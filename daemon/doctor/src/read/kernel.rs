@@ -1,5 +1,5 @@
-//! Tries the kernel's features in a new network namespace, which is removed with everything in it. A name in a list of modules
-//! would not show whether the kernel can load the module.
+//! Tries the kernel's features in a new network namespace, which is removed with everything in it. A name in a list of
+//! modules would not show whether the kernel can load the module.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

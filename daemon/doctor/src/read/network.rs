@@ -108,7 +108,8 @@ fn manager(table: &TableId, chains: &[ChainInfo]) -> &'static str {
     }
 }
 
-/// Whether the table has a rule about what Skep needs. The rules of other programs have many forms, so their bytes are searched.
+/// Whether the table has a rule about what Skep needs. The rules of other programs have many forms, so their bytes are
+/// searched.
 fn has_exception(
     socket: &mut Socket,
     table: &TableId,

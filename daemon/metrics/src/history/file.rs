@@ -1,8 +1,8 @@
 //! The file with the history: one ring of slots for each resolution.
 //!
-//! The time of a frame determines its slot. So the file has a fixed size and no index, and nothing is read at the start. Each slot has
-//! a checksum and its time: one that is damaged, or left from an earlier turn of its ring, is a gap. Nothing is synced, and a slot uses
-//! only the blocks that it fills.
+//! The time of a frame determines its slot. So the file has a fixed size and no index, and nothing is read at the
+//! start. Each slot has a checksum and its time: one that is damaged, or left from an earlier turn of its ring, is a
+//! gap. Nothing is synced, and a slot uses only the blocks that it fills.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -1,4 +1,5 @@
-//! The history of a node. `rates` makes a frame of two readings, `file` stores frames, and `window` selects them for a request.
+//! The history of a node. `rates` makes a frame of two readings, `file` stores frames, and `window` selects them for a
+//! request.
 
 pub(crate) mod file;
 mod frame;

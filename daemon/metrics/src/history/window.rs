@@ -21,7 +21,8 @@ pub enum QueryError {
     Points,
 }
 
-/// Equal periods that end with the newest measurement. They begin at multiples of their length, so all nodes choose the same ones.
+/// Equal periods that end with the newest measurement. They begin at multiples of their length, so all nodes choose the
+/// same ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
     /// The start of the first period in Unix seconds.

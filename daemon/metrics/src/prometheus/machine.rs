@@ -125,7 +125,8 @@ fn process(families: &mut Families) -> procfs::ProcResult<()> {
     Ok(())
 }
 
-/// The root, the file system of the data directory, and one mount of each block device. Those of servers are left out: they may hang.
+/// The root, the file system of the data directory, and one mount of each block device. Those of servers are left out:
+/// they may hang.
 fn file_systems(families: &mut Families, data_dir: &Path) -> procfs::ProcResult<()> {
     let (mounts, mut devices) = (Process::myself()?.mountinfo()?.0, BTreeSet::new());
     let above = |path: &Path| {

@@ -1,4 +1,5 @@
-//! The figures under the names that dashboards know: those of cAdvisor, node-exporter and Docker. Skep's own begin with `skep_`.
+//! The figures under the names that dashboards know: those of cAdvisor, node-exporter and Docker. Skep's own begin with
+//! `skep_`.
 //!
 //! `docs/reference/metrics.md` lists them.
 

@@ -12,7 +12,8 @@ async fn the_error_names_the_expired_certificate_on_either_side() {
     let error = error_of(&own, &manager).await;
     assert!(error.contains("expired at") && error.contains("clock says"), "{error}");
 
-    // Members accept certificates whose validity has not begun: with a clock that is behind, or from a manager that was ahead.
+    // Members accept certificates whose validity has not begun: with a clock that is behind, or from a manager that was
+    // ahead.
     let made = state.identity(Role::Worker, DAY, &shifted(DAY * 3, true));
     let early = Identity::new(&made.root_pem, &made.chain_pem, &made.key_pem, &past).unwrap();
     assert_call_succeeds(&manager.node(early, past), &manager).await;

@@ -1,7 +1,7 @@
 //! The HTTP backend for `gix`, on the client of builds.
 //!
-//! The backend that comes with `gix` refuses tokens for `http://` addresses, leaves them to `reqwest` in redirects, reads
-//! answers of any size, and can't be cancelled.
+//! The backend that comes with `gix` refuses tokens for `http://` addresses, leaves them to `reqwest` in redirects,
+//! reads answers of any size, and can't be cancelled.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};

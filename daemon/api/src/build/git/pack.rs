@@ -1,8 +1,8 @@
 //! Finds and reads the objects of a pack file, with limited memory. `gix` decodes the entries and applies the deltas.
 //!
-//! The index is built here, because the one of `gix` needs memory without a limit: it holds the base of each level of a tree of
-//! deltas. `gix` also reads every file into memory; here, only deltas are. The test `the_index_of_gix_needs_too_much_memory`
-//! shows both.
+//! The index is built here, because the one of `gix` needs memory without a limit: it holds the base of each level of a
+//! tree of deltas. `gix` also reads every file into memory; here, only deltas are. The test
+//! `the_index_of_gix_needs_too_much_memory` shows both.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
