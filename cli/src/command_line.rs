@@ -270,8 +270,8 @@ fn requested_color(arguments: &[String]) -> ColorChoice {
     value.and_then(|value| value.parse().ok()).unwrap_or_default()
 }
 
-/// Allows option values to start with a hyphen, so that `--replicas -1` fails with "invalid value" and not with "unexpected
-/// argument".
+/// Allows option values to start with a hyphen, so that `--replicas -1` fails with "invalid value" and not with
+/// "unexpected argument".
 fn allow_hyphen_values(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
         let one = arg.get_num_args().is_none_or(|values| values == ValueRange::SINGLE);

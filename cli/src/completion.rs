@@ -37,7 +37,8 @@ enum Kind {
     VolumeMount,
 }
 
-/// If a shell has started this process to complete a word, prints the candidates and exits. Call before threads are started.
+/// If a shell has started this process to complete a word, prints the candidates and exits. Call before threads are
+/// started.
 pub(crate) fn answer_shell() {
     CompleteEnv::with_factory(|| with_names(command_line::definition(), "")).var(VARIABLE).complete();
 }

@@ -1,5 +1,5 @@
-//! The user's credentials for registries. They are in `~/.docker/config.json` and its credential helpers, shared with the `docker`
-//! command. Types that contain them have no `Debug`.
+//! The user's credentials for registries. They are in `~/.docker/config.json` and its credential helpers, shared with
+//! the `docker` command. Types that contain them have no `Debug`.
 
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -1,4 +1,5 @@
-//! `skep`: the command line. It sends requests to a node's Engine API and prints the responses; `skep daemon` runs a node.
+//! `skep`: the command line. It sends requests to a node's Engine API and prints the responses; `skep daemon` runs a
+//! node.
 #![forbid(unsafe_code)]
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "doc comments are the help texts")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "output belongs to the command line")]

@@ -48,7 +48,8 @@ impl Need {
 pub(crate) struct Viewer(pub(crate) Option<CallerIdentity>);
 
 impl Viewer {
-    /// Leaves out a request that would be refused. The audit log stores each refusal, and a screen would add one every ten seconds.
+    /// Leaves out a request that would be refused. The audit log stores each refusal, and a screen would add one every
+    /// ten seconds.
     pub(crate) async fn ask<T>(&self, need: Need, request: impl Future<Output = Result<T>>) -> Result<T> {
         if self.0.as_ref().is_none_or(|it| need.is_met(&it.rights)) { request.await } else { Err(Error::Lacks(need)) }
     }

@@ -1,7 +1,8 @@
-//! The figures of screens. To read them, a manager asks every node: that takes long if one hangs, and costs much if there are many.
+//! The figures of screens. To read them, a manager asks every node: that takes long if one hangs, and costs much if
+//! there are many.
 //!
-//! So a screen waits only briefly, and otherwise shows the figures that were read before, with their time. The request goes on, and
-//! the browser fetches the screen again.
+//! So a screen waits only briefly, and otherwise shows the figures that were read before, with their time. The request
+//! goes on, and the browser fetches the screen again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Connects a WebSocket to a shell in a task. Binary messages are the terminal's bytes. A text from the browser is a new size, and
-//! one to the browser says why the shell has ended.
+//! Connects a WebSocket to a shell in a task. Binary messages are the terminal's bytes. A text from the browser is a
+//! new size, and one to the browser says why the shell has ended.
 
 use std::time::Duration;
 
@@ -72,7 +72,8 @@ async fn relay(client: &Client, task: &str, socket: &mut WebSocket) -> Result<St
         }
     }
     let mut state = required(client.execs().get(&process)).await?;
-    // The API can't signal a process, and a terminal has no end of input. So a shell that has lost its browser gets these keys.
+    // The API can't signal a process, and a terminal has no end of input. So a shell that has lost its browser gets
+    // these keys.
     for key in HANG_UP {
         if state.running != Some(true) {
             break;

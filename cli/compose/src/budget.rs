@@ -1,5 +1,5 @@
-//! Limits the memory and time that a project can take. Aliases, variables, port ranges, `include`, `extends` and `env_file` all
-//! repeat data, so a small file can stand for gigabytes.
+//! Limits the memory and time that a project can take. Aliases, variables, port ranges, `include`, `extends` and
+//! `env_file` all repeat data, so a small file can stand for gigabytes.
 
 use std::cell::Cell;
 

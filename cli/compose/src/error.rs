@@ -17,7 +17,8 @@ pub struct Error {
     pub more: Vec<Error>,
 }
 
-/// What is wrong with a file or a key. No variant contains the value of a variable in `environment`, which is often a secret.
+/// What is wrong with a file or a key. No variant contains the value of a variable in `environment`, which is often a
+/// secret.
 #[derive(Debug, thiserror::Error)]
 pub enum Problem {
     /// No file was named, and the directory has none with a default name.

@@ -10,7 +10,8 @@ use crate::error::{Problem, Result};
 /// Maximum number of entries that are read from a directory. No larger directory travels with a stack.
 pub(crate) const MAX_ENTRIES: usize = 64;
 
-/// Reads the files of a project. The command line implements it with deadlines and limits, tests and the fuzzer without a disk.
+/// Reads the files of a project. The command line implements it with deadlines and limits, tests and the fuzzer without
+/// a disk.
 pub trait ProjectFiles {
     /// The content of a file; that of standard input for the path `-`.
     ///

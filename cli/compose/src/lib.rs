@@ -1,10 +1,11 @@
 //! Compose files: reads them as Compose does, and describes them as the document of a stack.
 //!
-//! [`Project::load`] replaces the variables, follows `include` and `extends`, merges the files, and reads the result into types.
-//! [`Project::convert`] makes the document for the managers. Each key is honoured, refused, or named as without effect.
+//! [`Project::load`] replaces the variables, follows `include` and `extends`, merges the files, and reads the result
+//! into types. [`Project::convert`] makes the document for the managers. Each key is honoured, refused, or named as
+//! without effect.
 //!
-//! The reference is `docker compose config`: the tests give both programs the same files. The published crates for Compose files have
-//! types for the final document only, and variables, merging and `extends` come before that.
+//! The reference is `docker compose config`: the tests give both programs the same files. The published crates for
+//! Compose files have types for the final document only, and variables, merging and `extends` come before that.
 //!
 //! # Walk: a Compose file
 //!
@@ -61,7 +62,8 @@ impl Project {
         load::project(sources)
     }
 
-    /// The variables that the files use without a default, and that have no value. They were replaced with an empty text.
+    /// The variables that the files use without a default, and that have no value. They were replaced with an empty
+    /// text.
     pub fn unset_variables(&self) -> &[String] {
         &self.unset_variables
     }
@@ -69,7 +71,8 @@ impl Project {
     /// The project as a stack of this name. Reads the files of secrets, configs and bind mounts.
     ///
     /// # Errors
-    /// A swarm can't honour a key, a file can't be read, or a service refers to something that the project does not define.
+    /// A swarm can't honour a key, a file can't be read, or a service refers to something that the project does not
+    /// define.
     pub fn convert(&self, stack: &str, access: &dyn ProjectFiles) -> Result<Converted, Error> {
         convert::stack(self, stack, access)
     }

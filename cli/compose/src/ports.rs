@@ -16,8 +16,8 @@ pub struct NewPort {
     pub address: Option<IpAddr>,
 }
 
-/// Removes the ports for which `remove` is true, with their labels, and adds others. Ports that differ only in their address become
-/// one entry.
+/// Removes the ports for which `remove` is true, with their labels, and adds others. Ports that differ only in their
+/// address become one entry.
 pub fn replace_ports(spec: &mut ServiceSpec, remove: impl Fn(&EndpointPortConfig) -> bool, add: Vec<NewPort>) {
     let before = spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.ports.clone()).unwrap_or_default();
     let (removed, mut ports): (Vec<_>, Vec<_>) = before.into_iter().partition(remove);

@@ -1,5 +1,5 @@
-//! The steps of a build on a terminal. Those that run are at the bottom, each with the end of its output. A complete step becomes
-//! one line above them, and only one that fails keeps its output.
+//! The steps of a build on a terminal. Those that run are at the bottom, each with the end of its output. A complete
+//! step becomes one line above them, and only one that fails keeps its output.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -133,8 +133,8 @@ async fn revision_of(client: &Client, service: &str) -> Result<u64> {
     Ok(client.services().history(service).await?.first().map_or(0, |newest| newest.revision))
 }
 
-/// Waits until the services run with the new content. The same content changes no service, but an earlier attempt may have failed, or
-/// may still be in progress.
+/// Waits until the services run with the new content. The same content changes no service, but an earlier attempt may
+/// have failed, or may still be in progress.
 async fn wait_for(client: &Client, kind: ObjectKind, users: &[UsingService]) -> Result<()> {
     let (mut changed, mut failed) = (Vec::new(), Vec::new());
     for UsingService { id, name, revision, is_current } in users {

@@ -31,7 +31,8 @@ pub(crate) struct HealthFlags {
 }
 
 impl HealthFlags {
-    /// Writes the given flags to a health check, and leaves its other fields as they are. Without flags, none is created.
+    /// Writes the given flags to a health check, and leaves its other fields as they are. Without flags, none is
+    /// created.
     pub(crate) fn apply(&self, check: &mut Option<HealthConfig>) -> Result<(), parse::Error> {
         let old = check.clone().unwrap_or_default();
         let time = |text| parse::given(text, parse::nanoseconds);

@@ -1,4 +1,5 @@
-//! Reads small input files into memory. Their size is limited, because a path may name a device or a pipe that never ends.
+//! Reads small input files into memory. Their size is limited, because a path may name a device or a pipe that never
+//! ends.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,4 +1,5 @@
-//! Parses values of flags into the types of the API: durations, times, sizes, CPUs, ports, mounts and other lists of options.
+//! Parses values of flags into the types of the API: durations, times, sizes, CPUs, ports, mounts and other lists of
+//! options.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -214,7 +215,8 @@ pub(crate) struct ServicePort {
     pub(crate) address: Option<IpAddr>,
 }
 
-/// Parses `8080:80/udp`, `80`, `127.0.0.1:8000-8002:80-82`, or `published=8080,target=80,protocol=tcp,mode=host,host_ip=::1`.
+/// Parses `8080:80/udp`, `80`, `127.0.0.1:8000-8002:80-82`, or
+/// `published=8080,target=80,protocol=tcp,mode=host,host_ip=::1`.
 pub(crate) fn publish(text: &str) -> Result<Vec<ServicePort>> {
     if text.contains('=') {
         return Ok(vec![publish_long(text)?]);

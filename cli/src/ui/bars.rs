@@ -12,7 +12,8 @@ use crate::ui::style::printable;
 /// Bars are redrawn without news, too, so that rate and time left show a stalled transfer.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The layout of a line. Each starts with the bar's prefix, and ends with its message, which is cut at the terminal's edge.
+/// The layout of a line. Each starts with the bar's prefix, and ends with its message, which is cut at the terminal's
+/// edge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layout {
     /// A transfer of known size: bar, bytes, rate and time left.
@@ -23,7 +24,8 @@ pub(crate) enum Layout {
     Count,
     /// Work of unknown length: a spinner and the elapsed time.
     Spinner,
-    /// One of several steps: a spinner and the elapsed time before the prefix. The message is not cut, and may add lines below.
+    /// One of several steps: a spinner and the elapsed time before the prefix. The message is not cut, and may add
+    /// lines below.
     Step,
     /// Only prefix and message, for what waits or has finished.
     Text,

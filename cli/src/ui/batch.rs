@@ -1,4 +1,5 @@
-//! Commands that take several names. A failure for one name does not stop the others; all failures are reported at the end.
+//! Commands that take several names. A failure for one name does not stop the others; all failures are reported at the
+//! end.
 
 use anyhow::{Result, bail};
 use serde_json::Value;

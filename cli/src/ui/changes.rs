@@ -16,7 +16,8 @@ pub(crate) fn width() -> usize {
     output::terminal_width().unwrap_or(usize::MAX)
 }
 
-/// Breaks a text into lines of at most `width` characters, if its words allow that. Lines after the first one start with `indent`.
+/// Breaks a text into lines of at most `width` characters, if its words allow that. Lines after the first one start
+/// with `indent`.
 pub(crate) fn wrap(text: &str, width: usize, indent: &str) -> String {
     if measure_text_width(text) <= width {
         return text.to_owned();

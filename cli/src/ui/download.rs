@@ -12,8 +12,8 @@ use skep_client::ByteStream;
 use crate::ui::bars::Bars;
 use crate::ui::output;
 
-/// Writes a stream to `path`, or to standard output. A file is replaced only by a complete archive, which is on disk when this
-/// returns.
+/// Writes a stream to `path`, or to standard output. A file is replaced only by a complete archive, which is on disk
+/// when this returns.
 pub(crate) async fn write(mut stream: ByteStream, path: Option<&Path>) -> Result<()> {
     let Some(path) = path else {
         while let Some(piece) = stream.next().await {

@@ -117,8 +117,8 @@ async fn last(client: &Client, tasks: &[Task], preceding: &str) -> Option<String
     Some(text)
 }
 
-/// Describes a failure that the managers have recorded. `when` starts the text. Each line of the log has a mark, so that it can't
-/// pose as a line of the command.
+/// Describes a failure that the managers have recorded. `when` starts the text. Each line of the log has a mark, so
+/// that it can't pose as a line of the command.
 pub(crate) fn recorded(when: &str, failure: &TaskFailure, width: usize) -> String {
     let TaskFailure { task, node, image, error, output, .. } = failure;
     let error = error.strip_prefix("task: ").unwrap_or(error).replace('\n', " ");

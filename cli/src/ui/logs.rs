@@ -1,7 +1,7 @@
 //! Prints the logs of services and tasks, each line with its task and node.
 //!
-//! A pipe gets the lines as they arrive. On a terminal they are sorted by time and aligned, because the nodes send the log of
-//! one task after that of another.
+//! A pipe gets the lines as they arrive. On a terminal they are sorted by time and aligned, because the nodes send the
+//! log of one task after that of another.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};

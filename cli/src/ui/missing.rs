@@ -13,7 +13,8 @@ const ALTERNATIVES: [(&[&str], &str); 2] = [
 /// Groups whose commands Skep implements completely.
 const GROUPS: [&str; 9] = ["config", "lab", "network", "node", "secret", "service", "stack", "swarm", "task"];
 
-/// Returns an error with a hint if the user entered a command that only Docker has. `words`: the arguments of the command line.
+/// Returns an error with a hint if the user entered a command that only Docker has. `words`: the arguments of the
+/// command line.
 pub(crate) fn hint(error: &clap::Error, words: &[String]) -> Option<Hinted> {
     let ErrorKind::InvalidSubcommand = error.kind() else { return None };
     let Some(ContextValue::String(command)) = error.get(ContextKind::InvalidSubcommand) else { return None };

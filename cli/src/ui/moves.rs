@@ -1,5 +1,5 @@
-//! Watches moves of volumes, and the services that a move or a drain has interrupted. The managers do the work, so it goes on when
-//! the client ends.
+//! Watches moves of volumes, and the services that a move or a drain has interrupted. The managers do the work, so it
+//! goes on when the client ends.
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the target may fail to confirm the switch.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long services may lack the same tasks: when one has no node, when one has failed, and while they start. A task has no node for
-/// a moment while its predecessor ends, and it may have to fetch a large image.
+/// How long services may lack the same tasks: when one has no node, when one has failed, and while they start. A task
+/// has no node for a moment while its predecessor ends, and it may have to fetch a large image.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 const FAILING_TIMEOUT: Duration = Duration::from_secs(60);
 const START_TIMEOUT: Duration = Duration::from_secs(600);

@@ -144,7 +144,8 @@ pub(crate) fn pretty(value: &impl Serialize) -> Result<String> {
     Ok(String::from_utf8(out)?)
 }
 
-/// The text of an error: its messages on one line, then the hints. It may quote foreign files, so control characters are replaced.
+/// The text of an error: its messages on one line, then the hints. It may quote foreign files, so control characters
+/// are replaced.
 pub(crate) fn error_text(error: &anyhow::Error) -> String {
     skep_common::text::lines(&skep_common::error_chain(error.as_ref()))
 }

@@ -1,4 +1,5 @@
-//! Colours. Code chooses a [`Tone`] by meaning; `--color`, `NO_COLOR` and the kind of the output decide whether it is shown.
+//! Colours. Code chooses a [`Tone`] by meaning; `--color`, `NO_COLOR` and the kind of the output decide whether it is
+//! shown.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! The requests. Each kind is repeated on its own, so one that hangs delays no other: a manager without a quorum still reports
-//! its conditions.
+//! The requests. Each kind is repeated on its own, so one that hangs delays no other: a manager without a quorum still
+//! reports its conditions.
 //!
 //! All tasks are read every two seconds, with a connection for each request.
 
@@ -88,7 +88,8 @@ pub(crate) fn updates<'a>(client: &'a Client, known_role: &'a Cell<NodeRole>) ->
     ])
 }
 
-/// Repeats a request. A slow answer makes the pause as long as the answer took, which limits the load on a large cluster.
+/// Repeats a request. A slow answer makes the pause as long as the answer took, which limits the load on a large
+/// cluster.
 fn repeat<T, F: Future<Output = Result<T>>>(
     pause: Duration,
     deadline: Duration,

@@ -1,7 +1,8 @@
 //! `skep top` on a terminal: services, tasks and nodes with what they use, their logs, and a shell.
 //!
-//! `feeds` asks the node, `app` turns answers and keys into a state, and `draw` shows that state. Only `feeds`, `shell` and
-//! `terminal` have input or output. The loop in this module connects them; it waits for no request, so keys always work.
+//! `feeds` asks the node, `app` turns answers and keys into a state, and `draw` shows that state. Only `feeds`, `shell`
+//! and `terminal` have input or output. The loop in this module connects them; it waits for no request, so keys always
+//! work.
 #![forbid(unsafe_code)]
 
 mod app;

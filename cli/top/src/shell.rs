@@ -1,5 +1,5 @@
-//! Opens a shell in a container. It runs `skep exec` as a child, because that command reads its input on a thread that only
-//! ends with its process.
+//! Opens a shell in a container. It runs `skep exec` as a child, because that command reads its input on a thread that
+//! only ends with its process.
 
 use std::io::{self, Write};
 use std::process::Stdio;

@@ -1,5 +1,5 @@
-//! All changes of the swarm. `GET /action` asks the user, and `POST /action` sends the request. The API decides whether the caller
-//! may make a change.
+//! All changes of the swarm. `GET /action` asks the user, and `POST /action` sends the request. The API decides whether
+//! the caller may make a change.
 
 mod question;
 mod request;

@@ -47,8 +47,8 @@ pub(crate) fn section_with(title: &str, beside: Markup, content: Markup) -> Mark
     html! { section id={ "section-" (title.replace(' ', "-")) } { header { h2 { (title) } (beside) } (content) } }
 }
 
-/// A table. A heading that starts with `~` is left out on a narrow screen, and one that ends with `#` belongs to numbers. The cells
-/// have the classes `wide` and `number` for that.
+/// A table. A heading that starts with `~` is left out on a narrow screen, and one that ends with `#` belongs to
+/// numbers. The cells have the classes `wide` and `number` for that.
 pub(crate) fn table(headings: &[&str], rows: Markup) -> Markup {
     html! {
         div.panel { table {

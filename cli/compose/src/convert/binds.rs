@@ -1,7 +1,8 @@
 //! Bind mounts. For Compose, their source is on the machine that has the Compose file; a task may run on any node.
 //!
-//! Small files with a relative path therefore travel with the stack, as configs or secrets. Any other source is a path on the task's
-//! node. It is created there only if it is a directory for data, and the plan says so. Otherwise a node that lacks it rejects the task.
+//! Small files with a relative path therefore travel with the stack, as configs or secrets. Any other source is a path
+//! on the task's node. It is created there only if it is a directory for data, and the plan says so. Otherwise a node
+//! that lacks it rejects the task.
 
 use std::collections::BTreeSet;
 use std::hash::Hasher;
@@ -19,7 +20,8 @@ use crate::model::{ComposeFile, ComposeMountType, ServiceMount, TextMap};
 
 /// Maximum size of a file that travels: that of a secret.
 const MAX_FILE_BYTES: u64 = 500 << 10;
-/// Maximum size of all files of a directory that travels. Managers keep them in memory, for each revision that has changed them.
+/// Maximum size of all files of a directory that travels. Managers keep them in memory, for each revision that has
+/// changed them.
 const MAX_DIRECTORY_BYTES: u64 = 1 << 20;
 /// Maximum length of the name of a secret or config.
 const MAX_OBJECT_NAME: usize = 64;
@@ -194,7 +196,8 @@ impl Converter<'_> {
         })
     }
 
-    /// The file at a path, or all files below it in the order of their paths. The error is the reason why they do not travel.
+    /// The file at a path, or all files below it in the order of their paths. The error is the reason why they do not
+    /// travel.
     fn small_files(&self, path: &Path, info: PathInfo) -> Result<Vec<CarriedFile>, StayReason> {
         let (mut pending, mut found, mut entries, mut bytes) = (vec![(path.to_owned(), info)], Vec::new(), 0, 0);
         while let Some((path, info)) = pending.pop() {
@@ -239,8 +242,8 @@ impl Converter<'_> {
     }
 
     fn carry_directory(&mut self, source: &Path, found: Vec<CarriedFile>, target: &str, files: &mut ContainerFiles) {
-        // Like the bind mount, this hides what the image has in the directory. The files are mounted on it, and its mode makes it
-        // read-only afterwards.
+        // Like the bind mount, this hides what the image has in the directory. The files are mounted on it, and its
+        // mode makes it read-only afterwards.
         let directory =
             |path: &str| tmpfs(path, MountTmpfsOptions { size_bytes: Some(4096), mode: Some(0o555), options: None });
         files.mounts.push(directory(target));
@@ -286,7 +289,8 @@ impl Converter<'_> {
     }
 }
 
-/// The name of the config for a file: `shop_app.conf-1a2b3c4d`. The hash of the path tells files of the same name apart.
+/// The name of the config for a file: `shop_app.conf-1a2b3c4d`. The hash of the path tells files of the same name
+/// apart.
 fn object_name(stack: &str, relative: &str) -> String {
     let mut hasher = fnv::FnvHasher::default();
     hasher.write(format!("{stack}/{relative}").as_bytes());
@@ -297,8 +301,8 @@ fn object_name(stack: &str, relative: &str) -> String {
     start + &hash
 }
 
-/// Whether a writable file is a place for data. Most are settings that lack only `:ro`, but not an empty or binary file, a log, or the
-/// certificates of Traefik.
+/// Whether a writable file is a place for data. Most are settings that lack only `:ro`, but not an empty or binary
+/// file, a log, or the certificates of Traefik.
 fn holds_data(CarriedFile { path, content, .. }: &CarriedFile) -> bool {
     content.is_empty()
         || content.contains(&0)
@@ -306,7 +310,8 @@ fn holds_data(CarriedFile { path, content, .. }: &CarriedFile) -> bool {
         || path.extension().is_some_and(|end| end == "log")
 }
 
-/// Whether a path ends like that of a file, such as `app.conf` or `Caddyfile`, and not like `conf.d`, `pg16.4` or `example.com`.
+/// Whether a path ends like that of a file, such as `app.conf` or `Caddyfile`, and not like `conf.d`, `pg16.4` or
+/// `example.com`.
 fn is_named_like_a_file(path: &Path) -> bool {
     const ENDINGS: &str = "cfg cnf conf crt db env html ini js json key log pem php properties py sh sock sql sqlite sqlite3 toml txt xml yaml yml";
     let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -1,5 +1,5 @@
-//! How many tasks a service has, where they run, with which resources, and how they are replaced. Most settings have two keys: one
-//! below `deploy`, and an older one in the service.
+//! How many tasks a service has, where they run, with which resources, and how they are replaced. Most settings have
+//! two keys: one below `deploy`, and an older one in the service.
 
 use std::collections::HashMap;
 
@@ -31,7 +31,8 @@ fn either<T: PartialEq>(key: &str, own: Option<T>, other_key: &'static str, othe
     }
 }
 
-/// `is_awaited`: another service waits for its end, which makes it a job. A job runs once, and again when its specification changes.
+/// `is_awaited`: another service waits for its end, which makes it a job. A job runs once, and again when its
+/// specification changes.
 pub(super) fn mode(service: &ComposeService, is_awaited: bool) -> Result<ServiceSpecMode> {
     let replicas = either("scale", service.scale, "deploy.replicas", service.deploy.replicas)?;
     let (tasks, mut mode) = (Some(replicas.map_or(1, i64::from)), ServiceSpecMode::default());

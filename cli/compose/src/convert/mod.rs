@@ -1,5 +1,5 @@
-//! Converts a project to the document of a stack. The managers validate the values; this module refuses what a specification can't
-//! express, and notes what a swarm does differently from Compose.
+//! Converts a project to the document of a stack. The managers validate the values; this module refuses what a
+//! specification can't express, and notes what a swarm does differently from Compose.
 
 mod binds;
 mod build;

@@ -1,5 +1,5 @@
-//! What is mounted into the containers of a service: volumes, memory, images, secrets and configs. See [`super::binds`] for files of
-//! the machine.
+//! What is mounted into the containers of a service: volumes, memory, images, secrets and configs. See [`super::binds`]
+//! for files of the machine.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,8 @@ pub(super) struct ContainerFiles {
     pub(super) mounts: Vec<Mount>,
     pub(super) secrets: Vec<TaskSpecContainerSpecSecrets>,
     pub(super) configs: Vec<TaskSpecContainerSpecConfigs>,
-    /// The paths at which the Compose file mounts something. That hides the content of a directory which is mounted above.
+    /// The paths at which the Compose file mounts something. That hides the content of a directory which is mounted
+    /// above.
     pub(super) targets: BTreeSet<PathBuf>,
 }
 
@@ -142,7 +143,8 @@ impl Converter<'_> {
         Ok(())
     }
 
-    /// The first task creates a volume, so each mount has the settings and the labels of the volume, with the name of the stack.
+    /// The first task creates a volume, so each mount has the settings and the labels of the volume, with the name of
+    /// the stack.
     fn volume(&mut self, mount: &ServiceMount, common: Mount) -> Result<Mount> {
         let mut settings = MountVolumeOptions {
             no_copy: given(mount.volume.nocopy),

@@ -24,8 +24,8 @@ const PREDEFINED: [&str; 2] = ["host", "bridge"];
 /// The names that `links` give to services, by the keys of the service and of the network.
 pub(super) type LinkNames<'a> = BTreeMap<(&'a str, &'a str), BTreeSet<&'a str>>;
 
-/// A link with a name of its own becomes an alias in the networks that both services share. All services there can resolve it, so it
-/// must not be the name of a third one.
+/// A link with a name of its own becomes an alias in the networks that both services share. All services there can
+/// resolve it, so it must not be the name of a third one.
 pub(super) fn link_names(file: &ComposeFile) -> Result<LinkNames<'_>> {
     let mut owners: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     for (key, service) in &file.services {
@@ -171,7 +171,8 @@ impl Converter<'_> {
             }
             return service.ports.iter().map(|port| self.port(port)).collect();
         }
-        // With the node's network, Compose publishes nothing either. An address would suggest a limit that does not exist.
+        // With the node's network, Compose publishes nothing either. An address would suggest a limit that does not
+        // exist.
         if service.ports.iter().any(|port| !["", "0.0.0.0", "::"].contains(&port.host_ip.as_str())) {
             return Err(
                 Problem::Contradicts("network_mode: host, with which the program chooses its addresses").at("ports")

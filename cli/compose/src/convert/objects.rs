@@ -63,8 +63,8 @@ impl Converter<'_> {
             let references = file.services.values().flat_map(|service| kind.references(service));
             let mounted: BTreeSet<&String> = references.map(|reference| &reference.source).collect();
             for (key, data) in kind.defined(file).iter().filter(|(_, data)| !data.external) {
-                // Other stacks may use what no service here does. But the secrets of builds stay on this machine, and the sources
-                // for services with another profile may be missing.
+                // Other stacks may use what no service here does. But the secrets of builds stay on this machine, and
+                // the sources for services with another profile may be missing.
                 let is_for_build = kind == DataKind::Secret && of_builds.contains(key);
                 if mounted.contains(key) || !(is_for_build || self.lacks_source(data)) {
                     let place = format!("{}s.{key}", kind.word());

@@ -1,5 +1,5 @@
-//! Keys of a service that confine its containers, or give them more rights. A key that confines takes effect or is refused, because a
-//! container must not run with more rights than its file gives it.
+//! Keys of a service that confine its containers, or give them more rights. A key that confines takes effect or is
+//! refused, because a container must not run with more rights than its file gives it.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,5 @@
-//! Makes one document of all files of a project: finds them, replaces their variables, and follows `include` and `extends`.
+//! Makes one document of all files of a project: finds them, replaces their variables, and follows `include` and
+//! `extends`.
 
 mod complete;
 mod long_forms;

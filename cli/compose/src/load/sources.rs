@@ -1,4 +1,5 @@
-//! Chooses the files, variables and profiles of a project: from flags, from Compose's own variables, or by their default names.
+//! Chooses the files, variables and profiles of a project: from flags, from Compose's own variables, or by their
+//! default names.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,8 @@ const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// Where a project comes from.
 pub struct Sources<'a> {
-    /// The Compose files; later files override earlier ones. Empty: those of `COMPOSE_FILE`, or `compose.yaml` and its override.
+    /// The Compose files; later files override earlier ones. Empty: those of `COMPOSE_FILE`, or `compose.yaml` and its
+    /// override.
     pub files: Vec<PathBuf>,
     /// Files with variables. Empty: those of `COMPOSE_ENV_FILES`, or `.env` in the directory of the first Compose file.
     pub env_files: Vec<PathBuf>,

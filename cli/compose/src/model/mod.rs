@@ -1,4 +1,5 @@
-//! The types of the final document: one field for each key that Skep honours. [`other_keys`] lists the rest of the specification.
+//! The types of the final document: one field for each key that Skep honours. [`other_keys`] lists the rest of the
+//! specification.
 //!
 //! The names of the fields are the keys. An empty text, list or mapping means the same as a missing key.
 

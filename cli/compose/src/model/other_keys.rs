@@ -1,7 +1,8 @@
-//! The keys of the Compose specification that Skep does not honour. `docs/reference/compose.md` is generated from this table.
+//! The keys of the Compose specification that Skep does not honour. `docs/reference/compose.md` is generated from this
+//! table.
 //!
-//! A key is without effect only if the application runs the same without it. One that protects something, such as an address, a limit
-//! or a permission, is refused.
+//! A key is without effect only if the application runs the same without it. One that protects something, such as an
+//! address, a limit or a permission, is refused.
 
 use super::ComposeFile;
 use crate::syntax::Yaml;

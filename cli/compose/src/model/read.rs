@@ -1,7 +1,8 @@
 //! Reads the merged document into its types.
 //!
-//! After variables are replaced, any value may be a text, so numbers and booleans are also parsed from texts. Each key of a mapping
-//! is a field of its type, an extension (`x-…`), one of the [other keys](super::other_keys), or an error: none can get lost.
+//! After variables are replaced, any value may be a text, so numbers and booleans are also parsed from texts. Each key
+//! of a mapping is a field of its type, an extension (`x-…`), one of the [other keys](super::other_keys), or an error:
+//! none can get lost.
 
 use std::fmt::Display;
 

@@ -6,8 +6,8 @@ use super::variables::{Environment, Interpolation};
 use crate::budget::VALUE_BYTES;
 use crate::error::Problem;
 
-/// Adds the variables of a file to `found`. A value may refer to the variables of `outer` and, after those, to the ones in `found`. A
-/// name without a value gets that of `outer`.
+/// Adds the variables of a file to `found`. A value may refer to the variables of `outer` and, after those, to the ones
+/// in `found`. A name without a value gets that of `outer`.
 pub(crate) fn parse(text: &str, outer: Interpolation<'_>, found: &mut Environment) -> Result<(), Problem> {
     let mut rest = text.trim_start();
     while !rest.is_empty() {
@@ -63,8 +63,8 @@ fn split_line(text: &str) -> (&str, &str) {
     text.split_once('\n').unwrap_or((text, ""))
 }
 
-/// The value at the beginning of a text, and the text after it. In the value, `$$` stands for a dollar sign that starts no reference.
-/// `None`: a quotation mark is not closed.
+/// The value at the beginning of a text, and the text after it. In the value, `$$` stands for a dollar sign that starts
+/// no reference. `None`: a quotation mark is not closed.
 fn value(text: &str) -> Option<(String, &str)> {
     let text = text.trim_start_matches(|character: char| character.is_whitespace() && character != '\n');
     let mut characters = text.chars();

@@ -1,5 +1,6 @@
-//! The small languages of a project: YAML, references to variables, files with variables, and command lines. Each is read as
-//! Compose reads it, also where another reading would be more natural: users have tried their files with Compose.
+//! The small languages of a project: YAML, references to variables, files with variables, and command lines. Each is
+//! read as Compose reads it, also where another reading would be more natural: users have tried their files with
+//! Compose.
 
 pub(crate) mod env_file;
 mod scalars;
@@ -14,7 +15,8 @@ use serde::Serialize;
 /// The members of a mapping.
 pub(crate) type Members = BTreeMap<String, Yaml>;
 
-/// A value of a file. Variables and merging work on this form, because they come before the types of the values are known.
+/// A value of a file. Variables and merging work on this form, because they come before the types of the values are
+/// known.
 #[derive(Clone, Default, PartialEq, Serialize)]
 #[cfg_attr(test, derive(Debug))]
 #[serde(untagged)]

@@ -1,5 +1,5 @@
-//! The types of scalars without quotation marks. Compose has the booleans of YAML 1.2, so `NO` and `on` are texts, and the numbers
-//! and dates of YAML 1.1, so `0444` is octal.
+//! The types of scalars without quotation marks. Compose has the booleans of YAML 1.2, so `NO` and `on` are texts, and
+//! the numbers and dates of YAML 1.1, so `0444` is octal.
 
 use jiff::civil::{Date, DateTime};
 

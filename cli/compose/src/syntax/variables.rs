@@ -100,8 +100,8 @@ impl<'a> Interpolation<'a> {
         Ok((value, &argument[end + 1..]))
     }
 
-    /// The position of the brace that ends the argument of an operator. Braces in the argument count in pairs, except for one
-    /// directly after an opening brace. If they do not match, the last brace of the line ends it.
+    /// The position of the brace that ends the argument of an operator. Braces in the argument count in pairs, except
+    /// for one directly after an opening brace. If they do not match, the last brace of the line ends it.
     fn closing_brace(self, argument: &str) -> Result<usize, Problem> {
         let (mut open, mut last, mut is_counted) = (0, None, true);
         for (at, byte) in argument.bytes().enumerate().take_while(|(_, byte)| *byte != b'\n') {

@@ -1,7 +1,7 @@
 //! Builds the values of a YAML file from the events of its parser.
 //!
-//! The deserializer of the parser's crate is not used: it has other rules for scalars than Compose, it drops the tags `!reset` and
-//! `!override`, and it limits the number of aliases instead of the memory that they need.
+//! The deserializer of the parser's crate is not used: it has other rules for scalars than Compose, it drops the tags
+//! `!reset` and `!override`, and it limits the number of aliases instead of the memory that they need.
 
 use std::collections::BTreeMap;
 

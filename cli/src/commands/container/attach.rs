@@ -1,4 +1,5 @@
-//! `skep run`, `start --attach`, `attach` and `exec`: the commands that connect to a process, and end with its exit code.
+//! `skep run`, `start --attach`, `attach` and `exec`: the commands that connect to a process, and end with its exit
+//! code.
 
 use std::process::ExitCode;
 

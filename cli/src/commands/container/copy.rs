@@ -24,8 +24,8 @@ const MAX_DIRECTORY_HEADERS: u64 = 256 << 20;
 /// How much of a name a warning shows.
 const MAX_NAME_CHARS: usize = 255;
 
-/// Parses `CONTAINER:PATH` or `NODE/CONTAINER:PATH`. `None`: the argument is a local path. As in Docker, one with a colon needs `./` or
-/// `/` at its start.
+/// Parses `CONTAINER:PATH` or `NODE/CONTAINER:PATH`. `None`: the argument is a local path. As in Docker, one with a
+/// colon needs `./` or `/` at its start.
 fn parse_container_path(text: &str) -> Option<(&str, &str)> {
     text.split_once(':').filter(|(container, _)| !container.is_empty() && !container.starts_with(['/', '.']))
 }
@@ -87,8 +87,8 @@ impl Read for Download {
     }
 }
 
-/// The directory in the container that gets a file or directory, and its name there. The name is empty for `DIRECTORY/.`, which
-/// means the content.
+/// The directory in the container that gets a file or directory, and its name there. The name is empty for
+/// `DIRECTORY/.`, which means the content.
 fn destination(source: &Path, target: &str, into: bool) -> Result<(String, PathBuf)> {
     let target = Path::new(target);
     source.symlink_metadata().with_context(|| source.display().to_string())?;
@@ -102,8 +102,8 @@ fn destination(source: &Path, target: &str, into: bool) -> Result<(String, PathB
     Ok((directory.to_string_lossy().into_owned(), name))
 }
 
-/// Writes an archive that contains a file or directory under a new name. Symbolic links and hard links stay links, and FIFOs
-/// stay FIFOs. Devices and sockets are left out with a warning.
+/// Writes an archive that contains a file or directory under a new name. Symbolic links and hard links stay links, and
+/// FIFOs stay FIFOs. Devices and sockets are left out with a warning.
 fn pack(source: &Path, name: &Path, out: impl Write) -> io::Result<()> {
     let mut tar = upload::archive(out);
     let (mut pending, mut first_names) = (vec![(source.to_owned(), name.to_owned())], HashMap::new());

@@ -1,4 +1,5 @@
-//! `skep container`: inspects and prunes containers, and shows their logs. The other commands have modules of their own.
+//! `skep container`: inspects and prunes containers, and shows their logs. The other commands have modules of their
+//! own.
 
 mod attach;
 mod copy;

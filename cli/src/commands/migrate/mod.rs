@@ -1,7 +1,8 @@
-//! `skep migrate`: takes over what Docker's engine has on this machine: a swarm, images, volumes, networks and containers.
+//! `skep migrate`: takes over what Docker's engine has on this machine: a swarm, images, volumes, networks and
+//! containers.
 //!
-//! `skep-migrate` reads Docker's files and changes the machine. This module decides the order of the steps, asks the user, and creates
-//! the objects through the node's API.
+//! `skep-migrate` reads Docker's files and changes the machine. This module decides the order of the steps, asks the
+//! user, and creates the objects through the node's API.
 
 mod engine;
 mod report;

@@ -1,7 +1,7 @@
 //! `skep node add`: installs Skep on other machines over ssh, and lets them join this node's swarm.
 //!
-//! First it reads what a machine has, then [`plan`] decides what is missing, and only that is done. So a second run changes
-//! nothing.
+//! First it reads what a machine has, then [`plan`] decides what is missing, and only that is done. So a second run
+//! changes nothing.
 
 use std::path::PathBuf;
 use std::time::Duration;

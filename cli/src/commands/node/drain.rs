@@ -1,4 +1,5 @@
-//! `skep node drain`: says which tasks can't leave some nodes, moves the others and their volumes away, and waits for that.
+//! `skep node drain`: says which tasks can't leave some nodes, moves the others and their volumes away, and waits for
+//! that.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -115,8 +116,8 @@ fn require_none(left_down: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Shows what keeps tasks on the nodes, and asks if the flags do not decide. Returns whether volumes move, and the tasks that stay
-/// down.
+/// Shows what keeps tasks on the nodes, and asks if the flags do not decide. Returns whether volumes move, and the
+/// tasks that stay down.
 fn consent(args: &Args, nodes: &[DrainedNode<'_>]) -> Result<(bool, Vec<String>)> {
     let (mut with_volumes, mut left_down) = (Vec::new(), Vec::new());
     for DrainedNode { name, outlook, .. } in nodes {

@@ -1,5 +1,5 @@
-//! Runs commands on another machine with the system's `ssh` program. All commands to one machine share a connection, so that a
-//! password is asked for only once.
+//! Runs commands on another machine with the system's `ssh` program. All commands to one machine share a connection, so
+//! that a password is asked for only once.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

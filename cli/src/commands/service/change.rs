@@ -85,7 +85,8 @@ pub(super) struct FileLists {
 /// Flags for placement, labels, networks and published ports.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct ReachLists {
-    /// Run only on matching nodes: node.role==worker, node.hostname!=n1, node.labels.zone==a, node.platform.os==linux or engine.labels.disk==ssd
+    /// Run only on matching nodes: node.role==worker, node.hostname!=n1, node.labels.zone==a, node.platform.os==linux
+    /// or engine.labels.disk==ssd
     #[arg(long = "constraint")]
     pub(super) constraints: Vec<String>,
     /// Label of the service: name=value
@@ -97,7 +98,8 @@ pub(super) struct ReachLists {
     /// Spread over the values of a label: spread=node.labels.zone
     #[arg(long = "placement-pref")]
     pub(super) preferences: Vec<String>,
-    /// Publish a port on every node: 8080:80, 127.0.0.1:8000-8002:80-82/udp, or published=8080,target=80,protocol=tcp,mode=host,host_ip=127.0.0.1
+    /// Publish a port on every node: 8080:80, 127.0.0.1:8000-8002:80-82/udp, or
+    /// published=8080,target=80,protocol=tcp,mode=host,host_ip=127.0.0.1
     #[arg(short, long = "publish")]
     pub(super) ports: Vec<String>,
 }

@@ -35,7 +35,8 @@ pub(crate) struct Args {
     /// Service name
     #[arg(long, default_value = "")]
     name: String,
-    /// Image, and optionally a command that replaces the image's own. Options for the service must come before the image
+    /// Image, and optionally a command that replaces the image's own. Options for the service must come before the
+    /// image
     #[arg(required = true, trailing_var_arg = true, value_name = "IMAGE [COMMAND] [ARG]")]
     image_and_args: Vec<String>,
 }

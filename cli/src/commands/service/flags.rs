@@ -221,7 +221,8 @@ struct RollbackFlags {
 }
 
 impl CommonFlags {
-    /// The client for sending the spec. With `--with-registry-auth` it also sends the credentials for the image's registry.
+    /// The client for sending the spec. With `--with-registry-auth` it also sends the credentials for the image's
+    /// registry.
     pub(super) fn sender(&self, client: &Client, image: &str) -> Result<Client> {
         if self.image.with_registry_auth {
             return Ok(client.with_credentials(credentials::for_image(image)?));

@@ -110,7 +110,8 @@ fn compare(before: &Revision, after: &Revision) -> Vec<Difference> {
     found
 }
 
-/// The spec of a revision with the member names that `inspect` shows. Each config and secret is a text with its name and path.
+/// The spec of a revision with the member names that `inspect` shows. Each config and secret is a text with its name
+/// and path.
 fn comparable(revision: &Revision) -> Value {
     let mut spec = serde_json::to_value(revision).map(|mut revision| revision["Spec"].take()).unwrap_or_default();
     if let Some(image) = spec.pointer_mut("/TaskTemplate/ContainerSpec/Image")

@@ -150,8 +150,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     }
 }
 
-/// Applies a change to a service, and prints the node's warnings. If the managers have modified the service in the meantime,
-/// reads it again and retries.
+/// Applies a change to a service, and prints the node's warnings. If the managers have modified the service in the
+/// meantime, reads it again and retries.
 async fn update_with_retry(
     client: &Client,
     reference: &str,

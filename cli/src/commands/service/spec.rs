@@ -15,8 +15,8 @@ pub(super) fn set<T>(member: &mut Option<T>, given: Option<T>) {
     }
 }
 
-/// Changes an optional part. A missing part stays missing if the change leaves it empty, because the managers may replace
-/// all tasks for any difference.
+/// Changes an optional part. A missing part stays missing if the change leaves it empty, because the managers may
+/// replace all tasks for any difference.
 pub(super) fn edit<T: Default + PartialEq, R>(part: &mut Option<T>, change: impl FnOnce(&mut T) -> R) -> R {
     let was_missing = part.is_none();
     let result = change(part.get_or_insert_default());
@@ -81,7 +81,8 @@ pub(super) fn set_replicas(spec: &mut ServiceSpec, replicas: u64) -> Result<()> 
     Ok(())
 }
 
-/// Removes the ports that match and adds others, with the labels for their addresses. Compose files follow the same rules.
+/// Removes the ports that match and adds others, with the labels for their addresses. Compose files follow the same
+/// rules.
 pub(super) fn replace_ports(
     spec: &mut ServiceSpec,
     matches: impl Fn(&EndpointPortConfig) -> bool,

@@ -1,4 +1,5 @@
-//! `skep stack deploy`, `diff` and `rollback`: each sends one request, and shows the plan that the managers answer with.
+//! `skep stack deploy`, `diff` and `rollback`: each sends one request, and shows the plan that the managers answer
+//! with.
 
 use std::io::IsTerminal;
 use std::time::Duration;

@@ -16,7 +16,8 @@ use crate::ui::progress::{NotCompleted, Outcome, ProgressOutput, RECONNECT_TIMEO
 use crate::ui::style::Tone;
 use crate::ui::{changes, failure, output};
 
-/// The first interval between two requests. It doubles, so that a short deployment ends soon and a long one costs little.
+/// The first interval between two requests. It doubles, so that a short deployment ends soon and a long one costs
+/// little.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a command waits for the tasks of a removed stack: longer than most stop grace periods.
@@ -33,7 +34,8 @@ const MAX_REMARKS: usize = 50;
 /// Waits for the result of a revision, and of the rollback that may follow it. `shown`: notes that the plan has had.
 pub(super) async fn deployment(client: &Client, stack: &str, revision: u64, shown: &[String]) -> Result<()> {
     let mut watcher = DeploymentWatcher::new(client, stack, shown);
-    // No advice to roll back: after a failure the managers do that, and a second rollback would go one revision too far.
+    // No advice to roll back: after a failure the managers do that, and a second rollback would go one revision too
+    // far.
     let interrupted = || {
         let message = format!("interrupted; the managers continue the deployment of stack {stack}");
         Hinted::new(message, format!("\"skep stack wait --revision {revision} {stack}\" shows its result"))
@@ -74,7 +76,8 @@ pub(super) async fn print_urls(client: &Client, stack: &str) -> Result<()> {
     client.stacks().get(stack).await.unwrap_or_default().urls.iter().try_for_each(output::line)
 }
 
-/// The critical conditions of a stack, such as a full disk under its database. Empty also if the node does not tell them.
+/// The critical conditions of a stack, such as a full disk under its database. Empty also if the node does not tell
+/// them.
 async fn critical_conditions(client: &Client, stack: &str) -> Vec<String> {
     let conditions = client.swarm().health().await.map(|report| report.conditions).unwrap_or_default();
     let critical = conditions.into_iter().filter(|it| it.object.stack == stack && it.severity == Severity::Critical);

@@ -1,4 +1,5 @@
-//! `skep status`: what is not healthy in the cluster, why, and which command helps. The managers decide that; this shows it.
+//! `skep status`: what is not healthy in the cluster, why, and which command helps. The managers decide that; this
+//! shows it.
 
 mod text;
 
@@ -14,7 +15,8 @@ use skep_model::task::Task;
 
 use crate::ui::{changes, human, output, table};
 
-/// The length of ids in lists. A shorter start of an id could be, by chance, the name of a service that no longer exists.
+/// The length of ids in lists. A shorter start of an id could be, by chance, the name of a service that no longer
+/// exists.
 const MIN_PREFIX: usize = 12;
 
 /// Flags of `status`.

@@ -97,7 +97,8 @@ async fn wait(client: &Client, quiet: bool) -> Result<()> {
     }
 }
 
-/// What the rotation waits for. `None` if it has ended. Nodes that are down then get the new root certificate when they are back.
+/// What the rotation waits for. `None` if it has ended. Nodes that are down then get the new root certificate when they
+/// are back.
 fn remaining(swarm: &Swarm, nodes: &[Node]) -> Option<String> {
     let rotating = swarm.root_rotation_in_progress == Some(true);
     let is_awaited =

@@ -107,7 +107,8 @@ fn field(name: &str, value: Option<impl ToString>) -> Result<()> {
     line(format!("{name}: {}", value.map(|value| value.to_string()).unwrap_or_default()))
 }
 
-/// Prints the versions of the client and the daemon. The client's version is printed even if the daemon does not respond.
+/// Prints the versions of the client and the daemon. The client's version is printed even if the daemon does not
+/// respond.
 pub(crate) async fn version(client: &Client, args: FormatArgs) -> Result<()> {
     let version = skep_daemon::version();
     let own = OwnVersion {

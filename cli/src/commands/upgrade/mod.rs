@@ -1,7 +1,7 @@
 //! `skep upgrade`: replaces the program of all nodes, one after the other.
 //!
-//! The nodes check the new program, replace their own file, and restart their daemons, while their containers run on. After each
-//! node, the command waits until the node takes part in the swarm again.
+//! The nodes check the new program, replace their own file, and restart their daemons, while their containers run on.
+//! After each node, the command waits until the node takes part in the swarm again.
 
 mod file;
 mod next;
@@ -33,7 +33,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flags of `upgrade`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The new program, or the .tar.gz of a release; repeat it for machines of another architecture [default: this program]
+    /// The new program, or the .tar.gz of a release; repeat it for machines of another architecture [default: this
+    /// program]
     #[arg(long, value_name = "FILE")]
     to: Vec<PathBuf>,
     /// Only this node, by name or ID, repeatable

@@ -1,6 +1,7 @@
 //! Decides which node gets the new program next: workers first, then managers, and the leader at the end. Pure.
 //!
-//! The decision needs only what the nodes report now. So an upgrade that was interrupted continues when the command runs again.
+//! The decision needs only what the nodes report now. So an upgrade that was interrupted continues when the command
+//! runs again.
 
 use std::collections::BTreeMap;
 

@@ -140,8 +140,8 @@ async fn inspect(client: &Client, volumes: &[String], format: Option<&str>) -> R
     Err(Hinted::new(format!("{error:#}"), format!("it is on another node: skep volume inspect {node}/{name}")).into())
 }
 
-/// What the managers know about volumes. `None` if the node is no manager, or gets no answer from the others: the commands work
-/// without a swarm.
+/// What the managers know about volumes. `None` if the node is no manager, or gets no answer from the others: the
+/// commands work without a swarm.
 async fn of_swarm(client: &Client) -> Option<Vec<SwarmVolume>> {
     let answer = tokio::time::timeout(SWARM_TIMEOUT, client.volumes().of_swarm()).await;
     answer.ok().and_then(Result::ok)

@@ -1,9 +1,11 @@
-//! Compares the volume that a command names with the one that services use. Several nodes can have a volume of one name.
+//! Compares the volume that a command names with the one that services use. Several nodes can have a volume of one
+//! name.
 
 use skep_common::Hinted;
 use skep_model::volume::{SwarmVolume, VolumeState};
 
-/// The volume of one node that a command is about. In all methods, `known` is what the managers know; it is empty without their answer.
+/// The volume of one node that a command is about. In all methods, `known` is what the managers know; it is empty
+/// without their answer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NamedCopy<'a> {
     /// `None`: the user has named no node, so it is the one that the command talks to.
@@ -48,7 +50,8 @@ impl NamedCopy<'_> {
         self.require_meant(known)
     }
 
-    /// Why services may not see what a restore has written. `is_unclaimed`: its node does not know of services that follow it.
+    /// Why services may not see what a restore has written. `is_unclaimed`: its node does not know of services that
+    /// follow it.
     pub(super) fn doubt(self, known: &[SwarmVolume], is_unclaimed: bool) -> Option<Hinted> {
         let (name, own) = (self.name, known.iter().find(|volume| self.is(volume)));
         let node = own.map(|own| own.node.as_str()).or(self.node).unwrap_or("NODE");

@@ -1,4 +1,5 @@
-//! Shows the progress of a service: a bar and the states of its tasks on a terminal, and one line for each change in a pipe.
+//! Shows the progress of a service: a bar and the states of its tasks on a terminal, and one line for each change in a
+//! pipe.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +49,8 @@ impl Status<'_> {
     }
 }
 
-/// The progress of one service. Its methods draw the bars, and return the lines that the caller has to print above them.
+/// The progress of one service. Its methods draw the bars, and return the lines that the caller has to print above
+/// them.
 pub(crate) struct Display {
     output: ProgressOutput,
     bars: Bars,

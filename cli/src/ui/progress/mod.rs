@@ -1,5 +1,5 @@
-//! Waits until a service has converged and shows its progress. The node computes the progress; this module polls and prints
-//! it.
+//! Waits until a service has converged and shows its progress. The node computes the progress; this module polls and
+//! prints it.
 
 pub(crate) mod display;
 
@@ -34,10 +34,12 @@ const PARALLEL_WAITS: usize = 20;
 /// How often the tasks of a service with errors are checked for repeated failures.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long tasks may wait for something that the managers expect soon, such as the end of other tasks, before the command ends.
+/// How long tasks may wait for something that the managers expect soon, such as the end of other tasks, before the
+/// command ends.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a running task may have an error, such as closed ports, before the command ends: enough for most servers that start slowly.
+/// How long a running task may have an error, such as closed ports, before the command ends: enough for most servers
+/// that start slowly.
 const FAULT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long the node may be unreachable, for example while its daemon restarts.
@@ -111,7 +113,8 @@ pub(crate) async fn wait(
     result.and(printed)
 }
 
-/// Waits for several changed services at the same time, each with its name. Returns the errors by name; fails only after Ctrl-C.
+/// Waits for several changed services at the same time, each with its name. Returns the errors by name; fails only
+/// after Ctrl-C.
 pub(crate) async fn wait_for_all<'a>(
     client: &Client,
     services: &[(&'a str, Changed)],

@@ -1,4 +1,5 @@
-//! The column of lists that shows the worst condition of each object. Only on a terminal: scripts rely on Docker's columns.
+//! The column of lists that shows the worst condition of each object. Only on a terminal: scripts rely on Docker's
+//! columns.
 
 use skep_client::Client;
 use skep_model::conditions::{Condition, HealthReport, SubjectKind};

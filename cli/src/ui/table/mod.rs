@@ -246,7 +246,8 @@ impl<'a, T> Table<'a, T> {
     }
 }
 
-/// Prints one line for each item of a list that is no table: JSON, or the result of a template, which may start with `table`.
+/// Prints one line for each item of a list that is no table: JSON, or the result of a template, which may start with
+/// `table`.
 pub(crate) fn items(items: &[impl Serialize], format: &str) -> Result<()> {
     let values = items.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?;
     match format.strip_prefix("table ") {

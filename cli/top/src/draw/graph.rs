@@ -4,8 +4,8 @@ use skep_model::history::Series;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// A series in `width` characters, each with the highest value of its time. A full bar stands for the maximum of the series,
-/// but for at least `min_scale`: an idle service must not look busy.
+/// A series in `width` characters, each with the highest value of its time. A full bar stands for the maximum of the
+/// series, but for at least `min_scale`: an idle service must not look busy.
 pub(super) fn sparkline(series: &Series, width: usize, min_scale: f32) -> String {
     let (points, scale) = (&series.0, series.values().fold(min_scale, f32::max));
     let bar = |column: usize| {

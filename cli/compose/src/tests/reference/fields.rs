@@ -1,4 +1,5 @@
-//! Compares two printed projects. The programs differ in which default values they print, so both results are completed first.
+//! Compares two printed projects. The programs differ in which default values they print, so both results are completed
+//! first.
 
 use std::collections::{BTreeMap, BTreeSet};
 

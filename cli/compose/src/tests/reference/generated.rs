@@ -124,7 +124,8 @@ fn generated_projects_are_merged_as_by_compose() {
     compose.agrees_on((0..40).map(|_| project(&mut random)), true);
 }
 
-/// Compares texts of random parts. `project` makes a project with some of them. One run of Compose gets all that Skep accepts.
+/// Compares texts of random parts. `project` makes a project with some of them. One run of Compose gets all that Skep
+/// accepts.
 fn compare_texts(parts: &[&str], project: impl Fn(&[String]) -> String) {
     let Some(compose) = Compose::find() else { return };
     let mut random = StdRng::seed_from_u64(2);

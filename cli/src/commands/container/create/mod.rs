@@ -105,7 +105,8 @@ impl Flags {
     }
 }
 
-/// Creates a container and returns its id. Pulls the image if it is missing. `attached`: this program reads the container's output.
+/// Creates a container and returns its id. Pulls the image if it is missing. `attached`: this program reads the
+/// container's output.
 pub(super) async fn container(client: &Client, flags: Flags, attached: bool) -> Result<String> {
     let (image, name) = (&flags.image().to_owned(), &flags.name.clone());
     let (policy, cidfile) = (flags.pull.clone(), flags.cidfile.clone());

@@ -100,7 +100,8 @@ impl View {
 }
 
 impl Group {
-    /// The name of the line to which a container belongs, and its node: containers of different nodes may have the same name.
+    /// The name of the line to which a container belongs, and its node: containers of different nodes may have the same
+    /// name.
     pub(super) fn line_of(self, container: &ContainerUsage) -> (&str, &str) {
         let node = container.node.as_deref().unwrap_or_default();
         match self {

@@ -1,5 +1,5 @@
-//! Encryption with a password, in the format of the program `age` (<https://age-encryption.org/v1>), so that a backup can also be
-//! opened without Skep: `age --decrypt FILE`.
+//! Encryption with a password, in the format of the program `age` (<https://age-encryption.org/v1>), so that a backup
+//! can also be opened without Skep: `age --decrypt FILE`.
 
 use std::io::Read as _;
 

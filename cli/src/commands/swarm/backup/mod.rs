@@ -1,5 +1,5 @@
-//! `skep swarm backup` and `skep swarm restore`. The node sends and receives the state of the swarm; this program encrypts it, so
-//! that the password stays here.
+//! `skep swarm backup` and `skep swarm restore`. The node sends and receives the state of the swarm; this program
+//! encrypts it, so that the password stays here.
 
 mod age;
 
@@ -59,8 +59,8 @@ pub(crate) struct Restore {
 /// Where the password of a backup comes from.
 #[derive(Debug, clap::Args)]
 struct Password {
-    /// File whose first line is the password, `-` for standard input. Without it, the password is the environment variable
-    /// SKEP_BACKUP_PASSWORD, or you are asked for it
+    /// File whose first line is the password, `-` for standard input. Without it, the password is the environment
+    /// variable SKEP_BACKUP_PASSWORD, or you are asked for it
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }
