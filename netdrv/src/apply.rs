@@ -36,8 +36,8 @@ const MAX_IN_FLIGHT: usize = 128;
 const LINK_READY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most connections that are deleted at once, and how often that is repeated.
 const FLUSH: (usize, usize) = (4096, 64);
-/// Protocol numbers of ICMP and ICMPv6. Their entries have no ports, so the kernel refuses the request that deletes other
-/// connections. They expire after 30 seconds.
+/// Protocol numbers of ICMP and ICMPv6. Their entries have no ports, so the kernel refuses the request that deletes
+/// other connections. They expire after 30 seconds.
 const ICMP: [u8; 2] = [1, 58];
 
 /// A step that failed.

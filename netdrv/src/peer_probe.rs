@@ -1,8 +1,9 @@
 //! Finds the nodes that this one does not reach over its overlay networks. The worker calls it, and reports them.
 //!
-//! The balancers of two nodes exchange an ICMP echo, which takes the path of the containers' packets: VXLAN, and the tunnel for an
-//! encrypted network. The other kernel answers, so a slow daemon causes no alarm. Only nodes with ready tasks are probed: they are
-//! known to have the network, and are not down. A round costs the same in a cluster of any size.
+//! The balancers of two nodes exchange an ICMP echo, which takes the path of the containers' packets: VXLAN, and the
+//! tunnel for an encrypted network. The other kernel answers, so a slow daemon causes no alarm. Only nodes with ready
+//! tasks are probed: they are known to have the network, and are not down. A round costs the same in a cluster of any
+//! size.
 //!
 //! For each other node, one network is probed, and one more with encryption; none that has only IPv6. A round has 16
 //! paths, so in a larger cluster a fault between just two nodes is found later than others.
@@ -22,13 +23,15 @@ use tokio::task::spawn_blocking;
 use crate::error::Result;
 use crate::pins::Pins;
 
-/// The number of paths that a round probes in turn. A node that reaches none of the others finds that in any such selection.
+/// The number of paths that a round probes in turn. A node that reaches none of the others finds that in any such
+/// selection.
 const PATHS_PER_ROUND: usize = 16;
 /// The most paths with lost probes that are remembered, and probed in each round.
 const MAX_SUSPECTS: usize = 32;
 /// A node is silent after this many rounds in a row without an answer.
 const SILENT_AFTER: u8 = 7;
-/// How many answers make up for one lost probe. So a node also becomes silent if more than a third of its probes are lost.
+/// How many answers make up for one lost probe. So a node also becomes silent if more than a third of its probes are
+/// lost.
 const ANSWERS_PER_LOSS: u8 = 2;
 /// How long a round waits for answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);

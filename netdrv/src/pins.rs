@@ -148,8 +148,9 @@ pub(crate) async fn remove(path: PathBuf, netns: Option<OpenNamespace>) -> Resul
     spawn_blocking(remove).await?
 }
 
-/// Returns when the links and their peers are gone. The kernel answers the request some ten milliseconds later, when it has freed their
-/// memory. Another thread waits for that, because each stop of a container on this node would wait in turn.
+/// Returns when the links and their peers are gone. The kernel answers the request some ten milliseconds later, when it
+/// has freed their memory. Another thread waits for that, because each stop of a container on this node would wait in
+/// turn.
 async fn remove_links(netns: &OpenNamespace) -> Result<()> {
     const POLL_INTERVAL: Duration = Duration::from_millis(1);
     let present = async || -> Result<Vec<u32>> {
@@ -165,7 +166,8 @@ async fn remove_links(netns: &OpenNamespace) -> Result<()> {
         // This thread may block, and the runtime's timers may have stopped already.
         std::thread::sleep(POLL_INTERVAL);
         if present().await.is_ok_and(|left| left.is_empty()) {
-            // Any change waits for the lock that the kernel holds until it has removed the peers, and has sent its notifications.
+            // Any change waits for the lock that the kernel holds until it has removed the peers, and has sent its
+            // notifications.
             return netns.loopback_up().await;
         }
     }

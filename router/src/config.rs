@@ -109,8 +109,8 @@ impl fmt::Debug for Confidential {
 pub struct RouterStatus {
     /// The generation in force: tasks that it does not have get no new requests, and their idle connections are closed.
     pub applied: u64,
-    /// Ids of tasks that this generation does not have, and that still answer a request. WebSockets and streams of server-sent
-    /// events don't count: they end only when their task stops.
+    /// Ids of tasks that this generation does not have, and that still answer a request. WebSockets and streams of
+    /// server-sent events don't count: they end only when their task stops.
     pub busy: BTreeSet<String>,
     /// Why no router serves, in one sentence for users; `None`: one serves, or none is wanted.
     pub problem: Option<String>,

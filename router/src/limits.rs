@@ -23,7 +23,8 @@ pub(crate) struct Limits {
     pub(crate) clients: usize,
     /// The most requests at a time. WebSockets count only as connections.
     pub(crate) requests: usize,
-    /// With more connections than this, they release buffers as early as possible. That costs each request a little time.
+    /// With more connections than this, they release buffers as early as possible. That costs each request a little
+    /// time.
     pub(crate) buffered: usize,
     /// For the TLS handshake, and for the head of a request.
     pub(crate) head: Duration,

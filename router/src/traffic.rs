@@ -1,7 +1,7 @@
 //! Counts requests by service.
 //!
-//! The process reports what it has counted since its last answer, and the daemon adds that up. So the totals continue when a process
-//! is replaced, and an idle router reports nothing.
+//! The process reports what it has counted since its last answer, and the daemon adds that up. So the totals continue
+//! when a process is replaced, and an idle router reports nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ const MAX_REPORTED: usize = 2000;
 pub struct Traffic {
     /// By class of the status, from 1xx to 5xx.
     pub statuses: [u64; 5],
-    /// By the first of [`LATENCY_BOUNDS`] that the time until their status did not exceed. The last element has the others.
+    /// By the first of [`LATENCY_BOUNDS`] that the time until their status did not exceed. The last element has the
+    /// others.
     pub latencies: [u64; LATENCY_BOUNDS.len() + 1],
     /// The sum of these times, in microseconds.
     pub waited_us: u64,

@@ -257,9 +257,9 @@ impl Socket {
             last = self.netlink.next_sequence();
             let family = if entry.original.source.is_ipv6() { 10 } else { 2 };
             w.start(SUBSYSTEM << 8 | DELETE, F_REQUEST | F_ACK, last, family, 0);
-            // The client may have reused its port since the entry was read. The new connection then has the same original
-            // tuple, and often the same id, because the kernel derives the id from this tuple and a memory address. Only
-            // the reply tuple contains the endpoint.
+            // The client may have reused its port since the entry was read. The new connection then has the same
+            // original tuple, and often the same id, because the kernel derives the id from this tuple and a memory
+            // address. Only the reply tuple contains the endpoint.
             write_tuple(&mut w, TUPLE_REPLY, &entry.reply.tuple(), Some(entry.protocol));
             w.be32(ID, entry.id);
             w.finish();

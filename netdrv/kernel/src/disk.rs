@@ -14,15 +14,15 @@ const WITHOUT_FLUSH: u32 = 2;
 const FREEZE: Opcode = opcode::read_write::<i32>(b'X', 119);
 const THAW: Opcode = opcode::read_write::<i32>(b'X', 120);
 
-/// Stops the ext4 file system of an open file. All changes that are only in memory are lost, and each access fails until it is
-/// mounted again.
+/// Stops the ext4 file system of an open file. All changes that are only in memory are lost, and each access fails
+/// until it is mounted again.
 pub fn shut_down(file: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: this request reads one 32-bit value through its argument, and writes nothing.
     Ok(unsafe { ioctl(file, Setter::<SHUTDOWN, u32>::new(WITHOUT_FLUSH)) }?)
 }
 
-/// Freezes the file system of an open file: each write waits until [`thaw`], and its process can't be killed. Succeeds if it is frozen
-/// already.
+/// Freezes the file system of an open file: each write waits until [`thaw`], and its process can't be killed. Succeeds
+/// if it is frozen already.
 pub fn freeze(file: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: this request neither reads nor writes through its argument.
     match unsafe { ioctl(file, NoArg::<FREEZE>::new()) } {

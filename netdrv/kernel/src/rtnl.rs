@@ -1,5 +1,5 @@
-//! Connections of the `rtnetlink` crate in a namespace, with a deadline. For links that are set up once: those of the lab
-//! and of the tunnel. [`crate::link`] explains why the driver has its own socket.
+//! Connections of the `rtnetlink` crate in a namespace, with a deadline. For links that are set up once: those of the
+//! lab and of the tunnel. [`crate::link`] explains why the driver has its own socket.
 
 use std::io;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! TAP links with segmentation offload (GSO). This process reads what the kernel sends on the link, and writes what the kernel
-//! receives on it.
+//! TAP links with segmentation offload (GSO). This process reads what the kernel sends on the link, and writes what the
+//! kernel receives on it.
 //!
 //! A virtio header before each packet describes the offload: a checksum to compute, or segments to create. Since Linux
 //! 6.17 this includes TCP segments in a VXLAN. Linux accepts those only with an Ethernet header, so a TUN link does not
@@ -125,8 +125,8 @@ const ETHERNET: u16 = 14;
 pub struct VirtioHeader {
     /// Whether this is an IPv6 packet.
     pub ipv6: bool,
-    /// A checksum to compute: the offset of the first byte, and the offset of the checksum field from there. The field holds the
-    /// sum of the pseudo-header until then.
+    /// A checksum to compute: the offset of the first byte, and the offset of the checksum field from there. The field
+    /// holds the sum of the pseudo-header until then.
     pub checksum: Option<(u16, u16)>,
     /// Set for a GSO packet.
     pub gso: Option<TunnelGso>,

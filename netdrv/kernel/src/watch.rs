@@ -5,8 +5,9 @@
 //! full, the kernel drops notifications, which counts as a change. One epoll descriptor contains the sockets of all
 //! namespaces (two each), so the async runtime has to watch only one.
 //!
-//! The `rtnetlink` crate does not fit here. The driver must get all notifications about its own steps directly after them,
-//! and that crate delivers some later. It also queues messages without a limit, and has no notifications of nftables.
+//! The `rtnetlink` crate does not fit here. The driver must get all notifications about its own steps directly after
+//! them, and that crate delivers some later. It also queues messages without a limit, and has no notifications of
+//! nftables.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -319,7 +319,8 @@ pub enum Expr {
         /// Destination register.
         to: Reg,
     },
-    /// Loads the name of the link to which an address is routed, 16 bytes. It is empty for an address of this namespace.
+    /// Loads the name of the link to which an address is routed, 16 bytes. It is empty for an address of this
+    /// namespace.
     FibLink {
         /// The address.
         address: FibAddress,

@@ -530,7 +530,8 @@ impl Protocol {
 /// A service's port that all nodes publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PublishedPort {
-    /// The address of the nodes on which it is published; `None` = all. A port with several addresses has an entry for each.
+    /// The address of the nodes on which it is published; `None` = all. A port with several addresses has an entry for
+    /// each.
     pub address: Option<IpAddr>,
     /// Transport protocol.
     pub protocol: Protocol,
@@ -659,7 +660,8 @@ impl HostPort {
     }
 }
 
-/// The DNS servers to which the resolver of a sandbox forwards queries for names outside the cluster. Queries are sent from the node's own namespace.
+/// The DNS servers to which the resolver of a sandbox forwards queries for names outside the cluster. Queries are sent
+/// from the node's own namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Upstream {
     /// The node's own servers, [`Desired::resolvers`].

@@ -121,7 +121,8 @@ pub struct VirtualServiceChange {
 ///
 /// - `cached`: the state after the last steps. The same as `observed` for namespaces that were not observed again.
 /// - A namespace that is only in `wanted` is new and empty.
-/// - A namespace that is only in `observed` is ignored: the caller removes it as a whole. Links into it are not changed.
+/// - A namespace that is only in `observed` is ignored: the caller removes it as a whole. Links into it are not
+///   changed.
 /// - A namespace whose `observed` state is the same allocation as the planned image is skipped.
 #[must_use]
 pub fn diff(
@@ -273,8 +274,8 @@ impl NamespaceDiff<'_> {
         self.steps.push(Step { namespace: self.namespace.clone(), phase, op });
     }
 
-    /// Whether an operation removes something that Skep did not create. Only for assertions: it does not use the rules of
-    /// [`Ownership`], so that it finds mistakes in them.
+    /// Whether an operation removes something that Skep did not create. Only for assertions: it does not use the rules
+    /// of [`Ownership`], so that it finds mistakes in them.
     fn is_foreign(&self, op: &Op) -> bool {
         let Ownership { observed, cached, config, .. } = self.ownership;
         match (self.namespace, op) {

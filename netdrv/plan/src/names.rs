@@ -1,8 +1,8 @@
 //! The names that containers can resolve, by network: services (their virtual address or their ready endpoints),
 //! `tasks.<service>`, containers and aliases, and names of addresses. The DNS resolver of the driver uses this table.
 //!
-//! A known name without addresses gives an empty [`LookupResult::Addresses`], not [`LookupResult::Unknown`]: the resolver must not
-//! ask an upstream server for it.
+//! A known name without addresses gives an empty [`LookupResult::Addresses`], not [`LookupResult::Unknown`]: the
+//! resolver must not ask an upstream server for it.
 //!
 //! If several networks of a container have a name, the first of these rules that applies chooses one:
 //!

@@ -1,5 +1,5 @@
-//! Skep's nftables tables: their [`rules`], the [`key`]s of their sets, and the observed state. [`diff_tables`] computes
-//! the operations that change an observed table into a wanted one.
+//! Skep's nftables tables: their [`rules`], the [`key`]s of their sets, and the observed state. [`diff_tables`]
+//! computes the operations that change an observed table into a wanted one.
 //!
 //! A tag names a rule and its arguments, so rules with the same tag are equal. The driver reports an empty tag for a
 //! rule whose expressions differ from those that this version of Skep writes.
@@ -61,7 +61,8 @@ pub struct ObservedTable {
     pub sets: BTreeMap<String, Elements>,
     /// Tags of the rules, by chain. The tag is empty if the rule's expressions are not those of this version.
     pub chains: OrdMap<String, Vec<String>>,
-    /// Whether a chain's hook or a set's types differ from the plan. The kernel can't change them, so the table is replaced.
+    /// Whether a chain's hook or a set's types differ from the plan. The kernel can't change them, so the table is
+    /// replaced.
     pub outdated: bool,
 }
 

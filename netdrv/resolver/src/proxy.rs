@@ -1,5 +1,5 @@
-//! Forwards the TCP connections of one IPv6 listener to an IPv4 address. The kernel forwards a published port within one
-//! address family only, and not at all from `::1`.
+//! Forwards the TCP connections of one IPv6 listener to an IPv4 address. The kernel forwards a published port within
+//! one address family only, and not at all from `::1`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,7 +21,8 @@ pub const PROXY_OWNER: u32 = 65_533;
 const MAX_CLIENTS: usize = 1024;
 /// Connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
-/// How long connections stay open after their port is withdrawn. A task that stops can finish its requests in this time.
+/// How long connections stay open after their port is withdrawn. A task that stops can finish its requests in this
+/// time.
 const WITHDRAWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Opens a listener in the namespace of the calling thread. Call inside a Tokio runtime.

@@ -31,8 +31,8 @@ pub enum Reply {
     Nothing,
 }
 
-/// The reply to the message `bytes` from a container with this scope. `rotation` rotates the addresses of a name. `udp`:
-/// the answer must fit into a datagram.
+/// The reply to the message `bytes` from a container with this scope. `rotation` rotates the addresses of a name.
+/// `udp`: the answer must fit into a datagram.
 #[must_use]
 pub fn reply(bytes: &[u8], names: &NameTable, scope: &Scope, rotation: usize, udp: bool) -> Reply {
     let Ok(question) = Message::from_vec(bytes) else {

@@ -1,4 +1,5 @@
-//! Serves the sockets of one sandbox: answers the names on its networks, and forwards other queries to upstream servers.
+//! Serves the sockets of one sandbox: answers the names on its networks, and forwards other queries to upstream
+//! servers.
 //!
 //! The number of pending queries and connections is limited, and every upstream query has a deadline.
 

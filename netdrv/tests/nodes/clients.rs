@@ -1,5 +1,5 @@
-//! Published ports and other machines: clients whose address is in a subnet of Skep's own networks, and neighbours that try to reach
-//! a port of the loopback address.
+//! Published ports and other machines: clients whose address is in a subnet of Skep's own networks, and neighbours that
+//! try to reach a port of the loopback address.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

@@ -231,8 +231,8 @@ impl Inbound {
         }
     }
 
-    /// Starts a handshake with a node that still uses a session of the previous tunnel process. The node itself would start one
-    /// only after 15 seconds without an answer.
+    /// Starts a handshake with a node that still uses a session of the previous tunnel process. The node itself would
+    /// start one only after 15 seconds without an answer.
     fn start_handshake(&mut self, device: &Device, sender: &Remote, tunnel: &mut Tunn) {
         if tunnel.time_since_last_handshake().is_none()
             && let TunnResult::WriteToNetwork(datagram) = tunnel.format_handshake_initiation(&mut self.packet, false)

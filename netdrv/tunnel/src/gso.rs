@@ -1,6 +1,6 @@
-//! Segmentation offload (GSO and GRO) for TCP in VXLAN packets: [`segment_packet`] divides a large packet of the kernel before
-//! encryption, and [`Coalescer`] merges received segments into one large packet for the kernel. This saves time because the
-//! kernel handles a large packet about as fast as a small one. Pure.
+//! Segmentation offload (GSO and GRO) for TCP in VXLAN packets: [`segment_packet`] divides a large packet of the kernel
+//! before encryption, and [`Coalescer`] merges received segments into one large packet for the kernel. This saves time
+//! because the kernel handles a large packet about as fast as a small one. Pure.
 //!
 //! Headers of these packets: IP, UDP, VXLAN, Ethernet, IP, TCP.
 
@@ -194,7 +194,8 @@ impl Layout {
         let sum_of_tcp = checksum(self.tcp_sum(packet));
         put(packet, self.tcp + CHECKSUM, sum_of_tcp);
         if self.udp_checksum {
-            // With a valid TCP checksum, the TCP segment sums up to the complement of its pseudo-header. This saves a second pass.
+            // With a valid TCP checksum, the TCP segment sums up to the complement of its pseudo-header. This saves a
+            // second pass.
             let pseudo_header = self.inner.pseudo_header(packet, TCP, length(packet.len() - self.tcp));
             let rest = sum(&packet[self.udp..self.tcp]) + sum(&checksum(pseudo_header));
             let whole = self.outer.pseudo_header(packet, UDP, length(packet.len() - self.udp)) + rest;
@@ -205,8 +206,8 @@ impl Layout {
     }
 }
 
-/// Divides a GSO packet into segments and completes checksums. Calls `each` for every resulting packet, in order. `buffer` is
-/// scratch memory.
+/// Divides a GSO packet into segments and completes checksums. Calls `each` for every resulting packet, in order.
+/// `buffer` is scratch memory.
 pub(crate) fn segment_packet(
     head: &VirtioHeader,
     packet: &mut [u8],

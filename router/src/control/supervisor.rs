@@ -87,8 +87,8 @@ pub enum Error {
     Refused(String),
 }
 
-/// Keeps the router as `wanted` says, and reports in `status`. Returns when the sender of `wanted` is dropped. The router
-/// continues then, and also if this future is dropped.
+/// Keeps the router as `wanted` says, and reports in `status`. Returns when the sender of `wanted` is dropped. The
+/// router continues then, and also if this future is dropped.
 pub async fn supervise(places: Places, mut wanted: watch::Receiver<Wanted>, status: watch::Sender<RouterStatus>) {
     let (mut supervisor, mut target) = (Supervisor::new(places), Wanted::Unknown);
     loop {

@@ -1,7 +1,7 @@
 //! Follows the bytes of an HTTP/1 connection, to find requests whose end is ambiguous.
 //!
-//! hyper accepts a request with both `Content-Length` and `Transfer-Encoding`, with a repeated length, or with lines that
-//! end without a carriage return, and does not tell its caller. A proxy in front may have read such a request
+//! hyper accepts a request with both `Content-Length` and `Transfer-Encoding`, with a repeated length, or with lines
+//! that end without a carriage return, and does not tell its caller. A proxy in front may have read such a request
 //! differently, so the router refuses it. This check only refuses: hyper alone decides what a request contains.
 
 /// How much of a line is examined: more than a valid line with a length needs.

@@ -94,7 +94,8 @@ pub(crate) fn remove_if(headers: &mut HeaderMap, is_unwanted: impl Fn(&str) -> b
     }
 }
 
-/// Gives each value its own memory. A parsed value refers to the read buffer of its connection, and keeps all of it allocated.
+/// Gives each value its own memory. A parsed value refers to the read buffer of its connection, and keeps all of it
+/// allocated.
 pub(crate) fn unshare(headers: &mut HeaderMap) {
     for line in headers.values_mut() {
         if let Ok(mut copy) = HeaderValue::from_bytes(line.as_bytes()) {

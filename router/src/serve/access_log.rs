@@ -1,4 +1,5 @@
-//! The access log: one line of JSON for each request. A thread writes it, so a slow disk loses lines and delays no request.
+//! The access log: one line of JSON for each request. A thread writes it, so a slow disk loses lines and delays no
+//! request.
 
 use std::error::Error;
 use std::fs::File;

@@ -1,7 +1,7 @@
 //! Decides when a client's connection has been silent for too long.
 //!
-//! Requests only set flags, and one timer for each connection reads them. hyper has no timeout for a client that does not
-//! read, and one for both idle connections and slow heads.
+//! Requests only set flags, and one timer for each connection reads them. hyper has no timeout for a client that does
+//! not read, and one for both idle connections and slow heads.
 
 use std::time::Duration;
 

@@ -79,8 +79,8 @@ impl HttpServer {
         Ok(Self { state, ready, threads, listeners: Vec::new(), acceptors: JoinSet::new(), _stop })
     }
 
-    /// Applies `config`, and keeps the certificates of the names in `kept`. No connection of a client is closed. Returns
-    /// the names whose certificates can't be used.
+    /// Applies `config`, and keeps the certificates of the names in `kept`. No connection of a client is closed.
+    /// Returns the names whose certificates can't be used.
     pub(crate) fn configure(&self, mut config: RouterConfig, kept: &[String]) -> Vec<String> {
         let unusable = self.state.certificates.replace(&config, kept);
         let tasks =

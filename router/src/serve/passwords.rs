@@ -1,7 +1,7 @@
 //! Checks passwords without delaying other requests.
 //!
-//! bcrypt runs on one thread of low priority, and clients take turns. A correct password is remembered as a keyed digest,
-//! so a user who has logged in does not wait behind an attacker.
+//! bcrypt runs on one thread of low priority, and clients take turns. A correct password is remembered as a keyed
+//! digest, so a user who has logged in does not wait behind an attacker.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};

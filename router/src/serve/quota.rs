@@ -1,6 +1,7 @@
 //! Limits a resource so that one client can't take all of it.
 //!
-//! Many users may share an address, so any client may use three quarters. The last quarter is for clients that have little.
+//! Many users may share an address, so any client may use three quarters. The last quarter is for clients that have
+//! little.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::net::{IpAddr, Ipv6Addr};

@@ -137,7 +137,8 @@ impl Body for ReplyBody {
         if self.is_end_stream() {
             return Poll::Ready(None);
         }
-        // hyper would collect parts for a slow client until its buffer is full. The stream wakes this task after its flush.
+        // hyper would collect parts for a slow client until its buffer is full. The stream wakes this task after its
+        // flush.
         if self.request.activity.lock().is_blocked {
             return Poll::Pending;
         }

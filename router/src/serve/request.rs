@@ -27,7 +27,8 @@ use crate::rules::headers::{self, Provenance, Sender, has_item, media_type, valu
 use crate::rules::rejection::Rejection;
 use crate::tasks::{Balancer, Delivery, Lease, Upload, deliver};
 
-/// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has the response.
+/// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has
+/// the response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_DISCARDED: usize = 4 << 20;
 
@@ -39,7 +40,8 @@ pub(super) struct Visitor {
     pub(super) activity: Arc<Mutex<Activity>>,
     /// The connection to the task that has accepted a WebSocket.
     pub(super) websocket: Mutex<Option<Upgraded>>,
-    /// The tasks that read the bodies of refused HTTP/2 requests. Each keeps its stream open, so the limit of streams applies.
+    /// The tasks that read the bodies of refused HTTP/2 requests. Each keeps its stream open, so the limit of streams
+    /// applies.
     pub(super) discarded: Mutex<Vec<AbortOnDropHandle<()>>>,
 }
 

@@ -1,7 +1,8 @@
 //! Reads from a task in small parts, unless the client takes them quickly.
 //!
-//! hyper enlarges its buffer whenever a read fills it, which a fast task always does. A slow client would then keep several
-//! large buffers. hyper reads only when the previous part was taken, so the rate of reads is that of the client.
+//! hyper enlarges its buffer whenever a read fills it, which a fast task always does. A slow client would then keep
+//! several large buffers. hyper reads only when the previous part was taken, so the rate of reads is that of the
+//! client.
 
 use std::io;
 use std::pin::Pin;
@@ -10,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
-/// A little less than 32 KiB: hyper's buffer stays at that size, and a chunk with its framing fits into two TLS records. With
-/// half of it, many parallel downloads need 30% more processor time.
+/// A little less than 32 KiB: hyper's buffer stays at that size, and a chunk with its framing fits into two TLS
+/// records. With half of it, many parallel downloads need 30% more processor time.
 const SMALL_READ: u64 = (32 << 10) - 64;
 /// Reads are small for this many bytes of each [`PERIOD`]. The socket buffers of a client that reads nothing take less.
 const SMALL_BYTES: usize = 1 << 20;

@@ -32,8 +32,8 @@ pub(crate) struct Delivery<'a> {
     pub(crate) preferred: Option<&'a [u8]>,
 }
 
-/// Returns the head of the response. Keep the lease until its body has ended. `on_failure` gets the id of each task that
-/// gives no response, and the reason.
+/// Returns the head of the response. Keep the lease until its body has ended. `on_failure` gets the id of each task
+/// that gives no response, and the reason.
 pub(crate) async fn deliver(
     how: Delivery<'_>,
     first: Lease,

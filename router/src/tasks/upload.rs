@@ -14,7 +14,8 @@ use tokio::time::{Sleep, sleep};
 
 use crate::rules::rejection::Rejection;
 
-/// Bodies up to this size are read first, so that their request can be sent again. Most forms and API calls are smaller.
+/// Bodies up to this size are read first, so that their request can be sent again. Most forms and API calls are
+/// smaller.
 const MAX_KEPT: u64 = 16 << 10;
 
 /// Limits the time for which a body has no data.

@@ -324,7 +324,8 @@ impl Handle {
         self.act(RouteNetlinkMessage::DelLink(message), 0, || format!("delete link {index}")).await
     }
 
-    /// Deletes links in one step, so that the kernel waits for one RCU grace period only. It ignores those that do not exist.
+    /// Deletes links in one step, so that the kernel waits for one RCU grace period only. It ignores those that do not
+    /// exist.
     pub async fn delete_links(&self, indexes: &[u32]) -> Result<()> {
         /// The kernel deletes several links only as a group. Any unused number will do.
         const GROUP: u32 = 0x736b_6570;
@@ -339,7 +340,8 @@ impl Handle {
             absent_is_fine(self.act(message, 0, || format!("set the group of link {index}")).await)?;
         }
         if self.act(RouteNetlinkMessage::DelLink(in_group(0)), 0, || "delete a group of links".into()).await.is_err() {
-            // The kernel refuses the whole group because of one link, and a container may have added its loopback interface.
+            // The kernel refuses the whole group because of one link, and a container may have added its loopback
+            // interface.
             for &index in indexes {
                 absent_is_fine(self.delete_link(index).await)?;
             }

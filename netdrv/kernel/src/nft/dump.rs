@@ -181,8 +181,8 @@ impl Socket {
         Ok(lists.into_iter().flatten().collect())
     }
 
-    /// Whether a rule of the table or an element of its sets contains one of these byte strings. Slow, and it can't tell
-    /// what the bytes mean.
+    /// Whether a rule of the table or an element of its sets contains one of these byte strings. Slow, and it can't
+    /// tell what the bytes mean.
     pub fn mentions(&mut self, table: &TableId, wanted: &[&[u8]]) -> Result<bool> {
         let contains = |bytes: &[u8]| wanted.iter().any(|text| bytes.windows(text.len()).any(|part| part == *text));
         let in_rule = |attributes: Attributes<'_>| Some(attributes.get(4).is_some_and(contains));

@@ -52,8 +52,8 @@ pub(super) fn namespace(topology: &Topology, network: &Overlay) -> NamespaceStat
     namespace
 }
 
-/// Allows the fragmentation of datagrams from other nodes. The node's own table has the same rule, but Linux 7.3 ignores
-/// it there: only an ingress hook may change the flag.
+/// Allows the fragmentation of datagrams from other nodes. The node's own table has the same rule, but Linux 7.3
+/// ignores it there: only an ingress hook may change the flag.
 fn uplink_table(topology: &Topology) -> Table {
     let rules = vec![allow_fragments(topology.underlay.port)];
     let chain = Chain::base(ChainType::Filter, Hook::Ingress(UPLINK.into()), 0, rules);
@@ -73,8 +73,8 @@ fn families(network: &Overlay) -> impl Iterator<Item = Family> {
     [Family::Ip].into_iter().chain(network.ipv6.as_ref().map(|_| Family::Ip6))
 }
 
-/// The source address of the outer packets. The kernel sends none from an address that the node does not have, so behind
-/// NAT the routes choose it. The link of the encrypted tunnel always has the data-path address.
+/// The source address of the outer packets. The kernel sends none from an address that the node does not have, so
+/// behind NAT the routes choose it. The link of the encrypted tunnel always has the data-path address.
 fn vxlan_source(topology: &Topology, network: &Overlay) -> IpAddr {
     match topology.underlay.address {
         address if network.encrypted || !topology.behind_nat => address,
@@ -331,7 +331,8 @@ fn base_chains(balancing: Balancing, network: &Overlay, family: Family) -> Chain
     let mut pre = vec![if marks { rules::mark_vip(family, BRIDGE) } else { rules::vip_front(family, BRIDGE) }];
     let own = addresses(network.balancer, network.ipv6.as_ref()).find(|address| Family::of(*address) == family);
     let mut sources: Vec<Rule> = own.map(|to| rules::hairpin(BRIDGE, to)).into_iter().collect();
-    // The kernel chooses a gateway's address for probes and requests of the router into another subnet, but all nodes have that one.
+    // The kernel chooses a gateway's address for probes and requests of the router into another subnet, but all nodes
+    // have that one.
     let gateways = network.more.iter().filter(|_| family == Family::Ip);
     sources
         .extend(gateways.map(|gateway| rules::replace_source(BRIDGE, gateway.addr().into(), network.balancer.into())));

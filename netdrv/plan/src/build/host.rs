@@ -274,8 +274,8 @@ impl MemberRules {
         let networks = topology.bridges.values().map(|network| bridge::link_name(topology, network));
         let from_containers = links.iter().cloned().chain(networks).map(|link| rules::vxlan_from(&link, port));
         let input = from_containers.clone().chain([rules::vxlan_from_strangers(family, port)]).collect();
-        // Another machine can route the gateway subnet or the address of a balancer through this node. It may reach published
-        // ports only, at the node's addresses: there they are limited to some addresses and sources.
+        // Another machine can route the gateway subnet or the address of a balancer through this node. It may reach
+        // published ports only, at the node's addresses: there they are limited to some addresses and sources.
         let published_only =
             |link: &String| [rules::accept_answers(link), rules::accept_translated(link), rules::drop_out(link)];
         let forward = from_containers.chain(links.iter().flat_map(published_only)).collect();

@@ -115,7 +115,8 @@ struct State {
     vips: BTreeMap<String, OwnerMap<Ipv4Addr, ()>>,
     /// The endpoints of each frontend.
     frontends: OwnerMap<FrontendKey, Backends>,
-    /// The node's ports that are forwarded to one container, or from one address to the ingress balancer: its addresses and port.
+    /// The node's ports that are forwarded to one container, or from one address to the ingress balancer: its addresses
+    /// and port.
     host_ports: OwnerMap<NodePort, (Vec<IpAddr>, u16)>,
     /// Ports of services that are published on all addresses of the node.
     unbound_ports: OwnerMap<(Protocol, u16), ()>,

@@ -1,5 +1,5 @@
-//! The place of the router of host names. It runs in the namespace of the ingress balancer, and connects to tasks from the balancer's
-//! address. It reaches routed tasks only.
+//! The place of the router of host names. It runs in the namespace of the ingress balancer, and connects to tasks from
+//! the balancer's address. It reaches routed tasks only.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

@@ -109,8 +109,9 @@ pub(super) fn namespace(
     namespace
 }
 
-/// Gives a container without a default route one through the ingress network, for replies only. The kernel needs a route to the
-/// client before a rule can mark the reply. The balancer drops other connections; the rules here make them fail at once.
+/// Gives a container without a default route one through the ingress network, for replies only. The kernel needs a
+/// route to the client before a rule can mark the reply. The balancer drops other connections; the rules here make them
+/// fail at once.
 fn route_replies_only(namespace: &mut NamespaceState, network: &Overlay, at: &Attachment) {
     let dev = link_name(at);
     for address in interfaces(network.range_of(at.address), at.address, network.ipv6.as_ref()) {

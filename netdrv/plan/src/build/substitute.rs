@@ -1,9 +1,10 @@
-//! Replies to clients of published ports whose address is in a subnet of Skep's own networks, such as 10.0.0.7 behind a router.
+//! Replies to clients of published ports whose address is in a subnet of Skep's own networks, such as 10.0.0.7 behind a
+//! router.
 //!
-//! A namespace would route such a reply into its own subnet. Where a mark can select the right route, the client keeps its address.
-//! Elsewhere it gets a substitute address: the first byte is replaced when a packet arrives, and restored after the reply is routed.
-//! The new byte is in the reserved range 240.0.0.0/4, and differs between node, balancer and container, because a packet passes all
-//! three. IPv6 needs none of this: its prefixes are unique.
+//! A namespace would route such a reply into its own subnet. Where a mark can select the right route, the client keeps
+//! its address. Elsewhere it gets a substitute address: the first byte is replaced when a packet arrives, and restored
+//! after the reply is routed. The new byte is in the reserved range 240.0.0.0/4, and differs between node, balancer and
+//! container, because a packet passes all three. IPv6 needs none of this: its prefixes are unique.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -61,8 +62,8 @@ fn add_chains(namespace: &mut NamespaceState, chains: Vec<(&'static str, Chain)>
     }
 }
 
-/// Sends packets with this mark along the default route, also if their destination is in a subnet of the namespace. Returns false if
-/// there is no default route.
+/// Sends packets with this mark along the default route, also if their destination is in a subnet of the namespace.
+/// Returns false if there is no default route.
 fn route_outside(namespace: &mut NamespaceState, mark: u32) -> bool {
     let Some(route) = namespace.routes.get(&RouteKey::default_route(sandbox::MAIN, false)) else { return false };
     let route = Route { source: None, ..route.clone() };
@@ -79,8 +80,8 @@ fn of_node(topology: &Topology) -> Vec<(String, Substitutes)> {
     substitutes(IN_NODE, gateway.into_iter().chain(networks))
 }
 
-/// Adds the chains of the node's IPv4 table. Skep does not own the node's routes, so all clients in these subnets get a substitute
-/// address. Packets to other ports than published ones are not changed.
+/// Adds the chains of the node's IPv4 table. Skep does not own the node's routes, so all clients in these subnets get a
+/// substitute address. Packets to other ports than published ones are not changed.
 pub(super) fn in_node(topology: &Topology, table: &mut Chains) {
     const PORTS: &str = "substitute-ports";
     const SOURCES: &str = "substitute-sources";
@@ -94,8 +95,8 @@ pub(super) fn in_node(topology: &Topology, table: &mut Chains) {
     table.insert(SOURCES, Chain { base: None, rules: sources.collect() });
 }
 
-/// The allowed source ranges of a port, with the substitutes of the subnets that are a part of one of them. A range that is exactly
-/// such a subnet stands for the node's containers, and not for other machines.
+/// The allowed source ranges of a port, with the substitutes of the subnets that are a part of one of them. A range
+/// that is exactly such a subnet stands for the node's containers, and not for other machines.
 pub(super) fn with_substitutes(topology: &Topology, ranges: &[IpNet]) -> Vec<IpNet> {
     let is_part = |subnet: IpNet| ranges.iter().any(|range| range.contains(&subnet) && *range != subnet);
     let allowed = of_node(topology).into_iter().filter(|(_, substitutes)| is_part(substitutes.subnet.into()));
@@ -118,14 +119,15 @@ pub(super) fn in_balancer(topology: &Topology, network: &Overlay, namespace: &mu
     add_chains(namespace, chains);
 }
 
-/// In a container on overlay networks. Clients arrive through the ingress network, or, with `host_ports`, through the link of the
-/// default route. A TCP client keeps its address unless the container has it.
+/// In a container on overlay networks. Clients arrive through the ingress network, or, with `host_ports`, through the
+/// link of the default route. A TCP client keeps its address unless the container has it.
 pub(super) fn in_sandbox(topology: &Topology, sandbox: &Sandbox, host_ports: bool, namespace: &mut NamespaceState) {
     let overlays: Vec<_> = sandbox::overlays(topology, sandbox).collect();
     let ingress = overlays.iter().filter(|(network, _)| network.ingress).map(|(_, at)| sandbox::link_name(at));
     let mut entries: Vec<String> = ingress.collect();
     let default = namespace.routes.get(&RouteKey::default_route(sandbox::MAIN, false)).cloned();
-    // ICMP errors do not find the connection of a substitute address, so its packets must fit into the overlay from the start.
+    // ICMP errors do not find the connection of a substitute address, so its packets must fit into the overlay from the
+    // start.
     let mtu = overlays
         .iter()
         .filter(|(network, _)| network.ingress)

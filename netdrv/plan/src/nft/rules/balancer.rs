@@ -56,8 +56,8 @@ pub(crate) fn pick_port(family: Family, endpoints: u32) -> Rule {
     dnat_to_address_and_port(key, family, PORT_SLOTS)
 }
 
-/// DNAT to the value of `destination . slot` in map `vip-slots`. `slot` counts below the number of `endpoints`. Port and
-/// source stay.
+/// DNAT to the value of `destination . slot` in map `vip-slots`. `slot` counts below the number of `endpoints`. Port
+/// and source stay.
 pub(crate) fn pick_vip(family: Family, endpoints: u32) -> Rule {
     let key = Rule::tagged(format!("pick-vip {endpoints}"))
         .load_destination(family, Reg(0))

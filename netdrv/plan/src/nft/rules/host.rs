@@ -76,7 +76,8 @@ pub(crate) fn gateway_source(out: &str, from: IpNet, to: IpAddr) -> Rule {
     Rule::tagged(format!("gateway-source {out} {from} {to}")).oif_name(out).source_in(from).snat_to(to)
 }
 
-/// From the bridge's subnet `from` leaving through `bridge` after DNAT: masquerade, so that the reply is translated too.
+/// From the bridge's subnet `from` leaving through `bridge` after DNAT: masquerade, so that the reply is translated
+/// too.
 pub(crate) fn bridge_hairpin(bridge: &str, from: IpNet) -> Rule {
     Rule::tagged(format!("bridge-hairpin {bridge} {from}"))
         .oif_name(bridge)
@@ -134,7 +135,8 @@ pub(crate) fn accept_out(out: &str) -> Rule {
     Rule::tagged(format!("accept-out {out}")).oif_name(out).verdict(Verdict::Accept)
 }
 
-/// Leaving through `out` (and arrived through `from`, if given), `destination . proto . port` in set `openports`: accept.
+/// Leaving through `out` (and arrived through `from`, if given), `destination . proto . port` in set `openports`:
+/// accept.
 pub(crate) fn accept_open_ports(family: Family, from: Option<&str>, out: &str) -> Rule {
     let rule = match from {
         None => Rule::tagged(format!("accept-open-ports {out}")).oif_name(out),

@@ -1,6 +1,7 @@
 //! Rules that give a client a substitute address inside one namespace. `build/substitute.rs` gives the reason.
 //!
-//! These rules change the packets without connection tracking: NAT would restore the client's address before the reply is routed.
+//! These rules change the packets without connection tracking: NAT would restore the client's address before the reply
+//! is routed.
 
 use std::net::Ipv4Addr;
 
@@ -40,13 +41,14 @@ impl Substitutes {
         Rule::tagged(format!("{name} {link} {} {}", self.subnet, self.range)).source_in(self.subnet.into())
     }
 
-    /// From `link`, with a source in the subnet that is an address of this namespace or a broadcast address: substitute it.
+    /// From `link`, with a source in the subnet that is an address of this namespace or a broadcast address: substitute
+    /// it.
     pub(crate) fn own_address(self, link: &str) -> Rule {
         self.exchange(is_own_source(self.of_source("substitute-own", link).iif_name(link)), SOURCE)
     }
 
-    /// From `link`, with a source in the subnet, all protocols except TCP: substitute the source. The server would reply from its
-    /// address in that subnet, which the client never called.
+    /// From `link`, with a source in the subnet, all protocols except TCP: substitute the source. The server would
+    /// reply from its address in that subnet, which the client never called.
     pub(crate) fn connectionless(self, link: &str) -> Rule {
         let rule = self.of_source("substitute-connectionless", link).iif_name(link);
         self.exchange(rule.meta(Meta::L4Proto, CmpOp::Ne, &[Protocol::Tcp.number()]), SOURCE)
@@ -61,8 +63,8 @@ impl Substitutes {
             .verdict(Verdict::Goto(chain.to_owned()))
     }
 
-    /// With a source in the subnet that is routed to `bridge`, or that the node has itself: substitute it. A client with a more
-    /// specific route keeps its address.
+    /// With a source in the subnet that is routed to `bridge`, or that the node has itself: substitute it. A client
+    /// with a more specific route keeps its address.
     pub(crate) fn unreachable(self, bridge: &str) -> [Rule; 2] {
         let routed = self.of_source("substitute-routed", bridge);
         let routed = routed.expr(Expr::FibLink { address: FibAddress::Source, to: Reg(0) });
