@@ -1,7 +1,7 @@
 //! Debounces a loop that is woken by each change. Callers pass the time, and do the waiting.
 //!
-//! A change after a quiet period is handled at once. Under load, changes are handled together, and the loop takes at most a
-//! third of the time.
+//! A change after a quiet period is handled at once. Under load, changes are handled together, and the loop takes at
+//! most a third of the time.
 
 use std::time::{Duration, Instant};
 

@@ -7,8 +7,8 @@
 pub enum Syntax {
     /// `--env-file` of containers and services, and Compose's `format: raw`: the value is the rest of the line.
     Literal,
-    /// The secrets of backups: a line may start with `export`, and quotation marks around a value are removed. Nothing else has
-    /// a meaning, because passwords contain any character. Each line needs a value.
+    /// The secrets of backups: a line may start with `export`, and quotation marks around a value are removed. Nothing
+    /// else has a meaning, because passwords contain any character. Each line needs a value.
     Quoted,
 }
 

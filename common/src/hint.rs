@@ -1,15 +1,15 @@
 //! Hints: what the user of a command can do about an error, apart from what has failed.
 //!
-//! An error may pass through several processes as a text. There, the hint is the last line, which the Engine API returns and
-//! `skep` prints unchanged.
+//! An error may pass through several processes as a text. There, the hint is the last line, which the Engine API
+//! returns and `skep` prints unchanged.
 
 use std::error::Error;
 
 /// Separates a message from its hint.
 pub(crate) const SEPARATOR: &str = "\nHint: ";
 
-/// An error message with a hint: a command to run, or something to change first. Values that a field can have belong to the
-/// message.
+/// An error message with a hint: a command to run, or something to change first. Values that a field can have belong to
+/// the message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}{SEPARATOR}{hint}")]
 pub struct Hinted {
@@ -32,8 +32,8 @@ impl From<Hinted> for String {
     }
 }
 
-/// Formats an error and its causes on one line, and their hints on lines of their own. Causes whose text is already included
-/// are left out.
+/// Formats an error and its causes on one line, and their hints on lines of their own. Causes whose text is already
+/// included are left out.
 pub fn error_chain(error: &dyn Error) -> String {
     let (mut messages, mut hints) = (String::new(), String::new());
     let mut next = Some(error);
@@ -63,7 +63,8 @@ pub fn inline_hints(text: &str) -> String {
     text.replace(SEPARATOR, "; ")
 }
 
-/// Leaves out the middle of a text with more than `max` characters. Errors repeat what a client has sent, and end with the reason.
+/// Leaves out the middle of a text with more than `max` characters. Errors repeat what a client has sent, and end with
+/// the reason.
 ///
 /// ```
 /// assert_eq!(skep_common::shortened("abcd", 4), "abcd");

@@ -38,7 +38,8 @@ impl Ipv6Range {
         has_room.then(|| Self { prefix: prefix.trunc(), first: prefix.network(), subnet: subnet.trunc() })
     }
 
-    /// The same prefix, with its addresses in `part`. `None` if that is outside of the prefix, or too small for the host part.
+    /// The same prefix, with its addresses in `part`. `None` if that is outside of the prefix, or too small for the
+    /// host part.
     #[must_use]
     pub fn within(self, part: Ipv6Net) -> Option<Self> {
         let first = Self::new(part, self.subnet)?.first;

@@ -1,4 +1,5 @@
-//! Log drivers: their names, and the options of those that send lines to a server. Managers validate them, and nodes use them.
+//! Log drivers: their names, and the options of those that send lines to a server. Managers validate them, and nodes
+//! use them.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

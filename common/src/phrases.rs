@@ -1,7 +1,8 @@
 //! The parts of messages by which clients recognise a cause.
 //!
-//! Docker's objects and errors have only a text for these causes, and managers store only that text. Writers and readers both take
-//! the words from here. The words can't change: stored messages, older nodes and Docker's clients have them.
+//! Docker's objects and errors have only a text for these causes, and managers store only that text. Writers and
+//! readers both take the words from here. The words can't change: stored messages, older nodes and Docker's clients
+//! have them.
 
 use std::fmt::{self, Display, Formatter};
 

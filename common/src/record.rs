@@ -1,8 +1,8 @@
 //! Small files with a checksum, for data that has to survive a crash.
 //!
-//! The first line of a record has the format and a checksum of the content, so that empty, truncated or overwritten files are
-//! detected. Important records have a copy in another file. Files of earlier versions have no such line: only the caller can
-//! validate their content.
+//! The first line of a record has the format and a checksum of the content, so that empty, truncated or overwritten
+//! files are detected. Important records have a copy in another file. Files of earlier versions have no such line: only
+//! the caller can validate their content.
 
 use std::error::Error;
 use std::hash::Hasher as _;
@@ -72,8 +72,8 @@ pub fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     replace(path, &encode(content))
 }
 
-/// Like [`write()`], but the record is on disk when the function returns. `copy`: path of the copy, which may be older after a
-/// power failure.
+/// Like [`write()`], but the record is on disk when the function returns. `copy`: path of the copy, which may be older
+/// after a power failure.
 ///
 /// # Errors
 /// See [`write()`].

@@ -1,5 +1,5 @@
-//! Makes texts of other nodes safe to print. A terminal executes control characters: they move the cursor, rewrite earlier
-//! lines and set the clipboard.
+//! Makes texts of other nodes safe to print. A terminal executes control characters: they move the cursor, rewrite
+//! earlier lines and set the clipboard.
 
 use crate::hint::SEPARATOR;
 

@@ -12,8 +12,8 @@ pub fn epoch() -> Instant {
     *EPOCH
 }
 
-/// The end of a wait that begins at `now`: up to 500 ms earlier than `now + wait`, and never later. Waits shorter than 500 ms are
-/// exact.
+/// The end of a wait that begins at `now`: up to 500 ms earlier than `now + wait`, and never later. Waits shorter than
+/// 500 ms are exact.
 ///
 /// ```
 /// use std::time::Duration;

@@ -1,5 +1,6 @@
-//! The messages of a hostile node. Each input is tried as each message. What passes the validation is applied to a simulated
-//! cluster: it has no control characters for terminals, changes no task of another node, and lets the planner go on.
+//! The messages of a hostile node. Each input is tried as each message. What passes the validation is applied to a
+//! simulated cluster: it has no control characters for terminals, changes no task of another node, and lets the planner
+//! go on.
 #![no_main]
 
 #[path = "../../manager/plan/tests/world/mod.rs"]

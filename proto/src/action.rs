@@ -9,7 +9,8 @@ impl From<Service> for object::Kind {
     }
 }
 
-/// With this, `Arc` compares the addresses first. Two states share most of their tasks, so their difference reads only changed ones.
+/// With this, `Arc` compares the addresses first. Two states share most of their tasks, so their difference reads only
+/// changed ones.
 impl Eq for Task {}
 impl Eq for crate::v1::Node {}
 impl Eq for crate::v1::NodeFacts {}

@@ -1,5 +1,5 @@
-//! Attachments of users' containers to networks of the swarm. A service with one task on the container's node represents each of
-//! them.
+//! Attachments of users' containers to networks of the swarm. A service with one task on the container's node
+//! represents each of them.
 
 use crate::id::NodeId;
 use crate::v1::{Placement, Service, ServiceSpec};

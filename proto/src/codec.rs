@@ -6,8 +6,8 @@ use prost::Message;
 use tonic::codec::BufferSettings;
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-/// The initial size of the buffer for each direction of a call; it grows to the largest message. A manager has three such buffers for each
-/// session, and with tonic's 8 KiB they took 80 MB in a cluster of 10,000 nodes.
+/// The initial size of the buffer for each direction of a call; it grows to the largest message. A manager has three
+/// such buffers for each session, and with tonic's 8 KiB they took 80 MB in a cluster of 10,000 nodes.
 const BUFFER_BYTES: usize = 256;
 /// A stream passes its ready messages on when they have this size. Tonic's default.
 const BATCH_BYTES: usize = 32 << 10;

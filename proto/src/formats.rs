@@ -2,8 +2,8 @@
 
 /// Version of the messages between nodes, which includes the objects that managers replicate.
 ///
-/// A manager that does not know a field drops it. So a field of a replicated object is used only when all managers know it: when
-/// [`Cluster::wire_version`](crate::v1::Cluster) is at least the version that introduced the field.
+/// A manager that does not know a field drops it. So a field of a replicated object is used only when all managers know
+/// it: when [`Cluster::wire_version`](crate::v1::Cluster) is at least the version that introduced the field.
 ///
 /// Version 6 adds quotas, and the confinement of the stacks of tokens.
 pub const WIRE: u32 = 6;

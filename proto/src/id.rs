@@ -1,7 +1,7 @@
 //! Ids of objects: 25 characters of base 36, as in Docker Swarm. The proposer of a change generates them.
 //!
-//! Messages carry ids as strings. Their getters return a typed [`Id`] without an allocation, so that the id of a task can't be
-//! used in place of the id of a node.
+//! Messages carry ids as strings. Their getters return a typed [`Id`] without an allocation, so that the id of a task
+//! can't be used in place of the id of a node.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -38,7 +38,8 @@ pub struct Id<T>(PhantomData<fn() -> T>, str);
 /// An owned [`Id`]. The default value is empty, and sorts before all ids.
 pub struct OwnedId<T>(PhantomData<fn() -> T>, IdText);
 
-/// Generated ids are inline, so a search in a large table follows no pointers. Some records have longer names as their keys.
+/// Generated ids are inline, so a search in a large table follows no pointers. Some records have longer names as their
+/// keys.
 #[derive(Clone)]
 enum IdText {
     Inline(ArrayString<32>),
@@ -115,7 +116,8 @@ impl<T: Stored> Id<T> {
     }
 }
 
-/// The order of `str`. Two generated ids are compared as numbers, because calls of `memcmp` took a tenth of a large manager's time.
+/// The order of `str`. Two generated ids are compared as numbers, because calls of `memcmp` took a tenth of a large
+/// manager's time.
 #[inline]
 fn compare(a: &str, b: &str) -> Ordering {
     let numbers = |text: &str| {
@@ -236,9 +238,9 @@ pub fn new() -> String {
 
 /// Generates the ids of the objects that one step adds to a table with `existing` objects.
 ///
-/// In a large table they begin with the same two characters, and so are neighbours. Otherwise each would be in another leaf of each
-/// index, and the next state would share almost no memory with the one before. Each 64 in a row share two more characters, because
-/// later steps mostly handle them together.
+/// In a large table they begin with the same two characters, and so are neighbours. Otherwise each would be in another
+/// leaf of each index, and the next state would share almost no memory with the one before. Each 64 in a row share two
+/// more characters, because later steps mostly handle them together.
 pub fn batch<T>(existing: usize) -> impl FnMut() -> OwnedId<T> {
     const LARGE_TABLE: usize = 10_000;
     const SHARED_BY_ALL: usize = 2;

@@ -4,7 +4,8 @@ use crate::v1::service_spec::Mode;
 use crate::v1::{JobRun, JobRunState, JobRuns, Service, ServiceSpec, Task};
 
 impl ServiceSpec {
-    /// Whether the tasks of the service run until they succeed, and not again until the specification of the tasks changes.
+    /// Whether the tasks of the service run until they succeed, and not again until the specification of the tasks
+    /// changes.
     pub fn is_job(&self) -> bool {
         matches!(self.mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
     }

@@ -104,7 +104,8 @@ impl ClusterSpec {
     }
 }
 
-/// Versions of secrets and configs. When the data changes, the cluster keeps the former object for the tasks that use it.
+/// Versions of secrets and configs. When the data changes, the cluster keeps the former object for the tasks that use
+/// it.
 impl Annotations {
     /// Whether the object is a former version.
     pub fn is_former_version(&self) -> bool {

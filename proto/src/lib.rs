@@ -1,4 +1,5 @@
-//! The protobuf messages that nodes exchange and store, generated from `proto/`, with functions that need a single message only.
+//! The protobuf messages that nodes exchange and store, generated from `proto/`, with functions that need a single
+//! message only.
 #![forbid(unsafe_code)]
 
 mod action;
@@ -37,7 +38,8 @@ pub const AUTHOR: &str = "skep-author";
 /// Metadata key of a call whose caller has limited rights: the encoded [`v1::Rights`].
 pub const RIGHTS: &str = "skep-rights-bin";
 
-/// Metadata key of a call that decides a request: the encoded [`v1::AuditEntry`] for its success. The leader stores it with the change.
+/// Metadata key of a call that decides a request: the encoded [`v1::AuditEntry`] for its success. The leader stores it
+/// with the change.
 pub const AUDIT: &str = "skep-audit-bin";
 
 /// Metadata key with the id of the task whose socket has accepted a connection.

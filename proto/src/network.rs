@@ -28,8 +28,8 @@ pub fn shown(ipv6: Option<&Ipv6>, subnet: &str, address: &str) -> Vec<IpNet> {
     v4.into_iter().chain(v6).collect()
 }
 
-/// Like [`shown`], for a container or gateway that may have another IPv6 address than the derived one. `chosen`: that address, or
-/// empty.
+/// Like [`shown`], for a container or gateway that may have another IPv6 address than the derived one. `chosen`: that
+/// address, or empty.
 pub fn shown_with(ipv6: Option<&Ipv6>, subnet: &str, address: &str, chosen: &str) -> Vec<IpNet> {
     let replace = |derived: IpNet| match (derived, chosen.parse()) {
         (IpNet::V6(_), Ok(chosen)) => IpNet::new_assert(IpAddr::V6(chosen), derived.prefix_len()),

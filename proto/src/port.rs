@@ -37,8 +37,8 @@ impl PortConfig {
         !self.host_ips.is_empty()
     }
 
-    /// The addresses on which the port is published. `None` stands for all addresses. An invalid address is left out, so the port
-    /// stays closed.
+    /// The addresses on which the port is published. `None` stands for all addresses. An invalid address is left out,
+    /// so the port stays closed.
     pub fn addresses(&self) -> impl Iterator<Item = Option<IpAddr>> + '_ {
         let bound = self.host_ips.iter().filter_map(|address| address.parse().ok()).map(Some);
         bound.chain((!self.is_bound()).then_some(None))

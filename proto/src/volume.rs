@@ -83,8 +83,8 @@ fn is_shared(labels: &Labels) -> bool {
 }
 
 impl ContainerSpec {
-    /// The mounts with data that only one container of a slot may use at a time: volumes that are on one node only, and writable
-    /// bind mounts.
+    /// The mounts with data that only one container of a slot may use at a time: volumes that are on one node only, and
+    /// writable bind mounts.
     pub fn exclusive_mounts(&self) -> impl Iterator<Item = &Mount> {
         let directories = !is_shared(&self.labels);
         self.mounts.iter().filter(move |mount| mount.is_of_node() || directories && mount.is_writable_data())

@@ -1,8 +1,9 @@
 //! Gives the running daemon of a node another wall clock, without a change of the program or of the machine's clock.
 //!
-//! Time namespaces do not cover the wall clock, and a static program loads no library. But the C library calls `clock_gettime` in the
-//! vDSO through a pointer. This module writes a function that adds an offset into the unused end of the daemon's vDSO, and points
-//! to that. The daemon keeps the offset until it ends. Other processes of the node keep the real time.
+//! Time namespaces do not cover the wall clock, and a static program loads no library. But the C library calls
+//! `clock_gettime` in the vDSO through a pointer. This module writes a function that adds an offset into the unused end
+//! of the daemon's vDSO, and points to that. The daemon keeps the offset until it ends. Other processes of the node
+//! keep the real time.
 
 use std::fs::{self, File};
 use std::ops::Range;

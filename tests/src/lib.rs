@@ -130,7 +130,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Runs `skep upgrade` on the first node. It has deadlines of its own, which are longer than those of other commands.
+    /// Runs `skep upgrade` on the first node. It has deadlines of its own, which are longer than those of other
+    /// commands.
     pub fn upgrade(&self, to: &Path, more: &[&str]) -> Result<String> {
         let mut command = self.lab.exec("n1", "skep")?;
         let output = command.arg("upgrade").arg("--to").arg(to).args(more).output()?;

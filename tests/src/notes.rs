@@ -51,7 +51,8 @@ impl<'a> Notes<'a> {
         self.cluster.skep("n1", &import).map(drop)
     }
 
-    /// Deploys the stack with the program `client`, so that its volumes are on the node `home`, and writes to one of them.
+    /// Deploys the stack with the program `client`, so that its volumes are on the node `home`, and writes to one of
+    /// them.
     pub fn create(&self, client: &Path, home: &str) -> Result<()> {
         self.load_image()?;
         let others: Vec<String> = self.cluster.lab.nodes().into_iter().filter(|node| node != home).collect();
@@ -76,7 +77,8 @@ impl<'a> Notes<'a> {
         Ok(())
     }
 
-    /// Removes the stack and deploys it again, while its node has more tasks than the others. Fails unless it finds its data.
+    /// Removes the stack and deploys it again, while its node has more tasks than the others. Fails unless it finds its
+    /// data.
     pub fn deploy_again(&self, home: &str) -> Result<()> {
         self.cluster.skep("n1", &["stack", "rm", NAME])?;
         let load =

@@ -1,4 +1,5 @@
-//! Reads what the status of a cluster names, and causes faults for which the lab has no command. For tests and `make chaos`.
+//! Reads what the status of a cluster names, and causes faults for which the lab has no command. For tests and
+//! `make chaos`.
 
 use std::fs;
 use std::os::unix::net::UnixStream;

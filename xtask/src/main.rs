@@ -1,5 +1,5 @@
-//! Checks of the repository. `cargo xtask verify` runs all checks except tests and licences, `fix` applies automatic corrections, and `tidy`
-//! checks the rules of this repository.
+//! Checks of the repository. `cargo xtask verify` runs all checks except tests and licences, `fix` applies automatic
+//! corrections, and `tidy` checks the rules of this repository.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 

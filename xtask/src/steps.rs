@@ -55,7 +55,8 @@ fn cargo(args: &[&str], environment: &[(&str, &str)]) -> Result<()> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(args).envs(environment.iter().copied()).current_dir(World::root());
-    // `cargo run` has set these variables. The build script of `ring` watches them, so nearly all crates would be compiled again.
+    // `cargo run` has set these variables. The build script of `ring` watches them, so nearly all crates would be
+    // compiled again.
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             command.env_remove(name);

@@ -6,7 +6,8 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::world::World;
 
-/// File with the known lines, relative to the root. `#` starts a comment, and `*` at the end of a line matches any text.
+/// File with the known lines, relative to the root. `#` starts a comment, and `*` at the end of a line matches any
+/// text.
 const KNOWN: &str = ".ci/untested.txt";
 
 /// Fails if the file contains unknown lines.

@@ -1,8 +1,9 @@
-//! Limits the processor time and the memory of work for a client, and keeps that work off the threads of the async runtime.
+//! Limits the processor time and the memory of work for a client, and keeps that work off the threads of the async
+//! runtime.
 //!
-//! Costs are measured: the kernel counts the time of a thread, and the program's allocator reports each block to [`count`]. So code
-//! does not need to know what it costs. A loop over foreign input only calls [`checkpoint`] or [`check`], where the work can end.
-//! Outside of a [`Budget`], these do nothing. A future also ends whenever it waits.
+//! Costs are measured: the kernel counts the time of a thread, and the program's allocator reports each block to
+//! [`count`]. So code does not need to know what it costs. A loop over foreign input only calls [`checkpoint`] or
+//! [`check`], where the work can end. Outside of a [`Budget`], these do nothing. A future also ends whenever it waits.
 #![forbid(unsafe_code)]
 
 mod account;

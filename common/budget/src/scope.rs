@@ -85,15 +85,16 @@ pub fn check() -> Result<(), Overrun> {
     })
 }
 
-/// Like [`check`], but unwinds to [`Budget::run`], so no caller can take an incomplete result for a complete one. Only for code that
-/// changes nothing shared.
+/// Like [`check`], but unwinds to [`Budget::run`], so no caller can take an incomplete result for a complete one. Only
+/// for code that changes nothing shared.
 pub fn checkpoint() {
     if let Err(overrun) = check() {
         resume_unwind(Box::new(overrun));
     }
 }
 
-/// Runs `work` free of charge: a clean-up, or work that passes buffers to other threads, whose memory would count for ever.
+/// Runs `work` free of charge: a clean-up, or work that passes buffers to other threads, whose memory would count for
+/// ever.
 pub fn exempt<T>(work: impl FnOnce() -> T) -> T {
     charged_to(None, work).unwrap_or_else(|panic| resume_unwind(panic))
 }

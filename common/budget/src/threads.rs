@@ -35,8 +35,8 @@ pub async fn poll_aside<T>(threads: &Semaphore, work: impl Future<Output = T>) -
 }
 
 impl Budget {
-    /// Awaits `work`, and charges its polls, which run [`aside`], one at a time. So `work` must not call this for the same budget.
-    /// Tasks that it spawns are not charged.
+    /// Awaits `work`, and charges its polls, which run [`aside`], one at a time. So `work` must not call this for the
+    /// same budget. Tasks that it spawns are not charged.
     pub async fn meter<T>(&self, work: impl Future<Output = T>) -> Result<T, Overrun> {
         let mut work = Box::pin(work);
         let charged = poll_fn(|cx| match self.run(|| work.as_mut().poll(cx))? {

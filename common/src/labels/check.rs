@@ -80,8 +80,8 @@ fn misplaced(name: &str, object: Object, objects: &[Object]) -> Hinted {
 /// Checks the labels of an object in a request. `stored`: the labels that the object has, and had in earlier revisions.
 ///
 /// # Errors
-/// A label is unknown, invalid or without effect. A label that is already stored with the same error is accepted: earlier versions
-/// checked less, and their objects must remain open to updates and rollbacks.
+/// A label is unknown, invalid or without effect. A label that is already stored with the same error is accepted:
+/// earlier versions checked less, and their objects must remain open to updates and rollbacks.
 pub fn check(object: Object, labels: &Labels, stored: &[&Labels]) -> Result<(), Error> {
     let stored_error = |old: &Labels, name: &str| check_one(object, name, old.get(name)?, old).err();
     let is_stored =
@@ -123,8 +123,8 @@ fn check_one(object: Object, name: &str, value: &str, labels: &Labels) -> Result
     }
 }
 
-/// The labels of a service and of its containers that have to be checked. Stack files often give the same labels to both. Those
-/// count only where they have an effect.
+/// The labels of a service and of its containers that have to be checked. Stack files often give the same labels to
+/// both. Those count only where they have an effect.
 pub fn without_copies(service: &Labels, containers: &Labels) -> (Labels, Labels) {
     let (mut of_service, mut of_containers) = (service.clone(), containers.clone());
     for (name, _) in service.iter().filter(|(name, value)| containers.get(*name) == Some(*value)) {

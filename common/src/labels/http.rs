@@ -183,7 +183,8 @@ impl Value for HttpAddress {
     }
 }
 
-/// Where routers ask whether a request is admitted. It is always a service, so a label can't make them call any other address.
+/// Where routers ask whether a request is admitted. It is always a service, so a label can't make them call any other
+/// address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verifier {
     /// The name of the service.

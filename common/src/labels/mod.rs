@@ -1,8 +1,8 @@
-//! The `skep.*` labels: settings for which the Engine API has no field. Labels are the only form that the `docker` command keeps
-//! when it updates an object, and the form in which nodes store and exchange these settings.
+//! The `skep.*` labels: settings for which the Engine API has no field. Labels are the only form that the `docker`
+//! command keeps when it updates an object, and the form in which nodes store and exchange these settings.
 //!
-//! One table defines each [`Label`]. [`check`] refuses the labels of a request that the table does not allow. Planners and workers
-//! do not read labels: they use typed settings, such as [`ServiceSettings`] and [`BackupPlan`].
+//! One table defines each [`Label`]. [`check`] refuses the labels of a request that the table does not allow. Planners
+//! and workers do not read labels: they use typed settings, such as [`ServiceSettings`] and [`BackupPlan`].
 //!
 //! ```
 //! use skep_common::labels::{self, Labels, Object, Rebalance, ServiceSettings};

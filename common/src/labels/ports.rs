@@ -1,7 +1,7 @@
 //! On which addresses of the nodes ports are published, and for which clients. These labels become fields of the ports.
 //!
-//! The name of [`ALLOW_ON`] starts with `skep.allow`, because managers of older versions refuse unknown labels with that prefix. With
-//! any other name they would publish the port on all addresses.
+//! The name of [`ALLOW_ON`] starts with `skep.allow`, because managers of older versions refuse unknown labels with
+//! that prefix. With any other name they would publish the port on all addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -66,8 +66,8 @@ pub struct Port<'a> {
 }
 
 impl Port<'_> {
-    /// The labels for the addresses of this port. The first one that a service has decides: `skep.allow-on.8080/tcp`, or
-    /// `skep.allow-on.target-80/tcp` if the cluster chooses the port.
+    /// The labels for the addresses of this port. The first one that a service has decides: `skep.allow-on.8080/tcp`,
+    /// or `skep.allow-on.target-80/tcp` if the cluster chooses the port.
     pub fn labels(&self) -> [String; 3] {
         let numbered = match self.published {
             0 => format!("{ALLOW_ON}.target-{}", self.target),
@@ -103,7 +103,8 @@ pub fn address(text: &str) -> Result<IpAddr, Invalid> {
 /// The addresses of each port.
 ///
 /// # Errors
-/// A label has an invalid value, or is for a port that is not in the list. A typing error would otherwise leave a port open.
+/// A label has an invalid value, or is for a port that is not in the list. A typing error would otherwise leave a port
+/// open.
 pub fn addresses(labels: &Labels, ports: &[Port<'_>]) -> Result<Vec<Addresses>, InvalidLabel> {
     let names: Vec<_> = ports.iter().map(Port::labels).collect();
     values(ALLOW_ON.name, labels, &names, true)

@@ -23,7 +23,8 @@ impl Autoscaling {
     }
 }
 
-/// Both ends are included. It starts at 1 or above, because a service without tasks has no load that could bring one back.
+/// Both ends are included. It starts at 1 or above, because a service without tasks has no load that could bring one
+/// back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Display)]
 #[display("{min}..{max}")]
 pub struct ReplicaRange {

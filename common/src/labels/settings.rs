@@ -82,7 +82,8 @@ impl ContainerSettings {
     /// Parses the labels of a service's containers.
     ///
     /// # Errors
-    /// A value is not valid. Managers of earlier versions store such values, and the container must not run without its limits.
+    /// A value is not valid. Managers of earlier versions store such values, and the container must not run without its
+    /// limits.
     pub fn parse(labels: &Labels) -> Result<Self, InvalidLabel> {
         Ok(Self {
             privileged: PRIVILEGED.parse(labels)?,

@@ -52,24 +52,24 @@ table! {
     SCHEDULE: Option<Cron> = "skep.schedule", on [Service];
     /// The time zone of the job's schedule. Flag: `--time-zone`.
     TIME_ZONE: Zone = "skep.schedule.time-zone", on [Service], default Zone::utc(), needs SCHEDULE;
-    /// What happens to a run that is due while the last one has not ended: it is left out, it starts as well, or it replaces
-    /// the last one. Flag: `--schedule-overlap`.
+    /// What happens to a run that is due while the last one has not ended: it is left out, it starts as well, or it
+    /// replaces the last one. Flag: `--schedule-overlap`.
     OVERLAP: Overlap = "skep.schedule.overlap", on [Service], default Overlap::Skip, needs SCHEDULE;
-    /// What happens to runs that were due while the managers were down: one run makes up for them, or they are left out.
-    /// Flag: `--schedule-missed`.
+    /// What happens to runs that were due while the managers were down: one run makes up for them, or they are left
+    /// out. Flag: `--schedule-missed`.
     MISSED: Missed = "skep.schedule.missed", on [Service], default Missed::Run, needs SCHEDULE;
-    /// Whether the managers spread the tasks of a replicated service again, a minute after nodes have joined or come back.
-    /// Flag: `--rebalance`.
+    /// Whether the managers spread the tasks of a replicated service again, a minute after nodes have joined or come
+    /// back. Flag: `--rebalance`.
     REBALANCE: Rebalance = "skep.rebalance", on [Service], default Rebalance::Off;
     /// The range in which the managers choose the number of replicas. A new service starts with the lowest one, and the
     /// number in a request is ignored. Flag: `--replicas 2..10`.
     REPLICAS: Option<ReplicaRange> = "skep.replicas", on [Service], needs SCALE_ON;
-    /// The load that each task should have: percent of its CPU limit, or of one CPU without a limit; or requests per second to the
-    /// service's host names. Flag: `--scale-on`.
+    /// The load that each task should have: percent of its CPU limit, or of one CPU without a limit; or requests per
+    /// second to the service's host names. Flag: `--scale-on`.
     SCALE_ON: Option<LoadGoals> = "skep.scale-on", on [Service], needs REPLICAS;
-    /// How long balancers wait until a new task accepts connections on its published TCP ports. After this time the task gets
-    /// traffic, unless it has opened none of them and an update would replace tasks that work. With `off`, it gets traffic as soon
-    /// as its process has started.
+    /// How long balancers wait until a new task accepts connections on its published TCP ports. After this time the
+    /// task gets traffic, unless it has opened none of them and an update would replace tasks that work. With `off`, it
+    /// gets traffic as soon as its process has started.
     READINESS_TIMEOUT: ReadinessTimeout = "skep.readiness.timeout", on [Service],
         default ReadinessTimeout(Some(Duration::from_secs(10)));
 
@@ -79,17 +79,19 @@ table! {
     DENY_CALLERS: Option<Names> = "skep.deny-callers", on [Service, Container];
     /// The groups that the service or container is in, for `skep.allow-callers` and `skep.deny-callers`.
     GROUPS: Option<Names> = "skep.groups", on [Service, Container];
-    /// Only clients in these subnets may use the published ports and the host names. `skep.allow-from.8080` applies to the
-    /// published port 8080 only.
+    /// Only clients in these subnets may use the published ports and the host names. `skep.allow-from.8080` applies to
+    /// the published port 8080 only.
     ALLOW_FROM: Option<Subnets> = "skep.allow-from", on [Service, Container], per_port true;
-    /// The ports are published on these addresses of the nodes only. `skep.allow-on.5432` applies to the published port 5432,
-    /// `skep.allow-on.5432/udp` to that port of one protocol, and `skep.allow-on.target-80` to the port for container port 80
-    /// if the cluster chooses its number. The most specific label decides. Flag: `--publish 127.0.0.1:5432:5432`.
+    /// The ports are published on these addresses of the nodes only. `skep.allow-on.5432` applies to the published port
+    /// 5432, `skep.allow-on.5432/udp` to that port of one protocol, and `skep.allow-on.target-80` to the port for
+    /// container port 80 if the cluster chooses its number. The most specific label decides. Flag:
+    /// `--publish 127.0.0.1:5432:5432`.
     ALLOW_ON: Option<Addresses> = "skep.allow-on", on [Service], per_port true;
 
     /// The host names, each with an optional path prefix, at which all nodes serve the service with HTTPS.
     HTTP: Option<Vec<HttpAddress>> = "skep.http", on [Service];
-    /// The port on which the containers serve HTTP. It may be left out if the image exposes one TCP port. A change replaces the tasks.
+    /// The port on which the containers serve HTTP. It may be left out if the image exposes one TCP port. A change
+    /// replaces the tasks.
     HTTP_PORT: Option<NonZeroU16> = "skep.http.port", on [Service];
     /// Host names that redirect to the first name of `skep.http`.
     HTTP_REDIRECT: Option<Vec<HostName>> = "skep.http.redirect", on [Service], needs HTTP;
@@ -97,7 +99,8 @@ table! {
     HTTP_STRIP_PREFIX: bool = "skep.http.strip-prefix", on [Service], default false, needs HTTP;
     /// With `false`, the names are served with plain HTTP and get no certificate.
     HTTP_TLS: bool = "skep.http.tls", on [Service], default true, needs HTTP;
-    /// The full name of a secret with a certificate chain and its key in PEM format. Without it, the managers get certificates.
+    /// The full name of a secret with a certificate chain and its key in PEM format. Without it, the managers get
+    /// certificates.
     HTTP_CERTIFICATE: Option<String> = "skep.http.certificate", on [Service], needs HTTP;
     /// Whether all requests reach the tasks as HTTP/2 without TLS. Requests of gRPC always do.
     HTTP_H2C: bool = "skep.http.h2c", on [Service], default false, needs HTTP;
@@ -109,31 +112,35 @@ table! {
     HTTP_MAX_BODY: Option<Size> = "skep.http.max-body", on [Service], needs HTTP;
     /// The full name of a secret with the users that may send requests, as `htpasswd -B` writes them.
     HTTP_BASIC_AUTH: Option<String> = "skep.http.basic-auth", on [Service], needs HTTP;
-    /// The full name of a service that decides about each request, and the path at which it does. That service needs `skep.http` or
-    /// `skep.http.port`.
+    /// The full name of a service that decides about each request, and the path at which it does. That service needs
+    /// `skep.http` or `skep.http.port`.
     HTTP_FORWARD_AUTH: Option<Verifier> = "skep.http.forward-auth", on [Service], needs HTTP;
     /// The headers of that service's response that the task gets with the request.
     HTTP_FORWARD_AUTH_HEADERS: Option<Vec<FieldName>> = "skep.http.forward-auth.headers", on [Service], needs HTTP_FORWARD_AUTH;
     /// How long open requests delay the stop signal of a task; ten minutes at most.
     HTTP_DRAIN_TIMEOUT: Period = "skep.http.drain-timeout", on [Service], default Period(Duration::from_secs(30)), needs HTTP;
-    /// Whether the node serves host names, and gets their private keys. Without this label, `skep route settings --nodes` decides.
+    /// Whether the node serves host names, and gets their private keys. Without this label,
+    /// `skep route settings --nodes` decides.
     ROUTER: Option<bool> = "skep.router", on [Node];
 
-    /// The containers get a socket of the API at `/var/run/docker.sock`, with this role and these further rights. A manager answers,
-    /// also on a worker.
+    /// The containers get a socket of the API at `/var/run/docker.sock`, with this role and these further rights. A
+    /// manager answers, also on a worker.
     SOCKET: Option<SocketRights> = "skep.socket", on [Service, ServiceContainer];
     /// The stacks to which that socket is limited. Without this label, it is for all stacks.
     SOCKET_STACKS: Option<Names> = "skep.socket.stacks", on [Service, ServiceContainer], needs SOCKET;
-    /// The containers get the node's program at `/skep`, read-only. With `skep.socket`, a job can run Skep's commands in any image.
+    /// The containers get the node's program at `/skep`, read-only. With `skep.socket`, a job can run Skep's commands
+    /// in any image.
     PROGRAM: bool = "skep.program", on [ServiceContainer], default false;
 
     /// Whether the containers are privileged. The node's setting `allow-services` has to include `privileged`.
     PRIVILEGED: bool = "skep.privileged", on [ServiceContainer], default false;
     /// Devices of the node that the containers get. The node's setting `allow-services` has to include `devices`.
     DEVICES: Option<Vec<Device>> = "skep.devices", on [ServiceContainer];
-    /// The containers use the PID namespace of the node. The node's setting `allow-services` has to include `namespaces`.
+    /// The containers use the PID namespace of the node. The node's setting `allow-services` has to include
+    /// `namespaces`.
     PID: Option<Namespace> = "skep.pid", on [ServiceContainer];
-    /// The containers use the IPC namespace of the node. The node's setting `allow-services` has to include `namespaces`.
+    /// The containers use the IPC namespace of the node. The node's setting `allow-services` has to include
+    /// `namespaces`.
     IPC: Option<Namespace> = "skep.ipc", on [ServiceContainer];
     /// The size of `/dev/shm`.
     SHM_SIZE: Option<Size> = "skep.shm-size", on [ServiceContainer];
@@ -142,8 +149,8 @@ table! {
     /// The weight of each container when processor time is scarce, as `--cpu-shares` of `docker run`.
     CPU_SHARES: Option<u64> = "skep.cpu-shares", on [ServiceContainer];
 
-    /// On a volume: it has the same content on all nodes, so its tasks may move to other nodes. On the containers of a service:
-    /// several of them may write to their directories of the node at a time.
+    /// On a volume: it has the same content on all nodes, so its tasks may move to other nodes. On the containers of a
+    /// service: several of them may write to their directories of the node at a time.
     VOLUME_SHARED: bool = "skep.volume.shared", on [Volume, ServiceContainer], default false;
     /// The repository for backups of the volume: the path of a directory, or `s3://BUCKET/PATH`.
     BACKUP_TARGET: Option<String> = "skep.backup.target", on [Volume];
@@ -166,20 +173,20 @@ table! {
     /// A drain of the node stops tasks after their successors run, whatever their update order is, as with
     /// `skep node drain --wait`. Managers store it as a field of the node, and the API shows it as this label.
     DRAIN: Option<DrainOrder> = "skep.drain", on [Node];
-    /// How long a node may be disconnected before its tasks are replaced. Managers store it as a setting of the swarm, and the
-    /// API shows it as this label. Flag: `--disconnected-timeout`.
+    /// How long a node may be disconnected before its tasks are replaced. Managers store it as a setting of the swarm,
+    /// and the API shows it as this label. Flag: `--disconnected-timeout`.
     DISCONNECTED_TIMEOUT: Period = "skep.node.disconnected", on [Swarm], default Period(Duration::from_secs(60));
 
     /// Set by Skep in lists and events of several nodes: the name of the object's node. It has no effect in a request.
     NODE: Option<String> = "skep.node", on [Container, Volume];
-    /// Set by Skep on a former version that tasks or rollbacks still need: the name of the secret or config. The version itself
-    /// is named after its id.
+    /// Set by Skep on a former version that tasks or rollbacks still need: the name of the secret or config. The
+    /// version itself is named after its id.
     VERSION_OF: Option<String> = "skep.version-of", on [Secret, Config];
     /// Set by `skep migrate` on a service that it has not started yet: its number of replicas in Docker Swarm.
     MIGRATE_REPLICAS: Option<u64> = "skep.migrate.replicas", on [Service];
     /// Set by `skep migrate` on a job that Docker Swarm has completed. The job starts only if the user names it.
     MIGRATE_COMPLETED: bool = "skep.migrate.completed", on [Service], default false;
-    /// `skep migrate` keeps global services from running with the constraint `node.labels.skep.start==yes`. A node with this
-    /// label runs them.
+    /// `skep migrate` keeps global services from running with the constraint `node.labels.skep.start==yes`. A node with
+    /// this label runs them.
     MIGRATE_START: Option<String> = "skep.start", on [Node];
 }

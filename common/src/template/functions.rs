@@ -23,7 +23,8 @@ impl Builtin {
         Self::NAMES.into_iter().find(|known| *known == name).map(Self)
     }
 
-    /// The caller pays for the result. A function whose result can be much larger than its arguments also pays in advance.
+    /// The caller pays for the result. A function whose result can be much larger than its arguments also pays in
+    /// advance.
     pub(super) fn call(self, arguments: &[Value], budget: &mut Budget) -> Result<Value, Error> {
         Ok(match (self.0, arguments) {
             ("and", [.., last]) => arguments.iter().find(|value| !is_true(value)).unwrap_or(last).clone(),

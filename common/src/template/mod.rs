@@ -1,8 +1,8 @@
 //! Go's templates, for `--format`, for placeholders in services, and for secrets and configs. Pure.
 //!
-//! There are pipelines, variables, comments, `if`, `with` and `range`, and the functions of Go and Docker that format data. There is
-//! no `define`, so a template can't call itself. Users write the templates that managers and workers render, so the depth of a
-//! template and the work to render it are limited.
+//! There are pipelines, variables, comments, `if`, `with` and `range`, and the functions of Go and Docker that format
+//! data. There is no `define`, so a template can't call itself. Users write the templates that managers and workers
+//! render, so the depth of a template and the work to render it are limited.
 
 mod budget;
 mod functions;
@@ -179,8 +179,8 @@ impl Template {
         parse::template(text, functions)
     }
 
-    /// Renders the template with a generous limit, for the user's own. The case of a field's name may differ, and a missing
-    /// field has no value.
+    /// Renders the template with a generous limit, for the user's own. The case of a field's name may differ, and a
+    /// missing field has no value.
     ///
     /// # Errors
     /// A value does not fit what the template does with it, or the result is too large.

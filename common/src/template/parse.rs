@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::functions::Builtin;
 use super::{Block, Command, Keyword, Node, Operand, Pipeline, Problem, Reference, SyntaxError, Template};
 
-/// The limit for nested blocks and parentheses, which keeps the stack small, and for variables, which are searched one by one.
+/// The limit for nested blocks and parentheses, which keeps the stack small, and for variables, which are searched one
+/// by one.
 pub(super) const MAX_DEPTH: usize = 64;
 
 pub(super) fn template(text: &str, functions: &[&'static str]) -> Result<Template, SyntaxError> {

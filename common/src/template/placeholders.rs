@@ -1,5 +1,5 @@
-//! Placeholders such as `{{.Node.Hostname}}` in the specification of a service. Managers validate them, and workers replace them with
-//! the values of each task.
+//! Placeholders such as `{{.Node.Hostname}}` in the specification of a service. Managers validate them, and workers
+//! replace them with the values of each task.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -12,7 +12,8 @@ use super::{Error, Functions, Problem, Reference, SyntaxError, Template};
 
 /// The most work that any template may cause, in bytes.
 const MAX_BUDGET: usize = 16 << 20;
-/// The work that a byte of a text or of a placeholder's value allows. So many small texts cost no more than one large text.
+/// The work that a byte of a text or of a placeholder's value allows. So many small texts cost no more than one large
+/// text.
 const BUDGET_PER_BYTE: usize = 64;
 
 /// The value that replaces a placeholder.
@@ -93,8 +94,8 @@ pub fn expand(text: &str, value: impl Fn(&Field) -> String) -> Result<Cow<'_, st
     Ok(Renderer::run(&template.nodes, &data, no_functions, budget)?.into())
 }
 
-/// Like [`expand`], for the value of a variable. Many programs have templates of their own, so braces that name none of `.Service.`,
-/// `.Node.` and `.Task.` stay as they are.
+/// Like [`expand`], for the value of a variable. Many programs have templates of their own, so braces that name none of
+/// `.Service.`, `.Node.` and `.Task.` stay as they are.
 ///
 /// ```
 /// let text = skep_common::template::expand_variable("Hello {{name}} from {{.Task.Slot}}", |_| "3".to_owned()).unwrap();
@@ -136,8 +137,8 @@ fn names_placeholder(action: &str) -> bool {
     words.any(|word| [".Service.", ".Node.", ".Task."].iter().any(|root| word.starts_with(root)))
 }
 
-/// Like [`expand`], for a secret or config. It may also call `secret`, `config` and `env`; `call` gets the function's name and its
-/// argument. Inserted values are not expanded again.
+/// Like [`expand`], for a secret or config. It may also call `secret`, `config` and `env`; `call` gets the function's
+/// name and its argument. Inserted values are not expanded again.
 ///
 /// # Errors
 /// See [`expand`]; or `call` fails.

@@ -1,5 +1,5 @@
-//! The demonstration: creates a lab, tries Skep's features and measures each step. Stops at the first failure, and removes the
-//! lab in any case.
+//! The demonstration: creates a lab, tries Skep's features and measures each step. Stops at the first failure, and
+//! removes the lab in any case.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;

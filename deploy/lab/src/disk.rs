@@ -1,5 +1,5 @@
-//! Data disks of limited size: an ext4 file system in a sparse file, mounted on a node's data directory. The mount belongs
-//! to the machine and ends with it; the file stays until the lab is taken down, as a disk does.
+//! Data disks of limited size: an ext4 file system in a sparse file, mounted on a node's data directory. The mount
+//! belongs to the machine and ends with it; the file stays until the lab is taken down, as a disk does.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -84,7 +84,8 @@ impl Lab {
         self.init(node).map_or(Ok(()), |machine| thaw(&self.layout, &machine))
     }
 
-    /// Keeps a disk from being frozen while its machine is killed: nothing could reach the disk to thaw it. `None`: the machine has none.
+    /// Keeps a disk from being frozen while its machine is killed: nothing could reach the disk to thaw it. `None`: the
+    /// machine has none.
     pub(crate) fn lock_disk(&self, machine: &str) -> Result<Option<File>> {
         let Ok(file) = File::open(self.layout.disk_file(machine)) else { return Ok(None) };
         file.lock().with_context(|| format!("the disk of {machine} can't be locked"))?;

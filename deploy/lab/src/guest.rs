@@ -1,8 +1,8 @@
 //! The processes inside a lab's virtual machine, and the lab's connection to them.
 //!
-//! `lab-guest boot` is the machine's first process. It mounts file systems, sets up the network, and starts `lab-guest agent`,
-//! which runs the daemon and answers the lab on a link of its own. `lab-guest run` and `lab-guest socket` are the other side,
-//! in the namespaces that hold the virtual machine.
+//! `lab-guest boot` is the machine's first process. It mounts file systems, sets up the network, and starts
+//! `lab-guest agent`, which runs the daemon and answers the lab on a link of its own. `lab-guest run` and
+//! `lab-guest socket` are the other side, in the namespaces that hold the virtual machine.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -40,7 +40,8 @@ const LOG: &str = "/dev/ttyS1";
 pub(crate) const DAEMON: &str = "/etc/skep-daemon";
 /// Size of the copy buffer in bytes.
 const CHUNK_SIZE: usize = 64 << 10;
-/// How long a machine may take until its agent answers: an emulated one boots in a minute when others do at the same time.
+/// How long a machine may take until its agent answers: an emulated one boots in a minute when others do at the same
+/// time.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The agent's first message. It is needed because the emulator accepts connections before the guest does.

@@ -189,8 +189,8 @@ pub fn partition(groups: &[String], count: usize) -> Result<Vec<BTreeSet<String>
     Ok(sides)
 }
 
-/// Reads the two groups of a one-way partition: whose packets are dropped, and on the way to whom. An empty group stands
-/// for all machines that the other one does not name.
+/// Reads the two groups of a one-way partition: whose packets are dropped, and on the way to whom. An empty group
+/// stands for all machines that the other one does not name.
 pub fn one_way(from: &str, to: &str, count: usize) -> Result<[BTreeSet<String>; 2], Error> {
     let (sides, rest) = sides([from, to].into_iter(), count)?;
     let mut sides = sides.into_iter().map(|side| if side.is_empty() { rest.clone() } else { side });

@@ -333,8 +333,9 @@ impl Lab {
         bail!("on {node}: skep {}: {}{text}", args.join(" "), String::from_utf8_lossy(&output.stderr))
     }
 
-    /// A command that will run on a machine, told where the node's daemon is. It finds this program as `skep`. Next to a
-    /// virtual machine, Docker's clients run in the node's namespaces on the host, and read the host's files as in other labs.
+    /// A command that will run on a machine, told where the node's daemon is. It finds this program as `skep`. Next to
+    /// a virtual machine, Docker's clients run in the node's namespaces on the host, and read the host's files as in
+    /// other labs.
     pub fn exec(&self, machine: &str, program: &str) -> Result<Command> {
         self.known(machine)?;
         let on_host = machine == OUTSIDE || (DOCKER_CLIENTS.contains(&program) && vm::find(program).is_some());
@@ -411,7 +412,8 @@ impl Lab {
         Ok(sides)
     }
 
-    /// Drops the packets of overlay networks from and to these nodes, as a firewall does that lets only the managers' ports pass.
+    /// Drops the packets of overlay networks from and to these nodes, as a firewall does that lets only the managers'
+    /// ports pass.
     pub fn block_overlay(&self, nodes: &[String]) -> Result<()> {
         nodes.iter().try_for_each(|node| self.known_node(node))?;
         switch::drop_overlay(&self.init(SWITCH)?, nodes)

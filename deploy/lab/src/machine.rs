@@ -196,7 +196,8 @@ fn first_process(hostname: &str, file: &Path) -> Result<()> {
     }
 }
 
-/// `lab-enter [--own-session] PID PROGRAM [ARGS]`: runs a program on the machine whose first process is PID; its exit code is ours.
+/// `lab-enter [--own-session] PID PROGRAM [ARGS]`: runs a program on the machine whose first process is PID; its exit
+/// code is ours.
 pub fn enter_main(args: &[String]) -> Result<u8> {
     let args = match args {
         [first, rest @ ..] if first == OWN_SESSION => {

@@ -1,5 +1,5 @@
-//! Nodes behind 1:1 NAT, as on most clouds. Each has a router of its own, which has the node's address on the lab's network.
-//! The node has a private address only, and can't reach itself at its public one.
+//! Nodes behind 1:1 NAT, as on most clouds. Each has a router of its own, which has the node's address on the lab's
+//! network. The node has a private address only, and can't reach itself at its public one.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Limits how long each step of making a lab may take, and reports how far it is. There is no limit for all steps together:
-//! on a busy machine each of them is slow, and that is no failure.
+//! Limits how long each step of making a lab may take, and reports how far it is. There is no limit for all steps
+//! together: on a busy machine each of them is slow, and that is no failure.
 
 use std::time::{Duration, Instant};
 

@@ -16,8 +16,8 @@ const MIN_QUOTA: f64 = 1_000.0;
 const PERIOD: f64 = 100_000.0;
 
 impl Lab {
-    /// Limits a node's daemon to this share of one processor (0.01: one percent) until it is started again; `None`: ends the
-    /// limit. Its containers are not limited.
+    /// Limits a node's daemon to this share of one processor (0.01: one percent) until it is started again; `None`:
+    /// ends the limit. Its containers are not limited.
     ///
     /// # Errors
     /// The daemon does not run, or the kernel has no such control group.

@@ -1,7 +1,7 @@
 //! Nodes as virtual machines, each with a kernel, memory and disk of its own.
 //!
-//! The emulator runs within the namespaces that a node has anyway, and the guest takes the place of the node on the lab's
-//! network. So whatever is done to machines (killed, cut off, taken down) is done to it in the same way.
+//! The emulator runs within the namespaces that a node has anyway, and the guest takes the place of the node on the
+//! lab's network. So whatever is done to machines (killed, cut off, taken down) is done to it in the same way.
 
 use std::fs;
 use std::net::Ipv4Addr;

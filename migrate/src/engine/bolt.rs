@@ -141,8 +141,8 @@ impl Database {
         Ok(elements)
     }
 
-    /// Visits the elements below a page. `None`: the tree is damaged. `pages`: how many pages may still be read, so that a loop
-    /// ends.
+    /// Visits the elements below a page. `None`: the tree is damaged. `pages`: how many pages may still be read, so
+    /// that a loop ends.
     fn tree(&self, page: u64, depth: usize, pages: &mut usize, visit: &mut Visit<'_>) -> Option<()> {
         if depth > MAX_DEPTH {
             return None;

@@ -35,7 +35,8 @@ pub struct Container {
     pub is_task: bool,
     /// Whether it ran when the engine stopped, or was to be started with it.
     pub is_started: bool,
-    /// The body of the request that creates it, with all fields that Docker has stored: the node reports those that it lacks.
+    /// The body of the request that creates it, with all fields that Docker has stored: the node reports those that it
+    /// lacks.
     pub request: Value,
     /// The other networks that the container joins, with its settings in each.
     pub networks: Vec<(String, Value)>,
@@ -118,8 +119,8 @@ impl Engine {
     }
 }
 
-/// Replaces the ids of other containers by their names, because the new containers have other ids. Containers that need others
-/// come last.
+/// Replaces the ids of other containers by their names, because the new containers have other ids. Containers that need
+/// others come last.
 fn use_names(containers: &mut [Container]) {
     let names: BTreeMap<String, String> = containers.iter().map(|c| (c.id.clone(), c.name.clone())).collect();
     let renamed = |value: &str, prefix: &str| Some(format!("{prefix}{}", names.get(value.strip_prefix(prefix)?)?));
@@ -143,7 +144,8 @@ fn use_names(containers: &mut [Container]) {
     containers.iter_mut().for_each(|container| _ = needs_others(container));
 }
 
-/// Adds the volumes without a name that Docker created for paths of the image, so that the new container gets the same ones.
+/// Adds the volumes without a name that Docker created for paths of the image, so that the new container gets the same
+/// ones.
 fn keep_volumes(config: &mut Map<String, Value>, host: &mut Map<String, Value>, mounts: Vec<MountPoint>) {
     for mount in mounts.into_iter().filter(|mount| !mount.name.is_empty()) {
         let is_bind = |bind: &Value| {

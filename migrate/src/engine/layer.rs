@@ -1,5 +1,5 @@
-//! Puts the tar of a layer together again. Docker does not keep it, but a compressed list of its parts: JSON lines with either the
-//! bytes between files, or the name and size of a file whose content follows.
+//! Puts the tar of a layer together again. Docker does not keep it, but a compressed list of its parts: JSON lines with
+//! either the bytes between files, or the name and size of a file whose content follows.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;

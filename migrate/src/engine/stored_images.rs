@@ -1,5 +1,5 @@
-//! The images of an engine that keeps them in containerd's store. New installations of Docker 29 do so, earlier versions with the
-//! feature `containerd-snapshotter`.
+//! The images of an engine that keeps them in containerd's store. New installations of Docker 29 do so, earlier
+//! versions with the feature `containerd-snapshotter`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

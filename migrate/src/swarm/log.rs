@@ -1,7 +1,8 @@
 //! Reads the Raft log of a manager: a snapshot, and the write-ahead log after it.
 //!
-//! A file of the log has frames: 8 bytes with the length of a record and of its padding, little-endian, and the record. Docker
-//! allocates the file in advance, so the frames end with zeros. Each record has the checksum of all records up to it.
+//! A file of the log has frames: 8 bytes with the length of a record and of its padding, little-endian, and the record.
+//! Docker allocates the file in advance, so the frames end with zeros. Each record has the checksum of all records up
+//! to it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,8 @@ use crate::{Error, Result, file};
 
 const SNAPSHOTS: &str = "raft/snap-v3-encrypted";
 const LOG: &str = "raft/wal-v3-encrypted";
-/// Size limit of a file in bytes. Docker's log files have 64 MB, and snapshots are smaller than the memory of a manager.
+/// Size limit of a file in bytes. Docker's log files have 64 MB, and snapshots are smaller than the memory of a
+/// manager.
 const MAX_FILE: u64 = 1 << 30;
 
 /// Types of records.
@@ -159,7 +161,8 @@ impl Reader {
     }
 }
 
-/// Whether a whole sector of the record is zeros, because the machine stopped while it was written. `offset`: in the file.
+/// Whether a whole sector of the record is zeros, because the machine stopped while it was written. `offset`: in the
+/// file.
 fn is_torn(record: &[u8], offset: usize) -> bool {
     let first = (SECTOR - offset % SECTOR).min(record.len());
     let (head, rest) = record.split_at(first);

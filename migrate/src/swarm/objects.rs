@@ -66,7 +66,8 @@ pub struct ObjectCounts {
 }
 
 impl Store {
-    /// Reads the directory `swarm` of a manager. The manager may be running. `unlock_key`: for a locked swarm, `SWMKEY-1-…`.
+    /// Reads the directory `swarm` of a manager. The manager may be running. `unlock_key`: for a locked swarm,
+    /// `SWMKEY-1-…`.
     ///
     /// # Errors
     /// A file that is missing or damaged, or an unlock key that is missing or wrong.

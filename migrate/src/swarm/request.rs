@@ -87,8 +87,8 @@ impl Notes {
     }
 }
 
-/// Creates the request. `hostname`: of the machine that becomes the first manager. Without it, this is the manager whose files
-/// `store` was read from.
+/// Creates the request. `hostname`: of the machine that becomes the first manager. Without it, this is the manager
+/// whose files `store` was read from.
 #[must_use]
 pub fn request(store: &Store, hostname: Option<&str>, hold: Hold) -> Import {
     let mut notes = Notes::default();
@@ -343,8 +343,9 @@ fn is_completed(store: &Store, service: &Service) -> bool {
     }
 }
 
-/// Starts a service that was created with [`Hold::All`] or after its job was completed: removes the label and the constraint from
-/// its specification. `None`: the service was not held, or it is a completed job that the user has not named.
+/// Starts a service that was created with [`Hold::All`] or after its job was completed: removes the label and the
+/// constraint from its specification. `None`: the service was not held, or it is a completed job that the user has not
+/// named.
 #[must_use]
 pub fn started(spec: &ServiceSpec, is_named: bool) -> Option<ServiceSpec> {
     let mut started = spec.clone();

@@ -1,5 +1,6 @@
-//! Tests with the files of real managers: `samples/swarm` was stopped without a snapshot, `samples/locked` is the same swarm later,
-//! with autolock, a snapshot and further entries. `samples/services.json` is what Docker's API answered for the first one.
+//! Tests with the files of real managers: `samples/swarm` was stopped without a snapshot, `samples/locked` is the same
+//! swarm later, with autolock, a snapshot and further entries. `samples/services.json` is what Docker's API answered
+//! for the first one.
 
 #![allow(clippy::unwrap_used)]
 

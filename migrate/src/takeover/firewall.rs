@@ -18,11 +18,13 @@ pub struct Firewall {
     pub removed: usize,
     /// Rules of users in the chain `DOCKER-USER`.
     pub kept: Vec<String>,
-    /// Forwarded packets are dropped unless a rule allows them. Rules of other programs are in the same chain, so this stays.
+    /// Forwarded packets are dropped unless a rule allows them. Rules of other programs are in the same chain, so this
+    /// stays.
     pub drops_forwarded: bool,
 }
 
-/// Removes Docker's rules for IPv4 and IPv6. `bridges`: names of Docker's bridges. Without `iptables`, there are no such rules.
+/// Removes Docker's rules for IPv4 and IPv6. `bridges`: names of Docker's bridges. Without `iptables`, there are no
+/// such rules.
 ///
 /// # Errors
 /// The rules can't be changed.

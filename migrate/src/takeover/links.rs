@@ -11,8 +11,8 @@ use skep_net_kernel::ns;
 use crate::engine::{Engine, Network};
 use crate::{Error, Result};
 
-/// Removes the bridges of `networks` with the links of their containers, the namespaces of overlay networks, and the mounts of
-/// containers. `runtime_dir`: usually `/run/docker`. Returns the names of the removed bridges.
+/// Removes the bridges of `networks` with the links of their containers, the namespaces of overlay networks, and the
+/// mounts of containers. `runtime_dir`: usually `/run/docker`. Returns the names of the removed bridges.
 ///
 /// # Errors
 /// The kernel refuses a removal.

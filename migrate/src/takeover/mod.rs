@@ -1,7 +1,7 @@
 //! Changes this machine: gives Docker's images and volumes to Skep, and removes what a stopped engine leaves behind.
 //!
-//! Docker's own files stay complete, except for the content of volumes, which is renamed. [`Journal`] records that, so that it can
-//! be undone.
+//! Docker's own files stay complete, except for the content of volumes, which is renamed. [`Journal`] records that, so
+//! that it can be undone.
 
 mod firewall;
 mod images;

@@ -1,5 +1,5 @@
-//! Finds and ends containers that a stopped engine left running. Docker gives up on those that ignore the stop signal, and with
-//! `live-restore` it leaves all of them.
+//! Finds and ends containers that a stopped engine left running. Docker gives up on those that ignore the stop signal,
+//! and with `live-restore` it leaves all of them.
 
 use std::path::Path;
 use std::thread::sleep;

@@ -8,8 +8,9 @@ use skep_common::Hinted;
 
 use crate::{Error, Result};
 
-/// Moves the directory `from` to `to`, which is missing or empty. `copy`: the directories may be on different file systems; then the
-/// content is copied, and `from` stays. `to` gets all of the content or nothing, and is on disk when this returns.
+/// Moves the directory `from` to `to`, which is missing or empty. `copy`: the directories may be on different file
+/// systems; then the content is copied, and `from` stays. `to` gets all of the content or nothing, and is on disk when
+/// this returns.
 ///
 /// # Errors
 /// `to` has content already, or the directories are on different file systems and `copy` is false.
@@ -50,7 +51,8 @@ pub fn move_volume(from: &Path, to: &Path, copy: bool) -> Result<()> {
 /// The directory can't be moved or copied.
 pub fn move_back(current: &Path, original: &Path) -> Result<Option<PathBuf>> {
     if !current.exists() {
-        // An earlier attempt has moved it, or the user has removed the volume. Docker needs the directory in both cases.
+        // An earlier attempt has moved it, or the user has removed the volume. Docker needs the directory in both
+        // cases.
         return fs::create_dir_all(original).map(|()| None).map_err(Error::io("create", original));
     }
     match fs::rename(current, original) {

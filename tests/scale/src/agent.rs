@@ -1,5 +1,5 @@
-//! Simulated nodes. They follow the worker's session (`worker/src/session.rs`) with its deadlines and pauses, and report each task as
-//! running when they get it.
+//! Simulated nodes. They follow the worker's session (`worker/src/session.rs`) with its deadlines and pauses, and
+//! report each task as running when they get it.
 //!
 //! A process reads one [`Order`] on each line of its input, and answers each with its [`Traffic`].
 
@@ -64,7 +64,8 @@ pub(crate) enum Order {
     Reconnect,
 }
 
-/// What the agents of a process have done so far. Bytes are those of the messages, without the frames of HTTP/2 and TLS.
+/// What the agents of a process have done so far. Bytes are those of the messages, without the frames of HTTP/2 and
+/// TLS.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Traffic {
     /// Now.
@@ -89,8 +90,8 @@ pub(crate) fn serve(options: Options) -> Result<()> {
         rustix::process::Resource::Nofile,
         rustix::process::Rlimit { current: limit.maximum, ..limit },
     )?;
-    // Real nodes have processors of their own. So the agents come before the managers, and each gets its turn in order: with the queues of
-    // a runtime for several threads, some would wait until their connections are closed.
+    // Real nodes have processors of their own. So the agents come before the managers, and each gets its turn in order:
+    // with the queues of a runtime for several threads, some would wait until their connections are closed.
     rustix::process::setpriority_process(None, PRIORITY)?;
     // The kernel may share the processors between sessions first.
     if rustix::process::setsid().is_ok() {

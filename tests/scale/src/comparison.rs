@@ -1,4 +1,5 @@
-//! Compares simulated nodes with real ones in the same cluster, by what the kernels of the managers count on their connections.
+//! Compares simulated nodes with real ones in the same cluster, by what the kernels of the managers count on their
+//! connections.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,7 +1,8 @@
 //! Measures three real managers with thousands of simulated nodes. `make sim-scale` runs it.
 //!
-//! The managers are nodes of a lab, with synced disks. The agents run in processes of their own on the lab's outside machine. Each has
-//! its own address, certificate and connection, and speaks the protocol of workers, but starts no containers.
+//! The managers are nodes of a lab, with synced disks. The agents run in processes of their own on the lab's outside
+//! machine. Each has its own address, certificate and connection, and speaks the protocol of workers, but starts no
+//! containers.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program that prints what it measures")]

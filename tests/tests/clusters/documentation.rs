@@ -17,7 +17,8 @@ const DOCUMENTED_NETWORK: &str = "192.0.2.";
 const LAB_NETWORK: &str = "192.168.77.";
 /// Stands for the join token that an earlier command has printed.
 const TOKEN: &str = "SWMTKN-1-…";
-/// Commands that are repeated until their output fits, because a reader types more slowly. A failed attempt changes nothing.
+/// Commands that are repeated until their output fits, because a reader types more slowly. A failed attempt changes
+/// nothing.
 const REPEATABLE: [&str; 3] = ["skep status", "curl http", "skep volume rm"];
 
 /// One thing that a document tells its reader to do.

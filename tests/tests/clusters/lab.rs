@@ -44,8 +44,8 @@ fn processes() -> Result<impl Iterator<Item = std::path::PathBuf>> {
 /// Namespaces of a lab, at a time when they all existed.
 struct LabNamespaces {
     ids: BTreeSet<String>,
-    /// Clock ticks since boot. The kernel reuses the number of a namespace as soon as its last process ends, so a process that
-    /// started later may belong to another test.
+    /// Clock ticks since boot. The kernel reuses the number of a namespace as soon as its last process ends, so a
+    /// process that started later may belong to another test.
     seen: u64,
 }
 

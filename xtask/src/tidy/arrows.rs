@@ -109,8 +109,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-net-plan",
         ],
     ),
-    // The runtime for `skep shim`, which is the supervisor of one container; the tunnel, the resolver and the router for their
-    // processes; the builder for `.dockerignore` files.
+    // The runtime for `skep shim`, which is the supervisor of one container; the tunnel, the resolver and the router
+    // for their processes; the builder for `.dockerignore` files.
     ("skep-compose", &["skep-model"]),
     (
         "skep",

@@ -1,5 +1,5 @@
-//! Checks that pure crates use no I/O, no clock and no random numbers. Their dependencies have to be in a list, and the rule searches
-//! their code for functions of the standard library that are not pure.
+//! Checks that pure crates use no I/O, no clock and no random numbers. Their dependencies have to be in a list, and the
+//! rule searches their code for functions of the standard library that are not pure.
 
 use crate::source::{code, lines_with};
 use crate::world::World;

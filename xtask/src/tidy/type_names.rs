@@ -7,8 +7,8 @@ use crate::world::World;
 /// The number of product files that may declare a type with the same name.
 const MAX_MEANINGS: usize = 3;
 
-/// Names with one meaning in all modules: clap's arguments and subcommands, a module's settings, its errors, the shared part of a
-/// handle, and a netlink socket.
+/// Names with one meaning in all modules: clap's arguments and subcommands, a module's settings, its errors, the shared
+/// part of a handle, and a netlink socket.
 const CONVENTIONAL: &[&str] = &["Args", "Command", "Config", "Error", "Inner", "Socket"];
 
 /// Returns an error for each name that too many files declare.

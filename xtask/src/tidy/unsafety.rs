@@ -1,5 +1,5 @@
-//! Checks that only two crates of the product, and one for tests, have unsafe code. All other crates forbid it. Clippy checks that
-//! each block explains why it is sound (`undocumented_unsafe_blocks`).
+//! Checks that only two crates of the product, and one for tests, have unsafe code. All other crates forbid it. Clippy
+//! checks that each block explains why it is sound (`undocumented_unsafe_blocks`).
 
 use crate::source::{code, lines_with};
 use crate::world::World;

@@ -1,8 +1,8 @@
 //! Boot files for virtual machines: a kernel from an unpacked package, and an initial file system (initramfs).
 //!
 //! The initramfs is a cpio archive in the "newc" format (see the kernel's
-//! Documentation/driver-api/early-userspace/buffer-format.rst). The lab uses this for its nodes, and tests use it to run with
-//! other kernels than the host's.
+//! Documentation/driver-api/early-userspace/buffer-format.rst). The lab uses this for its nodes, and tests use it to
+//! run with other kernels than the host's.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -106,8 +106,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Adds kernel modules with their dependencies, as `/modules/00.ko` and so on, in loading order. Modules that are built into
-    /// the kernel are skipped.
+    /// Adds kernel modules with their dependencies, as `/modules/00.ko` and so on, in loading order. Modules that are
+    /// built into the kernel are skipped.
     ///
     /// # Errors
     /// A module can't be read.
@@ -181,8 +181,8 @@ fn find_modules(directory: &Path, found: &mut BTreeMap<String, PathBuf>) -> Resu
     Ok(())
 }
 
-/// Appends a module after its dependencies. A module without a file is built into the kernel, or its absence will show when it
-/// is needed.
+/// Appends a module after its dependencies. A module without a file is built into the kernel, or its absence will show
+/// when it is needed.
 fn add_module(
     name: &str,
     found: &BTreeMap<String, PathBuf>,

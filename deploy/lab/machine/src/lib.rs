@@ -1,11 +1,12 @@
-//! Runs tests with another kernel in an emulated machine (QEMU without hardware acceleration), and returns their output. Not
-//! part of the product.
+//! Runs tests with another kernel in an emulated machine (QEMU without hardware acceleration), and returns their
+//! output. Not part of the product.
 //!
-//! A machine ends with its test, or at a deadline. If it does not finish in time, the CPU registers are read from the emulator,
-//! and then a kernel panic is triggered to log the state of all tasks: the guest itself may be unable to report anything.
+//! A machine ends with its test, or at a deadline. If it does not finish in time, the CPU registers are read from the
+//! emulator, and then a kernel panic is triggered to log the state of all tasks: the guest itself may be unable to
+//! report anything.
 //!
-//! The machine has one CPU. With several CPUs, QEMU before 8.1 sometimes executes an outdated translation of an instruction
-//! that the kernel is patching, and then loops in the breakpoint trap while it holds a run queue lock.
+//! The machine has one CPU. With several CPUs, QEMU before 8.1 sometimes executes an outdated translation of an
+//! instruction that the kernel is patching, and then loops in the breakpoint trap while it holds a run queue lock.
 #![forbid(unsafe_code)]
 
 mod initramfs;
@@ -37,8 +38,8 @@ const PANIC_TIMEOUT: Duration = Duration::from_secs(25);
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of register dumps. A single one can't show whether a CPU is in a loop.
 const REGISTER_SAMPLES: usize = 4;
-/// Kernel parameters for diagnosis: a non-maskable interrupt causes a panic that logs tasks, memory, timers and CPUs. Without
-/// KASLR, addresses in registers are the same in each boot.
+/// Kernel parameters for diagnosis: a non-maskable interrupt causes a panic that logs tasks, memory, timers and CPUs.
+/// Without KASLR, addresses in registers are the same in each boot.
 const DIAGNOSIS_PARAMETERS: &str = "unknown_nmi_panic panic_print=0x47 nokaslr";
 
 /// Name of the emulator's control socket (QMP).
@@ -60,7 +61,8 @@ pub fn find_kernel(temporary: &Path, what: &str) -> Result<Option<Kernel>> {
     Ok(Some(Kernel::unpacked(&place)?))
 }
 
-/// Finds a file that `make setup-test` has downloaded to the target directory. With a named target, that is one level higher.
+/// Finds a file that `make setup-test` has downloaded to the target directory. With a named target, that is one level
+/// higher.
 #[must_use]
 pub fn fetched(temporary: &Path, name: &str) -> Option<PathBuf> {
     temporary.ancestors().map(|above| above.join(name)).find(|place| place.exists())
@@ -104,8 +106,8 @@ impl Machine {
         Ok(Machine { emulator, directory })
     }
 
-    /// Waits until the machine has shut down, and returns the output of the tests. If it did not shut down properly, the kernel's
-    /// log is appended.
+    /// Waits until the machine has shut down, and returns the output of the tests. If it did not shut down properly,
+    /// the kernel's log is appended.
     ///
     /// # Errors
     /// The emulator's output can't be read.
@@ -168,7 +170,8 @@ impl Machine {
         Ok(())
     }
 
-    /// State and CPU time (in ticks) of the emulator's threads. They show whether a guest CPU or the emulator itself is busy.
+    /// State and CPU time (in ticks) of the emulator's threads. They show whether a guest CPU or the emulator itself is
+    /// busy.
     fn threads(&self) -> String {
         let tasks = Process::new(self.emulator.id().cast_signed()).and_then(|emulator| emulator.tasks());
         let stats = tasks.into_iter().flatten().filter_map(|task| task.ok()?.stat().ok());

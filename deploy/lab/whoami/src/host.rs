@@ -1,4 +1,5 @@
-//! The host name and the addresses of this container. They come from the kernel, because a static binary has no name service.
+//! The host name and the addresses of this container. They come from the kernel, because a static binary has no name
+//! service.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,5 +1,5 @@
-//! A minimal HTTP/1.1 server protocol (RFC 9112): persistent connections, limits for headers and bodies, responses with a
-//! length or in chunks. Pure, except for the streams.
+//! A minimal HTTP/1.1 server protocol (RFC 9112): persistent connections, limits for headers and bodies, responses with
+//! a length or in chunks. Pure, except for the streams.
 
 use std::io::{self, BufRead, Read, Write};
 

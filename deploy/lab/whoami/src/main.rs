@@ -1,8 +1,9 @@
-//! `whoami`: a small program for containers in demos and tests. Over HTTP and UDP it returns the container's name and the
-//! client's address. It can also be the client.
+//! `whoami`: a small program for containers in demos and tests. Over HTTP and UDP it returns the container's name and
+//! the client's address. It can also be the client.
 //!
-//! It is a static binary that needs no other file. SIGTERM stops the server: running requests get five seconds to finish, and
-//! the exit code is 0. Process 1 of a container has no default actions for signals, so the client handles them too.
+//! It is a static binary that needs no other file. SIGTERM stops the server: running requests get five seconds to
+//! finish, and the exit code is 0. Process 1 of a container has no default actions for signals, so the client handles
+//! them too.
 #![forbid(unsafe_code)]
 
 use std::io::{self, Read, Write};

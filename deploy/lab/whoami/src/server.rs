@@ -120,8 +120,8 @@ struct Shared {
 #[derive(Default)]
 struct ServerState {
     stopping: bool,
-    /// Local addresses of connections that this process opened to wake its listeners. They are last in the accept queue, so
-    /// all earlier connections are still served.
+    /// Local addresses of connections that this process opened to wake its listeners. They are last in the accept
+    /// queue, so all earlier connections are still served.
     wakes: HashSet<SocketAddr>,
     /// Whether waking a listener has failed. It then stops at the next connection.
     wake_failed: bool,
@@ -132,8 +132,8 @@ struct ServerState {
 
 struct Connection {
     stream: TcpStream,
-    /// Whether a request is running or expected; false between two requests. A new connection is busy, because its client
-    /// has sent a request or will do so immediately. A shutdown must answer this request.
+    /// Whether a request is running or expected; false between two requests. A new connection is busy, because its
+    /// client has sent a request or will do so immediately. A shutdown must answer this request.
     busy: bool,
 }
 
@@ -170,7 +170,8 @@ impl Shared {
         state.wake_failed || state.wakes.contains(&canonical(peer))
     }
 
-    /// Waits until all listeners and connections are closed. Returns the number of connections that are open after `limit`.
+    /// Waits until all listeners and connections are closed. Returns the number of connections that are open after
+    /// `limit`.
     fn drain(&self, limit: Duration) -> usize {
         let is_busy = |state: &mut ServerState| state.listeners > 0 || !state.connections.is_empty();
         let waited = self.changed.wait_timeout_while(self.state(), limit, is_busy);

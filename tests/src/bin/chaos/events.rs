@@ -15,8 +15,8 @@ use serde_json::Value;
 const FILTER: &str = "filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D";
 /// The number of recent events to request. A daemon stores more than this.
 const RECENT_EVENTS: usize = 100;
-/// The number of events that are stored. More than are requested: on a busy machine, many events arrive while the request
-/// takes place, and events may arrive in another order than their times.
+/// The number of events that are stored. More than are requested: on a busy machine, many events arrive while the
+/// request takes place, and events may arrive in another order than their times.
 const STORED_EVENTS: usize = 100 * RECENT_EVENTS;
 /// The interval between two requests for recent events.
 const RECENT_EVENTS_INTERVAL: Duration = Duration::from_secs(2);

@@ -97,7 +97,8 @@ impl Injector<'_> {
     /// Describes a fault, and selects the affected nodes.
     ///
     /// # Errors
-    /// The fault is for the leader, and there is none. Any other manager instead would be killed again and again while it starts.
+    /// The fault is for the leader, and there is none. Any other manager instead would be killed again and again while
+    /// it starts.
     pub(crate) fn resolve(&self, fault: &Fault) -> Result<(String, Vec<String>)> {
         let one = |target: &Target| match target {
             Target::Node(number) => Ok(format!("n{number}")),

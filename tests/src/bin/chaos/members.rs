@@ -23,8 +23,8 @@ impl Injector<'_> {
         self.on_manager(node, &["node", if manager { "promote" } else { "demote" }, &id]).map(drop)
     }
 
-    /// Waits until exactly the original managers vote. A change of role takes effect later than its command returns, and a forced
-    /// leave of one of two voters loses the quorum for good.
+    /// Waits until exactly the original managers vote. A change of role takes effect later than its command returns,
+    /// and a forced leave of one of two voters loses the quorum for good.
     pub(crate) fn wait_for_group(&self) -> Result<()> {
         let begun = self.begun.elapsed();
         retry(|| {

@@ -73,7 +73,8 @@ fn services_with_volumes(lab: &Lab) -> Vec<(String, String)> {
     ends.map(|node| (node.clone(), format!("data-{node}"))).collect()
 }
 
-/// Does what a user has to do for a node that was removed and has joined again: its volume belongs to the former node until then.
+/// Does what a user has to do for a node that was removed and has joined again: its volume belongs to the former node
+/// until then.
 pub(crate) fn adopt_volumes(lab: &Lab, managers: &[(String, PathBuf)]) {
     let answer = managers.iter().find_map(|(manager, _)| Some((manager, status::findings(lab, manager).ok()?)));
     let Some((manager, found)) = answer else { return };

@@ -1,5 +1,5 @@
-//! Injects each kind of fault alone, and checks the status of the cluster: it names the fault within 15 s, blames no other cause, and
-//! is healthy 30 s after the repair. Among random faults, one would hide or explain another.
+//! Injects each kind of fault alone, and checks the status of the cluster: it names the fault within 15 s, blames no
+//! other cause, and is healthy 30 s after the repair. Among random faults, one would hide or explain another.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -20,8 +20,8 @@ const HARMLESS_TIME: Duration = Duration::from_secs(12);
 /// The pause between two questions.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The kinds of conditions that nodes find themselves. Each is a false alarm, unless the fault expects it. The memory is that of the
-/// host, and may really be short.
+/// The kinds of conditions that nodes find themselves. Each is a false alarm, unless the fault expects it. The memory
+/// is that of the host, and may really be short.
 const FOUND_BY_NODES: [&str; 9] = [
     "disk-low",
     "disk-full",

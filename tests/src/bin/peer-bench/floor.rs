@@ -1,5 +1,6 @@
-//! The least time that `docker run --rm` and `docker exec` can take on this machine: Docker's client, with an engine that only starts a
-//! process and copies one stream. It has no image, network, cgroup or filter of system calls, and stores nothing.
+//! The least time that `docker run --rm` and `docker exec` can take on this machine: Docker's client, with an engine
+//! that only starts a process and copies one stream. It has no image, network, cgroup or filter of system calls, and
+//! stores nothing.
 
 use std::io::{BufReader, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};

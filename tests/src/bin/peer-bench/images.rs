@@ -47,7 +47,8 @@ pub(crate) fn compare() -> Result<()> {
     publish("images", "Import, push and pull", &text, &(comparison, limits, compressions, copies))
 }
 
-/// The seconds in which the usual programs put the files of a layer on a new disk. `source` prints the archive, and gets `layer` as `$1`.
+/// The seconds in which the usual programs put the files of a layer on a new disk. `source` prints the archive, and
+/// gets `layer` as `$1`.
 fn extract(source: &str, layer: &Path) -> Result<f64> {
     let disk = Fresh::disk(4 << 30)?;
     let (begun, line) = (Instant::now(), format!(r#"{source} | tar -xC "$2" && sync -f "$2""#));

@@ -1,7 +1,7 @@
 //! Compares Skep with its peers on the same machine, in network namespaces on one virtual switch.
 //!
-//! `make bench` runs it in a separate mount namespace. Each part writes its section of `docs/benchmarks.md`, and its raw results into
-//! `docs/benchmarks/`. It measures times, but has no limits for them.
+//! `make bench` runs it in a separate mount namespace. Each part writes its section of `docs/benchmarks.md`, and its
+//! raw results into `docs/benchmarks/`. It measures times, but has no limits for them.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program that prints what it measures")]

@@ -106,7 +106,8 @@ fn deploy(lab: &Lab, services: u64) -> Result<()> {
     })
 }
 
-/// Calls `refresh` at the pace of a browser. Returns the percent of a core that the process has used, and its memory in MB at the end.
+/// Calls `refresh` at the pace of a browser. Returns the percent of a core that the process has used, and its memory in
+/// MB at the end.
 fn watch(pid: i32, mut refresh: impl FnMut() -> Result<()>) -> Result<(f64, f64)> {
     let stat = |first: usize, fields: usize| -> Result<f64> {
         let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;

@@ -1,4 +1,5 @@
-//! Starts an engine on new nodes. Each gets a new disk, and a tmpfs for its runtime files, so that it finds nothing of the one before.
+//! Starts an engine on new nodes. Each gets a new disk, and a tmpfs for its runtime files, so that it finds nothing of
+//! the one before.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -64,7 +65,8 @@ pub(crate) struct Contestant {
     pub(crate) first: String,
 }
 
-/// Measures all engines. Their rounds alternate, so that a machine that becomes slower affects all. `measure` returns the values of `rows`.
+/// Measures all engines. Their rounds alternate, so that a machine that becomes slower affects all. `measure` returns
+/// the values of `rows`.
 pub(crate) fn in_turns(
     rounds: usize,
     nodes: usize,

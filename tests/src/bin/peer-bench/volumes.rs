@@ -1,4 +1,5 @@
-//! Measures for how long a PostgreSQL of 1 GB under writes is away while its volume moves. Docker Swarm can't move volumes.
+//! Measures for how long a PostgreSQL of 1 GB under writes is away while its volume moves. Docker Swarm can't move
+//! volumes.
 
 use std::time::Instant;
 
@@ -14,7 +15,8 @@ use crate::stage::Fresh;
 const SCALE: &str = "68";
 /// Transactions per second. Each changes a random page of the largest table.
 const RATE: u32 = 200;
-/// The targets of the moves. The volume starts on n2, and each node keeps its copy, so all fit on this disk with their logs.
+/// The targets of the moves. The volume starts on n2, and each node keeps its copy, so all fit on this disk with their
+/// logs.
 const TARGETS: [&str; 3] = ["n3", "n2", "n3"];
 const DISK_BYTES: u64 = 12 << 30;
 

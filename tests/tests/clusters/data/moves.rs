@@ -1,4 +1,5 @@
-//! A volume moves between two workers under writes, while daemons and machines are killed. `make bench` moves a real database.
+//! A volume moves between two workers under writes, while daemons and machines are killed. `make bench` moves a real
+//! database.
 
 use anyhow::{Result, ensure};
 use skep_lab::Stage;

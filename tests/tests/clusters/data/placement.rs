@@ -1,4 +1,5 @@
-//! Tasks follow their volumes: through the removal of a stack, prunes, the loss of the data and its restore on another node.
+//! Tasks follow their volumes: through the removal of a stack, prunes, the loss of the data and its restore on another
+//! node.
 
 use std::fs;
 

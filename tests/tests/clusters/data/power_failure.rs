@@ -1,4 +1,5 @@
-//! What a command has reported as done is on disk: the node loses its power and its page cache right after each command.
+//! What a command has reported as done is on disk: the node loses its power and its page cache right after each
+//! command.
 
 use std::fs;
 

@@ -1,5 +1,5 @@
-//! The routes of the Engine API that need a container engine, and their commands, with one daemon. The tests of `skep-api` and
-//! `skep` cover the other routes with an in-memory node.
+//! The routes of the Engine API that need a container engine, and their commands, with one daemon. The tests of
+//! `skep-api` and `skep` cover the other routes with an in-memory node.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -233,7 +233,8 @@ fn an_image_is_loaded_from_an_archive_and_from_a_directory_with_an_oci_layout() 
     }
 }
 
-/// Compares `docs/compatibility.md` with the daemon: endpoints that are `not yet` supported return 501, all others exist.
+/// Compares `docs/compatibility.md` with the daemon: endpoints that are `not yet` supported return 501, all others
+/// exist.
 #[test]
 fn the_compatibility_table_matches_the_daemon() {
     let node = Node::start();

@@ -278,8 +278,8 @@ fn images_can_be_mounted(lab: &Lab) -> Result<()> {
     assert_refused(lab, &["run", "--rm", "--mount", unknown, "busybox", "true"], "No such image: nosuch")
 }
 
-/// The program of a service can be a config. Its tasks can read the files of another image, and have the volumes that their own
-/// image declares.
+/// The program of a service can be a config. Its tasks can read the files of another image, and have the volumes that
+/// their own image declares.
 fn service_of_parts_works(lab: &Lab) -> Result<()> {
     let mut script = tempfile::NamedTempFile::new()?;
     script.write_all(b"#!/bin/sh\nls /other\nexec sleep 1000\n")?;

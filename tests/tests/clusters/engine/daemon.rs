@@ -202,7 +202,8 @@ fn command(cluster: &Cluster, directories: &Directories, run: &str, socket: &str
     Ok(command)
 }
 
-/// Passes a socket to the program of a command, as systemd does. The program must be the last process that the command starts.
+/// Passes a socket to the program of a command, as systemd does. The program must be the last process that the command
+/// starts.
 fn with_kept_socket(command: Command, kept: UnixListener) -> Command {
     const PASS: &str = "exec 3<&0 </dev/null; export LISTEN_FDS=1 LISTEN_PID=$$; exec \"$@\"";
     let mut args: Vec<_> = command.get_args().map(OsStr::to_owned).collect();
@@ -281,8 +282,8 @@ fn a_daemon_notifies_systemd_logs_and_handles_signals() -> Result<()> {
     daemon.log_lines()?;
     drop(daemon);
 
-    // A restarted daemon restores the swarm from its data directory. systemd has kept its socket, so a request that was sent
-    // before is answered.
+    // A restarted daemon restores the swarm from its data directory. systemd has kept its socket, so a request that was
+    // sent before is answered.
     let kept = UnixListener::bind({
         std::fs::remove_file(directories.socket())?;
         directories.socket()

@@ -1,5 +1,6 @@
-//! Gives every option of `docker create` and `service create` a value, with Skep and with Docker's own engine, and compares what
-//! `inspect` shows before and after the start: programs read a container, change one value and create it again.
+//! Gives every option of `docker create` and `service create` a value, with Skep and with Docker's own engine, and
+//! compares what `inspect` shows before and after the start: programs read a container, change one value and create it
+//! again.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -189,8 +190,8 @@ fn copy_differences(socket: &Path, name: &str) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// The settings of a service and of its container that differ from those of Docker's engine. Both swarms have the network `over`
-/// and the secret `key`.
+/// The settings of a service and of its container that differ from those of Docker's engine. Both swarms have the
+/// network `over` and the secret `key`.
 pub(crate) fn service_differences(ours: &Path, theirs: &Path) -> Result<Vec<String>> {
     let read = |socket: &Path| -> Result<Value> {
         let create = format!("set -e; echo a | docker config create file -; serve full {SERVICE}; task full");

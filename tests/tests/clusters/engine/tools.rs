@@ -1,5 +1,5 @@
-//! Ansible, testcontainers, `docker compose watch`, buildx and Traefik with a node, unmodified. `make test-programs` fetches
-//! and runs those that are too large for `make test`.
+//! Ansible, testcontainers, `docker compose watch`, buildx and Traefik with a node, unmodified. `make test-programs`
+//! fetches and runs those that are too large for `make test`.
 
 use std::fs;
 use std::path::Path;

@@ -92,7 +92,8 @@ fn prometheus_and_the_history_see_the_load_of_a_service() -> Result<()> {
     drop(prometheus);
 
     let text = curl(&cluster, &[&format!("{}/metrics", targets[0])])?;
-    // It objects to the capital letters of `node_memory_MemTotal_bytes` and the like, which dashboards need. Nothing else may be wrong.
+    // It objects to the capital letters of `node_memory_MemTotal_bytes` and the like, which dashboards need. Nothing
+    // else may be wrong.
     let renamed = text.replace("node_memory_Mem", "node_memory_Mem_").replace("node_memory_Swap", "node_memory_Swap_");
     fs::write(files.path().join("metrics"), renamed)?;
     let mut promtool = std::process::Command::new(programs.join("promtool"));

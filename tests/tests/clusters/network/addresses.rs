@@ -48,7 +48,8 @@ fn load_image(cluster: &Cluster) -> Result<()> {
     cluster.skep("n1", &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()]).map(drop)
 }
 
-/// Gives each node a task on an overlay network and in the mesh, and one on an encrypted network. Only n1 has the image at first.
+/// Gives each node a task on an overlay network and in the mesh, and one on an encrypted network. Only n1 has the image
+/// at first.
 fn deploy(cluster: &Cluster) -> Result<()> {
     load_image(cluster)?;
     skep(cluster, "n1", "network create --driver overlay open")?;
@@ -72,7 +73,8 @@ fn all_tasks_answer(what: &str, ask: impl Fn() -> Result<String>) -> Result<()> 
     })
 }
 
-/// Sends requests between all nodes on both networks, and from outside through the mesh at each address. n1 forwards the commands.
+/// Sends requests between all nodes on both networks, and from outside through the mesh at each address. n1 forwards
+/// the commands.
 fn all_paths_work(cluster: &Cluster, addresses: &[String]) -> Result<()> {
     // The requests need packets of the full size.
     let path = "x".repeat(4000);

@@ -1,4 +1,5 @@
-//! Certificates from `pebble`, the ACME server that Let's Encrypt makes for tests. It runs outside of the cluster, with its DNS server.
+//! Certificates from `pebble`, the ACME server that Let's Encrypt makes for tests. It runs outside of the cluster, with
+//! its DNS server.
 
 use std::fs::File;
 use std::path::Path;

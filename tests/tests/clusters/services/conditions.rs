@@ -13,8 +13,8 @@ fn run(cluster: &Cluster, line: &str) -> Result<String> {
     cluster.skep("n1", &words.collect::<Vec<_>>())
 }
 
-/// Waits until the status has these conditions, each as `OBJECT KIND`, followed by ` < CAUSE` if it has one. Without any, waits
-/// until it has none.
+/// Waits until the status has these conditions, each as `OBJECT KIND`, followed by ` < CAUSE` if it has one. Without
+/// any, waits until it has none.
 fn wait_for(cluster: &Cluster, expected: &[&str]) -> Result<()> {
     eventually(&format!("the conditions {expected:?}"), || {
         let output = cluster.lab.skep("n1", &["status", "--format", "json"])?;

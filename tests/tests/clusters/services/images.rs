@@ -1,4 +1,5 @@
-//! The image that runs is the one that was meant: after builds on several managers, prunes, a full disk and the loss of an image.
+//! The image that runs is the one that was meant: after builds on several managers, prunes, a full disk and the loss of
+//! an image.
 
 use std::fs;
 
@@ -6,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use skep_tests::{Cluster, eventually};
 
 const DISK_BYTES: u64 = 512 << 20;
-/// With this much free space, a node can start tasks. It can't store the large image, because it keeps a tenth of its disk free.
+/// With this much free space, a node can start tasks. It can't store the large image, because it keeps a tenth of its
+/// disk free.
 const FREE_BYTES: u64 = 70 << 20;
 const LARGE_BYTES: u64 = 64 << 20;
 const NODES: [&str; 3] = ["n1", "n2", "n3"];

@@ -334,7 +334,8 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
         ensure!(cluster.skep("n1", &[command, "--force", "mine"])?.is_empty());
     }
 
-    // The containers run on while the daemon of their node starts again, and a client of the manager still gets their events.
+    // The containers run on while the daemon of their node starts again, and a client of the manager still gets their
+    // events.
     let events = tempfile::NamedTempFile::new()?;
     let line = "events --filter scope=cluster --filter event=exec_create";
     let follower = Background::start(&cluster, Path::new("docker"), line, events.reopen()?)?;

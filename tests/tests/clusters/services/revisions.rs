@@ -25,7 +25,8 @@ impl Project {
         Ok(command)
     }
 
-    /// Runs `skep stack`, and checks its exit status and a part of its output. `--timeout` of the managers limits its time.
+    /// Runs `skep stack`, and checks its exit status and a part of its output. `--timeout` of the managers limits its
+    /// time.
     fn expect(&self, node: &str, words: &str, status: i32, part: &str) -> Result<()> {
         let Output { status: found, stdout, stderr } = self.command(node, words)?.output()?;
         let text = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();

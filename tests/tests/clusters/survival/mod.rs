@@ -277,8 +277,8 @@ fn damage(log: &Path) -> Result<()> {
     Ok(std::fs::OpenOptions::new().write(true).open(log)?.write_all_at(&[0xa5; 64], (512 << 10) + 1000)?)
 }
 
-/// A manager whose disk was restored from a backup has lost entries that it acknowledged, and its votes. A manager whose log is
-/// damaged can't read them.
+/// A manager whose disk was restored from a backup has lost entries that it acknowledged, and its votes. A manager
+/// whose log is damaged can't read them.
 #[test]
 fn a_manager_with_an_old_or_damaged_log_joins_again() -> Result<()> {
     let cluster = Cluster::up("restored", 3, 3)?;

@@ -72,7 +72,8 @@ fn anonymous_volumes_of_tasks_without_a_container_are_removed() -> Result<()> {
     }
     run(&cluster, "n2", &format!("create --name reader --volumes-from {} busybox true", found[1].0))?;
     let unused = run(&cluster, "n2", "volume create")?;
-    // The state after a daemon was killed between the creation, or the removal, of a task's volumes and of its container.
+    // The state after a daemon was killed between the creation, or the removal, of a task's volumes and of its
+    // container.
     cluster.lab.kill("n2")?;
     for (container, _) in &found[..2] {
         std::fs::remove_dir_all(cluster.lab.data_dir("n2").join("containers").join(container))?;

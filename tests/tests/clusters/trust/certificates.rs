@@ -50,7 +50,8 @@ fn join(cluster: &Cluster, node: &str, manager: &str) -> Result<String> {
     skep(cluster, node, &format!("swarm join --token {token} {}", cluster.lab.address(manager)?))
 }
 
-/// A program with a copy of a manager's key. It has one stream to each port: the events of the swarm on n1, and the Engine API of n3.
+/// A program with a copy of a manager's key. It has one stream to each port: the events of the swarm on n1, and the
+/// Engine API of n3.
 struct CopiedKey {
     /// Its thread is in the network namespace of the machine outside.
     runtime: Runtime,

@@ -1,5 +1,5 @@
-//! Installs Skep on a machine of the lab: with `skep node add` over ssh, with the installation script, and as a Debian package.
-//! `make test-install` does the same in a Debian with systemd.
+//! Installs Skep on a machine of the lab: with `skep node add` over ssh, with the installation script, and as a Debian
+//! package. `make test-install` does the same in a Debian with systemd.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

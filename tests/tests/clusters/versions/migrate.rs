@@ -1,4 +1,5 @@
-//! `skep migrate` with Docker's own engine: a swarm with a service, its secret, config, network and volume, and a container.
+//! `skep migrate` with Docker's own engine: a swarm with a service, its secret, config, network and volume, and a
+//! container.
 
 use std::fs;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! Reads data of earlier versions. `tests/samples` contains data directories that earlier versions wrote: of managers
-//! (identity, Raft log and state, records of networks and volumes) and of workers (`-worker`: identity, records of containers,
-//! networks and volumes), and of a manager together with a worker that has the volume of a stack (`-stack`). The keys in them are only
-//! used here.
+//! (identity, Raft log and state, records of networks and volumes) and of workers (`-worker`: identity, records of
+//! containers, networks and volumes), and of a manager together with a worker that has the volume of a stack
+//! (`-stack`). The keys in them are only used here.
 //!
 //! To add a sample before a format changes: `SKEP_WRITE_SAMPLE=NAME cargo nextest run -p skep-tests samples::`
 

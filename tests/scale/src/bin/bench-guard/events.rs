@@ -1,5 +1,5 @@
-//! Events whose cost must not grow with the cluster. Each is counted with the plans, the changes of the state and the assignments that
-//! follow from it. Its service grows with the cluster, too.
+//! Events whose cost must not grow with the cluster. Each is counted with the plans, the changes of the state and the
+//! assignments that follow from it. Its service grows with the cluster, too.
 
 use anyhow::{Context, Result, ensure};
 use skep_plan::orchestrate::update::waits_for_nodes;

@@ -1,6 +1,6 @@
-//! Counts the instructions of fixed pieces of work with Valgrind, and compares them with the committed figures. Unlike times, these
-//! counts hardly depend on the machine or on its load. It also checks that events cost little more in a larger cluster.
-//! `make bench-guard` runs it.
+//! Counts the instructions of fixed pieces of work with Valgrind, and compares them with the committed figures. Unlike
+//! times, these counts hardly depend on the machine or on its load. It also checks that events cost little more in a
+//! larger cluster. `make bench-guard` runs it.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a program that prints what it measures")]

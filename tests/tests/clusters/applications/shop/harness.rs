@@ -166,8 +166,8 @@ impl Shop {
         done.with_context(|| format!("{args:?}\n{}", self.describe()))
     }
 
-    /// Starts a command. Kills it and the leader's daemon when its operation has begun, and starts that daemon again when the
-    /// others have elected a successor.
+    /// Starts a command. Kills it and the leader's daemon when its operation has begun, and starts that daemon again
+    /// when the others have elected a successor.
     fn interrupt(&self, mut command: Command, has_begun: impl Fn() -> Result<bool>) -> Result<()> {
         let (lab, leader) = (&self.cluster.lab, eventually("a leader", || self.cluster.leader(ASKED))?);
         self.report(&command, &format!("with {leader} killed"));

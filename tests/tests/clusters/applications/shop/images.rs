@@ -1,4 +1,5 @@
-//! The build context of the shop's base images. It has only the needed files of Debian's packages, because all nodes copy the images.
+//! The build context of the shop's base images. It has only the needed files of Debian's packages, because all nodes
+//! copy the images.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +9,8 @@ use anyhow::{Context, Result, ensure};
 use skep_tests::client;
 use tempfile::TempDir;
 
-/// The files of `base`, and those of the packages in the directories `common` and `database`. `None`: a package is missing.
+/// The files of `base`, and those of the packages in the directories `common` and `database`. `None`: a package is
+/// missing.
 pub(super) fn context(base: &Path) -> Result<Option<TempDir>> {
     let roots = ["nginx", "postgresql", "redis"].map(|name| client(name).map(|directory| directory.join("root")));
     let [Some(nginx), Some(postgresql), Some(redis)] = roots else { return Ok(None) };

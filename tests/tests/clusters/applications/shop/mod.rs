@@ -1,5 +1,5 @@
-//! The life of an application with real nginx, PostgreSQL and Redis (`tests/shop`), under requests. Each operation runs twice: once
-//! its client and the leader are killed as soon as it has begun, and once its client sees the result.
+//! The life of an application with real nginx, PostgreSQL and Redis (`tests/shop`), under requests. Each operation runs
+//! twice: once its client and the leader are killed as soon as it has begun, and once its client sees the result.
 
 mod harness;
 mod images;

@@ -9,7 +9,8 @@ use super::{CONTENT, admin, body, deploy, open};
 /// Generated from the table of routes; a test of `skep-api` keeps it current.
 const REFERENCE: &str = include_str!("../../../../../docs/reference/api.md");
 
-/// The routes that each right opens, written independently of the table. All others are for the administrators of the swarm.
+/// The routes that each right opens, written independently of the table. All others are for the administrators of the
+/// swarm.
 const OPENED: [(&str, &str); 6] = [
     (
         "view",

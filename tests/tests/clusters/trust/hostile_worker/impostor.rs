@@ -1,4 +1,5 @@
-//! A program that has only the identity files of a worker, and takes its place. The test decides what it sends and answers.
+//! A program that has only the identity files of a worker, and takes its place. The test decides what it sends and
+//! answers.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,5 +1,6 @@
-//! The files of a worker's identity give power over that worker's own tasks, and nothing else. A program with the files of n3 sends
-//! wrong, huge, endless and missing answers. The manager n1, the worker n2 and the user's terminal must not be affected.
+//! The files of a worker's identity give power over that worker's own tasks, and nothing else. A program with the files
+//! of n3 sends wrong, huge, endless and missing answers. The manager n1, the worker n2 and the user's terminal must not
+//! be affected.
 
 mod faults;
 mod impostor;
@@ -46,7 +47,8 @@ struct Scene {
     mine: String,
 }
 
-/// Runs `skep` on the manager. Returns whether it succeeded, and all that it printed. Fails if a terminal would execute a part of that.
+/// Runs `skep` on the manager. Returns whether it succeeded, and all that it printed. Fails if a terminal would execute
+/// a part of that.
 fn skep(lab: &skep_lab::Lab, line: &str) -> Result<(bool, String)> {
     let output = lab.skep("n1", &line.split(' ').collect::<Vec<_>>()).with_context(|| line.to_owned())?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
