@@ -98,7 +98,8 @@ pub fn expand(text: &str, value: impl Fn(&Field) -> String) -> Result<Cow<'_, st
 /// `.Service.`, `.Node.` and `.Task.` stay as they are.
 ///
 /// ```
-/// let text = skep_common::template::expand_variable("Hello {{name}} from {{.Task.Slot}}", |_| "3".to_owned()).unwrap();
+/// use skep_common::template::expand_variable;
+/// let text = expand_variable("Hello {{name}} from {{.Task.Slot}}", |_| "3".to_owned()).unwrap();
 /// assert_eq!(text, "Hello {{name}} from 3");
 /// ```
 ///

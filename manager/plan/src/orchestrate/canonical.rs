@@ -33,7 +33,8 @@ const FILE_MODE: u32 = 0o444;
 ///
 /// let spec = |env: [&str; 2]| {
 ///     let container = ContainerSpec { env: env.map(String::from).into(), ..ContainerSpec::default() };
-///     ServiceSpec { task: Some(TaskSpec { container: Some(container), ..TaskSpec::default() }), ..ServiceSpec::default() }
+///     let task = Some(TaskSpec { container: Some(container), ..TaskSpec::default() });
+///     ServiceSpec { task, ..ServiceSpec::default() }
 /// };
 /// assert!(!replaces_tasks(&spec(["A=1", "B=2"]), &spec(["B=2", "A=1"])));
 /// assert!(replaces_tasks(&spec(["A=1", "A=2"]), &spec(["A=2", "A=1"])), "the last value counts");
