@@ -76,10 +76,12 @@ impl Engine {
     ) -> Result<Self> {
         let local = LocalNetworks::open(&config.data_dir, config.reserved, config.networks)?;
         let tasks = TaskAttachments::open(&config.data_dir)?;
-        let (records, stored) =
+        let (records, mut stored) =
             Records::<LocalContainer>::open(config.data_dir.join("containers"), |container| &container.id)?;
         let volumes = Volumes::open(&config.data_dir, Arc::clone(&observer))?;
-        for record in &stored.found {
+        for record in &mut stored.found {
+            // A marked container was stopped on a full disk.
+            record.wanted &= !records.is_marked(&record.id);
             let mounts = record.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
             volumes.register_use(&record.id, volumes::names_of(mounts));
         }

@@ -3,12 +3,16 @@
 use std::fs;
 use std::io;
 use std::marker::PhantomData;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use prost::Message;
 use skep_common::{file, record};
 
 use crate::error::{Error, Result};
+
+/// The mode bit of a marked record: the sticky bit, which has no effect on a file.
+const MARK: u32 = 0o1000;
 
 /// One directory of records of a kind.
 #[derive(Debug)]
@@ -72,6 +76,18 @@ impl<T: Message + Default> Records<T> {
             .map_err(|e| Error::failed(&format!("the record of {id} can't be written"), &e))
     }
 
+    /// Marks a record until it is saved again. This works on a full disk, because it needs no block and no inode.
+    pub(crate) fn mark(&self, id: &str) -> io::Result<()> {
+        let file = fs::File::open(self.dir.join(id))?;
+        file.set_permissions(fs::Permissions::from_mode(MARK | 0o600))?;
+        file.sync_all()
+    }
+
+    /// Whether [`Self::mark`] was called since the record was saved.
+    pub(crate) fn is_marked(&self, id: &str) -> bool {
+        fs::metadata(self.dir.join(id)).is_ok_and(|file| file.permissions().mode() & MARK != 0)
+    }
+
     /// Removes a record, and syncs that to disk. A missing record is not an error.
     pub(crate) fn remove(&self, id: &str) -> Result<()> {
         // The copy is read only if the record exists, so its removal needs no sync.
@@ -88,6 +104,18 @@ mod tests {
     use skep_proto::v1::LocalNetwork;
 
     use super::*;
+
+    #[test]
+    fn a_mark_lasts_until_the_record_is_saved_again() {
+        let root = tempfile::tempdir().unwrap();
+        let open = || Records::<LocalNetwork>::open(root.path().join("networks"), |network| &network.id).unwrap().0;
+        let network = LocalNetwork { id: "a".into(), ..LocalNetwork::default() };
+        open().save("a", &network).unwrap();
+        open().mark("a").unwrap();
+        assert!(open().is_marked("a"));
+        open().save("a", &network).unwrap();
+        assert!(!open().is_marked("a"));
+    }
 
     #[test]
     fn records_come_back_and_damaged_ones_are_repaired_or_named() {

@@ -180,12 +180,16 @@ impl Containers {
         entry.request(lock, request, options).await
     }
 
-    /// Records that a container is no longer wanted. If the disk refuses that, it is stored later: the container may be
-    /// the one that fills the disk, so it must be possible to end it.
+    /// Records that a container is no longer wanted. If the disk refuses that, its record is marked now and saved
+    /// later: the container may be the one that fills the disk, so it must be possible to end it.
     pub(super) fn prevent_restarts(&self, entry: &ContainerEntry) {
         if let Err(error) = self.change(entry, |record| record.wanted = false) {
             let mut record = Arc::unwrap_or_clone(entry.record());
             tracing::warn!(container.id = record.id, %error, "the end of the container can't be saved now");
+            // A copy-on-write file system may refuse this too.
+            if let Err(error) = self.0.records.mark(&record.id) {
+                tracing::warn!(container.id = record.id, %error, "the container can't be marked as stopped");
+            }
             let retries = self.clone().save_end(record.id.clone());
             record.wanted = false;
             entry.set_record(record);
@@ -206,10 +210,9 @@ impl Containers {
                 return;
             }
             if is_last {
-                tracing::error!(
-                    container.id = id,
-                    "the end of the container is not saved; the next daemon may start it"
-                );
+                if !self.0.records.is_marked(&id) {
+                    tracing::error!(container.id = id, "the stop is not saved; the next daemon may undo it");
+                }
                 return;
             }
         }
