@@ -165,7 +165,7 @@ impl Images {
     async fn keep_copy(&self, pinned: &str) -> Result<(), FetchError> {
         let name = Reference::parse(pinned)?;
         match name.digest() {
-            Some(digest) if !self.has(digest.as_str()).await => {
+            Some(digest) if !self.has_copy(digest).await => {
                 let wanted = WantedImage { name: name.clone(), digest: digest.clone(), repository: String::new() };
                 self.fetch_from_nodes(pinned.to_owned(), &wanted, FetchError::NotInRegistry).await
             }
@@ -287,6 +287,13 @@ impl Images {
         let (store, name) = (Arc::clone(self.registries.store()), name.to_owned());
         let is_complete = move || store.resolve(by_source(&name)).and_then(|image| store.layers(&image.id)).is_ok();
         tokio::task::spawn_blocking(is_complete).await.unwrap_or_default()
+    }
+
+    /// Whether this node has an image, and also the blobs that other nodes need to copy it.
+    async fn has_copy(&self, digest: &Digest) -> bool {
+        let (store, name) = (Arc::clone(self.registries.store()), digest.to_string());
+        let has_blobs = move || store.has_layer_blobs(&name).unwrap_or_default();
+        self.has(digest.as_str()).await && tokio::task::spawn_blocking(has_blobs).await.unwrap_or_default()
     }
 
     fn manager(&self) -> Option<DispatcherClient<Channel>> {

@@ -104,6 +104,12 @@ impl Store {
         }
     }
 
+    /// Whether the blobs of an image's layers exist. One that was found damaged is missing, but containers still run.
+    pub fn has_layer_blobs(&self, name_or_id: &str) -> Result<bool> {
+        let (id, _) = self.find(name_or_id, &self.references()?)?;
+        Ok(self.record(&id)?.layers.iter().all(|layer| self.blobs.contains(&layer.blob.digest)))
+    }
+
     /// The original content of a blob. If it is damaged, the last read fails.
     pub fn open_blob(&self, digest: &Digest) -> Result<Box<dyn Read + Send>> {
         self.blobs.open(digest)
