@@ -82,8 +82,9 @@ fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
     let waits = found.refusals.into_iter().map(|refusal| format!("the tasks wait: {}", refusal.text));
     let of_data = waits.chain(found.warnings.into_iter().map(|warning| warning.text));
     let of_data = of_data.map(|text| format!("TaskTemplate.ContainerSpec.Mounts: {text}"));
+    let old = state.service_named(&spec.annotations().name).map(|old| &**old);
     let of_state =
-        validate::route_warnings(state, spec).into_iter().chain(validate::replica_limit_warning(state, spec));
+        validate::route_warnings(state, spec, old).into_iter().chain(validate::replica_limit_warning(state, spec));
     validate::warnings(spec).into_iter().chain(of_state).chain(of_data).collect()
 }
 

@@ -92,7 +92,8 @@ pub(super) fn run(
         }
         // Validation accepts what it has returned, and only its type has warnings.
         let warnings = validate::service(&after, new.spec().clone(), Some(&*new)).map(|it| validate::warnings(&it));
-        let warnings = warnings.unwrap_or_default().into_iter().chain(validate::route_warnings(&after, new.spec()));
+        let of_routes = validate::route_warnings(&after, new.spec(), content::service(before, name).as_deref());
+        let warnings = warnings.unwrap_or_default().into_iter().chain(of_routes);
         let warnings = warnings.chain(validate::replica_limit_warning(before, new.spec()));
         notes.extend(warnings.map(|warning| format!("service {name}: {warning}")));
     }

@@ -26,6 +26,28 @@ fn with_secret(mut spec: ServiceSpec, name: &str) -> ServiceSpec {
 }
 
 #[test]
+fn a_change_of_routes_names_a_router_that_does_not_get_it() {
+    let mut w = World::new(1);
+    let (plain, mut routed) = (spec("web", 1), spec("web", 1));
+    routed.annotations.as_mut().unwrap().labels.insert("skep.http".into(), "web.test".into());
+    let old = Service { spec: Some(routed.clone()), ..Service::default() };
+    for (state, machine_answers, message, expected) in [
+        (NodeState::Ready, false, "", 0),
+        (NodeState::Disconnected, true, "", 1),
+        (NodeState::Down, false, "", 1),
+        (NodeState::Down, false, "left the swarm", 0),
+    ] {
+        let mut node = w.state.node(NodeId::new("node0")).unwrap().as_ref().clone();
+        node.status =
+            Some(NodeStatus { state: state.into(), machine_answers, message: message.into(), ..NodeStatus::default() });
+        w.must(vec![Action::put(node)]);
+        let counts = [(&routed, None), (&plain, Some(&old)), (&plain, None)]
+            .map(|(spec, old)| validate::route_warnings(&w.state, spec, old).len());
+        assert_eq!(counts, [expected, expected, 0], "{state:?} {message}");
+    }
+}
+
+#[test]
 fn service_specs() {
     let mut w = World::new(1);
     w.create_network("net-id", "net", "");
