@@ -4,9 +4,11 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use reqwest::Url;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
 use crate::{Registries, redirect};
 
@@ -49,17 +51,62 @@ impl AddressFilter {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 0))).await;
         let found: Vec<SocketAddr> = found.into_iter().flatten().flatten().collect();
-        let own = if_addrs::get_if_addrs().map_err(|error| redirect::Error::Client(error.into()))?;
-        let is_closed = |address| (self.is_closed)(address) || own.iter().any(|link| link.ip() == address);
-        if found.iter().any(|address| is_closed(address.ip().to_canonical())) {
+        let (_, closed) = self.partition(&found).map_err(|error| redirect::Error::Client(error.into()))?;
+        if !closed.is_empty() {
             return Err(redirect::Error::Closed(host.to_owned()));
         }
         Ok(found)
+    }
+
+    /// The allowed and the closed addresses.
+    fn partition(&self, found: &[SocketAddr]) -> std::io::Result<(Vec<SocketAddr>, Vec<SocketAddr>)> {
+        let own = if_addrs::get_if_addrs()?;
+        let is_closed = |address: IpAddr| (self.is_closed)(address) || own.iter().any(|link| link.ip() == address);
+        Ok(found.iter().copied().partition(|address| !is_closed(address.ip().to_canonical())))
     }
 }
 
 impl fmt::Debug for AddressFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AddressFilter").finish_non_exhaustive()
+    }
+}
+
+/// Resolves the name of a registry for its client, and records whether it has led to a closed address. A separate
+/// look-up could get another answer. It refuses nothing: a worker without a manager filters all registries.
+#[derive(Clone, Debug)]
+pub(crate) struct RegistryResolver {
+    filter: AddressFilter,
+    host: String,
+    found_closed: Arc<AtomicBool>,
+}
+
+impl RegistryResolver {
+    /// `None`: the URL has no DNS name.
+    pub(crate) fn new(filter: AddressFilter, url: &str) -> Option<Self> {
+        let host = Url::parse(url).ok()?.domain()?.to_owned();
+        Some(Self { filter, host, found_closed: Arc::default() })
+    }
+
+    pub(crate) fn has_found_closed(&self) -> bool {
+        self.found_closed.load(Ordering::SeqCst)
+    }
+
+    async fn lookup(self, name: String) -> Result<Addrs, Box<dyn std::error::Error + Send + Sync>> {
+        let found: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+        // The name of a proxy.
+        if name != self.host {
+            return Ok(Box::new(found.into_iter()));
+        }
+        let (allowed, closed) = self.filter.partition(&found)?;
+        self.found_closed.fetch_or(!closed.is_empty(), Ordering::SeqCst);
+        // Closed addresses are last, because a connection to the next address shows that a port has refused one.
+        Ok(Box::new(allowed.into_iter().chain(closed)))
+    }
+}
+
+impl Resolve for RegistryResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(self.clone().lookup(name.as_str().to_owned()))
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use crate::challenge::Challenge;
 use crate::endpoint::{self, Endpoint};
 use crate::error::{self, Error, Result};
-use crate::filter::AddressFilter;
+use crate::filter::{AddressFilter, RegistryResolver};
 use crate::redirect::{self, Redirects, is_same_server};
 use crate::{Credentials, Registries, Settings, retry, tls};
 
@@ -35,6 +35,7 @@ pub(crate) struct Session {
     http: Client,
     settings: Settings,
     filter: Option<AddressFilter>,
+    resolver: Option<RegistryResolver>,
     pub(crate) endpoint: Endpoint,
     repository: String,
     access: Access,
@@ -114,10 +115,18 @@ impl Session {
         registries: &Registries,
     ) -> Result<Self> {
         let name = format!("{}/{repository}", endpoint.host);
+        let filter = registries.filter.clone().filter(|filter| !endpoint.mirror && !(filter.is_exempt)(&name));
+        let resolver =
+            filter.clone().filter(|_| endpoint.verify).and_then(|filter| RegistryResolver::new(filter, &endpoint.url));
+        let builder = match resolver.clone() {
+            Some(resolver) => Client::builder().dns_resolver(resolver),
+            None => Client::builder(),
+        };
         Ok(Self {
-            http: tls::client(Client::builder(), &endpoint, &registries.settings)?,
+            http: tls::client(builder, &endpoint, &registries.settings)?,
             settings: registries.settings.clone(),
-            filter: registries.filter.clone().filter(|filter| !endpoint.mirror && !(filter.is_exempt)(&name)),
+            filter,
+            resolver,
             repository: repository.to_owned(),
             access,
             credentials: if endpoint.mirror { Credentials::default() } else { credentials.clone() },
@@ -376,8 +385,12 @@ impl Session {
         if text.is_empty() || text.starts_with('<') { status.to_string() } else { text }
     }
 
-    /// The error for a failed connection.
+    /// The error for a failed connection. It does not tell whether a port of a filtered address is open.
     pub(crate) fn broken(&self, error: &reqwest::Error) -> Error {
+        if error.is_connect() && self.resolver.as_ref().is_some_and(RegistryResolver::has_found_closed) {
+            let why = "its name leads to a node, where no server answers with its certificate".to_owned();
+            return Error::Unreachable { registry: self.endpoint.host.clone(), why, refused: !error.is_timeout() };
+        }
         broken(&self.endpoint.host, error)
     }
 
@@ -397,4 +410,28 @@ fn challenge_of(headers: &HeaderMap) -> Option<Challenge> {
     let offered = headers.get_all(header::WWW_AUTHENTICATE).iter();
     let known: Vec<Challenge> = offered.filter_map(|value| Challenge::parse(value.to_str().ok()?)).collect();
     known.iter().find(|challenge| **challenge != Challenge::Basic).or(known.first()).cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn open_and_closed_ports_of_a_node_give_the_same_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = std::sync::Arc::new(skep_image::Store::open(dir.path()).unwrap());
+        let registries = Registries::new(store, Settings::default()).filtered(|_| false, |_| false);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let open = listener.local_addr().unwrap().port();
+        std::thread::spawn(move || drop(listener.accept()));
+        let mut errors = Vec::new();
+        for port in [open, 1] {
+            let url = format!("https://localhost:{port}");
+            let endpoint = Endpoint { url, host: "r.test".to_owned(), verify: true, mirror: false };
+            let opened = Session::open(endpoint, "web", Access::Pull, &Credentials::default(), &registries).await;
+            errors.push(opened.unwrap_err().to_string());
+        }
+        assert!(errors[0] == errors[1] && errors[0].contains("leads to a node"), "{errors:?}");
+    }
 }
