@@ -59,7 +59,7 @@ impl Inner {
         let mut last_transfer: Option<Instant> = None;
         let mut last_completion: Option<Instant> = None;
         let mut next_heartbeat: Option<Instant> = None;
-        let mut elected = None;
+        let mut chance = QuorumChance::default();
         let mut next_check = Instant::now();
         loop {
             // Only the full metrics show that a quorum has confirmed a new leader, and they change later than the role.
@@ -72,10 +72,10 @@ impl Inner {
                 () = tokio::time::sleep_until(next_check) => {}
             }
             let now = self.metrics();
-            self.pause_heartbeats(&now, &mut elected);
+            let has_no_quorum = self.has_no_quorum(&now);
+            self.pause_heartbeats(&now, has_no_quorum, &mut chance);
             next_check = self.send_heartbeat(&now, &mut next_heartbeat).await;
             let silence = activity.borrow_and_update().silence();
-            let has_no_quorum = self.has_no_quorum(&now);
             let leadership = leadership_of(&now, self.config.node, self.config.lease(), silence, has_no_quorum);
             debug_assert!(!leadership.is_self || now.state.is_leader(), "only a Raft leader leads");
             debug_assert!(leadership.term >= self.leadership.borrow().term, "terms only grow");
@@ -139,17 +139,12 @@ impl Inner {
         self.clear_leader();
     }
 
-    /// Pauses or resumes the heartbeats; see [`is_pause`]. `elected`: the term in which this node leads, and since
-    /// when.
-    fn pause_heartbeats(&self, metrics: &Metrics, elected: &mut Option<(u64, Instant)>) {
+    /// Pauses or resumes the heartbeats; see [`is_pause`].
+    fn pause_heartbeats(&self, metrics: &Metrics, has_no_quorum: bool, chance: &mut QuorumChance) {
         let has_other_voters = metrics.membership_config.voter_ids().any(|id| id != self.config.node);
-        *elected = elected.filter(|(term, _)| *term == metrics.current_term);
         let paused = metrics.state.is_leader() && has_other_voters && {
-            let (_, since) = *elected.get_or_insert_with(|| (metrics.current_term, Instant::now()));
-            let unconfirmed = match &metrics.last_quorum_acked {
-                Some(acked) => acked.elapsed(),
-                None => since.elapsed(),
-            };
+            let age = chance.age(Instant::now(), metrics.current_term, has_no_quorum);
+            let unconfirmed = metrics.last_quorum_acked.as_ref().map_or(age, |acked| acked.elapsed().min(age));
             is_pause(unconfirmed, self.config.lease())
         };
         self.pool.heartbeats_paused.store(paused, Ordering::Relaxed);
@@ -339,6 +334,25 @@ impl Leaderless {
     }
 }
 
+/// A leader's latest chance of a quorum: its election, or the return of enough managers. It ends a pause of the
+/// heartbeats, because a restarted manager waits for its leader for a lease and an election timeout.
+#[derive(Default)]
+struct QuorumChance {
+    /// The term and the time.
+    begun: Option<(u64, Instant)>,
+    had_no_quorum: bool,
+}
+
+impl QuorumChance {
+    /// Records the leader's state, and returns the time since the latest chance began.
+    fn age(&mut self, now: Instant, term: u64, has_no_quorum: bool) -> Duration {
+        let have_returned = self.had_no_quorum && !has_no_quorum;
+        let since = self.begun.filter(|(begun_in, _)| *begun_in == term && !have_returned).map_or(now, |(_, at)| at);
+        *self = Self { begun: Some((term, since)), had_no_quorum: has_no_quorum };
+        now.duration_since(since)
+    }
+}
+
 /// Whether a leader that no quorum has confirmed for this time sends no heartbeats, so that the others can elect a
 /// leader. After its lease, it pauses and sends in turns, each for a lease and the longest election timeout.
 fn is_pause(unconfirmed: Duration, lease: Duration) -> bool {
@@ -375,6 +389,16 @@ mod tests {
     fn a_leader_without_a_quorum_pauses_and_sends_in_turns() {
         for (seconds, paused) in [(0, false), (5, false), (6, true), (17, true), (18, false), (29, false), (30, true)] {
             assert_eq!(is_pause(Duration::from_secs(seconds), Duration::from_secs(6)), paused, "{seconds} s");
+        }
+    }
+
+    #[test]
+    fn an_election_and_the_return_of_managers_are_new_chances_of_a_quorum() {
+        let (start, mut chance) = (Instant::now(), QuorumChance::default());
+        let table = [(0, 1, false, 0), (2, 1, true, 2), (8, 1, false, 0), (15, 1, false, 7), (16, 2, false, 0)];
+        for (seconds, term, has_no_quorum, age) in table {
+            let now = start + Duration::from_secs(seconds);
+            assert_eq!(chance.age(now, term, has_no_quorum).as_secs(), age, "{seconds} s");
         }
     }
 
