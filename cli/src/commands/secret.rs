@@ -13,10 +13,11 @@ use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
 use skep_common::labels::{HTTP_BASIC_AUTH, HTTP_CERTIFICATE};
-use skep_model::docker::{Secret, SecretSpec};
+use skep_model::docker::{Secret, SecretSpec, ServiceUpdateStatusStateEnum as UpdateState};
+use skep_model::service::Progress;
 
 use crate::flags::parse;
-use crate::ui::output::{ListArgs, line};
+use crate::ui::output::{ListArgs, line, warning};
 use crate::ui::progress::{self, Changed};
 use crate::ui::table::Table;
 use crate::ui::{batch, human};
@@ -165,16 +166,22 @@ async fn wait_for_routers(client: &Client, secret: &str) -> Result<()> {
     services.retain(|service| labels.iter().any(|label| service.spec.label(label) == Some(secret)));
     let started = Instant::now();
     for service in services {
+        let name = service.spec.name();
         loop {
             let progress = client.services().progress(&service.id).await?;
             if progress.converged {
+                break;
+            }
+            if !has_all_tasks(&progress) {
+                warning(&format!(
+                    "service {name} has not converged, so its routers were not checked for secret {secret}"
+                ));
                 break;
             }
             if !progress.stopped.is_empty() {
                 bail!("secret {secret} is stored, but may not be in effect: {}", progress.stopped);
             }
             if started.elapsed() > ROUTER_TIMEOUT {
-                let name = service.spec.name();
                 let message = format!("secret {secret} is stored, but service {name} or its routers are not ready");
                 bail!(Hinted::new(message, "\"skep status\" shows why"));
             }
@@ -182,6 +189,19 @@ async fn wait_for_routers(client: &Client, secret: &str) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Whether all tasks are ready and no update is open. Only then does the progress of a service describe its routers.
+fn has_all_tasks(progress: &Progress) -> bool {
+    let update = progress.update_status.as_ref().and_then(|status| status.state);
+    let is_updating = matches!(
+        update,
+        Some(
+            UpdateState::UPDATING | UpdateState::PAUSED | UpdateState::ROLLBACK_STARTED | UpdateState::ROLLBACK_PAUSED
+        )
+    );
+    let all_run = progress.wanted > 0 && progress.running == progress.wanted && progress.completed == 0;
+    all_run && progress.unplaced.is_empty() && !is_updating
 }
 
 /// The content of a file or of standard input, in Base64.
@@ -209,4 +229,21 @@ async fn ls(api: Secrets<'_>, args: &ListArgs) -> Result<()> {
     table.column("UpdatedAt", "UPDATED", |secret| secret.updated_at.as_deref().map(human::ago));
     table.labels(|secret| secret.spec.as_ref()?.labels.as_ref());
     table.print(args)
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::docker::ServiceUpdateStatus;
+
+    use super::*;
+
+    #[test]
+    fn a_problem_of_the_tasks_is_no_problem_of_the_routers() {
+        let ready = || Progress { wanted: 2, running: 2, ..Progress::default() };
+        let paused = ServiceUpdateStatus { state: Some(UpdateState::PAUSED), ..ServiceUpdateStatus::default() };
+        assert!(has_all_tasks(&ready()));
+        assert!(!has_all_tasks(&Progress { running: 1, ..ready() }));
+        assert!(!has_all_tasks(&Progress { completed: 1, ..ready() }));
+        assert!(!has_all_tasks(&Progress { update_status: Some(paused), ..ready() }));
+    }
 }
