@@ -125,8 +125,8 @@ pub(crate) enum ShimResponse {
     Running {
         /// Process id of process 1 on the host.
         pid: i32,
-        /// When the program was executed.
-        #[serde(with = "crate::state::time_option")]
+        /// When the program was executed. May be absent: a shim runs as long as its container, through any upgrades.
+        #[serde(default, with = "crate::state::time_option")]
         started_at: Option<Timestamp>,
     },
     /// The request succeeded.
@@ -194,6 +194,7 @@ mod tests {
     #[test]
     fn an_answer_keeps_the_time_of_the_start() {
         let answer = |text: &str| serde_json::from_str::<ShimResponse>(text).unwrap();
+        assert_eq!(answer(r#"{"running":{"pid":7}}"#), ShimResponse::Running { pid: 7, started_at: None });
         let now = ShimResponse::Running { pid: 7, started_at: Some(Timestamp::now()) };
         assert_eq!(answer(&String::from_utf8(line(&now)).unwrap()), now);
     }
