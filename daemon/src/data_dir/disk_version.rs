@@ -55,6 +55,13 @@ pub(crate) fn check(dir: &Path, known: u32) -> Result<(), Error> {
     Ok(())
 }
 
+/// Lets the earlier program start again after its Raft log was refused. Versions 1 and 2 differ only in that log, which
+/// can't be read before [`check`]: its key may be locked.
+pub(crate) fn reset_to_first(dir: &Path) -> Result<(), Error> {
+    let path = dir.join(FILE);
+    replace_durably(&path, b"1\n").map_err(|source| Error::Io { path, source })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -75,6 +82,8 @@ mod tests {
         for (known, is_accepted) in [(1, true), (2, true), (2, true), (1, false), (3, true)] {
             assert_eq!(check(dir.path(), known).is_ok(), is_accepted, "{known}");
         }
+        reset_to_first(dir.path())?;
+        check(dir.path(), 1)?;
         std::fs::write(dir.path().join(FILE), "")?;
         assert!(matches!(check(dir.path(), 3), Err(Error::Damaged { .. })));
         Ok(())

@@ -14,6 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::addresses;
 use crate::config::Config;
+use crate::data_dir::disk_version;
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::{self, Dialer, Holder, Serving};
 
@@ -86,6 +87,8 @@ pub(super) async fn start_manager(
         Some(listener) => listener,
         None => listen(membership.addresses.listen).await?,
     };
+    // The refusal of an old log has lowered the version, and the node may have left that swarm since.
+    disk_version::check(&config.data_dir, skep_proto::formats::DISK)?;
     let manager_config = skep_manager::Config {
         dir: config.data_dir.join("raft"),
         node_id: identity.current().subject.node_id.clone(),
@@ -96,11 +99,15 @@ pub(super) async fn start_manager(
         key: swarm_record::data_key(&config.data_dir, identity.seal())?,
     };
     let dialer = Arc::new(Dialer::new(identity.clone()));
-    let manager = match &manager_start {
-        ManagerStart::ForceNewCluster => Manager::force_new_cluster(manager_config, dialer).await?,
-        ManagerStart::Restore(backup) => Manager::restore(manager_config, dialer, Backup::clone(backup)).await?,
-        _ => Manager::start(manager_config, dialer).await?,
+    let started = match &manager_start {
+        ManagerStart::ForceNewCluster => Manager::force_new_cluster(manager_config, dialer).await,
+        ManagerStart::Restore(backup) => Manager::restore(manager_config, dialer, Backup::clone(backup)).await,
+        _ => Manager::start(manager_config, dialer).await,
     };
+    if matches!(started, Err(skep_manager::Error::Raft(skep_manager::raft::Error::OldState(_)))) {
+        disk_version::reset_to_first(&config.data_dir)?;
+    }
+    let manager = started?;
     let clocks = manager.clocks().clone();
     identity.clock().set_source(move || clocks.certificate_time());
     let (stop_server, server) = (CancellationToken::new(), TaskTracker::new());

@@ -184,6 +184,9 @@ pub enum Error {
     /// The log or a snapshot of this manager is damaged. The text has the file, the damage, and what to do.
     #[error("{0}")]
     Damaged(String),
+    /// The state is too old for this program. Its log still has disk version 1.
+    #[error(transparent)]
+    OldState(crate::outdated::OldState),
     /// This manager's log is missing, and with it its votes and acknowledged entries.
     #[error(
         "the raft log of this manager is missing in {dir}: this manager must join the other managers again under a new id"
@@ -228,6 +231,7 @@ impl From<DiskError> for Error {
     fn from(error: DiskError) -> Self {
         match error {
             DiskError::Damaged { .. } => Self::Damaged(error.to_string()),
+            DiskError::OldState(old) => Self::OldState(old),
             DiskError::WrongKey { .. } | DiskError::Locked { .. } | DiskError::Io { .. } => Self::storage(error),
         }
     }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::crypt::CryptError;
+use crate::outdated::OldState;
 
 /// Why the log can't be opened.
 #[derive(Debug, thiserror::Error)]
@@ -16,6 +17,8 @@ pub(crate) enum DiskError {
     Locked { dir: PathBuf },
     #[error("the raft log in {dir} can't be used: {source}")]
     Io { dir: PathBuf, source: io::Error },
+    #[error(transparent)]
+    OldState(OldState),
 }
 
 /// Advice for a manager whose log or snapshot is lost.

@@ -52,10 +52,7 @@ pub(super) fn import(dir: &Path, file: &Arc<BlockFile>, records: &LogRecords) ->
     position.check_complete(&anchored.unwrap_or_default()).map_err(|loss| failed(invalid(loss)))?;
     copy_snapshot(&dir.join(SNAPSHOTS), file).map_err(failed)?;
     let Some(found) = wire_version.max(wire_version_of_snapshot(file)) else { return Ok(()) };
-    outdated::check_oldest(found).map_err(|error| {
-        let way_back = "the log is unchanged: write 1 into the file disk-version, so that such a version starts";
-        failed(io::Error::other(format!("{error}; {way_back}")))
-    })
+    outdated::check_oldest(found).map_err(DiskError::OldState)
 }
 
 /// The wire version that an entry gives the cluster.
