@@ -214,11 +214,6 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
             replaced = None;
         }
     }
-    if let Some(path) = &replaced
-        && let Err(error) = program::release_resolver(path, node.config()).await
-    {
-        tracing::warn!(error = format!("{error:#}"), "the new program may be unable to take over the DNS resolver");
-    }
     drop(docker_paths);
     // systemd may keep the sockets for the next daemon.
     for path in sockets.iter().filter(|_| !is_service()) {

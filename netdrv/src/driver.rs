@@ -175,15 +175,6 @@ impl Driver {
         let (reconciler, _) = open(config, Opening::default())?;
         reconciler.teardown().await
     }
-
-    /// Ends only the resolver and the proxy. No driver may be running.
-    ///
-    /// # Errors
-    /// Their directories can't be read or removed.
-    pub async fn stop_processes(config: &Config) -> Result<()> {
-        let (mut reconciler, _) = open(config, Opening::default())?;
-        reconciler.stop_processes().await
-    }
 }
 
 fn open(config: &Config, opening: Opening) -> Result<(Reconciler, Pins)> {

@@ -69,7 +69,6 @@ impl SwarmNetworks for Managers {
             ipv6_address: attachment.wanted_ipv6_address.clone(),
             labels: container.spec.as_ref().map(|spec| labels::of_attachment(&spec.labels)).unwrap_or_default(),
         };
-        let wants_ipv6 = !request.ipv6_address.is_empty();
         Box::pin(async move {
             // Shortly after its start, a node has no session yet.
             let _ = tokio::time::timeout(SESSION_TIMEOUT, self.session()).await;
@@ -85,11 +84,6 @@ impl SwarmNetworks for Managers {
                 // Also an address that the container's last run has not released yet.
                 _ => Error::Unavailable(text(status.message())),
             })?;
-            if wants_ipv6 && answer.ipv6_address.is_empty() {
-                return Err(Error::Conflict(text(
-                    "a chosen IPv6 address needs a newer version of Skep than a manager runs",
-                )));
-            }
             Ok(answer.network_id)
         })
     }

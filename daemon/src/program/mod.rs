@@ -221,17 +221,6 @@ async fn ask_version(path: &Path) -> Result<ProgramVersion, ApiError> {
     String::from_utf8_lossy(&output.stdout).parse::<ProgramVersion>().map_err(|error| failed(error.to_string()))
 }
 
-/// Ends the DNS resolver and the port proxy if the program in `path` is too old to take them over. Such a program opens
-/// their sockets itself, which fails while they exist.
-pub(crate) async fn release_resolver(path: &Path, config: &crate::Config) -> anyhow::Result<()> {
-    let mut command = tokio::process::Command::new(path);
-    command.args(["resolver", "--help"]).stdin(Stdio::null()).kill_on_drop(true);
-    if !tokio::time::timeout(VERSION_TIMEOUT, command.output()).await??.status.success() {
-        skep_worker::netdrv::Driver::stop_processes(&crate::node::network_config(config)?).await?;
-    }
-    Ok(())
-}
-
 /// Renames the new program into place, and keeps the old one beside it.
 fn swap(path: &Path, new: &Path, digest: &Digest) -> io::Result<()> {
     // An earlier attempt, or a package, has installed the new program, and only the restart is missing.

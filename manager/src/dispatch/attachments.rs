@@ -46,16 +46,10 @@ pub(super) async fn attach(
         let check = || std::future::ready(validate::free_address(&control.store.view().state, &network));
         check.retry(WAIT_FOR_ADDRESS).await.map_err(|why| Status::resource_exhausted(why.to_string()))?;
     }
-    let service_id = request.service_id.clone();
+    // Workers of wire version 5 expect their IPv6 address in the answer.
+    let (id, ipv6_address) = (request.service_id.clone(), request.ipv6_address.clone());
     let spec = attachment_spec(node_id, network.id(), request);
-    let wants_ipv6 = spec.task().networks.iter().any(|network| !network.ipv6_address.is_empty());
-    control.create_service(as_manager(CreateServiceRequest { spec: Some(spec), id: service_id.clone() })).await?;
-    let mut ipv6_address = String::new();
-    if wants_ipv6 {
-        // Read back, because a leader of an older version drops the field.
-        let service = control.get_service(as_manager(GetRequest { reference: service_id })).await?.into_inner();
-        ipv6_address.extend(service.spec().task().networks.first().map(|network| network.ipv6_address.as_str()));
-    }
+    control.create_service(as_manager(CreateServiceRequest { spec: Some(spec), id })).await?;
     Ok(AttachContainerResponse { network_id: network.id, ipv6_address })
 }
 

@@ -31,8 +31,6 @@ const MAX_SERVICES: usize = 1000;
 enum Gap {
     #[error("node {} is down", .0.name)]
     Down(EngineNode),
-    #[error("node {} has an older version, which keeps no history", .0.name)]
-    TooOld(EngineNode),
     #[error("node {} did not answer within {TIMEOUT:?}", .0.name)]
     Late(EngineNode),
     #[error("{}", failure(.0, .1))]
@@ -86,7 +84,6 @@ async fn ask(
         history.ok_or_else(|| invalid(&node, format_args!("it is not the history that was asked for")))
     };
     match tokio::time::timeout(TIMEOUT, read).await {
-        Ok(Err(error)) if error.status == http::StatusCode::NOT_FOUND => Err(Gap::TooOld(node)),
         Ok(result) => result.map_err(|error| Gap::Failed(node, error)),
         Err(_) => Err(Gap::Late(node)),
     }
