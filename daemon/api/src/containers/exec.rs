@@ -7,6 +7,7 @@ use bollard_stubs::models;
 use bytes::Bytes;
 use http::StatusCode;
 use serde_json::{Value, json};
+use skep_common::Hinted;
 use skep_engine::{Engine, ExecConfig};
 use skep_runtime::ExecSpec;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +17,10 @@ use super::detach::DetachKeys;
 use crate::protocol::body::{JsonBody, OptionalJson};
 use crate::protocol::params::{Params, Path};
 use crate::{ApiError, ApiVersion};
+
+/// The parameter with which a manager asks about a process that it does not know: its uptime in milliseconds. The
+/// restart of that manager may have cut the streams of an older process.
+pub(crate) const MANAGER_UPTIME: &str = "managerUptime";
 
 pub(crate) async fn create(
     State(engine): State<Engine>,
@@ -102,12 +107,21 @@ pub(crate) async fn inspect(
     State(engine): State<Engine>,
     State(ending): State<CancellationToken>,
     Path(id): Path,
+    params: Params,
 ) -> Result<Json<Value>, ApiError> {
     // The streams were cut, and Docker's client takes a missing exit code for 0.
     if ending.is_cancelled() {
         return Err(ApiError::unavailable("the daemon is stopping, so the input and output of exec may be incomplete"));
     }
     let exec = engine.containers().inspect_exec(&id).await?;
+    if let Ok(uptime) = params.number(MANAGER_UPTIME)
+        && exec.attached_at.is_some_and(|at| at.elapsed().as_millis() > u128::from(uptime))
+    {
+        return Err(ApiError::unavailable(Hinted::new(
+            "the manager has restarted since exec began, so its input and output may be incomplete",
+            "the process may still run; check that before you start it again",
+        )));
+    }
     let program = &exec.config.program;
     let (entrypoint, arguments) = program.args.split_first().map_or(("", &[][..]), |(first, rest)| (first, rest));
     Ok(Json(json!({

@@ -33,6 +33,8 @@ pub(super) struct Forwarder {
     /// Lists of containers have those of all nodes unless the client asks for another scope.
     pub(super) list_all_containers: bool,
     pub(super) execs: ExecNodes,
+    /// When this daemon began to pass requests on.
+    pub(super) started: Instant,
     pub(super) silent_nodes: SilentNodes,
     /// Cancelled when the daemon stops; closes the connections to other nodes.
     pub(super) ending: CancellationToken,

@@ -13,6 +13,7 @@ mod lists;
 mod search;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::Router;
 use axum::extract::{Extension, FromRequest, Request, State};
@@ -23,6 +24,7 @@ use skep_common::Hinted;
 use skep_engine::Engine;
 use tokio_util::sync::CancellationToken;
 
+use crate::containers::exec::MANAGER_UPTIME;
 use crate::facilities::{EngineNode, OtherNodes};
 use crate::protocol::body::JsonBody;
 use crate::protocol::query::{parameter, set_parameter, take_filter, with_path};
@@ -61,8 +63,9 @@ pub(crate) fn router(
     list_all_containers: bool,
     ending: CancellationToken,
 ) -> Router {
-    let (execs, silent_nodes) = (ExecNodes::default(), SilentNodes::default());
-    let forwarder = Forwarder { local, table, engine, others, list_all_containers, execs, silent_nodes, ending };
+    let (execs, started, silent_nodes) = (ExecNodes::default(), Instant::now(), SilentNodes::default());
+    let forwarder =
+        Forwarder { local, table, engine, others, list_all_containers, execs, started, silent_nodes, ending };
     Router::new().fallback(answer).with_state(Arc::new(forwarder))
 }
 
@@ -306,20 +309,23 @@ async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &
     if !is_id(id) || forwarder.engine.containers().inspect_exec(id).await.is_ok() {
         return Ok(Destination::Here(None));
     }
-    let node = match forwarder.execs.get(id) {
+    match forwarder.execs.get(id) {
         // Clients ask for the exit code next. They would report success for a process that still runs, or whose output
         // is lost.
         Some(exec) if exec.is_interrupted => {
             let node = forwarder.others.node(exec.node_id.as_str())?.name;
-            return Err(ApiError::unavailable(Hinted::new(
+            Err(ApiError::unavailable(Hinted::new(
                 format!(
                     "the connection to node {node} was lost during exec, so its input and output may be incomplete"
                 ),
                 "the process may still run; check that before you start it again",
-            )));
+            )))
         }
-        Some(exec) => Some(forwarder.others.node(exec.node_id.as_str())?),
-        None => search::exec(forwarder, version, id).await?,
-    };
-    Ok(node.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))
+        Some(exec) => Ok(Destination::Node(forwarder.others.node(exec.node_id.as_str())?, uri.clone())),
+        None => {
+            let Some(node) = search::exec(forwarder, version, id).await? else { return Ok(Destination::Here(None)) };
+            let uri = set_parameter(uri, MANAGER_UPTIME, &forwarder.started.elapsed().as_millis().to_string());
+            Ok(Destination::Node(node, uri.ok_or_else(|| ApiError::bad_request("invalid query"))?))
+        }
+    }
 }

@@ -252,6 +252,28 @@ fn exec_takes_the_name_of_a_service(cluster: &Cluster) -> Result<()> {
     skep("service rm single").map(drop)
 }
 
+/// The manager can't know whether the client got all output before the restart.
+fn a_restarted_manager_reports_no_success_of_an_earlier_exec(cluster: &Cluster) -> Result<()> {
+    let ask = |node: &str, method: &str, path: &str, body: Option<serde_json::Value>| {
+        request(UnixStream::connect(cluster.lab.socket(node))?, method, path, body.as_ref(), DEADLINE)
+    };
+    let exec = || -> Result<String> {
+        let (_, created) = ask("n2", "POST", "/containers/mine/exec", Some(json!({ "Cmd": ["true"] })))?;
+        let id = created["Id"].as_str().context("no id")?;
+        ensure!(ask("n2", "POST", &format!("/exec/{id}/start"), Some(json!({})))?.0 == 200);
+        Ok(format!("/exec/{id}/json"))
+    };
+    let earlier = exec()?;
+    cluster.lab.restart_daemon("n1")?;
+    eventually("the states of both processes", || {
+        let (status, answer) = ask("n1", "GET", &earlier, None)?;
+        ensure!(status == 503 && answer.to_string().contains("has restarted"), "{answer}");
+        let (_, answer) = ask("n1", "GET", &exec()?, None)?;
+        ensure!(answer["ExitCode"] == 0, "{answer}");
+        Ok(())
+    })
+}
+
 #[test]
 fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     let cluster = Cluster::up("other-nodes", 4, 1)?;
@@ -322,6 +344,7 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
             == cluster.skep("n1", &["exec", "n2/mine", "hostname"])?
     );
     ensure!(cluster.skep("n1", &["exec", "mine", "hostname"]).is_err(), "a name of another node's user was found");
+    a_restarted_manager_reports_no_success_of_an_earlier_exec(&cluster)?;
     let started = || run(&cluster, "inspect --format {{.State.StartedAt}} n2/mine");
     let before = started()?;
     run(&cluster, "restart -t 0 n2/mine")?;

@@ -81,6 +81,8 @@ pub struct ExecInfo {
     pub exit_code: Option<i32>,
     /// Process id on the node; 0: not started.
     pub pid: i32,
+    /// When a client was connected to its streams; `None`: it is detached, or not started.
+    pub attached_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -221,6 +223,7 @@ impl Containers {
                 Err(format!("Error: Exec command {id} {state}"))
             } else {
                 info.running = true;
+                info.attached_at = (!detached).then(Instant::now);
                 Ok(ExecSpec {
                     detached,
                     terminal_size: size.or(info.config.program.terminal_size),
