@@ -1,7 +1,7 @@
 //! Reads a container's log while or after it runs.
 //!
 //! Reads the shim's log files and never talks to the shim, so a slow reader doesn't affect the container. A reader that
-//! is slower than the log rotation misses lines, and continues with the oldest line that is left.
+//! is slower than the log rotation gets a notice, and continues with the oldest line that is left.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -26,6 +26,8 @@ const MAX_RECORD: usize = 256 << 10;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The polling interval if inotify is unavailable because the limit of watches is reached.
 const POLL: Duration = Duration::from_millis(100);
+/// The line on standard error that replaces removed files.
+const GAP_NOTICE: &str = "[skep: lines are missing here, the log was rotated before they were read]";
 
 /// The stream that a line was written to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -236,6 +238,8 @@ struct Cursor {
     end: Option<(u64, u64)>,
     /// Current position in the file.
     at: u64,
+    /// The time of the last line that was read. A notice gets it, so that the times stay in order.
+    time: Option<Timestamp>,
 }
 
 impl Cursor {
@@ -266,7 +270,7 @@ impl Cursor {
         let path = dirs.logs().join(file_name(number));
         let Some(mut file) = existing(File::open(path))? else { return Ok(None) };
         let at = skip_lines(&mut file, skip)?;
-        Ok(Some(Cursor { dirs: dirs.clone(), number, file, rest: Vec::new(), end, at }))
+        Ok(Some(Cursor { dirs: dirs.clone(), number, file, rest: Vec::new(), end, at, time: None }))
     }
 
     /// Reads the next piece. Returns `false` at the end of the log.
@@ -284,7 +288,12 @@ impl Cursor {
             return Ok(true);
         }
         // If the next file was removed by log rotation, the next call continues with the one after it.
-        if let Some(file) = existing(File::open(self.dirs.logs().join(file_name(next))))? {
+        let file = existing(File::open(self.dirs.logs().join(file_name(next))))?;
+        if file.is_none() || next - self.number > 1 {
+            let time = self.time.unwrap_or_else(Timestamp::now);
+            out.push(LogLine { stream: Stream::Stderr, time, bytes: GAP_NOTICE.into(), partial: false });
+        }
+        if let Some(file) = file {
             self.file = file;
             self.rest.clear();
             self.at = 0;
@@ -310,6 +319,7 @@ impl Cursor {
         }
         if let Some(end) = self.rest.iter().rposition(|byte| *byte == b'\n') {
             parse(&self.rest[..=end], grouping, out);
+            self.time = out.last().map(|line| line.time).or(self.time);
             self.rest.drain(..=end);
         } else if self.rest.len() > MAX_RECORD {
             self.rest.clear();

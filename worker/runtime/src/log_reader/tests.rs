@@ -149,6 +149,8 @@ async fn a_slow_reader_continues_with_the_oldest_line() {
     let rest = drain(reader).await;
     assert_eq!(rest.last().unwrap(), "1999");
     assert!(rest.len() < 2000);
+    let gap = rest.iter().enumerate().position(|(n, line)| line.parse::<usize>() != Ok(n)).unwrap();
+    assert_eq!(rest.iter().rposition(|line| line == GAP_NOTICE), Some(gap));
 }
 
 #[test]
