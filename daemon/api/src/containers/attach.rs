@@ -18,7 +18,7 @@ use skep_runtime::Attach;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio_util::either::Either;
-use tokio_util::io::ReaderStream;
+use tokio_util::io::{InspectReader, ReaderStream};
 use tokio_util::sync::CancellationToken;
 
 use super::detach::DetachKeys;
@@ -30,6 +30,9 @@ use crate::{ApiError, ApiVersion};
 
 /// How long a client may keep writing after the process has ended. Closing earlier could cut off the last output.
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long further input for a process that has ended is discarded. Input on a closed connection resets it, and the
+/// client loses the output that it has not read. Long, because the client may write to a pager.
+pub(crate) const LINGER: Duration = Duration::from_secs(3600);
 /// The SDK for Python loses output that arrives before it has read the headers of the response. Docker needs about this
 /// time to start a process, which hides that.
 const PYTHON_DELAY: Duration = Duration::from_millis(100);
@@ -156,9 +159,9 @@ pub(crate) fn connect_client(
             match keys {
                 Some(keys) => {
                     let (input, output) = tokio::io::split(client);
-                    copy_streams(tokio::io::join(keys.watch(input), output), stream, guard).await;
+                    copy_streams(tokio::io::join(keys.watch(input), output), stream, guard, Some(LINGER)).await;
                 }
-                None => copy_streams(client, stream, guard).await,
+                None => copy_streams(client, stream, guard, Some(LINGER)).await,
             }
         } else {
             // Ignored: the client may have disconnected.
@@ -169,13 +172,29 @@ pub(crate) fn connect_client(
 }
 
 /// Copies in both directions until the process closes its output or the client disconnects. Drops `guard` after the
-/// last output was sent.
+/// last output was sent. `linger`: how long a client that has sent input may then take to close its side.
 pub(crate) async fn copy_streams<T>(
     client: impl AsyncRead + AsyncWrite,
     program: impl AsyncRead + AsyncWrite,
     guard: T,
+    linger: Option<Duration>,
 ) {
-    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_client, to_client) = tokio::io::split(client);
+    let mut has_input = false;
+    let watched = InspectReader::new(&mut from_client, |bytes: &[u8]| has_input |= !bytes.is_empty());
+    let is_open = copy_both(watched, to_client, program, guard).await;
+    if let Some(linger) = linger.filter(|_| is_open && has_input) {
+        let _ = tokio::time::timeout(linger, copy(&mut from_client, &mut tokio::io::sink())).await;
+    }
+}
+
+/// Returns whether the client's input is still open.
+async fn copy_both<T>(
+    mut from_client: impl AsyncRead + Unpin,
+    mut to_client: impl AsyncWrite + Unpin,
+    program: impl AsyncRead + AsyncWrite,
+    guard: T,
+) -> bool {
     let (mut output, mut input) = tokio::io::split(program);
     let input = async {
         let copied = copy(&mut from_client, &mut input).await;
@@ -195,8 +214,13 @@ pub(crate) async fn copy_streams<T>(
     };
     tokio::pin!(input, output);
     tokio::select! {
-        () = &mut output => drop(tokio::time::timeout(CLIENT_CLOSE_TIMEOUT, input).await),
-        connected = &mut input => if connected { output.await },
+        () = &mut output => tokio::time::timeout(CLIENT_CLOSE_TIMEOUT, input).await.is_err(),
+        connected = &mut input => {
+            if connected {
+                output.await;
+            }
+            false
+        }
     }
 }
 
@@ -289,6 +313,21 @@ fn take_frame(buffer: &mut BytesMut) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_with_input_can_write_long_after_the_end_of_the_process() -> std::io::Result<()> {
+        for (input, linger, stays_open) in [("a", Some(LINGER), true), ("", Some(LINGER), false), ("a", None, false)] {
+            let (mut client, connection) = tokio::io::duplex(64);
+            client.write_all(input.as_bytes()).await?;
+            let copying = tokio::spawn(copy_streams(connection, tokio::io::empty(), (), linger));
+            assert_eq!(client.read_to_end(&mut Vec::new()).await?, 0);
+            tokio::time::sleep(CLIENT_CLOSE_TIMEOUT * 2).await;
+            assert_eq!(client.write_all(b"more").await.is_ok(), stays_open, "{input:?} {linger:?}");
+            drop(client);
+            tokio::time::timeout(CLIENT_CLOSE_TIMEOUT, copying).await??;
+        }
+        Ok(())
+    }
 
     #[test]
     fn frame_headers_are_removed_from_the_output() {

@@ -44,7 +44,7 @@ pub(crate) async fn connect(
     let server = server.map_err(ApiError::internal)?;
     tokio::spawn(ending.run_until_cancelled_owned(async move {
         if let Ok(client) = upgrade.await {
-            copy_streams(TokioIo::new(client), server, ()).await;
+            copy_streams(TokioIo::new(client), server, (), None).await;
         }
     }));
     Ok(upgraded("tcp"))

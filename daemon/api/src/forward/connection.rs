@@ -16,7 +16,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 
 use super::answer::{self, Expected};
 use super::forwarder::Forwarder;
-use crate::containers::attach::copy_streams;
+use crate::containers::attach::{LINGER, copy_streams};
 use crate::facilities::EngineNode;
 use crate::system::unsupported::page_not_found;
 use crate::{ApiError, ApiVersion};
@@ -105,7 +105,8 @@ async fn exchange(
                 let (output, input) = tokio::io::split(TokioIo::new(program));
                 let output = ReaderStream::with_capacity(output, MAX_BUFFERED)
                     .inspect_err(|_| exec_id.iter().for_each(|id| execs.record_interruption(id, &node_id)));
-                copy_streams(TokioIo::new(client), tokio::io::join(StreamReader::new(output), input), ()).await;
+                let program = tokio::io::join(StreamReader::new(output), input);
+                copy_streams(TokioIo::new(client), program, (), exec_id.is_some().then_some(LINGER)).await;
             }
         }));
     }
