@@ -216,6 +216,8 @@ impl Containers {
         size: Option<(u16, u16)>,
     ) -> Result<Option<ExecStreams>> {
         let entry = self.0.execs.find(id)?;
+        stream_thread::admit(&entry.container.id, std::time::Instant::now())
+            .map_err(|error| Error::Conflict(error.to_string()))?;
         let wanted = {
             let mut info = entry.info.lock();
             let state = if info.running { "is already running" } else { "has already run" };
@@ -250,7 +252,7 @@ impl Containers {
         let connect = || {
             let config = entry.info.lock().config.clone();
             let pipes = ProgramStreams::take(&mut exec, &entry)?;
-            stream_thread::spawn(pipes.copy(config, (from, to), raw, late.clone(), copied))
+            stream_thread::spawn(&entry.container.id, pipes.copy(config, (from, to), raw, late.clone(), copied))
         };
         let thread = wants_streams.then(connect).transpose().map_err(|error| {
             entry.ended(126);
@@ -493,7 +495,7 @@ mod tests {
         rustix::pipe::fcntl_setpipe_size(&child, sent.len())?;
         child.write_all(&sent).await?;
         let ((mut client, _, to), late) = (streams(), CancellationToken::new());
-        let work = stream_thread::spawn(output(Some(stdout), None, to, true, late.clone()))?;
+        let (work, _guard) = stream_thread::spawn("slow", output(Some(stdout), None, to, true, late.clone()))?;
         let finished = async { finish(async { 0 }, work, late.clone()).await.0 };
         let received = async {
             late.cancelled().await;

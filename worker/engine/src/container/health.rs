@@ -108,13 +108,14 @@ async fn probe(runtime: &Runtime, id: &str, check: &Check) -> Probe {
     let started_ns = unix_ns(SystemTime::now());
     let run = async {
         let wanted = ExecSpec { args: check.args.clone(), ..ExecSpec::default() };
+        super::stream_thread::admit(id, std::time::Instant::now())?;
         let mut exec = runtime.exec(id, &wanted).await?;
         let (stdin, stdout, stderr) = (exec.stdin.take(), exec.stdout.take(), exec.stderr.take());
-        let streams = super::stream_thread::spawn(async {
+        let (streams, _guard) = super::stream_thread::spawn(id, async {
             drop(stdin);
             tokio::join!(output(stdout), output(stderr))
-        });
-        let (out, err) = streams?.await?;
+        })?;
+        let (out, err) = streams.await?;
         let code = exec.wait().await?;
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>((code, out + &err))
     };
