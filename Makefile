@@ -130,8 +130,8 @@ fuzz: setup-build ## fuzz each parser for SECONDS=300; TARGETS="dns compose" sel
 	@$(SETUP) packages g++
 	@$(SCRIPT)/fuzz.sh $(SECONDS) $(TARGETS)
 
-licences: setup-build ## check the licences and sources of all dependencies
-	@$(SETUP) run cargo-deny --locked check licenses sources
+licences: setup-build ## check the licences, sources and versions of all dependencies
+	@$(SETUP) run cargo-deny --locked check bans licenses sources
 
 advisories: setup-build ## check all dependencies for known vulnerabilities
 	@$(SETUP) run cargo-deny --locked check advisories
