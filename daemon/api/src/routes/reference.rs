@@ -147,7 +147,7 @@ fn page() -> String {
         let request = format!("`{} {}`", method(route).to_uppercase(), route.path);
         let row = format!("| {request} | {} | {} |", access(route), answering_node(route));
         match document["paths"][route.path][method(route)]["summary"].as_str() {
-            Some(summary) => own += &format!("{row} {summary} |\n"),
+            Some(summary) => own += &format!("{row} {} |\n", summary.replace('\n', " ")),
             None => of_docker += &format!("{row}\n"),
         }
     }
