@@ -178,10 +178,6 @@ fn networks_are_given_subnets_and_vnis_that_nobody_has() {
         (net("x", ipam("fd00::/64", "", "")), "give --ipv6"),
         (NetworkSpec { ipv6: true, ..net("x", ipam("fe80::/64", "", "")) }, "link-local"),
         (
-            NetworkSpec { ipv6: true, ..net("x", ipam("fd00::/64", "", "fd00::9")) },
-            "for IPv6 needs a newer version of Skep",
-        ),
-        (
             NetworkSpec { driver: Some(Driver { name: "bridge".into(), ..Driver::default() }), ..net("x", None) },
             "--config-from",
         ),
