@@ -57,7 +57,7 @@ release: setup-build ## make packages and archives in target/dist; PROFILE=dev t
 
 announce-demo:
 	@echo "make demo installs missing packages, compiles Skep, shows a cluster of three nodes, and removes that cluster."
-	@echo "The first run takes about 12 minutes on two cores."
+	@echo "The first run takes about 10 minutes on two cores."
 
 announce-test:
 	@echo "make test installs missing packages (Docker, QEMU, Chromium and others), downloads programs into $(OUT)/,"
