@@ -1,6 +1,6 @@
 //! What the requests of one client share on a node: memory, and a few turns. A client waits only for its own work.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicIsize;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,22 +31,8 @@ const MAX_OPEN: usize = 256;
 static ALL_REQUESTS: Semaphore = Semaphore::const_new(96);
 static ALL_BUILDS: Semaphore = Semaphore::const_new(24);
 
-/// The accounts that have work in progress.
-#[derive(Debug, Default)]
-pub struct Accounts(Mutex<HashMap<String, Weak<Account>>>);
-
-impl Accounts {
-    /// The account with this name.
-    pub fn get(&self, name: String) -> Arc<Account> {
-        let mut accounts = self.0.lock();
-        accounts.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let account = Account::new(MAX_BYTES);
-            accounts.retain(|_, other| other.strong_count() > 0);
-            accounts.insert(name, Arc::downgrade(&account));
-            account
-        })
-    }
-}
+/// The accounts that have work in progress, for the Engine API and the manager of this process.
+static ACCOUNTS: Mutex<BTreeMap<String, Weak<Account>>> = Mutex::new(BTreeMap::new());
 
 /// The resources of one client.
 #[derive(Debug)]
@@ -54,19 +40,36 @@ pub struct Account {
     pub(crate) max_bytes: usize,
     pub(crate) bytes: AtomicIsize,
     requests: Arc<Semaphore>,
+    calls: Arc<Semaphore>,
     builds: Arc<Semaphore>,
     streams: Semaphore,
 }
 
 impl Account {
+    /// The account with this name.
+    pub fn named(name: String) -> Arc<Self> {
+        let mut accounts = ACCOUNTS.lock();
+        accounts.get(&name).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let account = Self::new(MAX_BYTES);
+            accounts.retain(|_, other| other.strong_count() > 0);
+            accounts.insert(name, Arc::downgrade(&account));
+            account
+        })
+    }
+
     pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
-        let [requests, builds] = [REQUESTS, BUILDS].map(|turns| Arc::new(Semaphore::new(turns)));
-        Arc::new(Self { max_bytes, bytes: AtomicIsize::new(0), requests, builds, streams: Semaphore::new(1) })
+        let [requests, calls, builds] = [REQUESTS, REQUESTS, BUILDS].map(|turns| Arc::new(Semaphore::new(turns)));
+        Arc::new(Self { max_bytes, bytes: AtomicIsize::new(0), requests, calls, builds, streams: Semaphore::new(1) })
     }
 
     /// Waits for the turn of a request.
     pub async fn request(self: &Arc<Self>) -> Result<Budget, Overrun> {
         self.turn(&self.requests, &ALL_REQUESTS, REQUEST_WAIT, REQUEST_TIME).await
+    }
+
+    /// Waits for the turn of a call to the leader. Calls have their own turns, because a request may wait for one.
+    pub async fn call(self: &Arc<Self>) -> Result<Budget, Overrun> {
+        self.turn(&self.calls, &ALL_REQUESTS, REQUEST_WAIT, REQUEST_TIME).await
     }
 
     /// Waits for the turn of a build.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-pub use account::{Account, Accounts};
+pub use account::Account;
 pub use scope::{Checked, check, checkpoint, count, exempt};
 pub use threads::{aside, blocking, poll_aside};
 

@@ -22,15 +22,17 @@ fn endless_work_ends_at_its_limit() {
 
 #[tokio::test]
 async fn the_requests_of_an_account_share_its_memory_and_its_turns() {
-    let accounts = Accounts::default();
-    let request = async |name: &str| accounts.get(name.to_owned()).request().await.unwrap();
+    let request = async |name: &str| Account::named(name.to_owned()).request().await.unwrap();
     let take = |budget: &Budget, mib: isize| budget.run(|| count(mib << 20)).and_then(|()| budget.verdict());
     let [first, second, third, _fourth] =
         [request("a").await, request("a").await, request("a").await, request("a").await];
     assert!(tokio::time::timeout(Duration::ZERO, request("a")).await.is_err());
     assert_eq!([take(&first, -900), take(&first, 200), take(&request("b").await, 200)], [Ok(()); 3]);
     assert_eq!(take(&second, 100), Err(Overrun::Memory(256 << 20)));
-    drop((first, second));
+    drop(second);
+    let call = Account::named("a".to_owned()).call().await.unwrap();
+    assert_eq!(take(&call, 100), Err(Overrun::Memory(256 << 20)));
+    drop((first, call));
     assert_eq!(take(&third, 200), Ok(()));
 }
 

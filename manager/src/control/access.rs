@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use skep_budget::Budget;
+use skep_budget::{Account, Budget};
 use skep_plan::access::{Permit, Visible, admit, audit, grants, quotas, tokens};
 use skep_proto::v1::{
     AccessToken, AccessTokens, Action, AuditEntries, ChangeGrantsRequest, ChangeQuotasRequest, Empty, GetRequest,
@@ -25,8 +25,8 @@ impl Control {
         handler: BoxFuture<'_, Result<T, Status>>,
     ) -> Result<T, Status> {
         let Some(rights) = route.rights.as_ref().filter(|_| Budget::current().is_none()) else { return handler.await };
-        let account = self.accounts.get(tokens::account_name(rights, &route.author));
-        let budget = account.request().await.map_err(errors::overrun)?;
+        let account = Account::named(tokens::account_of(&self.store.view().state, rights, &route.author));
+        let budget = account.call().await.map_err(errors::overrun)?;
         let _cancellation = budget.cancel_on_drop();
         budget.meter(handler).await.map_err(errors::overrun)?
     }

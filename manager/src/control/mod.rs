@@ -87,7 +87,6 @@ pub struct Control {
     checking_rights: Arc<tokio::sync::Mutex<()>>,
     /// Held while tokens are created or revoked: the log does not check their names and parents.
     changing_tokens: Arc<tokio::sync::Mutex<()>>,
-    accounts: Arc<skep_budget::Accounts>,
     task_connections: Arc<task_api::TaskConnections>,
     pub(crate) last_successor: Arc<LastSuccessor>,
     /// The term in which this manager has last committed a change for a client, and when.
@@ -126,7 +125,6 @@ impl Control {
             storing_revision: Arc::default(),
             checking_rights: Arc::default(),
             changing_tokens: Arc::default(),
-            accounts: Arc::default(),
             task_connections: Arc::default(),
             last_successor: Arc::default(),
             last_change: Arc::default(),

@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
-use skep_budget::Accounts;
+use skep_budget::Account;
 use skep_common::Hinted;
 use skep_common::token::{self, TokenText};
 use skep_plan::access::tokens::Credential;
@@ -48,7 +48,6 @@ pub struct Gate {
     pub(super) authority: Arc<dyn Authority>,
     pub(super) audit: Arc<AuditLog>,
     limiter: Arc<Limiter>,
-    accounts: Arc<Accounts>,
     clients: Arc<Mutex<Clients>>,
     /// Notified when a connection has shown a credential.
     connected: Arc<Notify>,
@@ -95,7 +94,6 @@ impl Gate {
             limiter: Arc::new(Limiter::new(Arc::clone(&authority))),
             authority,
             clients: Arc::default(),
-            accounts: Arc::default(),
             connected: Arc::default(),
         }
     }
@@ -233,7 +231,7 @@ impl Gate {
         self.clients.lock().register(connection, (account.clone(), credential.clone()))?;
         self.connected.notify_one();
         if is_limited {
-            *turn = Some(RequestTurn::wait(self.accounts.get(account), route).await?);
+            *turn = Some(RequestTurn::wait(Account::named(account), route).await?);
         }
         Ok(Caller::proven(credential.clone(), principal()?))
     }

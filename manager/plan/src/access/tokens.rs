@@ -3,7 +3,7 @@
 use skep_common::Hinted;
 use skep_proto::id::{AccessTokenId, OwnedAccessTokenId, OwnedTaskId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{AccessRole, AccessToken, Action, Rights};
+use skep_proto::v1::{AccessRole, AccessToken, Action, Rights, Service};
 use skep_state::State;
 
 use super::denial::{Denial, Right};
@@ -19,15 +19,38 @@ const MAX_STACKS: usize = 64;
 const MAX_NAME: usize = 63;
 /// How the name of a caller with a socket begins.
 const SOCKET_PREFIX: &str = "service:";
+const TOKEN_PREFIX: &str = "token:";
 
 /// Callers with the same result share a budget. The name of a token for some stacks does not count.
 /// A token chooses the roles of its sockets, so all of them count for the role `deploy`.
-pub fn account_name(rights: &Rights, caller: &str) -> String {
+fn account_name(rights: &Rights, caller: &str) -> String {
     if rights.all_stacks {
         format!("{}/{caller}", rights.role)
     } else {
         let role = if caller.starts_with(SOCKET_PREFIX) { i32::from(AccessRole::Deploy) } else { rights.role };
         format!("{role} {}", rights.stacks.join(" "))
+    }
+}
+
+fn token_account(state: &State, token: &AccessToken) -> String {
+    let parent = state.access_token(&OwnedAccessTokenId::from(token.parent_id.clone()));
+    let payer = Rights { role: token.rights().role, ..parent.as_deref().unwrap_or(token).rights().clone() };
+    account_name(&payer, &token.name)
+}
+
+fn socket_account(service: &Service) -> String {
+    let stacks = vec![service.spec().annotations().stack().unwrap_or(service.name()).to_owned()];
+    account_name(&Rights { stacks, ..Rights::default() }, SOCKET_PREFIX)
+}
+
+/// The [`Principal::account`] for a [`Principal::name`]. `rights` decide if the caller no longer exists.
+pub fn account_of(state: &State, rights: &Rights, caller: &str) -> String {
+    let token = caller.strip_prefix(TOKEN_PREFIX).and_then(|name| state.access_tokens().find(|it| it.name == name));
+    let service = caller.strip_prefix(SOCKET_PREFIX).and_then(|name| state.services().find(|it| it.name() == name));
+    match (token, service) {
+        (Some(token), _) => token_account(state, token),
+        (None, Some(service)) => socket_account(service),
+        (None, None) => account_name(rights, caller),
     }
 }
 
@@ -76,11 +99,9 @@ pub fn authenticate(state: &State, credential: &Credential, now: UnixTime) -> Op
     match credential {
         Credential::Token(id) => {
             let token = state.access_token(id).filter(|token| now.as_ns() < token.expires_ns)?;
-            let parent = state.access_token(&OwnedAccessTokenId::from(token.parent_id.clone()));
-            let payer = Rights { role: token.rights().role, ..parent.as_ref().unwrap_or(&token).rights().clone() };
             Some(Principal {
-                account: account_name(&payer, &token.name),
-                name: format!("token:{}", token.name),
+                account: token_account(state, &token),
+                name: format!("{TOKEN_PREFIX}{}", token.name),
                 permit: Permit::new(state, token.rights()),
                 expires_at: Some(UnixTime::from_ns(token.expires_ns)),
             })
@@ -92,9 +113,8 @@ pub fn authenticate(state: &State, credential: &Credential, now: UnixTime) -> Op
             })?;
             let rights = socket_rights(&state.spec_of(&task)?.container().labels)?;
             let service = state.service(task.service_id())?;
-            let stacks = vec![service.spec().annotations().stack().unwrap_or(service.name()).to_owned()];
             Some(Principal {
-                account: account_name(&Rights { stacks, ..Rights::default() }, SOCKET_PREFIX),
+                account: socket_account(&service),
                 name: format!("{SOCKET_PREFIX}{}", service.name()),
                 permit: Permit::new(state, &rights),
                 expires_at: None,
