@@ -60,9 +60,7 @@ impl<'a> AcmeClient<'a> {
     pub(super) async fn order(&self, host: &HostName) -> Result<(), store::Error> {
         // Orders and the registration change the same record.
         let registering = self.registering.lock().await;
-        if !self.store.count_order(host).await? {
-            return Ok(());
-        }
+        let Some(shares) = self.store.count_order(host).await? else { return Ok(()) };
         drop(registering);
         let (store, routing) = (self.store, settings::stored(&self.store.state()));
         let (result, retry_after) = match AcmeTransport::new(&routing.settings().acme().roots_pem) {
@@ -74,7 +72,9 @@ impl<'a> AcmeClient<'a> {
                 tracing::info!("the CA has signed a certificate");
                 let record =
                     |record: &mut _| certificates::record_success(record, new.clone(), Some(&routing), store.now());
-                return store.change(host, record).await;
+                store.change(host, record).await?;
+                let _registering = self.registering.lock().await;
+                return store.count_certificate(&shares).await;
             }
             Err(OrderError::Store(error)) => return Err(error),
             Err(OrderError::Known(failure)) => failure,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_common::labels::HostName;
+use skep_plan::routing::certificates::CaShare;
 use skep_plan::routing::{self, certificates, settings};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, HostCertificate, Routing};
@@ -51,16 +52,25 @@ impl CertificateStore<'_> {
         .await
     }
 
-    /// Counts an order for its stack. Returns whether it may begin.
-    pub(super) async fn count_order(self, host: &HostName) -> Result<bool, store::Error> {
-        let mut is_allowed = false;
+    /// Counts an order for its stack. Returns the shares for [`Self::count_certificate`], if the order may begin.
+    pub(super) async fn count_order(self, host: &HostName) -> Result<Option<Vec<CaShare>>, store::Error> {
+        let mut allowed = None;
         self.retry(|state| {
-            let actions = certificates::count_order(state, host, self.now());
-            is_allowed = actions.is_some();
-            actions?.pop()
+            let (action, shares) = certificates::count_order(state, host, self.now()).unzip();
+            allowed = shares;
+            action.flatten()
         })
         .await?;
-        Ok(is_allowed)
+        Ok(allowed)
+    }
+
+    /// Counts a certificate for its domain, also if its name has lost its route during the order.
+    pub(super) async fn count_certificate(self, shares: &[CaShare]) -> Result<(), store::Error> {
+        self.retry(|state| {
+            (!shares.is_empty())
+                .then(|| Action::put(certificates::with_use(&settings::stored(state), shares, self.now())))
+        })
+        .await
     }
 
     /// Stores the account, unless the settings for the CA differ from `used` by now.

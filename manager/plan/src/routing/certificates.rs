@@ -2,7 +2,7 @@
 //! neither repeats an order nor forgets a back-off.
 //!
 //! The limits are those of Let's Encrypt: five failures of a name in an hour, and five certificates for it in a week.
-//! They hold for requests of users too.
+//! They hold for requests of users too. The stacks of tokens get only shares of the limits for an account and a domain.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -32,6 +32,10 @@ const BACKOFF_MINUTES: [u64; 6] = [1, 5, 15, 45, 120, 360];
 const STACK_BURST: u32 = 60;
 /// The time between its further orders. So it has at most 78 of the 300 that the CA allows an account in three hours.
 const STACK_INTERVAL: Duration = Duration::from_mins(10);
+/// The new names of a domain that one stack of tokens gets at once, and the time between further ones.
+const DOMAIN_OF_STACK: (u32, Duration) = (20, Duration::from_hours(12));
+/// The same for all stacks of tokens. The CA allows 50, and then one in 202 minutes.
+const DOMAIN_OF_TOKENS: (u32, Duration) = (35, Duration::from_hours(5));
 /// The longest pause that a CA can demand.
 const MAX_REFUSAL: Duration = SIGNING_WINDOW;
 /// The limits for the time between two questions about a renewal (RFC 9773, 4.3.2).
@@ -72,7 +76,7 @@ pub fn plan(state: &State, now: UnixTime) -> CertificateWork {
         let record = record(state, host);
         let Some(at) = next_order(&record, signer, &routing) else { continue };
         let stack = table.ordering_stack(host);
-        let at = at.max(stack_allowed_from(&routing, stack));
+        let at = at.max(shares_allow_from(state, &routing, stack, &record));
         let ask_ns = record.signed.as_ref().map_or(0, |signed| signed.ask_ns);
         match is_due(at) {
             true if *signer == Signer::LocalCa => work.local.push(host.clone()),
@@ -102,32 +106,71 @@ fn counted_until(routing: &Routing, stack: Option<&str>) -> UnixTime {
     UnixTime::from_ns(stack.and_then(|stack| routing.orders_counted_until_ns.get(stack)).copied().unwrap_or(0))
 }
 
-/// From when a stack may begin another order.
-pub(super) fn stack_allowed_from(routing: &Routing, stack: Option<&str>) -> UnixTime {
-    UnixTime::EPOCH + counted_until(routing, stack).since(UnixTime::EPOCH + STACK_INTERVAL * (STACK_BURST - 1))
+/// A part of a limit of the CA: `burst` at once, and then one in each `interval`.
+#[derive(Debug)]
+pub struct CaShare {
+    /// Its key in `orders_counted_until_ns`.
+    key: String,
+    burst: u32,
+    interval: Duration,
 }
 
-/// The record with one more order of a stack. `None`: it has to wait.
-fn with_order(routing: &Routing, stack: &str, now: UnixTime) -> Option<Routing> {
-    (stack_allowed_from(routing, Some(stack)) <= now).then(|| {
-        let until = counted_until(routing, Some(stack)).max(now) + STACK_INTERVAL;
-        let mut routing = routing.clone();
-        routing.orders_counted_until_ns.retain(|_, other| *other > now.as_ns());
-        routing.orders_counted_until_ns.insert(stack.to_owned(), until.as_ns());
-        routing
-    })
+impl CaShare {
+    fn of_account(stack: &str) -> Self {
+        Self { key: stack.to_owned(), burst: STACK_BURST, interval: STACK_INTERVAL }
+    }
+
+    /// Renewals count for no domain. The last two labels stand for the registered domain, which has at least these.
+    fn of_domain(routing: &Routing, stack: &str, record: &HostCertificate) -> Vec<Self> {
+        if record.signed.as_ref().is_some_and(|signed| signed.directory == settings::directory(routing)) {
+            return Vec::new();
+        }
+        let start = record.id.rmatch_indices('.').nth(1).map_or(0, |(dot, _)| dot + 1);
+        let domain = &record.id[start..];
+        let shares = [(stack, DOMAIN_OF_STACK), ("*", DOMAIN_OF_TOKENS)];
+        shares.map(|(owner, (burst, interval))| Self { key: format!("{owner} {domain}"), burst, interval }).into()
+    }
+
+    fn allowed_from(&self, routing: &Routing) -> UnixTime {
+        let until = counted_until(routing, Some(self.key.as_str()));
+        UnixTime::EPOCH + until.since(UnixTime::EPOCH + self.interval * (self.burst - 1))
+    }
 }
 
-/// The actions that count an order before the CA is asked. `None`: the name is gone, or its stack has to wait.
-pub fn count_order(state: &State, host: &HostName, now: UnixTime) -> Option<Vec<Action>> {
-    let table = RouteTable::of(state);
-    if table.hosts.get(host) != Some(&Signer::Acme) {
+/// From when the shares of a stack allow an order for a name.
+pub(super) fn shares_allow_from(
+    state: &State,
+    routing: &Routing,
+    stack: Option<&str>,
+    record: &HostCertificate,
+) -> UnixTime {
+    let Some(stack) = stack.filter(|stack| has_deploy_tokens(state, stack)) else { return UnixTime::EPOCH };
+    let shares = CaShare::of_domain(routing, stack, record).into_iter().chain([CaShare::of_account(stack)]);
+    shares.map(|share| share.allowed_from(routing)).max().unwrap_or_default()
+}
+
+/// The record with one more use of each share.
+pub fn with_use(routing: &Routing, shares: &[CaShare], now: UnixTime) -> Routing {
+    let mut routing = routing.clone();
+    routing.orders_counted_until_ns.retain(|_, other| *other > now.as_ns());
+    for share in shares {
+        let until = counted_until(&routing, Some(share.key.as_str())).max(now) + share.interval;
+        routing.orders_counted_until_ns.insert(share.key.clone(), until.as_ns());
+    }
+    routing
+}
+
+/// The action that counts an order before the CA is asked, and the shares that it uses only if the CA signs. `None`:
+/// the name is gone, or its stack has to wait.
+pub fn count_order(state: &State, host: &HostName, now: UnixTime) -> Option<(Option<Action>, Vec<CaShare>)> {
+    let (table, routing, record) = (RouteTable::of(state), settings::stored(state), record(state, host));
+    let stack = table.ordering_stack(host).filter(|stack| has_isolation(state) && has_deploy_tokens(state, stack));
+    if table.hosts.get(host) != Some(&Signer::Acme) || shares_allow_from(state, &routing, stack, &record) > now {
         return None;
     }
-    match table.ordering_stack(host).filter(|stack| has_isolation(state) && has_deploy_tokens(state, stack)) {
-        Some(stack) => Some(vec![Action::put(with_order(&settings::stored(state), stack, now)?)]),
-        None => Some(Vec::new()),
-    }
+    let Some(stack) = stack else { return Some((None, Vec::new())) };
+    let counted = with_use(&routing, &[CaShare::of_account(stack)], now);
+    Some((Some(Action::put(counted)), CaShare::of_domain(&routing, stack, &record)))
 }
 
 /// Whether a change of the state may change the result of [`plan`].
@@ -342,7 +385,7 @@ pub fn request_renewal(state: &State, name: &str, now: UnixTime) -> Result<Actio
     let found = HostName::parse(name).ok().and_then(|host| table.hosts.remove_entry(&host));
     let (host, signer) = found.ok_or_else(|| RenewalError::Unknown(text::line(name, MAX_ERROR)))?;
     let requested = HostCertificate { renewal_requested: true, ..Arc::unwrap_or_clone(record(state, &host)) };
-    let of_stack = stack_allowed_from(&routing, table.ordering_stack(&host));
+    let of_stack = shares_allow_from(state, &routing, table.ordering_stack(&host), &requested);
     match next_order(&requested, &signer, &routing).map(|at| at.max(of_stack)) {
         None => Err(RenewalError::NotManaged(host)),
         Some(at) if at > now => Err(RenewalError::TooSoon { host, minutes: at.since(now).as_secs().div_ceil(60) }),
@@ -374,16 +417,41 @@ mod tests {
         (0..count).map(order).collect()
     }
 
+    /// Uses the shares until one is exhausted, and returns how often.
+    fn exhaust(routing: &mut Routing, shares: &[CaShare], now: UnixTime) -> usize {
+        let mut count = 0;
+        while shares.iter().all(|share| share.allowed_from(routing) <= now) {
+            *routing = with_use(routing, shares, now);
+            count += 1;
+        }
+        count
+    }
+
+    #[test]
+    fn tokens_leave_certificates_of_a_domain_for_others() {
+        let mut routing = Routing::default();
+        for (stack, name, at, expected) in [
+            ("busy", "a.example.com", 0, 20),
+            ("busy", "b.c.example.com", 0, 0),
+            ("busy", "example.org", 0, 20),
+            ("shop", "example.com", 0, 15),
+            ("busy", "d.example.com", 300, 0),
+            ("wiki", "e.example.com", 300, 1),
+        ] {
+            let (mut record, now) = (HostCertificate { id: name.to_owned(), ..HostCertificate::default() }, minute(at));
+            let shares = CaShare::of_domain(&routing, stack, &record);
+            assert_eq!(exhaust(&mut routing, &shares, now), expected, "{name}");
+            record_success(&mut record, NewCertificate { pem: String::new(), expires: now }, Some(&routing), now);
+            assert!(CaShare::of_domain(&routing, stack, &record).is_empty());
+        }
+    }
+
     #[test]
     fn a_stack_neither_uses_up_the_orders_nor_delays_others() {
-        let (mut routing, mut count, now) = (Routing::default(), 0, minute(1180));
-        for at in (1000..=1180).map(minute) {
-            while let Some(counted) = with_order(&routing, "busy", at) {
-                (routing, count) = (counted, count + 1);
-            }
-        }
-        assert_eq!((count, stack_allowed_from(&routing, Some("busy"))), (78, minute(1190)));
-        assert!(with_order(&routing, "shop", now).is_some());
+        let (mut routing, busy, now) = (Routing::default(), [CaShare::of_account("busy")], minute(1180));
+        let count: usize = (1000..=1180).map(|at| exhaust(&mut routing, &busy, minute(at))).sum();
+        assert_eq!((count, busy[0].allowed_from(&routing)), (78, minute(1190)));
+        assert!(CaShare::of_account("shop").allowed_from(&routing) <= now);
         let new = |stack, name| (true, minute(0), Some(stack), name);
         let orders = vec![new("busy", 1), new("shop", 2), new("shop", 3), new("wiki", 4), (false, now, None, 5)];
         assert_eq!(in_turns(orders, &routing, now), [5, 2, 4, 3, 1]);

@@ -236,9 +236,10 @@ impl<'a> RouteReport<'a> {
         let record = certificates::record(self.state, host);
         let mut history = certificates::history(&record, &self.routing);
         let next_order = certificates::next_order(&record, signer, &self.routing);
-        let of_stack = certificates::stack_allowed_from(&self.routing, self.table.ordering_stack(host));
+        let of_stack =
+            certificates::shares_allow_from(self.state, &self.routing, self.table.ordering_stack(host), &record);
         if history.error.is_empty() && of_stack > self.now && next_order.is_some_and(|at| at <= self.now) {
-            history.error.push_str("its stack has ordered too many certificates, and waits for its next turn");
+            history.error.push_str("tokens have ordered too many certificates for its stack or domain, so it waits");
         }
         let next_order = next_order.map(|at| at.max(of_stack));
         let is_fresh = history.failures < 2 || history.acme_version != self.routing.acme_version;
