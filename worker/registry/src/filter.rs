@@ -4,7 +4,6 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use reqwest::Url;
@@ -51,18 +50,18 @@ impl AddressFilter {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, 0))).await;
         let found: Vec<SocketAddr> = found.into_iter().flatten().flatten().collect();
-        let (_, closed) = self.partition(&found).map_err(|error| redirect::Error::Client(error.into()))?;
-        if !closed.is_empty() {
-            return Err(redirect::Error::Closed(host.to_owned()));
-        }
+        self.check(host, &found)?;
         Ok(found)
     }
 
-    /// The allowed and the closed addresses.
-    fn partition(&self, found: &[SocketAddr]) -> std::io::Result<(Vec<SocketAddr>, Vec<SocketAddr>)> {
-        let own = if_addrs::get_if_addrs()?;
+    /// Refuses a host if one of its addresses is closed.
+    fn check(&self, host: &str, found: &[SocketAddr]) -> Result<(), redirect::Error> {
+        let own = if_addrs::get_if_addrs().map_err(|error| redirect::Error::Client(error.into()))?;
         let is_closed = |address: IpAddr| (self.is_closed)(address) || own.iter().any(|link| link.ip() == address);
-        Ok(found.iter().copied().partition(|address| !is_closed(address.ip().to_canonical())))
+        if found.iter().any(|address| is_closed(address.ip().to_canonical())) {
+            return Err(redirect::Error::Closed(host.to_owned()));
+        }
+        Ok(())
     }
 }
 
@@ -72,36 +71,28 @@ impl fmt::Debug for AddressFilter {
     }
 }
 
-/// Resolves the name of a registry for its client, and records whether it has led to a closed address. A separate
-/// look-up could get another answer. It refuses nothing: a worker without a manager filters all registries.
+/// Resolves the name of a registry for its client, and refuses closed addresses: the time until a connection fails
+/// shows whether a port is open. A separate look-up could get another answer.
 #[derive(Clone, Debug)]
 pub(crate) struct RegistryResolver {
     filter: AddressFilter,
     host: String,
-    found_closed: Arc<AtomicBool>,
 }
 
 impl RegistryResolver {
     /// `None`: the URL has no DNS name.
     pub(crate) fn new(filter: AddressFilter, url: &str) -> Option<Self> {
         let host = Url::parse(url).ok()?.domain()?.to_owned();
-        Some(Self { filter, host, found_closed: Arc::default() })
-    }
-
-    pub(crate) fn has_found_closed(&self) -> bool {
-        self.found_closed.load(Ordering::SeqCst)
+        Some(Self { filter, host })
     }
 
     async fn lookup(self, name: String) -> Result<Addrs, Box<dyn std::error::Error + Send + Sync>> {
         let found: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
-        // The name of a proxy.
-        if name != self.host {
-            return Ok(Box::new(found.into_iter()));
+        // Any other name is that of a proxy.
+        if name == self.host {
+            self.filter.check(&name, &found)?;
         }
-        let (allowed, closed) = self.filter.partition(&found)?;
-        self.found_closed.fetch_or(!closed.is_empty(), Ordering::SeqCst);
-        // Closed addresses are last, because a connection to the next address shows that a port has refused one.
-        Ok(Box::new(allowed.into_iter().chain(closed)))
+        Ok(Box::new(found.into_iter()))
     }
 }
 

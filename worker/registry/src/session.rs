@@ -35,7 +35,6 @@ pub(crate) struct Session {
     http: Client,
     settings: Settings,
     filter: Option<AddressFilter>,
-    resolver: Option<RegistryResolver>,
     pub(crate) endpoint: Endpoint,
     repository: String,
     access: Access,
@@ -118,7 +117,7 @@ impl Session {
         let filter = registries.filter.clone().filter(|filter| !endpoint.mirror && !(filter.is_exempt)(&name));
         let resolver =
             filter.clone().filter(|_| endpoint.verify).and_then(|filter| RegistryResolver::new(filter, &endpoint.url));
-        let builder = match resolver.clone() {
+        let builder = match resolver {
             Some(resolver) => Client::builder().dns_resolver(resolver),
             None => Client::builder(),
         };
@@ -126,7 +125,6 @@ impl Session {
             http: tls::client(builder, &endpoint, &registries.settings)?,
             settings: registries.settings.clone(),
             filter,
-            resolver,
             repository: repository.to_owned(),
             access,
             credentials: if endpoint.mirror { Credentials::default() } else { credentials.clone() },
@@ -248,8 +246,8 @@ impl Session {
         })
     }
 
-    /// A client for the checked addresses of another server. The registry itself needs no check: wherever its name
-    /// leads, the server there must have its certificate, unless an administrator has listed it as insecure.
+    /// A client for the checked addresses of another server. [`RegistryResolver`] checks the registry itself, unless
+    /// an administrator has listed it as insecure.
     async fn filtered_client(&self, url: Url) -> Result<Option<Client>, redirect::Error> {
         let is_registry = self.url("").is_ok_and(|own| is_same_server(&own, &url));
         let Some(filter) = self.filter.as_ref().filter(|_| !is_registry) else { return Ok(None) };
@@ -385,12 +383,8 @@ impl Session {
         if text.is_empty() || text.starts_with('<') { status.to_string() } else { text }
     }
 
-    /// The error for a failed connection. It does not tell whether a port of a filtered address is open.
+    /// The error for a failed connection.
     pub(crate) fn broken(&self, error: &reqwest::Error) -> Error {
-        if error.is_connect() && self.resolver.as_ref().is_some_and(RegistryResolver::has_found_closed) {
-            let why = "its name leads to a node, where no server answers with its certificate".to_owned();
-            return Error::Unreachable { registry: self.endpoint.host.clone(), why, refused: !error.is_timeout() };
-        }
         broken(&self.endpoint.host, error)
     }
 
@@ -418,13 +412,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn open_and_closed_ports_of_a_node_give_the_same_error() {
+    async fn a_name_that_leads_to_a_node_gets_no_connection() {
         let dir = tempfile::tempdir().unwrap();
         let store = std::sync::Arc::new(skep_image::Store::open(dir.path()).unwrap());
         let registries = Registries::new(store, Settings::default()).filtered(|_| false, |_| false);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let open = listener.local_addr().unwrap().port();
-        std::thread::spawn(move || drop(listener.accept()));
+        listener.set_nonblocking(true).unwrap();
         let mut errors = Vec::new();
         for port in [open, 1] {
             let url = format!("https://localhost:{port}");
@@ -432,6 +426,7 @@ mod tests {
             let opened = Session::open(endpoint, "web", Access::Pull, &Credentials::default(), &registries).await;
             errors.push(opened.unwrap_err().to_string());
         }
-        assert!(errors[0] == errors[1] && errors[0].contains("leads to a node"), "{errors:?}");
+        assert!(errors[0] == errors[1] && errors[0].contains("which is a node"), "{errors:?}");
+        assert!(listener.accept().is_err());
     }
 }
