@@ -1,10 +1,11 @@
 //! Executes a plan. Independent stages run in parallel, the steps of a stage in order.
 
+mod cache;
+
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -23,6 +24,7 @@ use crate::plan::{Origin, Plan};
 use crate::progress::{Event, Progress};
 use crate::step_error::StepError;
 use crate::{Error, Facilities, NamedContext, Options, fixed_time, variables};
+use cache::Predecessor;
 use skep_tree::Root;
 
 /// Part of all cache keys. Must change when the same instruction creates other files than before.
@@ -35,9 +37,6 @@ const REQUESTS: usize = 4;
 
 /// Maximum size of all variables of a stage in bytes. The kernel's limit for a program is two MiB.
 const MAX_VARIABLES: usize = 2 << 20;
-
-/// How long a build waits for the image that it replaces. The node that has it may be down.
-const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A built image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,12 +67,6 @@ pub(crate) struct Context {
     pub(crate) commands: Semaphore,
     requests: Semaphore,
     budget: Budget,
-}
-
-/// The image that has the name of the new one in the swarm; see [`crate::CacheOptions::from_swarm`].
-struct Predecessor {
-    id: String,
-    steps: HashMap<Digest, CacheEntry>,
 }
 
 type Stage = Shared<BoxFuture<'static, Result<Arc<StageState>, Error>>>;
@@ -520,84 +513,6 @@ impl Context {
         }
         Ok(())
     }
-
-    /// Whether a stage uses the build cache.
-    fn uses_cache(&self, stage: usize) -> bool {
-        let name = self.plan.file.stages[stage].name.as_ref();
-        !self.options.cache.off && !name.is_some_and(|name| self.options.cache.off_for.contains(name))
-    }
-
-    /// Reads the cache metadata of the images in `--cache-from`. Images that can't be pulled are skipped.
-    async fn import_cache(&self) -> HashMap<Digest, CacheEntry> {
-        let mut imported = HashMap::new();
-        for name in &self.options.cache.from {
-            let (image, files) = match self.image(name, &self.options.platform).await {
-                Ok(found) => found,
-                Err(error) => {
-                    tracing::info!(image = name, %error, "no cache metadata from this image");
-                    continue;
-                }
-            };
-            imported.extend(cache_entries(name, &image, &files));
-        }
-        imported
-    }
-
-    /// Gets the image that this build replaces. `None`: there is none, or it does not arrive; the steps then run again.
-    async fn find_predecessor(&self) -> Option<Predecessor> {
-        let name = self.options.names.first().filter(|_| self.options.cache.from_swarm)?.familiar();
-        let id = match tokio::time::timeout(PREDECESSOR_TIMEOUT, self.swarm_image(&name)).await {
-            Ok(Ok(id)) => id?,
-            Ok(Err(_)) | Err(_) => {
-                tracing::info!(
-                    image = name,
-                    "the swarm's image does not arrive, so the build does not reuse its steps"
-                );
-                return None;
-            }
-        };
-        let (image, files) = self.local_image(&id, &self.options.platform).await.ok()??;
-        Some(Predecessor { steps: cache_entries(&name, &image, &files), id })
-    }
-
-    /// Gets the result of a step from the cache, or executes the step.
-    pub(crate) async fn cached(
-        &self,
-        stage: usize,
-        key: Digest,
-        description: String,
-        work: impl Future<Output = Result<Snapshot, Error>>,
-    ) -> Result<(CacheEntry, bool), Error> {
-        if self.uses_cache(stage) {
-            // Before the node's own cache, which may have another result of the same step.
-            let predecessor = self.predecessor.get_or_init(|| self.find_predecessor()).await;
-            if let Some(entry) = predecessor.as_ref().and_then(|image| image.steps.get(&key)) {
-                return Ok((entry.clone(), true));
-            }
-            let (workspace, given, key) = (Arc::clone(&self.workspace), key.clone(), key.clone());
-            let found = blocking(move || workspace.recall(&key).map_err(StepError::from)).await;
-            if let Some(entry) = found? {
-                return Ok((entry, true));
-            }
-            if let Some(entry) = self.imported.get_or_init(|| self.import_cache()).await.get(&given) {
-                return Ok((entry.clone(), true));
-            }
-        }
-        let snapshot = work.await?;
-        let entry = CacheEntry { snapshot, note: String::new(), description, created: Timestamp::now() };
-        self.results.lock().push((key, entry.clone()));
-        Ok((entry, false))
-    }
-}
-
-/// The results of the steps in the cache metadata of an image.
-fn cache_entries(name: &str, image: &Image, files: &Snapshot) -> HashMap<Digest, CacheEntry> {
-    let entry = |step: CachedStep| {
-        skep_budget::checkpoint();
-        let (snapshot, created) = (files.first(step.layers)?, step.created.parse().ok()?);
-        Some((step.key, CacheEntry { snapshot, note: String::new(), description: format!("from {name}"), created }))
-    };
-    image.cached_steps().into_iter().filter_map(entry).collect()
 }
 
 /// Short id of a file system, for messages.
