@@ -14,8 +14,8 @@
 //!
 //! 1. `daemon/api/src/build/` receives the build context into a workspace of the image store, and
 //!    `worker/build/src/dockerfile/` reads the Dockerfile.
-//! 2. `worker/build/src/plan.rs` decides which stages the target needs. `worker/build/src/solve/` carries them out,
-//!    independent ones at the same time.
+//! 2. `worker/build/src/plan.rs` decides which stages the target needs. `worker/build/src/solve/mod.rs` carries them
+//!    out, independent ones at the same time.
 //! 3. The inputs of a step are hashed: the layers below, its values, and the content of its source files. If the cache
 //!    has a result under that digest (`worker/image/src/cache/mod.rs`), the step is done.
 //! 4. A command runs in an unlisted container (`worker/engine/src/container/build.rs`). Files are copied through an

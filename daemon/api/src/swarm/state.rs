@@ -113,6 +113,8 @@ impl Swarm {
             request
                 .metadata_mut()
                 .insert_bin(skep_proto::RIGHTS, MetadataValue::from_bytes(&permit.rights().encode_to_vec()));
+            // The leader finds the budget by the author.
+            self.add_author(&mut request);
         }
         request
     }
@@ -120,6 +122,11 @@ impl Swarm {
     /// Like [`Self::call`], for a change whose author is recorded.
     pub(crate) fn authored_call<T>(&self, message: T) -> Request<T> {
         let mut request = self.call(message);
+        self.add_author(&mut request);
+        request
+    }
+
+    fn add_author<T>(&self, request: &mut Request<T>) {
         if !self.caller.name.is_empty() {
             let author = format!("{}@{}", self.caller.name, self.node.hostname());
             // Metadata has printable ASCII characters only.
@@ -127,7 +134,6 @@ impl Swarm {
                 request.metadata_mut().insert(AUTHOR, author);
             }
         }
-        request
     }
 
     /// Like [`Self::authored_call`], for the only change of a request that has `status` if the call succeeds. The audit

@@ -43,10 +43,11 @@ fn socket_account(service: &Service) -> String {
     account_name(&Rights { stacks, ..Rights::default() }, SOCKET_PREFIX)
 }
 
-/// The [`Principal::account`] for a [`Principal::name`]. `rights` decide if the caller no longer exists.
-pub fn account_of(state: &State, rights: &Rights, caller: &str) -> String {
+/// The [`Principal::account`] for the author of a call, `NAME@NODE`. `rights` decide if the caller no longer exists.
+pub fn account_of(state: &State, rights: &Rights, author: &str) -> String {
+    let caller = author.split('@').next().unwrap_or_default();
     let token = caller.strip_prefix(TOKEN_PREFIX).and_then(|name| state.access_tokens().find(|it| it.name == name));
-    let service = caller.strip_prefix(SOCKET_PREFIX).and_then(|name| state.services().find(|it| it.name() == name));
+    let service = caller.strip_prefix(SOCKET_PREFIX).and_then(|name| state.service_named(name));
     match (token, service) {
         (Some(token), _) => token_account(state, token),
         (None, Some(service)) => socket_account(service),

@@ -472,7 +472,13 @@ fn tokens_expire_and_end_with_the_token_that_made_them() {
         shop.commit(vec![tokens::create(&shop.w.state, token).unwrap()]);
     }
     let is_valid = |shop: &Shop, now| {
-        tokens::authenticate(&shop.w.state, &Credential::Token("ci".into()), UnixTime::from_ns(now)).is_some()
+        let found = tokens::authenticate(&shop.w.state, &Credential::Token("ci".into()), UnixTime::from_ns(now));
+        if let Some(caller) = &found {
+            let author = format!("{}@node", caller.name);
+            let other = Rights { all_stacks: true, ..Rights::default() };
+            assert_eq!(tokens::account_of(&shop.w.state, &other, &author), caller.account);
+        }
+        found.is_some()
     };
     assert!(is_valid(&shop, 9) && !is_valid(&shop, 10));
     shop.commit(tokens::revoke(&shop.w.state, "lead", None).unwrap());
