@@ -544,6 +544,24 @@ mod tests {
     const HYBRID: &str = "34 30 0:30 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
 
     #[test]
+    fn stacks_are_thawed_and_paused_containers_are_not() -> io::Result<()> {
+        let root = tempfile::tempdir()?;
+        let stack = root.path().join("skep/workloads/_tokens/_stack.shop");
+        let groups = [(stack.join("_group.web/paused"), "FROZEN"), (stack, "THAWED")];
+        for (group, _) in &groups {
+            fs::create_dir_all(group)?;
+            fs::write(group.join("freezer.self_freezing"), "1")?;
+            fs::write(group.join("freezer.state"), "FROZEN")?;
+        }
+        let freezer = Hierarchy { mount: root.path().to_owned(), unified: false, controllers: vec!["freezer"] };
+        crate::workloads::Workloads::thaw_all(&Cgroups { hierarchies: vec![freezer] }, Path::new("/skep"));
+        for (group, expected) in groups {
+            assert_eq!(fs::read_to_string(group.join("freezer.state"))?, expected);
+        }
+        Ok(())
+    }
+
+    #[test]
     fn hierarchies_are_parsed() {
         let v1 = Cgroups::parse(V1);
         assert!(!v1.is_unified());

@@ -21,6 +21,7 @@ use super::protocol::{ShimResponse, line};
 use super::{Error, answer, check_binary, close_inherited, failed, memory, redirect_to, run_shim};
 use crate::cgroup::Cgroups;
 use crate::state::{Dirs, ProcessId, write_atomic};
+use crate::workloads::Workloads;
 
 /// The descriptors of a shim: its request, a pipe for its answer, and its standard error.
 pub(crate) const STREAMS: usize = 3;
@@ -52,6 +53,7 @@ pub(super) fn main(cgroup_parent: &OsStr) -> i32 {
         let request = match receive(socket) {
             Ok(Some(request)) => request,
             Ok(None) => {
+                Workloads::thaw_all(&cgroups, cgroup_parent);
                 cgroups.leave_shims(cgroup_parent);
                 return 0;
             }

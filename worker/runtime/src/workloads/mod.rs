@@ -129,10 +129,22 @@ impl Workloads {
         workloads.paths.lock().extend(workloads.containers().into_iter().map(|path| (name(&path).to_owned(), path)));
         // What happened before this daemon started is not reported.
         workloads.new_hits();
-        // The earlier daemon may have ended in `while_frozen`.
-        let ids: Vec<String> = workloads.paths.lock().keys().cloned().collect();
-        workloads.freeze(&workloads.above(ids.iter().map(String::as_str)), false);
+        // The earlier daemon may have been killed together with its zygote.
+        Self::thaw_all(&workloads.cgroups, &workloads.parent);
         workloads
+    }
+
+    /// Thaws what a daemon that ended in [`Self::while_frozen`] has left frozen. Paused containers stay paused.
+    pub(crate) fn thaw_all(cgroups: &Cgroups, parent: &Path) {
+        let mut unread = vec![parent.join(WORKLOADS)];
+        while let Some(group) = unread.pop() {
+            if cgroups.frozen(&group)
+                && let Err(error) = cgroups.freeze(&group, false)
+            {
+                tracing::warn!(%error, "a stack can't be thawed");
+            }
+            unread.extend(cgroups.below(&group).into_iter().filter(|path| name(path).starts_with('_')));
+        }
     }
 
     pub(crate) fn allocatable_memory(&self) -> u64 {
