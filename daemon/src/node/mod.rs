@@ -121,6 +121,7 @@ impl Node {
         let registries = Arc::new(Registries::new(Arc::clone(&images), config.registries.clone()));
         let engine = skep_engine::Config {
             data_dir: config.data_dir.join("engine"),
+            run_dir: config.run_dir.clone(),
             net,
             in_swarm: swarm_record::load(&config.data_dir).is_ok_and(|found| found.is_some()),
             reserved: vec![config.gateway_subnet.parse().context("gateway-subnet")?],

@@ -35,6 +35,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Config {
     /// Directory of the records.
     pub data_dir: PathBuf,
+    /// An existing directory in memory, for what the next daemon needs although the disk is full.
+    pub run_dir: PathBuf,
     /// How the node's network is set up.
     pub net: skep_netdrv::Config,
     /// Whether the node was in a swarm when the last daemon ended.
@@ -78,6 +80,7 @@ impl Engine {
         let tasks = TaskAttachments::open(&config.data_dir)?;
         let (records, mut stored) =
             Records::<LocalContainer>::open(config.data_dir.join("containers"), |container| &container.id)?;
+        let records = records.with_marks_in(config.run_dir.join("stopped"));
         let volumes = Volumes::open(&config.data_dir, Arc::clone(&observer))?;
         for record in &mut stored.found {
             // A marked container was stopped on a full disk.
@@ -98,6 +101,7 @@ impl Engine {
             checks: health::Checks::default(),
             execs: exec::Execs::default(),
             records,
+            run_dir: config.run_dir,
             lost: Mutex::new(stored.lost),
             containers: Mutex::new(containers.collect()),
             observer,

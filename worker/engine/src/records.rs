@@ -19,6 +19,8 @@ const MARK: u32 = 0o1000;
 pub(crate) struct Records<T> {
     dir: PathBuf,
     copies: PathBuf,
+    /// A directory on another file system, with an empty file for each mark that the disk has refused.
+    marks: Option<PathBuf>,
     kind: PhantomData<fn() -> T>,
 }
 
@@ -67,17 +69,38 @@ impl<T: Message + Default> Records<T> {
                 }
             }
         }
-        Ok((Self { dir, copies, kind: PhantomData }, stored))
+        Ok((Self { dir, copies, marks: None, kind: PhantomData }, stored))
+    }
+
+    /// Sets the directory for marks that the disk refuses. It is created with the first one.
+    pub(crate) fn with_marks_in(self, dir: PathBuf) -> Self {
+        Self { marks: Some(dir), ..self }
     }
 
     /// Writes a record atomically, and syncs it to disk.
     pub(crate) fn save(&self, id: &str, record: &T) -> Result<()> {
         record::write_durably(&self.dir.join(id), Some(&self.copies.join(id)), &record.encode_to_vec())
+            .map(|()| self.remove_mark(id))
             .map_err(|e| Error::failed(&format!("the record of {id} can't be written"), &e))
     }
 
-    /// Marks a record until it is saved again. This works on a full disk, because it needs no block and no inode.
+    /// Marks a record until it is saved again. This works on a full disk.
     pub(crate) fn mark(&self, id: &str) -> io::Result<()> {
+        self.mark_durably(id).or_else(|error| {
+            let marks = self.marks.as_ref().ok_or(error)?;
+            fs::create_dir_all(marks)?;
+            fs::write(marks.join(id), "")
+        })
+    }
+
+    fn remove_mark(&self, id: &str) {
+        if let Some(marks) = &self.marks {
+            drop(fs::remove_file(marks.join(id)));
+        }
+    }
+
+    /// Needs no block and no inode, except on a copy-on-write file system.
+    fn mark_durably(&self, id: &str) -> io::Result<()> {
         let file = fs::File::open(self.dir.join(id))?;
         file.set_permissions(fs::Permissions::from_mode(MARK | 0o600))?;
         file.sync_all()
@@ -86,6 +109,7 @@ impl<T: Message + Default> Records<T> {
     /// Whether [`Self::mark`] was called since the record was saved.
     pub(crate) fn is_marked(&self, id: &str) -> bool {
         fs::metadata(self.dir.join(id)).is_ok_and(|file| file.permissions().mode() & MARK != 0)
+            || self.marks.as_ref().is_some_and(|marks| marks.join(id).exists())
     }
 
     /// Removes a record, and syncs that to disk. A missing record is not an error.
@@ -94,6 +118,7 @@ impl<T: Message + Default> Records<T> {
         let copy = fs::remove_file(self.copies.join(id))
             .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) });
         copy.and_then(|()| file::remove_durably(&self.dir.join(id)))
+            .map(|()| self.remove_mark(id))
             .map_err(|e| Error::failed(&format!("the record of {id} can't be removed"), &e))
     }
 }
@@ -111,6 +136,14 @@ mod tests {
         let open = || Records::<LocalNetwork>::open(root.path().join("networks"), |network| &network.id).unwrap().0;
         let network = LocalNetwork { id: "a".into(), ..LocalNetwork::default() };
         open().save("a", &network).unwrap();
+        open().mark("a").unwrap();
+        assert!(open().is_marked("a"));
+        open().save("a", &network).unwrap();
+        assert!(!open().is_marked("a"));
+
+        // The mode of a missing file can't be changed either.
+        let open = || open().with_marks_in(root.path().join("marks"));
+        open().remove("a").unwrap();
         open().mark("a").unwrap();
         assert!(open().is_marked("a"));
         open().save("a", &network).unwrap();

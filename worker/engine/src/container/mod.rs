@@ -69,6 +69,7 @@ pub(crate) struct Inner {
     pub(crate) checks: health::Checks,
     pub(crate) execs: exec::Execs,
     pub(crate) records: Records<LocalContainer>,
+    pub(crate) run_dir: std::path::PathBuf,
     /// Ids of containers whose records are damaged, until [`Containers::recover`].
     pub(crate) lost: Mutex<Vec<String>>,
     /// The containers of users and of tasks, by id.

@@ -186,7 +186,6 @@ impl Containers {
         if let Err(error) = self.change(entry, |record| record.wanted = false) {
             let mut record = Arc::unwrap_or_clone(entry.record());
             tracing::warn!(container.id = record.id, %error, "the end of the container can't be saved now");
-            // A copy-on-write file system may refuse this too.
             if let Err(error) = self.0.records.mark(&record.id) {
                 tracing::warn!(container.id = record.id, %error, "the container can't be marked as stopped");
             }
