@@ -14,6 +14,7 @@ mod cgroup;
 mod client;
 mod device_filter;
 mod exec;
+pub mod extents;
 mod isolation;
 mod limits;
 mod log_reader;

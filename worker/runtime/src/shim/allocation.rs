@@ -19,6 +19,9 @@ const UNSUPPORTED: ScmpAction = ScmpAction::Errno(libc::EOPNOTSUPP);
 /// Type and number of the ioctls that allocate: both variants of `ALLOCSP`, `FREESP` and `RESVSP`, `ZERO_RANGE`, and
 /// `FSSETXATTR`, which sets how much XFS allocates for each write.
 const IOCTLS: [u64; 8] = [0x580a, 0x5824, 0x580b, 0x5825, 0x5828, 0x582a, 0x5839, 0x5820];
+/// The ioctls that share blocks, for which no file would count: `FICLONE`, `FICLONERANGE`, `FIDEDUPERANGE`, and both
+/// variants of `SNAP_CREATE` and `SUBVOL_CREATE` of btrfs.
+const SHARING_IOCTLS: [u64; 7] = [0x9409, 0x940d, 0x9436, 0x9401, 0x9417, 0x940e, 0x9418];
 /// Marks 64-bit architectures in `seccomp_data`. The others split the arguments of `fallocate`.
 const ARCH_64BIT: u32 = 0x8000_0000;
 
@@ -41,7 +44,13 @@ fn load(on_fallocate: ScmpAction) -> Result<ScmpFilterContext, seccomp::Error> {
         filter.add_rule_conditional(action, ScmpSyscall::from_name(name)?, &[condition]).map(drop)
     };
     add(on_fallocate, "fallocate", FallocateFlags::PUNCH_HOLE.bits().into(), 0)?;
-    IOCTLS.into_iter().try_for_each(|request| add(UNSUPPORTED, "ioctl", 0xffff, request))?;
+    IOCTLS.into_iter().chain(SHARING_IOCTLS).try_for_each(|request| add(UNSUPPORTED, "ioctl", 0xffff, request))?;
+    // A lease keeps the daemon from opening the file for its extents. The error says that leases are turned off.
+    for name in ["fcntl", "fcntl64"] {
+        add(ScmpAction::Errno(libc::EINVAL), name, 0xffff_ffff, libc::F_SETLEASE.unsigned_abs().into())?;
+    }
+    // It shares blocks too. After this error, programs copy the data themselves.
+    filter.add_rule(ScmpAction::Errno(libc::EXDEV), ScmpSyscall::from_name("copy_file_range")?)?;
     // A rule keeps a removed file, and /proc does not show that. The error says that Landlock is turned off.
     if let Ok(call) = ScmpSyscall::from_name("landlock_create_ruleset") {
         filter.add_rule(UNSUPPORTED, call)?;

@@ -177,7 +177,7 @@ pub struct Security {
     pub cap_drop: Vec<String>,
     /// Which system calls are allowed.
     pub seccomp: Seccomp,
-    /// Whether only writes take disk space: `fallocate` extends a file, and reserves nothing.
+    /// Whether only writes take disk space: `fallocate` extends a file, and reserves nothing. Files can't be cloned.
     pub sparse_allocation: bool,
     /// AppArmor profile. Empty: the default profile; `unconfined`: no profile.
     pub apparmor: String,

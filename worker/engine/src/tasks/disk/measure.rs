@@ -2,22 +2,26 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, open, openat, stat, statat, statfs};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, open, openat, stat, statat, statfs, syncfs};
 use skep_proto::STACK_LABEL;
+use skep_runtime::extents::{CopyOnWrite, btrfs_bytes, unshared_bytes};
 use tokio_util::sync::CancellationToken;
 
-use super::rules::PerUnit;
+use super::rules::{DiskLimit, PerUnit};
 use crate::volumes::task_container_of;
 use crate::{Containers, TaskContainer};
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 /// The type of files in memory, in statfs(2).
 const TMPFS: i64 = 0x0102_1994;
+/// The type of files in a writable layer.
+const OVERLAY: i64 = 0x794c_7630;
 /// Milliseconds between attempts to freeze a stack while no descriptor is in a socket. Servers pass connections so.
 const SOCKET_PAUSES: [u64; 10] = [2, 2, 5, 5, 10, 10, 20, 50, 100, 200];
 
@@ -29,26 +33,34 @@ pub(super) struct Footprint {
     pub(super) has_hidden_files: bool,
     /// Fractions that are not in `used` yet, with 64 bits after the point.
     fractions: PerUnit<u128>,
+    /// Whether extents are read. Quotas don't need them.
+    reads_extents: bool,
 }
 
 impl Footprint {
     /// Blocks until all directories are read, or until `stop`. Only a measurement that `freezes` finds hidden files.
     pub(super) fn of(
         node: &Containers,
-        stack: &str,
+        limit: &DiskLimit,
         tasks: &[Arc<TaskContainer>],
         freezes: bool,
         stop: &CancellationToken,
     ) -> Self {
         let (runtime, ids) = (&node.0.runtime, tasks.iter().map(|task| task.container.id.as_str()));
+        let disks = [runtime.state_dir(), node.0.volumes.directory()]
+            .map(|path| open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok());
         let measure = |awaits_sockets: bool| {
-            let (mut found, mut seen) = (Self::default(), BTreeSet::new());
+            let (mut found, mut seen) = (Self { reads_extents: limit.of_tokens, ..Self::default() }, BTreeSet::new());
+            for disk in disks.iter().flatten().filter(|disk| freezes && found.file_system(disk).is_some()) {
+                // After an error, the data counts when the kernel has written it back.
+                let _ = syncfs(disk);
+            }
             for thread in ids.clone().flat_map(|id| runtime.file_holders(id)).take_while(|_| !stop.is_cancelled()) {
-                found.add_thread(thread, &mut seen);
+                found.add_thread(thread, &disks, &mut seen);
             }
             found.has_hidden_files &= freezes;
             if !(found.has_hidden_files && awaits_sockets) {
-                found.add_directories(node, stack, tasks, stop);
+                found.add_directories(node, &limit.stack, tasks, stop);
             }
             found
         };
@@ -92,14 +104,20 @@ impl Footprint {
     fn add_tree(&mut self, directory: &OwnedFd, depth: usize, stop: &CancellationToken) {
         if depth > skep_tree::MAX_DEPTH {
             // Otherwise a deep directory would hide its files.
-            self.used = [u64::MAX; 2];
+            self.used = [u64::MAX; 3];
             return;
         }
+        let file_system = self.file_system(directory);
         let entries = Dir::read_from(directory).into_iter().flatten().map_while(Result::ok);
         for entry in entries.filter(|it| ![c".", c".."].contains(&it.file_name())).take_while(|_| !stop.is_cancelled())
         {
             let Ok(file) = statat(directory, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW) else { continue };
-            self.add(&file);
+            let handle = || openat(directory, entry.file_name(), HANDLE | OFlags::NOFOLLOW, Mode::empty()).ok();
+            let allocated = file_system.and_then(|kind| match kind {
+                CopyOnWrite::Btrfs => btrfs_bytes(directory.as_fd(), file.st_ino),
+                CopyOnWrite::Xfs => unshared_bytes(handle()?.as_fd()),
+            });
+            self.add(&file, allocated);
             if FileType::from_raw_mode(file.st_mode).is_dir()
                 && let Ok(inner) = openat(directory, entry.file_name(), DIRECTORY, Mode::empty())
             {
@@ -109,7 +127,7 @@ impl Footprint {
     }
 
     /// `seen`: the devices and inodes of the removed files that are counted.
-    fn add_thread(&mut self, thread: i32, seen: &mut BTreeSet<(u64, u64)>) {
+    fn add_thread(&mut self, thread: i32, disks: &[Option<OwnedFd>; 2], seen: &mut BTreeSet<(u64, u64)>) {
         let top = PathBuf::from(format!("/proc/{thread}"));
         let lists = ["fd", "map_files"].into_iter().flat_map(|list| fs::read_dir(top.join(list)));
         let listed = lists.flatten().map_while(Result::ok).map(|entry| entry.path());
@@ -123,15 +141,38 @@ impl Footprint {
                 && statfs(&link).is_ok_and(|disk| disk.f_type != TMPFS)
                 && seen.insert((file.st_dev, file.st_ino))
             {
-                self.add(&file);
+                self.add(&file, self.allocated_by_removed(&link, &file, disks));
             }
         }
     }
 
-    fn add(&mut self, file: &Stat) {
+    /// `disks`: the directories of containers and of volumes.
+    fn allocated_by_removed(&self, link: &Path, file: &Stat, disks: &[Option<OwnedFd>; 2]) -> Option<u64> {
+        let [containers, volumes] = disks.each_ref().map(Option::as_ref);
+        let disk = if statfs(link).ok()?.f_type == OVERLAY {
+            containers?
+        } else {
+            [containers, volumes]
+                .into_iter()
+                .flatten()
+                .find(|disk| fstat(disk).is_ok_and(|it| it.st_dev == file.st_dev))?
+        };
+        match self.file_system(disk)? {
+            CopyOnWrite::Btrfs => btrfs_bytes(disk.as_fd(), file.st_ino),
+            CopyOnWrite::Xfs => unshared_bytes(open(link, HANDLE, Mode::empty()).ok()?.as_fd()),
+        }
+    }
+
+    fn file_system(&self, directory: &OwnedFd) -> Option<CopyOnWrite> {
+        CopyOnWrite::of(directory.as_fd()).filter(|_| self.reads_extents)
+    }
+
+    /// `allocated`: the bytes according to its extents.
+    fn add(&mut self, file: &Stat, allocated: Option<u64>) {
+        let bytes = file.st_blocks.unsigned_abs().saturating_mul(512);
         // Each hard link counts for its part.
         let names = if FileType::from_raw_mode(file.st_mode).is_dir() { 1 } else { file.st_nlink.max(1) };
-        for (unit, amount) in [file.st_blocks.unsigned_abs().saturating_mul(512), 1].into_iter().enumerate() {
+        for (unit, amount) in [bytes, 1, allocated.unwrap_or(bytes)].into_iter().enumerate() {
             let sum = self.fractions[unit] + (u128::from(amount) << 64) / u128::from(names);
             self.used[unit] = self.used[unit].saturating_add((sum >> 64).try_into().unwrap_or(u64::MAX));
             self.fractions[unit] = sum & u128::from(u64::MAX);

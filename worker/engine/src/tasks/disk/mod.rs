@@ -5,6 +5,7 @@
 
 mod measure;
 mod rules;
+mod saved;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use super::{TaskContainer, TaskContext, Wanted};
 use crate::{Containers, Error};
 use measure::Footprint;
 pub use rules::DiskLimit;
-use rules::{Excess, FreeSpace, MAX_PAUSE, MIN_PAUSE, PerUnit, UnitUsage};
+use rules::{Excess, FreeSpace, MAX_PAUSE, MIN_PAUSE, PerUnit, UNITS, UnitUsage};
+use saved::SavedShares;
 
 /// How long a stack stays stopped after its excess. The kill alone may end that, and the tasks must report the reason.
 const HOLD: Duration = Duration::from_secs(30);
@@ -58,11 +60,14 @@ struct DiskMeasurement {
 /// Runs until it is dropped.
 pub(super) async fn guard(node: Containers, wanted: Arc<Mutex<Wanted>>, context: Arc<TaskContext>) {
     let mut usages: BTreeMap<String, StackUsage> = BTreeMap::new();
+    let mut saved = SavedShares::load(&node.0.run_dir);
     loop {
         usages.values_mut().for_each(|usage| usage.tasks.clear());
         for task in wanted.lock().values().map(|task| Arc::clone(&task.borrow())) {
             let Some(limit) = &task.disk else { continue };
-            let usage = usages.entry(limit.stack.clone()).or_insert_with(|| StackUsage::new(limit.clone()));
+            let usage = usages
+                .entry(limit.stack.clone())
+                .or_insert_with(|| StackUsage::new(limit.clone(), saved.take(&limit.stack)));
             // The task of a removed service has an old limit.
             if usage.limit != *limit && task.desired <= skep_lifecycle::Desired::Running {
                 (usage.limit, usage.excess, usage.due) = (limit.clone(), None, Instant::now());
@@ -75,6 +80,10 @@ pub(super) async fn guard(node: Containers, wanted: Arc<Mutex<Wanted>>, context:
         usages.values_mut().for_each(|usage| usage.update(&node, space, &context.stop));
         *context.disk_refusals.lock() = usages.values().filter_map(StackUsage::refusal).collect();
         usages.values_mut().for_each(|usage| usage.enforce(&node));
+        // The daemon's stop leaves measurements incomplete.
+        if !context.stop.is_cancelled() {
+            saved.save(usages.iter().filter_map(|(stack, usage)| Some((stack.clone(), usage.shares?))), space);
+        }
         if usages.is_empty() {
             context.assigned.notified().await;
         } else {
@@ -84,13 +93,13 @@ pub(super) async fn guard(node: Containers, wanted: Arc<Mutex<Wanted>>, context:
     }
 }
 
-fn pause([bytes, inodes]: PerUnit<FreeSpace>) -> Duration {
+fn pause([bytes, inodes, _]: PerUnit<FreeSpace>) -> Duration {
     bytes.pause().min(inodes.pause())
 }
 
 impl StackUsage {
-    fn new(limit: DiskLimit) -> Self {
-        let (tasks, shares, measurement, excess, kill) = Default::default();
+    fn new(limit: DiskLimit, shares: Option<PerUnit<UnitUsage>>) -> Self {
+        let (tasks, measurement, excess, kill) = Default::default();
         Self {
             limit,
             tasks,
@@ -111,7 +120,7 @@ impl StackUsage {
             && let Some(Ok(Footprint { used, has_hidden_files, .. })) = unconstrained(job).now_or_never()
         {
             let share = |unit: usize| UnitUsage::after(self.shares.map(|it| it[unit]), space[unit], used[unit]);
-            self.shares = Some([0, 1].map(share));
+            self.shares = Some(UNITS.map(share));
             self.first_hidden = self.first_hidden.or(self.shares).filter(|_| has_hidden_files);
             // A busy server may be slow to take a connection from its socket, so space has to disappear too.
             if self.first_hidden.is_some_and(|first| first[0].is_urgent(space[0]) || first[1].is_urgent(space[1])) {
@@ -136,10 +145,9 @@ impl StackUsage {
             None => is_due || any(if self.has_frozen { UnitUsage::is_urgent } else { UnitUsage::is_outdated }),
         };
         if is_needed {
-            let (node, stack, tasks, stop) =
-                (node.clone(), self.limit.stack.clone(), self.tasks.clone(), stop.child_token());
+            let (node, limit, tasks, stop) = (node.clone(), self.limit.clone(), self.tasks.clone(), stop.child_token());
             let _stop = stop.clone().drop_guard();
-            let job = spawn_blocking(move || Footprint::of(&node, &stack, &tasks, freezes, &stop));
+            let job = spawn_blocking(move || Footprint::of(&node, &limit, &tasks, freezes, &stop));
             self.measurement = Some(DiskMeasurement { job, space, begun: now, _stop });
             self.has_frozen = freezes;
         }
@@ -187,8 +195,9 @@ impl Containers {
         let disks = [self.0.runtime.state_dir(), self.0.volumes.directory()].map(|path| {
             let Ok(disk) = rustix::fs::statvfs(path) else { return PerUnit::default() };
             let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-            FreeSpace::of([bytes(disk.f_bavail), disk.f_ffree], [bytes(disk.f_blocks), disk.f_files])
+            let (free, total) = (bytes(disk.f_bavail), bytes(disk.f_blocks));
+            FreeSpace::of([free, disk.f_ffree, free], [total, disk.f_files, total])
         });
-        [0, 1].map(|unit| std::cmp::min_by_key(disks[0][unit], disks[1][unit], |space| space.percent()))
+        UNITS.map(|unit| std::cmp::min_by_key(disks[0][unit], disks[1][unit], |space| space.percent()))
     }
 }

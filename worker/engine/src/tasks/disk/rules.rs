@@ -8,16 +8,20 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use skep_proto::v1::{QuotaKind, StackPolicy};
 
-/// A value for bytes, and one for inodes.
-pub(super) type PerUnit<T> = [T; 2];
+/// Values for the bytes that `du` shows, for inodes, and for the bytes that files have allocated themselves. The last
+/// also grows when shared or compressed blocks are overwritten, but only after the data was written back.
+pub(super) type PerUnit<T> = [T; 3];
+/// The indices of [`PerUnit`].
+pub(super) const UNITS: PerUnit<usize> = [0, 1, 2];
 
 /// The shortest pause between two checks of the free space, and the longest.
 pub(super) const MIN_PAUSE: Duration = Duration::from_millis(20);
 pub(super) const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// The largest reserve: about what a fast machine writes in a second.
-const MAX_RESERVE: PerUnit<u64> = [8 << 30, 640_000];
+const MAX_RESERVE: PerUnit<u64> = [8 << 30, 640_000, 8 << 30];
 
 /// What limits the disk usage of a stack on each node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +53,7 @@ pub(super) struct FreeSpace {
 
 impl FreeSpace {
     pub(super) fn of(free: PerUnit<u64>, total: PerUnit<u64>) -> PerUnit<Self> {
-        [0, 1].map(|unit| Self { free: free[unit], total: total[unit], max_reserve: MAX_RESERVE[unit] })
+        UNITS.map(|unit| Self { free: free[unit], total: total[unit], max_reserve: MAX_RESERVE[unit] })
     }
 
     fn reserve(self) -> u64 {
@@ -80,7 +84,7 @@ impl FreeSpace {
 }
 
 /// What a stack has of one unit, at its last measurement.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct UnitUsage {
     /// The free space when the measurement began.
     free: u64,
@@ -128,7 +132,7 @@ pub(super) fn judge(limit: &DiskLimit, shares: PerUnit<UnitUsage>, space: PerUni
     if limit.quota.is_some_and(|quota| shares[0].used > quota) {
         Some(Excess::Quota)
     } else {
-        (limit.of_tokens && (fills(0) || fills(1))).then_some(Excess::Filling)
+        (limit.of_tokens && UNITS.into_iter().any(fills)).then_some(Excess::Filling)
     }
 }
 
@@ -138,9 +142,9 @@ mod tests {
 
     use super::*;
 
-    /// The reserve is 400. The other unit has no limit.
+    /// The reserve is 400. The other units have no limit.
     fn space(unit: usize, free: u64) -> PerUnit<FreeSpace> {
-        let only = |value| [0, 1].map(|other| if other == unit { value } else { 0 });
+        let only = |value| UNITS.map(|other| if other == unit { value } else { 0 });
         FreeSpace::of(only(free), only(1000))
     }
 
@@ -163,8 +167,8 @@ mod tests {
             ("it can't be measured", &[(900, u64::MAX), (199, u64::MAX)], Some(Filling)),
             ("it has logged a line on a full disk", &[(400, 0), (0, 1)], None),
         ] {
-            for unit in [0, 1] {
-                let mut shares = [None; 2];
+            for unit in UNITS {
+                let mut shares = [None; 3];
                 for &(free, used) in measurements {
                     shares[unit] = Some(UnitUsage::after(shares[unit], space(unit, free)[unit], used));
                 }
