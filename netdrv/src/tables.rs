@@ -50,7 +50,8 @@ fn read_table(socket: &mut nft::Socket, table: &TableId) -> nft::Result<(Observe
         observed.chains.entry(rule.chain.clone()).or_default().push(tag.to_owned());
     }
     for set in &content.sets {
-        let mut elements = socket.elements(table, &set.name)?;
+        // The keys that rules add are no part of the plan.
+        let mut elements = if set.dynamic { Vec::new() } else { socket.elements(table, &set.name)? };
         // `goto` is the only verdict that Skep writes into maps.
         elements.retain(|(_, value)| matches!(value, Value::None | Value::Bytes(_) | Value::Verdict(Verdict::Goto(_))));
         observed.sets.insert(set.name.clone(), elements.into_iter().collect());
@@ -105,7 +106,14 @@ mod tests {
             digest
         });
         // The nft program's type numbers: protocol 12, port 13, address 7.
-        let set = SetInfo { name: "mesh".into(), map: true, key_len: 8, key_type: 12 << 6 | 13, data: Some((4, 7)) };
+        let set = SetInfo {
+            name: "mesh".into(),
+            map: true,
+            dynamic: false,
+            key_len: 8,
+            key_type: 12 << 6 | 13,
+            data: Some((4, 7)),
+        };
         let hook = Some((0, -100, None));
         let chain = ChainInfo { name: "pre".into(), uses: 2, hook, kind: Some("nat".into()), accepts: true };
         Content { chains: vec![chain], sets: vec![set], digests: [("pre".to_owned(), digests.into())].into() }

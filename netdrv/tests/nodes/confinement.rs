@@ -165,3 +165,31 @@ async fn a_stack_takes_only_its_share_of_the_tracked_connections() -> Result<()>
     .await?;
     c.leaves_nothing().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_takes_only_a_share_of_the_neighbour_table() -> Result<()> {
+    if !privileged() {
+        return Ok(());
+    }
+    let mut c = Cluster::new(2, &[("t0", 0), ("t1", 0)]).await?;
+    let (here, client) = (c.machines[0].node.clone(), c.topology.client.clone());
+    let nodes = [here.address.into(), c.machines[1].node.address.into()];
+    let _server = Server::http(&client.namespace, 80, &client.name)?;
+    c.apply().await?;
+    confine(&mut c, &nodes, Reach::new()).await?;
+    here.command("ip", &["route", "add", "198.18.0.0/16", "dev", "eth0"])?;
+    // A network of the node, and the gateway bridge.
+    for (namespace, prefix) in [(here.namespace.clone(), "198.18."), (c.inside("t1")?, "172.19.")] {
+        for host in 0..300 {
+            let to = format!("{prefix}{}.{}:9", 100 + host / 100, host % 100);
+            // Fails above the limit.
+            let _ = c.inside("t1")?.udp_socket("0.0.0.0:0".parse()?)?.send_to(&[0], to);
+        }
+        let table = namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/arp"))??;
+        let entries = table.lines().filter(|line| line.starts_with(prefix)).count();
+        ensure!((1..=256).contains(&entries), "{entries} neighbours in {prefix}");
+    }
+    server(&c.inside("t0")?, (client.address.into(), 80)).await?;
+    here.command("ip", &["route", "del", "198.18.0.0/16"])?;
+    c.leaves_nothing().await
+}

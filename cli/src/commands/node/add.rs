@@ -355,7 +355,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let limit = root.path().join("fs/aio-max-nr");
         std::fs::create_dir(root.path().join("fs")).unwrap();
-        for (before, after) in [("65536\n", "1048576\n"), ("2000000\n", "2000000\n")] {
+        for (before, after) in [("65536\n", "2147483647\n"), ("3000000000\n", "3000000000\n")] {
             std::fs::write(&limit, before).unwrap();
             std::process::Command::new("sh").args(["-c", &script]).current_dir(root.path()).output().unwrap();
             assert_eq!(std::fs::read_to_string(&limit).unwrap(), after);

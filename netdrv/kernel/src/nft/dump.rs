@@ -1,6 +1,6 @@
 //! Reads the ruleset. Reading the generation is cheap and shows whether anything changed.
 
-use super::batch::{DIGEST_SEPARATOR, comment_of};
+use super::batch::{DIGEST_SEPARATOR, SET_FLAGS_DYNAMIC, comment_of};
 use super::element::{self, DATA_TYPE_VERDICT, layout};
 use super::encode::{LIST_ELEMENT, chain_type_name, family_number, hook_number, read_family};
 use super::{BaseChain, Chain, Data, Element, Error, Family, Result, SUBSYSTEM, Set, Socket, TableId, message};
@@ -57,6 +57,8 @@ pub struct SetInfo {
     pub name: String,
     /// It is a map.
     pub map: bool,
+    /// Rules add its keys.
+    pub dynamic: bool,
     /// Length of its key in bytes, with padding.
     pub key_len: u32,
     /// Type number of its key.
@@ -69,7 +71,8 @@ impl SetInfo {
     /// Whether this set has the types of `wanted`. The elements do not count.
     pub fn is_like(&self, wanted: &Set) -> bool {
         let data = match (&wanted.data, self.data) {
-            (Data::None, None) => true,
+            (Data::None, None) => !self.dynamic,
+            (Data::Dynamic { .. }, None) => self.dynamic,
             // The kernel chooses the length of verdicts.
             (Data::Verdict, Some((_, kind))) => kind == DATA_TYPE_VERDICT,
             (Data::Value(types), Some(found)) => layout(types) == found,
@@ -148,6 +151,7 @@ impl Socket {
             Some(SetInfo {
                 name: attributes.get_text(2)?,
                 map,
+                dynamic: number(3) & SET_FLAGS_DYNAMIC != 0,
                 key_len: number(5),
                 key_type: number(4),
                 data: map.then(|| (number(7), number(6))),

@@ -17,6 +17,7 @@ use crate::desired::{Attachment, Overlay, Protocol, addresses, interfaces};
 use crate::namespace::{FdbKey, Link, LinkKind, NamespaceId, NamespaceState, PeerEnd, PortFlags, Route, RouteKey};
 use crate::nft::rules::balancer::{self as rules, HAIRPIN, PORT_SLOTS, PORTS, VIP_SLOTS, VIPS};
 use crate::nft::rules::host::{PEERS, allow_fragments};
+use crate::nft::rules::neighbours::{KNOWN, known_only};
 use crate::nft::{key, table_id};
 use crate::owners::{OwnerId, OwnerMap};
 use crate::slots::{Backend, Frontend};
@@ -162,6 +163,7 @@ pub(super) fn update_address(
     let known = vteps.values(&address).next().map(|_| Mac::of(address));
     for shown in addresses(address, network.ipv6.as_ref()) {
         set_or_remove(&mut namespace.neighbours, (BRIDGE.into(), shown), known);
+        set_element(namespace, Family::of(shown), KNOWN, key::addr(shown), known.map(|_| Value::None));
     }
     let far = vteps.values(&address).rev().map(|(_, vtep)| *vtep).find(|vtep| *vtep != topology.underlay.address);
     let key = |vtep| FdbKey { dev: VXLAN.into(), mac: Mac::of(address), vtep };
@@ -308,6 +310,9 @@ fn sysctls(network: &Overlay, namespace: &mut NamespaceState) {
 fn table(balancing: Balancing, network: &Overlay, family: Family) -> Table {
     let address = Type::address(family);
     let mut sets = BTreeMap::from([(HAIRPIN.to_owned(), Set::keys(&[address, address]))]);
+    if !network.ingress {
+        sets.insert(KNOWN.to_owned(), Set::keys(&[address]));
+    }
     if balancing == Balancing::Ipvs {
         sets.extend(ipvs::sets(network, address));
         return Table { sets, chains: base_chains(balancing, network, family) };
@@ -351,6 +356,8 @@ fn base_chains(balancing: Balancing, network: &Overlay, family: Family) -> Chain
         // Tasks trust what a balancer sends them, so it forwards no connection of a container.
         let guard = own.into_iter().flat_map(|own| rules::probes_only(BRIDGE, own)).collect();
         chains.insert("guard", Chain::base(ChainType::Filter, Hook::Prerouting, -140, guard));
+    } else {
+        chains.insert("forward", Chain::base(ChainType::Filter, Hook::Forward, 0, vec![known_only(family)]));
     }
     let kind = if marks { ChainType::Filter } else { ChainType::Nat };
     chains.insert("pre", Chain::base(kind, Hook::Prerouting, -100, pre));

@@ -14,20 +14,21 @@ use skep_nftables::{Chain, ChainType, Family, Hook, Set, Type, Value, Verdict};
 use super::{Facts, INGRESS_SUBNET, NODE_PREFIX, NODE_PREFIX_LENGTH, Topology};
 use crate::desired::{Desired, NodePort, Nodes, Protocol, interfaces};
 use crate::namespace::NamespaceState;
-use crate::nft::rules::confinement as rules;
+use crate::nft::rules::{confinement as rules, neighbours};
 use crate::nft::{key, table_id};
 
 const NODE_RANGE: IpNet = IpNet::new_assert(IpAddr::V6(NODE_PREFIX), NODE_PREFIX_LENGTH);
 
 type Ports = BTreeSet<(Protocol, u16)>;
 
-/// The chain of a stack has this name, and then that of the stack.
+/// The chains and the set of a stack have these names, and then that of the stack.
 const COUNT: &str = "count-";
+const HOPS: &str = "hops-";
 
 /// A sandbox of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfinedSandbox {
-    /// The sandboxes of a stack share a limit of connections.
+    /// The sandboxes of a stack share limits of connections and of next hops.
     pub stack: String,
     /// The metadata services and the nodes' own ports that it may call.
     pub reach: Reach,
@@ -81,11 +82,16 @@ impl Confinement {
             let Some(table) = namespace.tables.get_mut(&table_id(family)) else { continue };
             let router = router_entry(topology, family).filter(|_| !self.nodes.routers.is_empty());
             let (sets, chains) = (self.sets(family).into_iter(), chains(family, router).into_iter());
-            let counters: Vec<_> = table.chains.tags().keys().filter(|name| name.starts_with(COUNT)).cloned().collect();
+            let is_of_stack = |name: &str| name.starts_with(COUNT) || name.starts_with(HOPS);
+            table.sets.retain(|name, _| !is_of_stack(name));
+            let counters: Vec<_> = table.chains.tags().keys().filter(|name| is_of_stack(name)).cloned().collect();
             counters.iter().for_each(|name| table.chains.remove(name));
             for ConfinedSandbox { stack, .. } in self.containers.values() {
                 let rules = vec![rules::drop_above(self.max_connections)];
-                table.chains.insert(counter(stack), Chain { base: None, rules });
+                table.chains.insert(of_stack(COUNT, stack), Chain { base: None, rules });
+                let hops = of_stack(HOPS, stack);
+                table.chains.insert(hops.clone(), Chain { base: None, rules: neighbours::limit(family, &hops) });
+                table.sets.insert(hops, neighbours::next_hops(family));
             }
             if self.containers.is_empty() {
                 sets.for_each(|(name, _)| drop(table.sets.remove(name)));
@@ -97,7 +103,7 @@ impl Confinement {
         }
     }
 
-    fn sets(&self, family: Family) -> [(&'static str, Set); 10] {
+    fn sets(&self, family: Family) -> [(&'static str, Set); 11] {
         let (mut metadata, mut granted) = (Vec::new(), Vec::new());
         for (&container, ConfinedSandbox { reach, .. }) in &self.containers {
             for destination in reach {
@@ -118,11 +124,15 @@ impl Confinement {
         let open = open.map(|&(at, protocol, port)| key::addr_proto_port(at, protocol, port));
         // The proxy for IPv6 clients, and tasks on the network `host`.
         let served = if family == Family::Ip6 { self.own.clone() } else { &self.own & &self.nodes.own_ports };
-        let counters = self.containers.iter().map(|(&container, ConfinedSandbox { stack, .. })| {
-            (key::addr(container.into()), Value::Verdict(Verdict::Goto(counter(stack))))
-        });
+        let to_stacks = |prefix: &str| {
+            let elements = self.containers.iter().map(|(&container, ConfinedSandbox { stack, .. })| {
+                (key::addr(container.into()), Value::Verdict(Verdict::Goto(of_stack(prefix, stack))))
+            });
+            Set { elements: elements.collect(), ..Set::verdicts(&[Type::Ipv4]) }
+        };
         [
-            (rules::COUNTERS, Set { elements: counters.collect(), ..Set::verdicts(&[Type::Ipv4]) }),
+            (rules::COUNTERS, to_stacks(COUNT)),
+            (rules::HOP_LIMITS, to_stacks(HOPS)),
             (rules::CONFINED, set(&[Type::Ipv4], self.containers.keys().map(|&it| key::addr(it.into())))),
             (rules::GRANTED_METADATA, set(&[Type::Ipv4], metadata)),
             (rules::GRANTED_PORTS, set(&[Type::Ipv4, Type::Port], granted)),
@@ -188,16 +198,16 @@ fn public(desired: &Desired, ports: impl Iterator<Item = NodePort>) -> Ports {
     &open - &limited
 }
 
-/// The name of a stack's chain. `stack` may come from a label.
-fn counter(stack: &str) -> String {
-    COUNT.chars().chain(stack.chars().filter(char::is_ascii_graphic).take(100)).collect()
+/// The name of a stack's chain or set. `stack` may come from a label.
+fn of_stack(prefix: &str, stack: &str) -> String {
+    prefix.chars().chain(stack.chars().filter(char::is_ascii_graphic).take(100)).collect()
 }
 
 fn set(key: &[Type], keys: impl IntoIterator<Item = Vec<u8>>) -> Set {
     Set { elements: keys.into_iter().map(|key| (key, Value::None)).collect(), ..Set::keys(key) }
 }
 
-fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 9] {
+fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 10] {
     const INPUT: &str = "confined-input";
     const FORWARD: &str = "confined-forward";
     const ROUTER: &str = "confined-router";
@@ -209,6 +219,8 @@ fn chains(family: Family, router: Option<IpAddr>) -> [(&'static str, Chain); 9] 
         ("confine-count", Chain::base(ChainType::Filter, Hook::Prerouting, -150, vec![rules::count_new()])),
         ("confine-input", base(ChainType::Filter, Hook::Input, -1, INPUT)),
         ("confine-forward", base(ChainType::Filter, Hook::Forward, -1, FORWARD)),
+        // After the chains that drop.
+        ("confine-hops", Chain::base(ChainType::Filter, Hook::Forward, 1, rules::count_next_hops())),
         // After the chain of published ports.
         ("confine-router", base(ChainType::Nat, Hook::Prerouting, -99, ROUTER)),
         (INPUT, plain(rules::input(family, router))),

@@ -3,14 +3,14 @@
 //! A container can skip or remove the rules of its own namespace, but each of its frames passes the bridge. So all
 //! other rules may trust the source addresses of these frames. A port that is not in the sets yet passes nothing.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_common::Mac;
 use skep_nftables::{Chain, ChainType, Chains, Elements, Family, Hook, Set, Table, Type, Value, link_name};
 
 use super::set_element;
 use crate::namespace::{NamespaceState, ObservedState};
-use crate::nft::rules::ports::{self as rules, OWN_IPV4, OWN_IPV6, OWN_MAC};
+use crate::nft::rules::ports::{self as rules, OWN_IPV4, OWN_IPV6, OWN_LINK_LOCAL, OWN_MAC};
 use crate::nft::{key, table_id};
 
 /// Before connection tracking and address translation, where the kernel applies those to bridges.
@@ -20,7 +20,7 @@ const BEFORE_REASSEMBLY: i32 = -450;
 
 /// The bridge table for the ports whose names start with `ports`. `discovers`: see [`rules::own_sources`].
 pub(super) fn table(ports: &str, discovers: bool) -> Table {
-    let sets = [(OWN_MAC, Type::Mac), (OWN_IPV4, Type::Ipv4), (OWN_IPV6, Type::Ipv6)];
+    let sets = [(OWN_MAC, Type::Mac), (OWN_IPV4, Type::Ipv4), (OWN_IPV6, Type::Ipv6), (OWN_LINK_LOCAL, Type::Ipv6)];
     let chain = |hook, rules| Chain::base(ChainType::Filter, hook, PRIORITY, rules);
     Table {
         sets: sets.map(|(name, address)| (name.to_owned(), Set::keys(&[Type::LinkName, address]))).into(),
@@ -43,7 +43,16 @@ pub(super) fn open(namespace: &mut NamespaceState, port: &str, allocated: Ipv4Ad
     for address in own {
         let set = if address.is_ipv4() { OWN_IPV4 } else { OWN_IPV6 };
         set_element(namespace, Family::Bridge, set, key::link_addr(port, address), Some(Value::None));
+        if address.is_ipv6() {
+            let key = key::link_addr(port, link_local(Mac::of(allocated)).into());
+            set_element(namespace, Family::Bridge, OWN_LINK_LOCAL, key, Some(Value::None));
+        }
     }
+}
+
+/// The address that the kernel derives from a MAC (RFC 4291, appendix A).
+fn link_local(Mac(mac): Mac) -> Ipv6Addr {
+    Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, mac[3], mac[4], mac[5]])
 }
 
 /// Removes all addresses of `port`.

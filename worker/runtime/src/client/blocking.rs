@@ -220,11 +220,7 @@ impl Inner {
                     Entry::Occupied(known) => known.get().clone(),
                     Entry::Vacant(entry) => entry.insert(seccomp::compile(&caps)?).clone(),
                 };
-                Some(if spec.resources.token_stack.is_some() {
-                    seccomp::without_hidden_families(&known)
-                } else {
-                    known
-                })
+                Some(if spec.resources.token_stack.is_some() { seccomp::for_token(&known)? } else { known })
             }
         };
         let no_new_privileges = spec.security.no_new_privileges;

@@ -9,6 +9,7 @@
 pub(crate) mod balancer;
 pub(crate) mod confinement;
 pub(crate) mod host;
+pub(crate) mod neighbours;
 pub(crate) mod ports;
 pub(crate) mod router;
 pub(crate) mod sandbox;

@@ -1,8 +1,5 @@
 //! Rules of a bridge for the ports of containers. `ports` is the common prefix of their names.
 
-use std::net::{IpAddr, Ipv6Addr};
-
-use ipnet::IpNet;
 use skep_nftables::{Base, CmpOp, Expr, Meta, Reg, Rule, Verdict};
 
 use super::{ARP, ETHERTYPE, IPV4, IPV6, SOURCE_MAC};
@@ -11,6 +8,7 @@ use super::{ARP, ETHERTYPE, IPV4, IPV6, SOURCE_MAC};
 pub(crate) const OWN_MAC: &str = "own-mac";
 pub(crate) const OWN_IPV4: &str = "own-ipv4";
 pub(crate) const OWN_IPV6: &str = "own-ipv6";
+pub(crate) const OWN_LINK_LOCAL: &str = "own-link-local";
 /// Name of the set of the MAC addresses of all ingress balancers.
 pub(crate) const BALANCERS: &str = "balancers";
 
@@ -18,8 +16,6 @@ pub(crate) const BALANCERS: &str = "balancers";
 pub(super) const ICMPV6: u8 = 58;
 pub(super) const SOLICITATION: u8 = 135;
 pub(super) const ADVERTISEMENT: u8 = 136;
-/// Every IPv6 link has addresses in this range.
-const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 /// Prefix of the MAC addresses that IEEE 802.1D reserves for protocols between bridges.
 const RESERVED: [u8; 5] = [0x01, 0x80, 0xc2, 0, 0];
 
@@ -29,13 +25,15 @@ const FRAME_DESTINATION: Address = (Base::Link, 0, 6, OWN_MAC);
 const FRAME_SOURCE: Address = (Base::Link, SOURCE_MAC, 6, OWN_MAC);
 const IPV4_SOURCE: Address = (Base::Network, 12, 4, OWN_IPV4);
 const IPV6_SOURCE: Address = (Base::Network, 8, 16, OWN_IPV6);
+const LINK_LOCAL_SOURCE: Address = (Base::Network, 8, 16, OWN_LINK_LOCAL);
 const ARP_SENDER_MAC: Address = (Base::Network, 8, 6, OWN_MAC);
 const ARP_SENDER: Address = (Base::Network, 14, 4, OWN_IPV4);
 const ADVERTISED: Address = (Base::Transport, 8, 16, OWN_IPV6);
 
 /// From a container: accept IP and ARP with its own addresses, and drop all other frames, also those with a VLAN tag.
 ///
-/// A link-local source identifies no container. The kernel checks its neighbours from one, so it may do only that.
+/// The kernel checks its neighbours from the link-local address, so that may do only this. Each other source would take
+/// an entry of the receiver's neighbour table.
 ///
 /// `discovers`: whether hosts on the bridge find each other by neighbour discovery. The gateway bridge has permanent
 /// entries instead, and nft 1.0 could not load a saved ruleset of the node with the rule for advertisements.
@@ -56,7 +54,7 @@ pub(crate) fn own_sources(ports: &str, discovers: bool) -> Vec<Rule> {
     );
     rules.extend([
         own(of_type("own-ipv6", IPV6), IPV6_SOURCE).verdict(Verdict::Accept),
-        discovery("solicitation", SOLICITATION).source_in(LINK_LOCAL).verdict(Verdict::Accept),
+        own(discovery("solicitation", SOLICITATION), LINK_LOCAL_SOURCE).verdict(Verdict::Accept),
         Rule::tagged("other-frame").verdict(Verdict::Drop),
     ]);
     rules

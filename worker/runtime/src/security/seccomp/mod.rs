@@ -274,9 +274,36 @@ fn refuse_newer_calls() -> Vec<u64> {
     program
 }
 
+/// Makes a filter stricter, for the container of a token.
+pub(crate) fn for_token(program: &[u64]) -> Result<Vec<u64>, Error> {
+    let max_events = std::fs::read_to_string("/proc/sys/fs/aio-max-nr").ok().and_then(|text| text.trim().parse().ok());
+    let machine = rustix::system::sysinfo();
+    let memory = machine.totalram as usize * machine.mem_unit as usize;
+    Ok([refuse_scarce_aio(max_events.unwrap_or(0), memory)?, without_hidden_families(program)].concat())
+}
+
+/// Instructions that make `io_setup` fail as on a kernel without it, if `memory` bytes suffice to take all of the
+/// machine's `max_events`. Otherwise the container's memory is its limit, because the rings count for that.
+fn refuse_scarce_aio(max_events: usize, memory: usize) -> Result<Vec<u64>, Error> {
+    /// A ring has at least two slots of 32 bytes for each event.
+    const EVENT_BYTES: usize = 64;
+    let mut program = Vec::new();
+    for (arch, token, ..) in TABLES.iter().filter(|_| max_events < memory / EVENT_BYTES) {
+        let call = ScmpSyscall::from_name_by_arch("io_setup", *arch)?.as_raw_syscall();
+        program.extend([
+            instruction(LOAD, 0, 0, 4),
+            instruction(IF_EQUAL, 0, 3, *token),
+            instruction(LOAD, 0, 0, 0),
+            instruction(IF_EQUAL, 0, 1, call.cast_unsigned()),
+            instruction(RETURN, 0, 0, ERRNO | libc::ENOSYS.unsigned_abs()),
+        ]);
+    }
+    Ok(program)
+}
+
 /// Makes a filter refuse to create sockets through socketcall(2), where the family is behind a pointer. Each program on
 /// x86-64 can make that call. Only for the containers of tokens, because 32-bit glibc has no other way to a socket.
-pub(crate) fn without_hidden_families(program: &[u64]) -> Vec<u64> {
+fn without_hidden_families(program: &[u64]) -> Vec<u64> {
     const SOCKET: u32 = 1;
     const SOCKETPAIR: u32 = 8;
     let first = [
@@ -399,6 +426,19 @@ mod tests {
                 assert_eq!(allowed(X86, SOCKETCALL, high)[..8], [0, 2, 3, 4, 5, 6, 7, 9]);
             }
             assert!(allowed(native, 425, 0).is_empty(), "io_uring creates sockets, too");
+        }
+    }
+
+    #[test]
+    #[cfg(target_arch = "x86_64")]
+    fn a_token_has_asynchronous_io_only_if_it_can_not_take_all() {
+        let (native, default) = (0xc000_003e, compile(&caps::DEFAULT).unwrap());
+        for (max_events, allowed) in [(65_536, false), ((1 << 24) - 1, false), (1 << 24, true)] {
+            let program = [refuse_scarce_aio(max_events, 1 << 30).unwrap(), default.clone()].concat();
+            for (arch, call) in [(native, 206), (native, 0x4000_0000 + 543), (X86, 245)] {
+                assert_eq!(passes(&program, arch, call, [1, 0]), allowed, "call {call} with {max_events}");
+            }
+            assert!(passes(&program, native, 0, [0, 0]), "read");
         }
     }
 
