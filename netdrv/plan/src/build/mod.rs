@@ -2,7 +2,7 @@
 //!
 //! Deterministic: the slots of the balancing maps depend on earlier plans, and they are part of [`Facts`]. Each kind of
 //! namespace has a file: its state without containers, and how a container, an endpoint or a frontend changes it.
-//! [`Planner`] (`planner.rs`) calls these functions for what changed.
+//! [`Planner`] (`planner/`) calls these functions for what changed.
 
 mod balancer;
 mod bridge;
