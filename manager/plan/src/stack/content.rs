@@ -188,6 +188,26 @@ pub(super) fn without(mut content: StackRevision, skipped: &[StackObject]) -> St
     content
 }
 
+/// Gives the secrets and configs of a content the versions with these ids. Returns the objects that it has changed.
+pub(super) fn use_versions(state: &State, content: &mut StackRevision, ids: &[String]) -> Vec<StackObject> {
+    let mut changed = Vec::new();
+    for version in versions(state, ids) {
+        let object = version.object();
+        if let Some(file) = content.files.iter_mut().find(|file| file_object(file) == object) {
+            file.version_id = version.id;
+            changed.push(object);
+        }
+    }
+    changed
+}
+
+/// The versions of secrets and configs with these ids.
+pub(super) fn versions(state: &State, ids: &[String]) -> Vec<FileVersion> {
+    let find =
+        |id: &String| [Kind::Secret, Kind::Config].into_iter().find_map(|kind| FileVersion::by_id(state, kind, id));
+    ids.iter().filter_map(find).collect()
+}
+
 /// Adds objects to a content as they are in the state.
 pub(super) fn capture(state: &State, content: &mut StackRevision, objects: &[StackObject], is_leftover: bool) {
     for object in objects {
@@ -242,10 +262,11 @@ pub(super) fn files_of(spec: &ServiceSpec) -> Vec<(StackObject, &str)> {
     secrets.chain(configs).collect()
 }
 
-/// Whether a kept revision has this version of a secret or config.
+/// Whether a kept revision, or the rollback after a failure, needs this version of a secret or config.
 pub(crate) fn keeps_version(state: &State, annotations: &Annotations, id: &str) -> bool {
     let Some(stack) = annotations.stack().and_then(|name| state.stack(StackId::new(name))) else { return false };
     let ids = stack.deployments.iter().flat_map(|deployment| &deployment.parts);
     let mut parts = ids.filter_map(|id| state.stack_revision(StackRevisionId::new(id)));
     parts.any(|part| part.files.iter().any(|file| file.version_id == id))
+        || stack.work().updated_versions.iter().any(|updated| updated == id)
 }

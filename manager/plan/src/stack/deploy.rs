@@ -68,7 +68,10 @@ fn take_steps(
     times: RoundTimes,
     ids: &mut dyn FnMut() -> String,
 ) -> Result<(), Halt> {
-    let content = content::without(content::of(&batch.state, deployment), &work.skipped);
+    let mut content = content::without(content::of(&batch.state, deployment), &work.skipped);
+    if deployment.undoes != 0 {
+        content::use_versions(&batch.state, &mut content, &work.updated_versions);
+    }
     if content.services.len() > work.steps.len() {
         return Err(Halt::Failed(DeploymentFailure::because("the content of the revision is missing".to_owned())));
     }
@@ -361,11 +364,15 @@ fn has_other_tasks(service: &Service, revision: u64) -> bool {
 fn fail(state: &State, stack: &mut Stack, failure: DeploymentFailure, now: UnixTime, ids: &mut dyn FnMut() -> String) {
     history::end(stack, DeploymentResult::Failed, &failure.cause, now);
     let target = history::rollback_target(stack).map(|target| (target.number, target.origin));
+    let has_updates = !stack.work().updated_versions.is_empty();
     let Some(failed) = stack.deployments.first_mut() else { return };
     failed.failed_service = failure.service;
     failed.failed_task_id = failure.task.map(|id| id.to_string()).unwrap_or_default();
     let is_wanted = !failed.keeps_failure && failed.undoes == 0;
-    let Some((restores, _)) = target.filter(|(_, origin)| is_wanted && *origin != failed.origin) else { return };
+    let Some((restores, _)) = target.filter(|(_, origin)| is_wanted && (has_updates || *origin != failed.origin))
+    else {
+        return;
+    };
     let rollback = StackDeployment {
         author: MANAGERS.to_owned(),
         started_ns: now.as_ns(),

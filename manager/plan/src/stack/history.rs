@@ -1,14 +1,17 @@
 //! The revisions of a stack: how a deployment starts and ends, and where a rollback leads.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    DeploymentResult, Service, Stack, StackChange, StackDeployment, StackObject, StackRevision, StackStep, StackWork,
+    DeploymentResult, Service, Stack, StackChange, StackDeployment, StackFile, StackObject, StackRevision, StackStep,
+    StackWork,
 };
 use skep_state::State;
 
 use super::apply::Goal;
+use super::content::FileVersion;
 use super::preview::{self, Preview};
 use super::{Error, content};
 use crate::access::quotas::{self, Occasion};
@@ -50,7 +53,13 @@ pub(super) fn start(
             preparation: None,
         }
     });
-    let work = StackWork { has_objects: false, steps: steps.collect(), removals: preview.removals.clone(), skipped };
+    let work = StackWork {
+        has_objects: false,
+        steps: steps.collect(),
+        removals: preview.removals.clone(),
+        skipped,
+        updated_versions: updated_versions(state, stack),
+    };
     stack.work = Some(work);
     let summary = |change: &StackChange| StackChange {
         kind: change.kind,
@@ -72,6 +81,24 @@ pub(super) fn start(
     }
 }
 
+/// The ids of the versions that users have given to the secrets and configs of the last good revision without a
+/// deployment. Unsuccessful deployments may have replaced them since.
+fn updated_versions(state: &State, stack: &Stack) -> Vec<String> {
+    let Some(good) = good_before(stack, u64::MAX) else { return Vec::new() };
+    let later = stack.deployments.iter().take_while(|later| later.number > good.number);
+    let unproven: BTreeSet<String> =
+        later.flat_map(|later| content::of(state, later).files).map(|file| file.version_id).collect();
+    let recorded = content::versions(state, &stack.work().updated_versions);
+    let updated = |file: &StackFile| {
+        let object = content::file_object(file);
+        let current = FileVersion::current(state, file.kind(), &object.name);
+        let current = current.filter(|it| it.annotations.stack() == Some(&*stack.id) && !unproven.contains(&it.id));
+        let version = current.or_else(|| recorded.iter().find(|it| it.object() == object).cloned())?;
+        (version.id != file.version_id).then_some(version.id)
+    };
+    content::of(state, good).files.iter().filter_map(updated).collect()
+}
+
 /// Removes the oldest revision to which none of the next rollbacks would lead.
 fn forget_one(stack: &mut Stack) {
     let way_back = std::iter::successors(good_before(stack, u64::MAX), |good| good_before(stack, good.origin));
@@ -90,6 +117,11 @@ pub(super) fn end(stack: &mut Stack, result: DeploymentResult, cause: &str, now:
     deployment.ended_ns = now.as_ns();
     deployment.cause = skep_common::shortened(cause, MAX_TEXT);
     let undone = deployment.undoes;
+    if result == DeploymentResult::Deployed
+        && let Some(work) = &mut stack.work
+    {
+        work.updated_versions.clear();
+    }
     if result == DeploymentResult::Deployed
         && let Some(failed) = stack.deployments.iter_mut().find(|failed| failed.number == undone)
     {
@@ -152,7 +184,9 @@ pub(super) fn roll_back(
     let leftovers = restored.into_iter().filter(|(_, is_leftover)| *is_leftover).map(|(object, _)| object);
     let skipped: Vec<StackObject> =
         leftovers.filter(|object| !defined.contains(object) && !is_pruned(object)).collect();
-    let content = content::without(whole, &skipped);
+    let mut content = content::without(whole, &skipped);
+    let versions = if deployment.undoes == 0 { Vec::new() } else { updated_versions(state, stack) };
+    let updated = content::use_versions(state, &mut content, &versions);
     let goal = Goal {
         rights: deployment.rights.as_ref(),
         stack: &stack.id,
@@ -162,6 +196,9 @@ pub(super) fn roll_back(
         is_rollback: true,
     };
     let mut preview = preview::run(state, goal, deployment.started_at(), ids)?;
+    let note =
+        |object: &StackObject| format!("{object} was updated after revision {}, and keeps that content", target.number);
+    preview.lasting_notes.extend(updated.iter().map(note));
     let occasion = if deployment.undoes == 0 { Occasion::Command } else { Occasion::Recovery };
     quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), occasion)?;
     if !stack.deployments.iter().any(|kept| kept.is_good() && kept.origin == target.origin) {

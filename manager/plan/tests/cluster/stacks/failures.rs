@@ -403,3 +403,23 @@ fn services_that_join_a_small_network_are_counted_together() {
     (0..20).for_each(|_| shop.turn(1000));
     assert_eq!(shop.w.state.tasks().filter(|task| task.is_ready() && !task.networks.is_empty()).count(), 3);
 }
+
+#[test]
+fn the_rollback_after_a_failure_keeps_an_updated_secret() {
+    let mut shop = Shop::new();
+    let files = |image: &str, data: &str| with_objects(document([service("web", image)]), "key", data);
+    shop.deploy(files("a", "first"));
+    let old = shop.w.state.find_secret("key").unwrap();
+    let spec = SecretSpec { data: "updated".into(), ..old.spec().clone() };
+    let actions = skep_plan::versions::replace_secret(&shop.w.state, &old, spec, "updated-id", "").unwrap();
+    shop.commit(actions);
+    (0..10).for_each(|_| shop.turn(2000));
+    for (data, keeps_failure) in [("first", false), ("updated", false), ("second", true), ("third", false)] {
+        let failed = shop.run(&DeployStackRequest { keeps_failure, ..request(files(BROKEN, data)) });
+        if !keeps_failure {
+            assert_eq!((failed.result(), shop.secret("web").as_str()), (RolledBack, "updated"), "{data}");
+        }
+    }
+    shop.run(&rollback(1));
+    assert_eq!(shop.secret("web"), "first", "a requested rollback is exact");
+}
