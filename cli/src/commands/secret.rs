@@ -13,8 +13,7 @@ use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
 use skep_common::labels::{HTTP_BASIC_AUTH, HTTP_CERTIFICATE};
-use skep_model::docker::{Secret, SecretSpec, ServiceUpdateStatusStateEnum as UpdateState};
-use skep_model::service::Progress;
+use skep_model::docker::{Secret, SecretSpec};
 
 use crate::flags::parse;
 use crate::ui::output::{ListArgs, line, warning};
@@ -24,8 +23,8 @@ use crate::ui::{batch, human};
 
 /// Maximum bytes that are read. This is above the node's limits, so that the node reports the exact limit.
 const MAX_BYTES: u64 = 2 << 20;
-/// Longer than the managers need to notice that the daemon of a router is gone.
-const ROUTER_TIMEOUT: Duration = Duration::from_mins(1);
+/// Longer than the managers wait for a router or a certificate.
+const ROUTER_TIMEOUT: Duration = Duration::from_mins(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The commands of both groups. Their help texts must fit secrets and configs.
@@ -89,8 +88,8 @@ pub(crate) async fn run(client: &Client, api: Secrets<'_>, command: Command) -> 
             api.update(&current, &spec).await?;
             line(name)?;
             wait_for(client, api.kind(), &users).await?;
-            if !detach && api.kind() == ObjectKind::Secret {
-                Box::pin(wait_for_routers(client, spec.name.as_deref().unwrap_or_default())).await?;
+            if api.kind() == ObjectKind::Secret {
+                Box::pin(wait_for_routers(client, spec.name.as_deref().unwrap_or_default(), detach)).await?;
             }
             Ok(())
         }
@@ -158,50 +157,33 @@ async fn wait_for(client: &Client, kind: ObjectKind, users: &[UsingService]) -> 
     progress::join_errors(&failed)
 }
 
-/// Waits for the services whose labels name a secret. They get no new revision, but converge only when all routers have
-/// the new content.
-async fn wait_for_routers(client: &Client, secret: &str) -> Result<()> {
+/// Waits until the managers report that all routers have the new content of a secret that labels of services name.
+/// `detach`: only warns of a router that they can't reach.
+async fn wait_for_routers(client: &Client, secret: &str, detach: bool) -> Result<()> {
     let labels = [HTTP_BASIC_AUTH.name, HTTP_CERTIFICATE.name];
     let mut services = client.services().list(&Filters::default()).await?;
     services.retain(|service| labels.iter().any(|label| service.spec.label(label) == Some(secret)));
-    let started = Instant::now();
+    let (started, mut stale_router) = (Instant::now(), String::new());
     for service in services {
-        let name = service.spec.name();
-        loop {
-            let progress = client.services().progress(&service.id).await?;
-            if progress.converged {
-                break;
-            }
-            if !has_all_tasks(&progress) {
-                warning(&format!(
-                    "service {name} has not converged, so its routers were not checked for secret {secret}"
-                ));
-                break;
-            }
-            if !progress.stopped.is_empty() {
-                bail!("secret {secret} is stored, but may not be in effect: {}", progress.stopped);
-            }
+        let mut progress = client.services().progress(&service.id).await?;
+        while progress.routes_pending && !detach {
             if started.elapsed() > ROUTER_TIMEOUT {
-                let message = format!("secret {secret} is stored, but service {name} or its routers are not ready");
+                let name = service.spec.name();
+                let message = format!("secret {secret} is stored, but the routers of service {name} are not ready");
                 bail!(Hinted::new(message, "\"skep status\" shows why"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+            progress = client.services().progress(&service.id).await?;
         }
+        if !detach && !progress.routes_problem.is_empty() {
+            bail!("secret {secret} is stored, but may not be in effect: {}", progress.routes_problem);
+        }
+        stale_router = progress.routes_warning;
+    }
+    if !stale_router.is_empty() {
+        warning(&format!("secret {secret} may not be in effect everywhere: {stale_router}"));
     }
     Ok(())
-}
-
-/// Whether all tasks are ready and no update is open. Only then does the progress of a service describe its routers.
-fn has_all_tasks(progress: &Progress) -> bool {
-    let update = progress.update_status.as_ref().and_then(|status| status.state);
-    let is_updating = matches!(
-        update,
-        Some(
-            UpdateState::UPDATING | UpdateState::PAUSED | UpdateState::ROLLBACK_STARTED | UpdateState::ROLLBACK_PAUSED
-        )
-    );
-    let all_run = progress.wanted > 0 && progress.running == progress.wanted && progress.completed == 0;
-    all_run && progress.unplaced.is_empty() && !is_updating
 }
 
 /// The content of a file or of standard input, in Base64.
@@ -229,21 +211,4 @@ async fn ls(api: Secrets<'_>, args: &ListArgs) -> Result<()> {
     table.column("UpdatedAt", "UPDATED", |secret| secret.updated_at.as_deref().map(human::ago));
     table.labels(|secret| secret.spec.as_ref()?.labels.as_ref());
     table.print(args)
-}
-
-#[cfg(test)]
-mod tests {
-    use skep_model::docker::ServiceUpdateStatus;
-
-    use super::*;
-
-    #[test]
-    fn a_problem_of_the_tasks_is_no_problem_of_the_routers() {
-        let ready = || Progress { wanted: 2, running: 2, ..Progress::default() };
-        let paused = ServiceUpdateStatus { state: Some(UpdateState::PAUSED), ..ServiceUpdateStatus::default() };
-        assert!(has_all_tasks(&ready()));
-        assert!(!has_all_tasks(&Progress { running: 1, ..ready() }));
-        assert!(!has_all_tasks(&Progress { completed: 1, ..ready() }));
-        assert!(!has_all_tasks(&Progress { update_status: Some(paused), ..ready() }));
-    }
 }

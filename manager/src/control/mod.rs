@@ -475,7 +475,7 @@ control_calls! {
         move_volumes_of_node(DrainRequest) -> DrainForecast = moves::start_drain;
         create_service(CreateServiceRequest) -> CreateServiceResponse = services::create, creates id;
         update_service(UpdateServiceRequest) -> UpdateServiceResponse = services::update;
-        remove_service(GetRequest) -> Empty = services::remove;
+        remove_service(GetRequest) -> RemoveServiceResponse = services::remove;
         rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse = services::rebalance;
         rebalance_all(RebalanceAllRequest) -> RebalanceAllResponse = services::rebalance_all;
         create_network(CreateNetworkRequest) -> Network = networks::create, creates id;

@@ -6,9 +6,10 @@ use skep_plan::conditions::{TaskCounts, count_tasks};
 use skep_plan::validate;
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
-    Action, CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest, ListServicesResponse,
-    ObjectKind, RebalanceAllRequest, RebalanceAllResponse, RebalanceServiceRequest, RebalanceServiceResponse, Service,
-    ServiceProgress, ServiceSpec, ServiceView, UpdateServiceRequest, UpdateServiceResponse,
+    Action, CreateServiceRequest, CreateServiceResponse, GetRequest, ListServicesRequest, ListServicesResponse,
+    ObjectKind, RebalanceAllRequest, RebalanceAllResponse, RebalanceServiceRequest, RebalanceServiceResponse,
+    RemoveServiceResponse, Service, ServiceProgress, ServiceSpec, ServiceView, UpdateServiceRequest,
+    UpdateServiceResponse,
 };
 use skep_state::State;
 use tonic::Status;
@@ -115,11 +116,16 @@ fn use_current_versions(state: &State, spec: &mut ServiceSpec) -> Vec<String> {
 }
 
 /// Starts the removal of a service. The leader's plans drain its tasks, and then remove it.
-pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) -> Result<Empty, Status> {
+pub(super) async fn remove(
+    control: &Control,
+    call: &Call,
+    request: GetRequest,
+) -> Result<RemoveServiceResponse, Status> {
     let plan = |state: &State| {
         let mut next = find(state, &request.reference)?.as_ref().clone();
         next.removing = true;
-        Ok((vec![Action::put(next)], Empty {}))
+        let warning = skep_plan::routing::report::removal_warning(state, &next);
+        Ok((vec![Action::put(next)], RemoveServiceResponse { warning }))
     };
     control.change_current(call, plan).await
 }
@@ -204,7 +210,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use skep_proto::id::{NodeId, ServiceId};
     use skep_proto::v1::{
-        Annotations, Command, ConfigReference, ContainerSpec, Endpoint, Meta, Node, Secret, SecretReference,
+        Annotations, Command, ConfigReference, ContainerSpec, Empty, Endpoint, Meta, Node, Secret, SecretReference,
         SecretSpec, TaskSpec, UpdateNodeRequest,
     };
     use tonic::Code;

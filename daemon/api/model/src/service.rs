@@ -117,6 +117,15 @@ pub struct Progress {
     /// The first ten addresses at which the service answers, once it has converged.
     #[serde(rename = "URLs", skip_serializing_if = "Vec::is_empty")]
     pub urls: Vec<String>,
+    /// Routers or certificates need more time, whatever the tasks do.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub routes_pending: bool,
+    /// Why the routes do not work as specified, whatever the tasks do.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub routes_problem: String,
+    /// Names a router that the managers can't reach.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub routes_warning: String,
 }
 
 /// A task that can't run as specified, because no node is suitable.

@@ -217,6 +217,9 @@ pub fn progress_out(progress: &v1::ServiceProgress) -> Progress {
         // Revisions are shown starting at 1.
         revision: progress.revision + 1,
         urls: progress.urls.clone(),
+        routes_pending: progress.routes_pending,
+        routes_problem: progress.routes_problem.clone(),
+        routes_warning: progress.routes_warning.clone(),
         next_run: (progress.next_run_ns != 0).then(|| rfc3339(progress.next_run_ns)),
         tasks: progress.tasks.iter().map(task).collect(),
         unplaced: progress.unplaced.iter().map(unplaced).collect(),

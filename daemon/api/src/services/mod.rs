@@ -261,7 +261,8 @@ pub(crate) async fn update(
     Ok(with_warning(SortedJson(Updated { warnings, revision: response.revision + 1 }), warning.as_deref()))
 }
 
-pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<StatusCode, ApiError> {
-    swarm.control().await?.remove_service(swarm.deciding_call(v1::GetRequest { reference }, StatusCode::OK)).await?;
-    Ok(StatusCode::OK)
+pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<Response, ApiError> {
+    let control = swarm.control().await?;
+    let answer = control.remove_service(swarm.deciding_call(v1::GetRequest { reference }, StatusCode::OK)).await?;
+    Ok(with_warning(StatusCode::OK, answer.get_ref().warning.as_deref()))
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::response::Response;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderValue};
 use skep_model::stack::{
@@ -19,6 +20,7 @@ use crate::access::admission;
 use crate::facilities::ImageResolver;
 use crate::protocol::body::{JsonBody, LargeJson, SortedJson};
 use crate::protocol::params::Path;
+use crate::protocol::warning::with_warning;
 use crate::{ApiError, Swarm, services};
 
 /// The number of services whose images and ports are looked up at the same time.
@@ -157,8 +159,9 @@ async fn send(swarm: &Swarm, request: v1::DeployStackRequest) -> Result<DeployAn
     delete, path = "/stacks/{name}", operation_id = "StackRemove",
     responses((status = 200, description = "The objects that are removed, and those that stay.", body = StackRemoval)),
 ))]
-pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<SortedJson<StackRemoval>, ApiError> {
+pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<Response, ApiError> {
     let answer = swarm.control().await?.remove_stack(swarm.call(v1::GetRequest { reference })).await;
-    let v1::RemoveStackResponse { changes, problems } = answer?.into_inner();
-    Ok(SortedJson(StackRemoval { changes: changes.into_iter().map(convert::change_out).collect(), problems }))
+    let v1::RemoveStackResponse { changes, problems, warning } = answer?.into_inner();
+    let removal = StackRemoval { changes: changes.into_iter().map(convert::change_out).collect(), problems };
+    Ok(with_warning(SortedJson(removal), warning.as_deref()))
 }

@@ -8,14 +8,15 @@ use skep_common::labels::{HTTP_PORT, HostName, HttpAddress, ROUTER};
 use skep_proto::id::NodeFactsId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    CertificateSource, ConditionKind, Node, RouteView, Routing, Service, ServiceProgress, Severity, node_fault,
+    CertificateSource, ConditionKind, Node, NodeState, RouteView, Routing, Service, ServiceProgress, Severity,
+    node_fault,
 };
 use skep_state::State;
 
 use super::secrets::{self, OwnCertificate};
-use super::table::{AppliedRoutes, RouteTable, RoutedService, Signer, routers, unattended_routers};
+use super::table::{AppliedRoutes, RouteTable, RoutedService, Signer, routers, runs_router, unattended_routers};
 use super::{certificates, claims, settings};
-use crate::nodes::is_lost;
+use crate::nodes::{has_left, is_lost, is_unreachable, node_state};
 use crate::progress::serves_with_error;
 use crate::round::inputs::Inputs;
 
@@ -328,17 +329,38 @@ pub fn add_to_progress(
     now: UnixTime,
     progress: &mut ServiceProgress,
 ) {
-    if !progress.converged || progress.wanted == 0 || state.settings(service).http.is_none() {
+    if state.settings(service).http.is_none() {
         return;
     }
     let report = RouteReport::new(state, now);
     let Some(routed) = report.table.services.get(service.name()) else { return };
-    match report
-        .outcome(routed, AppliedRoutes::of(state, inputs), elected_at(inputs, now))
-        .map(|found| found.into_iter().next())
-    {
-        Some(None) => progress.urls = urls(state, service),
-        Some(Some(problem)) => (progress.converged, progress.stopped) = (false, problem),
-        None => progress.converged = false,
+    let outcome = report.outcome(routed, AppliedRoutes::of(state, inputs), elected_at(inputs, now));
+    progress.routes_pending = outcome.is_none();
+    progress.routes_problem = outcome.into_iter().flatten().next().unwrap_or_default();
+    progress.routes_warning = stale_router_warning(state).unwrap_or_default();
+    if !progress.converged || progress.wanted == 0 {
+        return;
     }
+    progress.stopped.clone_from(&progress.routes_problem);
+    progress.converged = !progress.routes_pending && progress.stopped.is_empty();
+    if progress.converged {
+        progress.urls = urls(state, service);
+    }
+}
+
+/// Names a router that does not get a change. Managers can't tell a dead node from one that clients still reach.
+pub(crate) fn stale_router_warning(state: &State) -> Option<String> {
+    let cause = if let Some(node) = unattended_routers(state).next() {
+        format!("the daemon of node {} does not answer, so", node.name())
+    } else {
+        let is_silent = |node: &Node| is_unreachable(node) || node_state(node) == NodeState::Disconnected;
+        let node = state.nodes().find(|node| is_silent(node) && !has_left(node) && runs_router(state, node))?;
+        format!("node {} does not answer; if it is only cut off from the managers,", node.name())
+    };
+    Some(format!("{cause} its router keeps its former rules and tasks"))
+}
+
+/// Names a router that keeps the host names of a service after its removal.
+pub fn removal_warning(state: &State, service: &Service) -> Option<String> {
+    service.spec().http().and_then(|_| stale_router_warning(state))
 }

@@ -11,7 +11,7 @@ use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
 use super::content::{self, FileVersion};
 use super::document::MAX_OBJECTS;
-use super::{Error, jobs};
+use super::{Error, jobs, routes};
 use crate::allocate::is_mesh;
 use crate::orchestrate::{canonical, replaces_tasks, tasks_to_replace};
 use crate::validate;
@@ -117,6 +117,7 @@ pub(super) fn run(
             .extend(goal.content.services.iter().filter_map(|service| constraint_note(&after, service.spec())));
     }
     notes.extend_from_slice(&lasting_notes);
+    notes.extend(routes::removal_warning(before, &removals));
     notes.extend(awaited_jobs(before, goal, &changes, now));
     notes.extend(changes.iter().filter_map(port_note));
     Ok(Preview { after, changes, unchanged, removals, notes, lasting_notes })

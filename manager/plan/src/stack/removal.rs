@@ -8,7 +8,7 @@ use skep_proto::v1::{Action, DeploymentResult, RemoveStackResponse, Service, Sta
 use skep_state::State;
 
 use super::batch::{StepBatch, Stop};
-use super::{Error, apply, content, history, preview};
+use super::{Error, apply, content, history, preview, routes};
 
 /// The action that starts the removal of a stack, also of one that has only labels, and what the leader will remove.
 ///
@@ -27,6 +27,7 @@ pub fn remove(state: &State, name: &str, now: UnixTime) -> Result<(Vec<Action>, 
             Ok(None) | Err(Stop::Full) => answer.changes.push(preview::change(object, StackAction::Remove)),
         }
     }
+    answer.warning = routes::removal_warning(state, &members);
     let mut stack = stored.map_or_else(|| Stack { id: name.to_owned(), ..Stack::default() }, |it| it.as_ref().clone());
     history::end(&mut stack, DeploymentResult::Replaced, "the stack is being removed", now);
     (stack.removing, stack.work) = (true, Some(StackWork { removals: members, ..StackWork::default() }));

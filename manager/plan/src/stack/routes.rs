@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use skep_common::labels::{HTTP, HTTP_REDIRECT};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, Service, ServiceSpec};
+use skep_proto::v1::{Action, Service, ServiceSpec, StackObject, StackObjectKind};
 use skep_state::State;
 
 use super::{RoundTimes, content};
-use crate::routing::report::RouteReport;
+use crate::routing::report::{self, RouteReport};
 
 /// How often a deployment looks again. Acknowledgements and certificates wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,6 +40,14 @@ pub(super) fn after_handovers<'a>(
         let _ = after.apply_action(0, UnixTime::EPOCH, &Action::put(next));
     }
     after
+}
+
+/// Names a router that keeps the host names of removed services.
+pub(super) fn removal_warning(state: &State, removals: &[StackObject]) -> Option<String> {
+    let services = removals.iter().filter(|object| object.kind() == StackObjectKind::Service);
+    services
+        .filter_map(|object| content::service(state, &object.name))
+        .find_map(|service| report::removal_warning(state, &service))
 }
 
 /// Whether the routes of a stack work.

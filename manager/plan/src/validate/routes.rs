@@ -6,9 +6,8 @@ use skep_proto::v1::{Service, ServiceSpec};
 use skep_state::State;
 
 use super::{Error, invalid};
-use crate::nodes::{has_left, is_unreachable};
 use crate::routing::claims::{self, ClaimError};
-use crate::routing::{RouteTable, runs_router, unattended_routers};
+use crate::routing::{RouteTable, report};
 
 /// `old`: the service to update. `on_host`: its tasks use the network `host`.
 pub(super) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>, on_host: bool) -> Result<(), Error> {
@@ -36,8 +35,9 @@ pub(super) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>, on
 /// Why the routes of a service may not do what its labels say. Also for clients that do not wait for the result.
 /// `old`: the service before the change.
 pub fn warnings(state: &State, spec: &ServiceSpec, old: Option<&Service>) -> Vec<String> {
+    let of_router = || report::stale_router_warning(state).map(|warning| format!("Labels: {warning}"));
     let Some(http) = spec.http() else {
-        return old.and_then(|old| old.spec().http()).and_then(|_| stale_router_warning(state)).into_iter().collect();
+        return old.and_then(|old| old.spec().http()).and_then(|_| of_router()).into_iter().collect();
     };
     let table = RouteTable::of(state);
     let verifier = http.forward_auth.iter().map(|it| &it.service).find(|name| !table.services.contains_key(*name));
@@ -52,18 +52,7 @@ pub fn warnings(state: &State, spec: &ServiceSpec, old: Option<&Service>) -> Vec
     let is_bound = !http.routes.is_empty() && spec.annotations().labels.contains_key(ALLOW_ON.name);
     let bound =
         is_bound.then(|| format!("Labels: {ALLOW_ON} limits published ports only; for host names, use {ALLOW_FROM}"));
-    [stale_router_warning(state), verifier, open, bound].into_iter().flatten().collect()
-}
-
-/// Names a router that does not get a change. Managers can't tell a dead node from one that clients still reach.
-fn stale_router_warning(state: &State) -> Option<String> {
-    let cause = if let Some(node) = unattended_routers(state).next() {
-        format!("the daemon of node {} does not answer, so", node.name())
-    } else {
-        let node = state.nodes().find(|node| is_unreachable(node) && !has_left(node) && runs_router(state, node))?;
-        format!("node {} is down; if it is only cut off from the managers,", node.name())
-    };
-    Some(format!("Labels: {cause} its router keeps its former rules and tasks"))
+    [of_router(), verifier, open, bound].into_iter().flatten().collect()
 }
 
 /// Checks that the routes which use a secret work with its new data. `None`: the secret is removed.

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use crate::world::{World, annotations, attach, constrain, container, published, spec, task};
 use prost::Message;
 use skep_plan::assignment::{Delta, NodeAssignments};
+use skep_plan::routing::report;
 use skep_plan::{assignment, validate};
 use skep_proto::id::{NetworkId, NodeId, SecretId, ServiceId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
 use skep_state::State;
@@ -30,10 +32,13 @@ fn a_change_of_routes_names_a_router_that_does_not_get_it() {
     let mut w = World::new(1);
     let (plain, mut routed) = (spec("web", 1), spec("web", 1));
     routed.annotations.as_mut().unwrap().labels.insert("skep.http".into(), "web.test".into());
-    let old = Service { spec: Some(routed.clone()), ..Service::default() };
+    routed.annotations.as_mut().unwrap().set_stack("shop");
+    let old = Service { id: "web".into(), spec: Some(routed.clone()), ..Service::default() };
+    w.must(vec![Action::put(old.clone())]);
     for (state, machine_answers, message, expected) in [
         (NodeState::Ready, false, "", 0),
         (NodeState::Disconnected, true, "", 1),
+        (NodeState::Disconnected, false, "", 1),
         (NodeState::Down, false, "", 1),
         (NodeState::Down, false, "left the swarm", 0),
     ] {
@@ -44,6 +49,15 @@ fn a_change_of_routes_names_a_router_that_does_not_get_it() {
         let counts = [(&routed, None), (&plain, Some(&old)), (&plain, None)]
             .map(|(spec, old)| validate::route_warnings(&w.state, spec, old).len());
         assert_eq!(counts, [expected, expected, 0], "{state:?} {message}");
+        // The service has no task, and its routes are reported nevertheless.
+        let (now, mut progress) = (UnixTime::from_ns(w.now), ServiceProgress::default());
+        report::add_to_progress(&w.state, &old, &w.inputs(), now, &mut progress);
+        let warns = [
+            !progress.routes_warning.is_empty(),
+            report::removal_warning(&w.state, &old).is_some(),
+            skep_plan::stack::remove(&w.state, "shop", now).unwrap().1.warning.is_some(),
+        ];
+        assert_eq!(warns, [expected == 1; 3], "{state:?} {message}");
     }
 }
 

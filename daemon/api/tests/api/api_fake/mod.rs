@@ -224,7 +224,7 @@ control! {
     move_volumes_of_node(DrainRequest) -> DrainForecast;
     create_service(CreateServiceRequest) -> CreateServiceResponse;
     update_service(UpdateServiceRequest) -> UpdateServiceResponse;
-    remove_service(GetRequest) -> Empty;
+    remove_service(GetRequest) -> RemoveServiceResponse;
     rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
     rebalance_all(RebalanceAllRequest) -> RebalanceAllResponse;
     get_service(GetRequest) -> Service;

@@ -191,14 +191,14 @@ impl Fake {
         Ok(v1::UpdateServiceResponse { warnings, revision: 0 })
     }
 
-    pub(super) fn remove_service(&self, request: v1::GetRequest) -> Result<v1::Empty, Status> {
+    pub(super) fn remove_service(&self, request: v1::GetRequest) -> Result<v1::RemoveServiceResponse, Status> {
         let mut state = self.state();
         let id = find("service", &state.services, &request.reference, service_name)?;
         let service = state.services.remove(&id).unwrap_or_default();
         state.tasks.retain(|_, task| task.service_id != id);
         drop(state);
         self.publish(v1::ObjectKind::Service, v1::EventAction::Remove, &id, service_name(&service));
-        Ok(v1::Empty {})
+        Ok(v1::RemoveServiceResponse::default())
     }
 
     /// The node has no images, so the swarm knows no names.
