@@ -1,7 +1,7 @@
 //! The digests and names of a container's images.
 
 use crate::id::{NodeId, TaskId};
-use crate::v1::{ContainerSpec, ImageName, MountType, NamedImage, SuccessorPlace};
+use crate::v1::{ContainerSpec, ImageName, Mount, MountType, NamedImage, SuccessorPlace};
 
 const DIGEST: &str = "@sha256:";
 
@@ -15,10 +15,16 @@ pub fn digest(spec: &ContainerSpec) -> Option<&str> {
 
 /// The image's name with its digest, if there is one.
 pub fn pinned(spec: &ContainerSpec) -> String {
-    match digest(spec) {
-        Some(digest) if !spec.image.contains(DIGEST) => format!("{}@{digest}", spec.image),
-        _ => spec.image.clone(),
-    }
+    with_digest(&spec.image, &spec.image_digest)
+}
+
+/// The name of a mounted image with its digest, if there is one.
+pub fn pinned_source(mount: &Mount) -> String {
+    with_digest(&mount.source, &mount.image_digest)
+}
+
+fn with_digest(name: &str, digest: &str) -> String {
+    if digest.is_empty() || name.contains(DIGEST) { name.to_owned() } else { format!("{name}@{digest}") }
 }
 
 /// The image of a container and the images that it mounts, each with only the fields that a node needs to get it.
@@ -30,7 +36,7 @@ pub fn all(spec: &ContainerSpec) -> Vec<ContainerSpec> {
         ..ContainerSpec::default()
     };
     let mounted = spec.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
-    let mounted = mounted.map(|mount| image(&mount.source, ""));
+    let mounted = mounted.map(|mount| image(&mount.source, &mount.image_digest));
     std::iter::once(image(&spec.image, &spec.image_digest)).chain(mounted).collect()
 }
 
@@ -87,6 +93,14 @@ mod tests {
             let spec =
                 ContainerSpec { image: image.to_owned(), image_digest: found.to_owned(), ..ContainerSpec::default() };
             assert_eq!((digest(&spec), pinned(&spec).as_str()), (expected, pinned_to), "{image} {found}");
+            let mount = Mount {
+                r#type: MountType::Image.into(),
+                source: spec.image.clone(),
+                image_digest: found.to_owned(),
+                ..Mount::default()
+            };
+            assert_eq!(pinned_source(&mount), pinned_to);
+            assert_eq!(all(&ContainerSpec { mounts: vec![mount], ..ContainerSpec::default() })[1], spec);
         }
     }
 }

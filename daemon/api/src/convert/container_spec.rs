@@ -149,6 +149,7 @@ pub(super) fn mount_in(model: models::Mount) -> Result<v1::Mount, Error> {
         relabel: String::new(),
         image_subpath: model.image_options.and_then(|options| options.subpath).unwrap_or_default(),
         image_id: String::new(),
+        image_digest: String::new(),
     })
 }
 

@@ -26,8 +26,9 @@ pub(crate) struct NameLookup<'a> {
     pub(crate) built_image: &'a str,
 }
 
-/// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied
-/// from `before`, the current spec. Returns a warning if the image was not found, or may not be the newest.
+/// Sets the digests of the spec's image and of those that it mounts, and the credentials for the nodes. For an
+/// unchanged image, they are copied from `before`, the current spec. Returns a warning if an image was not found, or
+/// may not be the newest.
 pub(crate) async fn resolve(
     swarm: &Swarm,
     resolver: &dyn ImageResolver,
@@ -52,9 +53,47 @@ pub(crate) async fn resolve(
     } else {
         auth.to_owned()
     };
+    let lookup = NameLookup { again: forced, never_pull, built_image };
+    let mut warnings: Vec<String> = Vec::new();
+    warnings.extend(resolve_name(swarm, resolver, container, before, lookup, auth).await?);
+    let registry_auth = container.registry_auth.clone();
+    let image_of = |mount: &v1::Mount| v1::ContainerSpec {
+        image: mount.source.clone(),
+        image_digest: mount.image_digest.clone(),
+        registry_auth: registry_auth.clone(),
+        ..v1::ContainerSpec::default()
+    };
+    for mount in &mut container.mounts {
+        // A name with placeholders is no reference before a node has expanded them.
+        if mount.r#type() != v1::MountType::Image || name(&mount.source).is_none() {
+            continue;
+        }
+        let former = before
+            .and_then(|before| before.mounts.iter().find(|it| it.r#type == mount.r#type && it.target == mount.target));
+        // Scaling must not replace the tasks of a service whose mount has no digest yet.
+        if !forced && former == Some(&*mount) {
+            continue;
+        }
+        let (mut image, former) = (Box::new(image_of(mount)), former.map(image_of).map(Box::new));
+        let lookup = NameLookup { again: forced, ..NameLookup::default() };
+        warnings.extend(resolve_name(swarm, resolver, &mut image, former.as_deref(), lookup, auth).await?);
+        (mount.source, mount.image_digest) = (image.image, image.image_digest);
+    }
+    Ok((!warnings.is_empty()).then(|| warnings.join("; ")))
+}
+
+/// Sets the digest of one image, and returns its warning. `auth`: the credentials of the request.
+async fn resolve_name(
+    swarm: &Swarm,
+    resolver: &dyn ImageResolver,
+    container: &mut v1::ContainerSpec,
+    before: Option<&v1::ContainerSpec>,
+    NameLookup { again, never_pull, built_image }: NameLookup<'_>,
+    auth: &str,
+) -> Result<Option<String>, ApiError> {
     let same = before.filter(|before| is_same_reference(&before.image, &container.image));
     let named = skep_proto::image::digest(container).is_some();
-    if let Some(before) = same.filter(|before| named || !(before.image_digest.is_empty() || forced)) {
+    if let Some(before) = same.filter(|before| named || !(before.image_digest.is_empty() || again)) {
         container.image.clone_from(&before.image);
         container.image_digest.clone_from(&before.image_digest);
         return Ok(None);

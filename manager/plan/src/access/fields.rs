@@ -167,7 +167,7 @@ fn mount(mount: &Mount, stack: &str) -> Result<(), Denial> {
     #[rustfmt::skip]
     let Mount {
         r#type: _, target: _, read_only: _, tmpfs_size_bytes: _, tmpfs_mode: _, tmpfs_exec: _, image_subpath: _,
-        source, propagation, create_source, volume, relabel, tmpfs_options, image_id,
+        image_digest: _, source, propagation, create_source, volume, relabel, tmpfs_options, image_id,
     } = mount;
     match mount.r#type() {
         MountType::Bind => {

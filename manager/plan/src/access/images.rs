@@ -124,8 +124,8 @@ impl Owners<'_> {
         })
     }
 
-    /// Nodes find a mounted image by its name, at each start. A later stack can give any name to a build, also one with
-    /// this stack's prefix.
+    /// Nodes find a mounted image without a digest by its name, at each start. A later stack can give any name to a
+    /// build, also one with this stack's prefix.
     pub(super) fn check_mounted_images(&self, spec: &ServiceSpec) -> Result<(), Denial> {
         let unpinned = images(spec).into_iter().skip(1).filter(|it| image::digest(it).is_none());
         let mut names = unpinned.map(|it| repository(&it.image));

@@ -186,6 +186,12 @@ fn service_change(before: &State, after: &State, new: &Service) -> Option<StackC
     let is_new = |(file, id): &(StackObject, &str)| old_files.iter().any(|(old, old_id)| old == file && old_id != id);
     let files = content::files_of(new_spec).into_iter().filter(is_new);
     let mut details: Vec<String> = files.map(|(file, _)| format!("new content of {file}")).collect();
+    for mount in &new_container.mounts {
+        let mut same = old_container.mounts.iter().filter(|it| it.target == mount.target && it.source == mount.source);
+        if same.any(|it| it.image_digest != mount.image_digest) {
+            details.push(format!("another digest of the mounted image {}", mount.source));
+        }
+    }
     if old_container.registry_auth != new_container.registry_auth {
         details.push("other credentials for the registry".to_owned());
     }

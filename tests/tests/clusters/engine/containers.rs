@@ -287,8 +287,9 @@ fn service_of_parts_works(lab: &Lab) -> Result<()> {
     docker(lab, &["create", "--name", "changed", "busybox", "true"])?;
     docker(lab, &["commit", "--change", "VOLUME /declared", "changed", "declares"])?;
     docker(lab, &["rm", "changed"])?;
+    docker(lab, &["tag", "whoami", "mounted"])?;
     let options =
-        ["--config", "source=run,target=/run.sh,mode=0555", "--mount", "type=image,source=whoami,target=/other"];
+        ["--config", "source=run,target=/run.sh,mode=0555", "--mount", "type=image,source=mounted,target=/other"];
     let command = ["--entrypoint", "/run.sh", "--name", "parts", "declares"];
     docker(lab, &[&["service", "create"], &options[..], &command].concat())?;
     eventually("the output of the script", || {
@@ -299,6 +300,14 @@ fn service_of_parts_works(lab: &Lab) -> Result<()> {
     let task = docker(lab, &["ps", "-q", "--filter", "name=parts"])?;
     let mounts = docker(lab, &["inspect", "-f", "{{range .Mounts}}{{.Type}} {{.Destination}};{{end}}", &task])?;
     ensure!(mounts.contains("volume /declared;") && mounts.contains("image /other;"), "{mounts}");
+    // A new task finds the mounted image by its digest.
+    docker(lab, &["rmi", "--force", "mounted"])?;
+    docker(lab, &["service", "scale", "--detach", "parts=2"])?;
+    eventually("the second task runs", || {
+        let tasks = docker(lab, &["ps", "-q", "--filter", "name=parts"])?;
+        ensure!(tasks.lines().count() == 2, "{tasks}");
+        Ok(())
+    })?;
     docker(lab, &["service", "rm", "parts"])?;
     docker(lab, &["config", "rm", "run"]).map(drop)
 }

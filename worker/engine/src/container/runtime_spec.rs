@@ -83,7 +83,8 @@ impl Containers {
         let (mut trees, mut ids) = (Vec::new(), Vec::new());
         let mounts = container.spec.iter().flat_map(|spec| &spec.mounts);
         for mount in mounts.filter(|mount| mount.r#type() == MountType::Image) {
-            let name = if mount.image_id.is_empty() { &mount.source } else { &mount.image_id };
+            let source = skep_proto::image::pinned_source(mount);
+            let name = if mount.image_id.is_empty() { &source } else { &mount.image_id };
             let image = self.image(skep_image::reference::by_source(name)).await?;
             trees.push(spec::tree(mount, self.layers(&image).await?)?);
             ids.push(image.id);

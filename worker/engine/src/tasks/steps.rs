@@ -131,7 +131,7 @@ impl TaskSteps for NodeSteps {
         let spec = task.container.container.spec.clone().unwrap_or_default();
         for mount in spec.mounts.iter().filter(|mount| mount.r#type() == MountType::Image) {
             let (image, registry_auth, labels) =
-                (mount.source.clone(), spec.registry_auth.clone(), spec.labels.clone());
+                (skep_proto::image::pinned_source(mount), spec.registry_auth.clone(), spec.labels.clone());
             self.0
                 .fetch_image(task, &ContainerSpec { image, registry_auth, labels, ..ContainerSpec::default() })
                 .await?;
