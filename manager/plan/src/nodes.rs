@@ -16,9 +16,10 @@ use imbl::ordmap::DiffItem;
 use skep_common::phrases::NodeProblem;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState};
+use skep_proto::v1::{DownCause, Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState};
 use skep_state::State;
 
+use crate::cluster::wire_version::has_isolation;
 use crate::defaults;
 use crate::round::draft::Draft;
 use crate::round::inputs::{Inputs, LeaderTime};
@@ -47,11 +48,10 @@ pub(crate) const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_nanos(1);
 /// Time between checks whether the host of a node that never connected has joined as another node.
 const REJOIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Why a node with the answer [`PortAnswer::OtherSwarm`] is down.
-pub(crate) const OTHER_SWARM: &str =
+/// Wire version 5 stores these two causes only as messages, so the texts are a part of its format.
+const WIRE_5_LEFT: &str = "left the swarm";
+const WIRE_5_OTHER_SWARM: &str =
     "it is still a manager of the swarm that this one has replaced; run \"skep swarm follow\" on it";
-/// Why a node that has announced its leave is down.
-const LEFT: &str = "left the swarm";
 /// The message with which the leader lists a node whose state is still the one that the last leader knew.
 pub const NO_HEARTBEAT_YET: &str = "no heartbeat since the leader changed";
 
@@ -124,7 +124,7 @@ enum NodeCondition {
     Ready,
     Slow,
     Disconnected,
-    Down(&'static str),
+    Down(DownCause),
     /// Not known yet. The node keeps its state.
     Unknown,
 }
@@ -135,14 +135,14 @@ fn condition(silence: Duration, answer: PortAnswer, timeouts: Timeouts) -> (Node
     match answer {
         _ if silence <= timeouts.heartbeat => (NodeCondition::Ready, Some(timeouts.heartbeat)),
         PortAnswer::Unknown if silence <= timeouts.probed => (NodeCondition::Unknown, Some(timeouts.probed)),
-        PortAnswer::Unknown | PortAnswer::None => (NodeCondition::Down("heartbeat failure"), None),
+        PortAnswer::Unknown | PortAnswer::None => (NodeCondition::Down(DownCause::Silence), None),
         PortAnswer::Refused if silence <= timeouts.disconnected => {
             (NodeCondition::Disconnected, Some(timeouts.disconnected))
         }
-        PortAnswer::Refused => (NodeCondition::Down("its daemon does not run"), None),
+        PortAnswer::Refused => (NodeCondition::Down(DownCause::DaemonStopped), None),
         PortAnswer::Accepted if silence <= timeouts.slow => (NodeCondition::Unknown, Some(timeouts.slow)),
         PortAnswer::Accepted => (NodeCondition::Slow, None),
-        PortAnswer::OtherSwarm => (NodeCondition::Down(OTHER_SWARM), None),
+        PortAnswer::OtherSwarm => (NodeCondition::Down(DownCause::OtherSwarm), None),
     }
 }
 
@@ -203,9 +203,9 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
         set_status(draft, node, NodeStatus { state, message, machine_answers: true, ..NodeStatus::default() });
         return Some(now);
     }
-    let (state, message) = match node_state(node) {
+    let (state, cause) = match node_state(node) {
         NodeState::Down if left => return None,
-        _ if left => (NodeState::Down, LEFT),
+        _ if left => (NodeState::Down, DownCause::Left),
         NodeState::Ready | NodeState::Disconnected => {
             let (condition, until) = match condition(silence, answer, timeouts) {
                 // A new leader without heartbeats does not replace what the last leader knew.
@@ -218,19 +218,21 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
             return until.map(when_silent_for);
         }
         NodeState::Unknown if silence > timeout.max(FIRST_SESSION_TIMEOUT) => {
-            (NodeState::Down, "has a certificate and never connected")
+            (NodeState::Down, DownCause::NeverConnected)
         }
         NodeState::Unknown => return Some(when_silent_for(timeout.max(FIRST_SESSION_TIMEOUT))),
         // A new leader has no heartbeats yet. A short time without one does not show that the node is alive.
-        NodeState::Down if heartbeat.is_some() && since_heartbeat <= timeout => (NodeState::Ready, ""),
-        NodeState::Down if answer == PortAnswer::OtherSwarm && node.status().message != OTHER_SWARM => {
-            (NodeState::Down, OTHER_SWARM)
+        NodeState::Down if heartbeat.is_some() && since_heartbeat <= timeout => {
+            (NodeState::Ready, DownCause::Unspecified)
+        }
+        NodeState::Down if answer == PortAnswer::OtherSwarm && down_cause(node) != DownCause::OtherSwarm => {
+            (NodeState::Down, DownCause::OtherSwarm)
         }
         // The host answered until now.
         NodeState::Down
-            if answer == PortAnswer::None && (machine_answers(node) || node.status().message == OTHER_SWARM) =>
+            if answer == PortAnswer::None && (machine_answers(node) || down_cause(node) == DownCause::OtherSwarm) =>
         {
-            (NodeState::Down, "heartbeat failure")
+            (NodeState::Down, DownCause::Silence)
         }
         NodeState::Down if has_connected(node) || node.manager.is_some() || node.expected => {
             return end_attachments(draft, node).map(|left| now + left);
@@ -241,7 +243,8 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
         }
         NodeState::Down => return Some(when_silent_for(JOIN_TIMEOUT).min(now + REJOIN_CHECK_INTERVAL)),
     };
-    set_status(draft, node, NodeStatus { state: state.into(), message: message.to_owned(), ..NodeStatus::default() });
+    let message = explanation(cause).to_owned();
+    set_status(draft, node, NodeStatus { state: state.into(), cause: cause.into(), message, ..NodeStatus::default() });
     Some(now)
 }
 
@@ -259,12 +262,16 @@ fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, t
             let message = format!("its daemon does not run; its tasks run on, and are replaced after {after} s");
             (NodeState::Disconnected, message, true)
         }
-        NodeCondition::Down(why) => (NodeState::Down, why.to_owned(), machine_answers(node)),
+        NodeCondition::Down(cause) => (NodeState::Down, explanation(cause).to_owned(), machine_answers(node)),
     };
     let old = node.status();
     let changed = (old.state(), old.machine_answers) != (state, machine_answers);
     if changed {
-        set_status(draft, node, NodeStatus { state: state.into(), message, machine_answers, ..NodeStatus::default() });
+        let mut status = NodeStatus { state: state.into(), message, machine_answers, ..NodeStatus::default() };
+        if let NodeCondition::Down(cause) = condition {
+            status.set_cause(cause);
+        }
+        set_status(draft, node, status);
     }
     changed
 }
@@ -313,7 +320,8 @@ fn joined_again(state: &State, node: &Node) -> bool {
 fn set_status(draft: &mut Draft<'_>, node: &Node, status: NodeStatus) {
     let old = node.status();
     let since_ns = if old.state == status.state { old.since_ns } else { draft.now.as_ns() };
-    let status = NodeStatus { address: old.address.clone(), since_ns, ..status };
+    let cause = if has_isolation(&draft.state) { status.cause } else { DownCause::Unspecified.into() };
+    let status = NodeStatus { address: old.address.clone(), since_ns, cause, ..status };
     draft.change_node(NodeChange { id: node.id.clone(), status: Some(status), ..NodeChange::default() });
 }
 
@@ -357,9 +365,30 @@ pub(crate) fn is_unconfirmed(state: &State, task: &Task, monitor: Duration) -> b
     state.node_of(task).is_some_and(|node| is_silent(&node) && node.meta().updated_at() < noticed_by())
 }
 
+/// The message of a status with this cause.
+fn explanation(cause: DownCause) -> &'static str {
+    match cause {
+        DownCause::Unspecified => "",
+        DownCause::Silence => "heartbeat failure",
+        DownCause::DaemonStopped => "its daemon does not run",
+        DownCause::NeverConnected => "has a certificate and never connected",
+        DownCause::Left => WIRE_5_LEFT,
+        DownCause::OtherSwarm => WIRE_5_OTHER_SWARM,
+    }
+}
+
+/// Why a node is down. Also decodes the statuses of wire version 5.
+pub(crate) fn down_cause(node: &Node) -> DownCause {
+    match (node.status().cause(), node.status().message.as_str()) {
+        (DownCause::Unspecified, WIRE_5_LEFT) => DownCause::Left,
+        (DownCause::Unspecified, WIRE_5_OTHER_SWARM) => DownCause::OtherSwarm,
+        (cause, _) => cause,
+    }
+}
+
 /// Whether the node has announced that it leaves. It has stopped its tasks, and does not come back.
 pub(crate) fn has_left(node: &Node) -> bool {
-    node_state(node) == NodeState::Down && node.status().message == LEFT
+    node_state(node) == NodeState::Down && down_cause(node) == DownCause::Left
 }
 
 /// Whether the node's containers can't be reached: the node is down, and its host does not answer.
@@ -409,14 +438,14 @@ mod tests {
             (3, Silent, NodeCondition::Ready, Some(3)),
             (4, Unknown, NodeCondition::Unknown, Some(33)),
             (20, Unknown, NodeCondition::Unknown, Some(33)),
-            (34, Unknown, NodeCondition::Down("heartbeat failure"), None),
-            (4, Silent, NodeCondition::Down("heartbeat failure"), None),
+            (34, Unknown, NodeCondition::Down(DownCause::Silence), None),
+            (4, Silent, NodeCondition::Down(DownCause::Silence), None),
             (4, Refused, NodeCondition::Disconnected, Some(60)),
             (60, Refused, NodeCondition::Disconnected, Some(60)),
-            (61, Refused, NodeCondition::Down("its daemon does not run"), None),
+            (61, Refused, NodeCondition::Down(DownCause::DaemonStopped), None),
             (4, Accepted, NodeCondition::Unknown, Some(10)),
             (11, Accepted, NodeCondition::Slow, None),
-            (4, PortAnswer::OtherSwarm, NodeCondition::Down(OTHER_SWARM), None),
+            (4, PortAnswer::OtherSwarm, NodeCondition::Down(DownCause::OtherSwarm), None),
             (86_400, Accepted, NodeCondition::Slow, None),
         ] {
             let found = condition(seconds * SECOND, answer, timeouts);

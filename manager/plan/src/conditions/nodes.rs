@@ -13,7 +13,8 @@ use skep_proto::id::{NodeId, OwnedNodeId, ServiceId, TaskId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
 use skep_proto::v1::{
-    Availability, ConditionKind, DiskFault, DiskState, LimitFault, Node, NodeFault, NodeState, OverlayFault, Severity,
+    Availability, ConditionKind, DiskFault, DiskState, DownCause, LimitFault, Node, NodeFault, NodeState, OverlayFault,
+    Severity,
 };
 use skep_state::State;
 use skep_state::subnet::{parse_subnet, subnets_of};
@@ -23,7 +24,7 @@ use super::{Observations, explained, names, subjects};
 use crate::allocate::uses_ingress;
 use crate::defaults;
 use crate::facts::{NodeReport, hindrance_of, report};
-use crate::nodes::{NO_HEARTBEAT_YET, OTHER_SWARM, has_left};
+use crate::nodes::{NO_HEARTBEAT_YET, down_cause, has_left};
 
 /// How a condition of a node harms the tasks that run there.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -172,7 +173,7 @@ fn absence(node: &Node) -> Option<(Finding, Option<Danger>)> {
             let is_drained = node.spec().availability() == Availability::Drain;
             let hint = match &node.manager {
                 // The message says what to do.
-                _ if status.message == OTHER_SWARM => String::new(),
+                _ if down_cause(node) == DownCause::OtherSwarm => String::new(),
                 _ if has_left(node) => format!("skep node rm {}", node.id),
                 _ if status.machine_answers => on(node, "systemctl status skep; skep info"),
                 _ if is_drained => format!("start {name} when its maintenance is over"),

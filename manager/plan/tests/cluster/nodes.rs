@@ -80,6 +80,7 @@ fn a_node_that_left_is_down_at_once_and_stays_down() {
     (worker.connected, worker.left, worker.last_beat) = (false, true, w.now);
     w.settle();
     assert_eq!((w.status("node0").state(), w.status("node0").message.as_str()), (NodeState::Down, "left the swarm"));
+    assert_eq!(w.status("node0").cause(), DownCause::Left);
     assert!(w.settle().actions.is_empty());
     w.rest(3);
     assert!(w.ready("web").iter().all(|t| t.node_id != "node0"));
