@@ -3,6 +3,7 @@
 
 use std::error::Error as _;
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use skep_common::Hinted;
@@ -68,9 +69,9 @@ pub enum JoinError {
     /// The manager can't register a node now.
     #[error("manager {address} can't accept a new node now: {reason}")]
     Unavailable { address: String, reason: String },
-    /// The subnets of this node overlap those of the swarm.
+    /// The subnets, the data path address or the version of this node do not suit the swarm.
     #[error("manager {address}: {reason}")]
-    Network { address: String, reason: String },
+    Unsuitable { address: String, reason: String },
     /// The manager's answer is not valid.
     #[error("manager {address} sent an invalid answer: {reason}")]
     Answer { address: String, reason: String },
@@ -88,6 +89,8 @@ pub struct JoiningNode {
     pub availability: Availability,
     /// The subnets of the machine.
     pub networks: Vec<String>,
+    /// Where it receives overlay traffic.
+    pub data_path: Option<IpAddr>,
 }
 
 /// Requests the first certificate from the manager at `address` (`host` or `host:port`). Writes nothing to disk. Takes
@@ -111,6 +114,8 @@ pub async fn join(address: &str, join_token: &str, node: &JoiningNode, clock: &C
         availability: node.availability.into(),
         hostname: node.hostname.clone(),
         networks: node.networks.clone(),
+        data_path_address: node.data_path.map(|address| address.to_string()).unwrap_or_default(),
+        wire_version: skep_proto::formats::WIRE,
     };
     let stream = connect(&address, tls::joining_client(&found.root_pem, clock)?, CONNECT_DEADLINE)
         .await
@@ -197,7 +202,7 @@ fn refusal_error(address: &str, status: &Status, clocks: impl Fn() -> (String, S
             let (local_time, manager_time) = clocks();
             JoinError::Clock { address, local_time, manager_time }
         }
-        Some(Reason::Network) => JoinError::Network { address, reason },
+        Some(Reason::Network | Reason::Version) => JoinError::Unsuitable { address, reason },
         Some(Reason::NodeRemoved | Reason::Request) => JoinError::Answer { address, reason },
         // The connection broke if the error has a source: a manager's refusal has none.
         None if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) || status.source().is_some() => {

@@ -198,6 +198,7 @@ impl Node {
             hostname: self.host_info.hostname.clone(),
             availability: Availability::try_from(plan.availability).unwrap_or_default(),
             networks: addresses::subnets(),
+            data_path: Some(plan.addresses.data_path),
         };
         for remote in &plan.remotes {
             match identity::join(remote, &plan.token, &node, &Clock::default()).await {
@@ -208,7 +209,7 @@ impl Node {
                     | JoinError::OtherCluster { .. }
                     | JoinError::TokenWrong { .. }
                     | JoinError::TokenRotated { .. }
-                    | JoinError::Network { .. }),
+                    | JoinError::Unsuitable { .. }),
                 ) => {
                     return Err(JoinFailure::Final(ApiError::bad_request(error)));
                 }

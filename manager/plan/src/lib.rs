@@ -20,6 +20,7 @@ pub mod defaults;
 pub mod facts;
 pub mod images;
 pub mod interrupt;
+pub mod membership;
 pub mod moves;
 pub mod nodes;
 pub mod notifications;

@@ -22,8 +22,10 @@ pub enum Reason {
     Clock,
     /// The caller was removed from the cluster.
     NodeRemoved,
-    /// The caller's networks overlap with networks of the cluster.
+    /// The caller's networks overlap with networks of the cluster, or its data path address can't be used.
     Network,
+    /// The caller's program is too old.
+    Version,
     /// The certificate request is invalid.
     Request,
 }
@@ -38,7 +40,7 @@ impl Reason {
         let mut status = match self {
             Self::TokenMalformed | Self::Request => Status::invalid_argument(message),
             Self::TokenOtherCluster | Self::TokenWrong | Self::TokenRotated => Status::unauthenticated(message),
-            Self::Clock | Self::Network => Status::failed_precondition(message),
+            Self::Clock | Self::Network | Self::Version => Status::failed_precondition(message),
             Self::NodeRemoved => Status::permission_denied(message),
         };
         status.metadata_mut().insert(REASON_KEY, tonic::metadata::MetadataValue::from_static(self.into()));

@@ -4,11 +4,12 @@
 //! A certificate is signed before its node is registered, and sent afterwards, so that an error leaves no registered
 //! node without a certificate.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_common::Hinted;
+use skep_plan::cluster::wire_version::node_refusal;
 use skep_plan::untrusted::{self, Checked};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::unix_ns;
@@ -66,6 +67,8 @@ pub struct NewNode {
     pub hostname: String,
     /// The subnets of the machine.
     pub networks: Vec<String>,
+    /// Where the node will receive overlay traffic. `None`: its program does not send it.
+    pub data_path: Option<IpAddr>,
 }
 
 /// The implementation of the `CertificateAuthority` service.
@@ -95,6 +98,9 @@ impl CaService {
         }
         let cluster = self.registry.cluster().await?;
         let role = check_token(&request.token, &load(&cluster)?, &cluster)?;
+        if let Some(reason) = node_refusal(request.wire_version).filter(|_| request.wire_version != 0) {
+            return Err(Reason::Version.status(reason));
+        }
         let issuer = issuer(&cluster)?;
         let node_time = node_time(request);
         let distance = |time: &SystemTime| clocks::offset(*time, node_time).unsigned_abs();
@@ -113,6 +119,7 @@ impl CaService {
             address,
             hostname: request.hostname.clone(),
             networks: request.networks.clone(),
+            data_path: request.data_path_address.parse().ok(),
         };
         self.registry.register(node).await?;
         tracing::info!(node.id = %subject.node_id, role = super::certificate::role_name(role), "a new node has joined");

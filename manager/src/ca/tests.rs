@@ -212,6 +212,14 @@ async fn a_node_gets_the_role_of_its_token() {
 }
 
 #[tokio::test]
+async fn a_program_that_is_too_old_gets_no_certificate() {
+    let (_, service, tokens) = cluster(HOUR);
+    let wire_version = skep_proto::formats::OLDEST_WIRE - 1;
+    let request = IssueCertificateRequest { wire_version, ..request_with(&tokens.worker) };
+    assert_eq!(Reason::of(&issue(&service, request).await.unwrap_err()), Some(Reason::Version));
+}
+
+#[tokio::test]
 async fn refused_requests_have_a_reason_and_register_no_node() {
     let (registry, service, tokens) = cluster(HOUR);
     let (_, _, others) = cluster(HOUR);

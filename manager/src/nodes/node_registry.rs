@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use skep_plan::membership::address_refusal;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{
@@ -59,6 +60,10 @@ impl NodeRegistry for ReplicatedRegistry {
         let state = self.0.store.view().state;
         let joining = skep_plan::validate::joining(&state, &new.networks);
         joining.map_err(|error| Reason::Network.status(error.to_string()))?;
+        let source = new.address.map(|address| address.ip());
+        if let Some(refusal) = new.data_path.and_then(|address| address_refusal(&state, address, source)) {
+            return Err(Reason::Network.status(refusal));
+        }
         let expected = state.node(&new.id).filter(|node| node.expected);
         let spec = expected.as_ref().map(|node| node.spec()).cloned().unwrap_or_default();
         let availability =
@@ -160,6 +165,7 @@ mod tests {
             address: None,
             hostname: "a".into(),
             networks: Vec::new(),
+            data_path: None,
         };
         registry.register(new).await.unwrap();
         let node = registry.node(NodeId::new("n1")).await.unwrap().unwrap();

@@ -24,6 +24,7 @@ use super::{Observations, explained, names, subjects};
 use crate::allocate::uses_ingress;
 use crate::defaults;
 use crate::facts::{NodeReport, hindrance_of, report};
+use crate::membership::family_conflict;
 use crate::nodes::{NO_HEARTBEAT_YET, down_cause, has_left};
 
 /// How a condition of a node harms the tasks that run there.
@@ -231,18 +232,14 @@ fn shared_name(state: &State, node: &Node) -> Option<Finding> {
 
 /// Finds that other nodes can't send overlay traffic to the data path address of a node.
 fn unusable_address(state: &State, node: &Node) -> Option<Finding> {
-    let address_of = |node: &Node| node.description().data_path_address.parse::<IpAddr>().ok();
-    let (address, text) = (address_of(node)?, &node.description().data_path_address);
+    let text = &node.description().data_path_address;
+    let address: IpAddr = text.parse().ok()?;
     // A node that connects from its address owns it.
     let is_rival =
         |other: &&Arc<Node>| other.id != node.id && absence(other).is_none() && node.status().address != *text;
     let problem = match state.nodes_at(text).find(is_rival) {
         Some(other) => format!("node {} has it too", other.name()),
-        None => {
-            let oldest = state.managers().min_by_key(|manager| manager.meta().created_ns)?;
-            let other = address_of(oldest).filter(|other| other.is_ipv4() != address.is_ipv4())?;
-            format!("node {} has {other}, and overlay networks can't mix IPv4 and IPv6", oldest.name())
-        }
+        None => family_conflict(state, address)?,
     };
     let predicate = format!("can't be reached at its data path address {address}: {problem}");
     let hint = on(node, "set data-path-addr in its settings, and restart its daemon");

@@ -314,9 +314,29 @@ impl Untrusted for DetachContainerRequest {
 /// public key from `csr`.
 pub fn certificate_request(request: IssueCertificateRequest) -> Checked<IssueCertificateRequest> {
     let availability = request.availability().into();
-    let IssueCertificateRequest { csr, token, now_ns, availability: _, hostname: reported, networks } = request;
+    let IssueCertificateRequest {
+        csr,
+        token,
+        now_ns,
+        availability: _,
+        hostname: reported,
+        networks,
+        data_path_address,
+        wire_version,
+    } = request;
     let subnet = |text: String| Some(text.parse::<ipnet::IpNet>().ok()?.to_string());
     let networks = networks.into_iter().filter_map(subnet).take(MAX_NEW_SUBNETS).collect();
     let (now_ns, hostname) = (now_ns.max(0), hostname(&reported));
-    Checked(IssueCertificateRequest { csr, token, now_ns, availability, hostname, networks })
+    let data_path_address =
+        data_path_address.parse::<IpAddr>().map(|it| it.to_canonical().to_string()).unwrap_or_default();
+    Checked(IssueCertificateRequest {
+        csr,
+        token,
+        now_ns,
+        availability,
+        hostname,
+        networks,
+        data_path_address,
+        wire_version,
+    })
 }

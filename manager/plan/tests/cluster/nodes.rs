@@ -1,5 +1,6 @@
 //! Nodes that join, leave, fail or are drained.
 
+use skep_plan::membership;
 use skep_proto::id::{NetworkId, NodeId, ServiceId};
 
 use super::*;
@@ -224,4 +225,27 @@ fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
     let service = Service { id: "other".into(), spec: Some(place), ..Service::default() };
     let reply = w.apply(vec![Action::put(service)], false);
     assert_eq!(reply.refusal.map(|refusal| refusal.reason()), Some(RefusalReason::NotFound));
+}
+
+#[test]
+fn a_new_node_needs_a_usable_address_and_a_machine_may_join_again() {
+    let mut w = World::new(1);
+    for (state, address, source, is_refused) in [
+        (NodeState::Ready, "192.0.2.2", "198.51.100.2", false),
+        (NodeState::Ready, "192.0.2.1", "198.51.100.2", true),
+        (NodeState::Ready, "2001:db8::2", "2001:db8::2", true),
+        (NodeState::Ready, "192.0.2.1", "192.0.2.1", false),
+        (NodeState::Ready, "192.0.2.1", "::ffff:198.51.100.1", false),
+        (NodeState::Down, "192.0.2.1", "198.51.100.2", false),
+    ] {
+        w.must(vec![Action::new(NodeChange {
+            id: "node0".into(),
+            status: Some(NodeStatus { state: state.into(), address: "198.51.100.1".into(), ..NodeStatus::default() }),
+            description: Some(NodeDescription { data_path_address: "192.0.2.1".into(), ..NodeDescription::default() }),
+            manager: Some(ManagerInfo { raft_id: 1, ..ManagerInfo::default() }),
+            ..NodeChange::default()
+        })]);
+        let refusal = membership::address_refusal(&w.state, address.parse().unwrap(), source.parse().ok());
+        assert_eq!(refusal.is_some(), is_refused, "{address} from {source}, {state:?}");
+    }
 }
