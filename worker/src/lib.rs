@@ -74,9 +74,10 @@ use skep_engine::{Engine, listeners};
 use skep_net_plan::{Ipv4Net, Underlay};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
+use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{
-    BackupFault, FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription, PortConfig, Protocol, Role,
-    TaskAssignment, TaskStatus, node_fault,
+    BackupFault, Empty, FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription, PortConfig, Protocol,
+    Role, TaskAssignment, TaskStatus, node_fault,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -527,6 +528,17 @@ impl Worker {
     /// Removes the swarm's networks from this node. Called after [`Worker::shutdown`] when the node leaves its swarm.
     pub async fn remove_network_config(&self) {
         leftovers::remove_networks(self.0.engine.network()).await;
+    }
+
+    /// Has the managers take this node's tasks out of the balancers and stop them. Does nothing without a session.
+    pub async fn prepare_leave(&self, within: Duration) {
+        let address = self.0.link.connected.borrow().clone();
+        let Some(channel) = address.and_then(|address| self.0.connector.channel(&address).ok()) else { return };
+        let mut manager = DispatcherClient::new(channel);
+        let answer = tokio::time::timeout(within, Box::pin(manager.prepare_leave(Empty {}))).await;
+        if !matches!(answer, Ok(Ok(_))) {
+            tracing::warn!("no manager has taken this node's tasks out of the balancers; their requests may fail");
+        }
     }
 
     /// Tells a manager that this node leaves, so that the managers don't wait for it, and ends the session. Without a

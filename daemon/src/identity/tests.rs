@@ -180,6 +180,12 @@ impl Dispatcher for TestDispatcher {
     ) -> Result<Response<skep_proto::v1::ImageTrust>, Status> {
         Err(Status::unimplemented(""))
     }
+    async fn prepare_leave(
+        &self,
+        _: Request<skep_proto::v1::Empty>,
+    ) -> Result<Response<skep_proto::v1::Empty>, Status> {
+        Err(Status::unimplemented(""))
+    }
     async fn find_used_images(
         &self,
         _: Request<skep_proto::v1::ImageReferences>,

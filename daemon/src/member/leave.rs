@@ -1,4 +1,4 @@
-//! How a node leaves its swarm. The request returns soon; the tasks stop in the background.
+//! How a node leaves its swarm. The request waits briefly for tasks in balancers; the others stop in the background.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::data_dir::swarm_record;
 /// Where a damaged log is kept, in the data directory.
 pub(super) const DAMAGED_LOG: &str = "raft.damaged";
 
-/// How long it may take to disconnect the tasks of this node from their networks, and to tell a manager that it leaves.
+/// Deadline of each step: to take the tasks out of the balancers, to disconnect them, and to tell a manager.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other managers may take to remove this one from the Raft group.
 const LEAVE_GROUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -21,9 +21,12 @@ impl Member {
     /// Leaves the swarm and deletes its state from the disk. Asks the tasks to stop; [`Member::finish`] waits for them.
     /// Returns a warning if the swarm goes on without knowing it.
     pub(crate) async fn leave(&self) -> Result<Option<String>> {
+        let is_last_manager = self.manager().is_some_and(|manager| manager.other_managers().is_empty());
+        if !is_last_manager {
+            self.worker.prepare_leave(LEAVE_TIMEOUT).await;
+        }
         self.dismiss_tasks().await;
         let is_acknowledged = self.worker.announce_leave(LEAVE_TIMEOUT).await;
-        let is_last_manager = self.manager().is_some_and(|manager| manager.other_managers().is_empty());
         let warning = (!is_acknowledged && !is_last_manager).then(|| {
             format!(
                 "no manager has confirmed that this node leaves, so requests to its tasks may fail for a minute; \

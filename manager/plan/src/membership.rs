@@ -4,10 +4,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_common::Hinted;
-use skep_proto::v1::{Node, NodeState};
+use skep_proto::id::NodeId;
+use skep_proto::v1::{Action, Node, NodeChange, NodeState, Task, TaskChange, TaskState};
 use skep_state::State;
 
-use crate::nodes::node_state;
+use crate::nodes::{is_silent, node_state};
 
 /// Why a new node, which connects from `source`, can't have this data path address. `None`: it can.
 ///
@@ -35,4 +36,24 @@ pub(crate) fn family_conflict(state: &State, address: IpAddr) -> Option<String> 
     let other: IpAddr = oldest.description().data_path_address.parse().ok()?;
     (other.is_ipv4() != address.is_ipv4())
         .then(|| format!("node {} has {other}, and overlay networks can't mix IPv4 and IPv6", oldest.name()))
+}
+
+/// The actions that take the tasks of a departing node out of the balancers, after which the planner stops them. The
+/// node is drained, so that their successors go elsewhere. Empty: no task that may answer requests is left to wait for.
+pub fn departure(state: &State, node_id: &NodeId) -> Vec<Action> {
+    if state.node(node_id).is_none_or(|node| node_state(&node) != NodeState::Ready || is_silent(&node)) {
+        return Vec::new();
+    }
+    let may_answer = |task: &&Arc<Task>| {
+        task.observed() == TaskState::Running
+            && !task.networks.is_empty()
+            && state.service(task.service_id()).is_some_and(|service| service.attached_container().is_none())
+    };
+    let drain =
+        |task: &Arc<Task>| Action::new(TaskChange { id: task.id.clone(), drain: true, ..TaskChange::default() });
+    let mut actions: Vec<Action> = state.tasks_of_node(node_id).filter(may_answer).map(drain).collect();
+    if !actions.is_empty() {
+        actions.push(Action::new(NodeChange { id: node_id.to_string(), drain: true, ..NodeChange::default() }));
+    }
+    actions
 }

@@ -12,9 +12,10 @@ use skep_proto::v1::{
     Role, UpdateNodeRequest,
 };
 use skep_state::State;
-use tonic::Status;
+use tonic::{Code, Status};
 
-use super::{Call, Control, errors};
+use super::{Call, Control, MAX_ATTEMPTS, errors};
+use crate::nodes::departure;
 use crate::raft;
 
 /// How long the demotion of the only voter waits for the promotion of another node, and how often it looks.
@@ -56,7 +57,7 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateNodeRe
     control.change_current(call, plan).await
 }
 
-/// Removes a worker that is down. With `force`, also one that is up.
+/// Removes a worker that is down. With `force`, also one that is up, after its tasks have left the balancers.
 pub(super) async fn remove(control: &Control, call: &Call, request: RemoveNodeRequest) -> Result<Empty, Status> {
     let plan = |state: &State| {
         let node = find(state, &request.reference)?;
@@ -80,7 +81,22 @@ pub(super) async fn remove(control: &Control, call: &Call, request: RemoveNodeRe
         }
         Ok((removal(state, &node), Empty {}))
     };
-    control.change_current(call, plan).await
+    plan(&call.view.state)?;
+    // The rights of other callers are checked only with the removal.
+    if call.rights.is_none() {
+        let node = find(&call.view.state, &request.reference)?;
+        departure::prepare(control, node.id()).await;
+    }
+    // The view of the call is old after the wait.
+    let current_plan = |_: &State| plan(&control.store.view().state);
+    let mut attempts = 1;
+    loop {
+        match control.change_current(call, current_plan).await {
+            // The planner has removed an ended task at the same time.
+            Err(status) if status.code() == Code::NotFound && attempts < MAX_ATTEMPTS => attempts += 1,
+            result => return result,
+        }
+    }
 }
 
 /// The actions that remove a node, its tasks, and the services of its attached containers.

@@ -15,6 +15,8 @@ const MAX_CALLS: usize = 256;
 pub(super) const STATUS: Duration = Duration::from_millis(2);
 pub(super) const ATTACHMENT: Duration = Duration::from_millis(50);
 pub(super) const REGISTRATION: Duration = Duration::from_millis(500);
+/// A departure changes up to 1,000 tasks.
+pub(super) const DEPARTURE: Duration = Duration::from_secs(2);
 /// What a message costs that changes nothing. Each new session repeats all statuses.
 pub(super) const KNOWN_STATUS: Duration = Duration::from_micros(100);
 pub(super) const KNOWN_REGISTRATION: Duration = Duration::from_millis(50);

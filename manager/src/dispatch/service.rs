@@ -10,7 +10,7 @@ use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{
     AttachContainerRequest, AttachContainerResponse, AuthorizeImageRequest, AuthorizeImageResponse,
-    DetachContainerRequest, DetachContainerResponse, GetImageTrustRequest, ImageReferences, ImageTrust,
+    DetachContainerRequest, DetachContainerResponse, Empty, GetImageTrustRequest, ImageReferences, ImageTrust,
     LocateImageRequest, LocateImageResponse, Node, NodeBeat, NodeChange, NodeState, NodeStatus, PublishLogsRequest,
     PublishLogsResponse, ReportImageRequest, ReportImageResponse, ReportRequest, ReportResponse, SessionMessage,
     SessionRequest, TaskStatus, TaskStatusReport, dispatcher_server, session_message,
@@ -27,6 +27,7 @@ use super::{
 };
 use crate::control::Control;
 use crate::images::Images;
+use crate::nodes::departure;
 use crate::peer::{removed, require_node};
 use crate::store::Store;
 
@@ -201,6 +202,13 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         let (node_id, request) = self.dispatcher.receive(request)?;
         attachments::detach(&self.control, &node_id, ServiceId::new(&request.service_id)).await?;
         Ok(Response::new(DetachContainerResponse {}))
+    }
+
+    async fn prepare_leave(&self, request: Request<Empty>) -> Result<Response<Empty>, Status> {
+        let node_id = require_node(&request)?.node_id;
+        self.dispatcher.quotas.spend(&node_id, quota::DEPARTURE, Instant::now())?;
+        departure::prepare(&self.control, &node_id).await;
+        Ok(Response::new(Empty {}))
     }
 
     async fn publish_logs(

@@ -1,6 +1,7 @@
 //! What managers know about nodes: who is a member, who is alive, and what each one reports.
 
 pub(crate) mod announcement;
+pub(crate) mod departure;
 pub mod liveness;
 pub(crate) mod node_registry;
 pub(crate) mod reports;

@@ -87,22 +87,22 @@ impl NodeRegistry for ReplicatedRegistry {
             certificate_role: new.role.into(),
             ..Node::default()
         };
-        self.write(Action::put(node)).await
+        self.write(vec![Action::put(node)]).await
     }
 
     async fn set_certificate_role(&self, node_id: &NodeId, role: Role) -> Result<(), Status> {
         let change =
             NodeChange { id: node_id.to_string(), certificate_role: Some(role.into()), ..NodeChange::default() };
-        self.write(Action::new(change)).await
+        self.write(vec![Action::new(change)]).await
     }
 }
 
 impl ReplicatedRegistry {
-    /// Has the leader commit an action. The attempts have the same call id, so that the action is applied only once.
-    async fn write(&self, action: Action) -> Result<(), Status> {
+    /// Has the leader commit actions. The attempts have the same call id, so that the actions are applied only once.
+    pub(super) async fn write(&self, actions: Vec<Action>) -> Result<(), Status> {
         let call = Some(ApiCall { id: skep_proto::id::new(), ..ApiCall::default() });
         let at_ns = skep_proto::time::unix_ns(self.0.clocks.now());
-        let command = Command { at_ns, actions: vec![action], call, ..Command::default() };
+        let command = Command { at_ns, actions, call, ..Command::default() };
         let until = Instant::now() + DEADLINE;
         loop {
             match self.write_once(&command).await {

@@ -138,7 +138,8 @@ pub(super) fn derive(state: &State, observed: &Observations, findings: &mut Find
                 findings.add(found);
             }
         }
-        causes.of(node.id()).unavailable = availability(node).map(|found| findings.add(found));
+        causes.of(node.id()).unavailable =
+            availability(node).filter(|_| !has_left(node)).map(|found| findings.add(found));
     }
     causes
 }

@@ -249,3 +249,18 @@ fn a_new_node_needs_a_usable_address_and_a_machine_may_join_again() {
         assert_eq!(refusal.is_some(), is_refused, "{address} from {source}, {state:?}");
     }
 }
+
+#[test]
+fn the_tasks_of_a_departing_node_leave_the_balancers_before_they_stop() {
+    let mut w = world(3);
+    w.start("web", web(3));
+    let departure = |w: &World| membership::departure(&w.state, NodeId::new("node0"));
+    w.must(departure(&w));
+    w.settle();
+    let old = w.tasks("web").into_iter().find(|task| task.node_id == "node0").unwrap();
+    assert_eq!((old.in_service(), old.desired_state()), (false, TaskState::Running));
+    assert!(!departure(&w).is_empty());
+    w.rest(10);
+    assert!(departure(&w).is_empty());
+    assert_eq!(w.ready("web").iter().filter(|task| task.node_id != "node0").count(), 3);
+}
