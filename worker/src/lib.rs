@@ -253,16 +253,15 @@ impl Worker {
             network,
             local,
         );
-        let save_changes = save_changes(file, assigned.subscribe());
-        let report_volumes = volumes::report(worker.0.engine.volumes().clone(), worker.0.facts.clone());
-        let background: [BoxFuture<'static, ()>; 7] = [
+        let background: [BoxFuture<'static, ()>; 8] = [
             Box::pin(moves.run(assigned.subscribe(), worker.0.link.connected.subscribe())),
-            Box::pin(report_volumes),
+            Box::pin(volumes::report(worker.0.engine.volumes().clone(), worker.0.facts.clone())),
+            Box::pin(images::damage::watch(Arc::clone(&worker.0))),
             Box::pin(configure_network),
             Box::pin(introduce),
             Box::pin(nodes),
             Box::pin(router.run(config.router)),
-            Box::pin(save_changes),
+            Box::pin(save_changes(file, assigned.subscribe())),
         ];
         for job in background {
             tasks.spawn(stop.clone().run_until_cancelled_owned(job));

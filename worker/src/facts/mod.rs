@@ -50,6 +50,7 @@ pub(crate) enum FaultSource {
     Network,
     Overlay,
     Backups,
+    Images,
     Router,
 }
 

@@ -4,6 +4,7 @@
 
 mod answers;
 mod arrivals;
+pub(crate) mod damage;
 mod error;
 pub(crate) mod requests;
 mod wanted;

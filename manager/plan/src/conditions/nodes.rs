@@ -306,6 +306,11 @@ fn add_fault(
             let Some(found) = limit(state, node, fault) else { return };
             (found, None)
         }
+        Fault::Image(images) => {
+            let predicate = format!("has a damaged layer of {}", names(images.names.iter().map(String::as_str)));
+            let hint = on(node, "pull or load the image again, or remove it; check the disk with dmesg");
+            (finding(node, ConditionKind::ImageDamaged, &predicate).hint(hint), None)
+        }
         Fault::Clock(clock) => {
             let offset = SignedDuration::from_secs(SignedDuration::from_nanos(clock.ahead_ns).as_secs().abs());
             let direction = if clock.ahead_ns < 0 { "behind" } else { "ahead of" };

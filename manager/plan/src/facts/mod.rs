@@ -60,6 +60,7 @@ pub(crate) fn subject(fault: &NodeFault) -> Option<(u8, &str)> {
         Kind::Overlay(_) => (5, ""),
         Kind::Backup(backup) => (6, backup.volume.as_str()),
         Kind::Router(_) => (7, ""),
+        Kind::Image(_) => (20, ""),
         Kind::Limit(limit) => (
             10 + u8::from(limit.processes),
             if limit.task_id.is_empty() { &limit.container_id } else { &limit.task_id },

@@ -4,8 +4,8 @@ use skep_common::text;
 use skep_proto::id::{NodeId, TaskId, is_container_id};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
-    BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, ImageAnswer, LimitFault, MemoryFault, MoveFacts,
-    MoveReport, NetworkFault, NodeFacts, NodeFault, OverlayFault, RouterFault,
+    BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, ImageAnswer, ImageFault, LimitFault, MemoryFault,
+    MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault, OverlayFault, RouterFault,
 };
 
 use super::{MAX_NAME_CHARS, Reporter};
@@ -21,6 +21,8 @@ const MAX_FAULT_CHARS: usize = 500;
 const MAX_IMAGE_ANSWERS: usize = 1000;
 /// The most characters of the id of such a request.
 const MAX_REQUEST_ID: usize = 100;
+/// The most images in a fault, as honest nodes report.
+const MAX_DAMAGED_IMAGES: usize = 32;
 /// The most draining tasks for which a router waits.
 const MAX_BUSY_TASKS: usize = 1000;
 /// The most nodes in each list of a fault of the overlay network.
@@ -97,6 +99,10 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
         }
         Kind::Network(NetworkFault { error }) => Kind::Network(NetworkFault { error: message(error) }),
         Kind::Router(RouterFault { error }) => Kind::Router(RouterFault { error: message(error) }),
+        Kind::Image(ImageFault { names }) => {
+            let names = names.iter().take(MAX_DAMAGED_IMAGES).map(|name| text::line(name, MAX_NAME_CHARS)).collect();
+            has_isolation(source.state).then_some(Kind::Image(ImageFault { names }))?
+        }
         Kind::Limit(LimitFault { task_id, container_id, processes }) => {
             let is_own = match source.state.task(TaskId::new(&task_id)) {
                 Some(task) => task.node_id() == Some(source.node_id) && container_id.is_empty(),

@@ -110,6 +110,17 @@ impl Store {
         Ok(self.record(&id)?.layers.iter().all(|layer| self.blobs.contains(&layer.blob.digest)))
     }
 
+    /// The images that lack the blob of a layer, by id.
+    pub fn damaged_images(&self) -> Result<Vec<Image>> {
+        let mut ids = self.ids()?;
+        ids.retain(|id| {
+            self.record(id).is_ok_and(|record| record.layers.iter().any(|it| !self.blobs.contains(&it.blob.digest)))
+        });
+        ids.sort_by(|a, b| a.as_str().cmp(b.as_str()));
+        // An image that was removed meanwhile is not found.
+        Ok(ids.iter().filter_map(|id| self.resolve(id.as_str()).ok()).collect())
+    }
+
     /// The original content of a blob. If it is damaged, the last read fails.
     pub fn open_blob(&self, digest: &Digest) -> Result<Box<dyn Read + Send>> {
         self.blobs.open(digest)

@@ -213,7 +213,9 @@ fn a_damaged_blob_is_never_sent_and_a_load_repairs_it() {
             assert!(error.iter().all(|error| format!("{error:?}").contains("Damaged")), "{error:?}");
             assert_eq!(path.exists(), error.is_none(), "{first_reader}");
             assert_eq!(place.store.has_layer_blobs("x:1").unwrap(), error.is_none(), "{first_reader}");
+            assert_eq!(place.store.damaged_images().unwrap().is_empty(), error.is_none(), "{first_reader}");
             place.load(&archive).unwrap();
+            assert!(place.store.damaged_images().unwrap().is_empty(), "{first_reader}");
             assert!(place.store.has_layer_blobs("x:1").unwrap(), "{first_reader}");
             assert!(place.save(&["x:1"]) == saved, "{first_reader}");
         }
