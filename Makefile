@@ -20,9 +20,10 @@ NODES    ?= 1000
 TASKS    ?= $(NODES)00
 WAITING  ?= 0
 
-# The commit that the built programs show. An archive of the sources has it in a file.
+# The commit that programs for users show. An archive of the sources has it in a file.
+# `make build` sets none, so that it shares all compiled crates with the tests and with plain cargo.
 COMMIT = $(shell grep -v Format deploy/release/commit || git describe --always --dirty=+ --abbrev=12 --exclude='*' 2>/dev/null)
-build dist release: export SKEP_COMMIT = $(COMMIT)
+dist release: export SKEP_COMMIT = $(COMMIT)
 
 .PHONY: $(shell grep -oE '^[a-z0-9-]+:' Makefile | tr -d :)
 

@@ -48,7 +48,7 @@ pub const RESTART_STATUS: u8 = 75;
 pub fn version() -> ProgramVersion {
     ProgramVersion {
         version: crate::VERSION.to_owned(),
-        // Set by `make`. Not read from git here, because each commit would then rebuild this crate.
+        // Set by `make dist` and `make release`. Not read from git, because each commit would rebuild this crate.
         commit: option_env!("SKEP_COMMIT").unwrap_or_default().to_owned(),
         wire_version: skep_proto::formats::WIRE,
         disk_version: skep_proto::formats::DISK,
