@@ -12,6 +12,7 @@ use skep_proto::id::{NodeId, TaskId, task_container_id};
 use skep_proto::v1::{self, Task, TaskState};
 use skep_state::{FindError, State};
 use skep_worker::images::PORT;
+use tokio_util::sync::CancellationToken;
 
 use crate::identity::{self, Dialer};
 use crate::node::Node;
@@ -134,10 +135,11 @@ pub(crate) async fn connect(node: &Node, other: &EngineNode) -> Result<NodeConne
     let member = node.member().ok_or_else(|| unreachable("this node is in no swarm"))?;
     let address: IpAddr = address.parse().map_err(|_| unreachable("its address is not known"))?;
     let address = SocketAddr::new(address, PORT).to_string();
-    let channel = Dialer::new(member.identity()).node_channel(&address, id, CONNECT_TIMEOUT);
+    let abandoned = CancellationToken::new();
+    let channel = Dialer::new(member.identity()).until(abandoned.clone()).node_channel(&address, id, CONNECT_TIMEOUT);
     let channel = channel.map_err(|error| unreachable(&error.to_string()))?;
     let proofs = member.manager().map(|manager| manager.proofs()).unwrap_or_default();
-    engine_server::connect(channel, proofs).await.map_err(|status| {
+    engine_server::connect(channel, proofs, abandoned.drop_guard()).await.map_err(|status| {
         let cause = identity::connection_error(&status).or_else(|| identity::explain(&status));
         unreachable(&text::message(cause.as_deref().unwrap_or(status.message()), MAX_ERROR_CHARS))
     })

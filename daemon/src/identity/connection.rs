@@ -46,13 +46,18 @@ pub(super) struct Revocable<P> {
     stream: TlsStream<TcpStream>,
     /// What is known about the other end.
     pub(super) peer: P,
-    /// One future, which returns the reason. The set polls it only after a wake-up, and not for each read and write.
+    /// Each future returns a reason. The set polls it only after a wake-up, and not for each read and write.
     revoked: FuturesUnordered<BoxFuture<'static, &'static str>>,
 }
 
 impl<P> Revocable<P> {
     pub(super) fn new(stream: TlsStream<TcpStream>, peer: P, revoked: BoxFuture<'static, &'static str>) -> Self {
         Self { stream, peer, revoked: [revoked].into_iter().collect() }
+    }
+
+    /// The connection also fails when this future is ready.
+    pub(super) fn revoke_on(&self, revoked: BoxFuture<'static, &'static str>) {
+        self.revoked.push(revoked);
     }
 
     fn unless_revoked(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {

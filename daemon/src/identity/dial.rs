@@ -20,12 +20,15 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as TlsError};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
 use super::connection::{Revocable, rights_lost};
 use super::{Error, Holder, clock};
 use crate::addresses::with_port;
 
+/// How long an abandoned connection may still send what was written to it.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size limit of an answer. Certificates are much smaller.
 pub(super) const MAX_ANSWER: usize = 64 * 1024;
 
@@ -76,18 +79,26 @@ pub struct Dialer {
     holder: Holder,
     /// The local address of connections to managers. `None`: the kernel chooses it.
     source: Option<IpAddr>,
+    /// See [`Dialer::until`].
+    abandoned: CancellationToken,
 }
 
 impl Dialer {
     /// A dialer for a node.
     pub fn new(holder: Holder) -> Self {
-        Self { holder, source: None }
+        Self { holder, source: None, abandoned: CancellationToken::new() }
     }
 
     /// Connects to managers from this address of the machine. Managers limit the connections of each address.
     #[must_use]
     pub fn with_source(self, address: IpAddr) -> Self {
         Self { source: Some(address), ..self }
+    }
+
+    /// Closes the connections of [`Dialer::node_channel`] soon after `abandoned` is cancelled. Dropping a call does not
+    /// end it while the stream of its request is blocked.
+    pub(crate) fn until(self, abandoned: CancellationToken) -> Self {
+        Self { abandoned, ..self }
     }
 
     /// The identity of the node.
@@ -117,15 +128,22 @@ impl Dialer {
     /// The address is not valid.
     pub fn node_channel(&self, address: &str, node_id: &NodeId, deadline: Duration) -> io::Result<Channel> {
         let endpoint = endpoint(address)?;
-        let (holder, address, node_id) = (self.holder.clone(), address.to_owned(), node_id.to_owned());
+        let (dialer, address, node_id) = (self.clone(), address.to_owned(), node_id.to_owned());
         Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-            let (holder, address, node_id) = (holder.clone(), address.clone(), node_id.clone());
+            let (Dialer { holder, abandoned, .. }, address, node_id) =
+                (dialer.clone(), address.clone(), node_id.clone());
             async move {
                 let identity = holder.current();
                 identity.check_expiry(holder.clock().now())?;
                 let config = super::tls::for_node(&identity, &node_id, holder.clock())?;
                 let stream = connect(&address, config, deadline).await?;
-                of_this_cluster(&holder, &address, stream).map(TokioIo::new)
+                let stream = of_this_cluster(&holder, &address, stream)?;
+                stream.revoke_on(Box::pin(async move {
+                    abandoned.cancelled().await;
+                    tokio::time::sleep(FLUSH_TIMEOUT).await;
+                    "the connection is no longer used"
+                }));
+                Ok::<_, ConnectError>(TokioIo::new(stream))
             }
         })))
     }

@@ -16,9 +16,10 @@ use skep_proto::v1::ApiData;
 use skep_proto::v1::node_api_client::NodeApiClient;
 use skep_proto::v1::node_api_server::NodeApi;
 use skep_worker::Worker;
-use tokio::io::{AsyncRead, AsyncWriteExt, DuplexStream, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWriteExt, DuplexStream, Join};
 use tokio::sync::mpsc;
 use tokio_util::io::{ReaderStream, StreamReader};
+use tokio_util::sync::DropGuard;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
@@ -35,12 +36,15 @@ const BUFFER: usize = 64 << 10;
 /// The most connections that wait until the API accepts them.
 const BACKLOG: usize = 128;
 
+/// The input and the output of a connection. They are separate, so that one can fail while the other is blocked.
+type Connection = Join<DuplexStream, DuplexStream>;
+
 /// The connections of managers, for [`skep_api::serve`].
-pub(crate) struct Connections(mpsc::Receiver<DuplexStream>);
+pub(crate) struct Connections(mpsc::Receiver<Connection>);
 
 /// Passes the connections of managers to the API.
 #[derive(Clone)]
-pub(crate) struct EngineServer(mpsc::Sender<DuplexStream>);
+pub(crate) struct EngineServer(mpsc::Sender<Connection>);
 
 /// The two ends of the queue of accepted connections.
 pub(crate) fn queue() -> (EngineServer, Connections) {
@@ -49,10 +53,10 @@ pub(crate) fn queue() -> (EngineServer, Connections) {
 }
 
 impl axum::serve::Listener for Connections {
-    type Io = DuplexStream;
+    type Io = Connection;
     type Addr = ();
 
-    async fn accept(&mut self) -> (DuplexStream, ()) {
+    async fn accept(&mut self) -> (Connection, ()) {
         match self.0.recv().await {
             Some(connection) => (connection, ()),
             // The daemon is stopping.
@@ -125,9 +129,8 @@ impl EngineServer {
         incoming: Streaming<ApiData>,
         revoked: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Response<<Self as NodeApi>::OpenConnectionStream>, Status> {
-        let (connection, peer) = tokio::io::duplex(BUFFER);
-        let (output, input) = tokio::io::split(peer);
-        let queued = self.0.try_send(connection);
+        let ((input, reader), (writer, output)) = (tokio::io::duplex(BUFFER), tokio::io::duplex(BUFFER));
+        let queued = self.0.try_send(tokio::io::join(reader, writer));
         queued.map_err(|_| Status::resource_exhausted("too many connections wait for the API of this node"))?;
         let revoked = revoked.boxed().shared();
         tokio::spawn(futures::future::select(revoked.clone(), receive(incoming, input).boxed()).map(drop));
@@ -136,11 +139,15 @@ impl EngineServer {
 }
 
 /// Opens a connection to the Engine API of the node at the other end of `channel`. `proofs`: see
-/// [`skep_manager::Manager::proofs`].
+/// [`skep_manager::Manager::proofs`]. `in_use` is dropped with the connection.
 ///
 /// # Errors
 /// The node can't be reached, or refuses the call.
-pub(crate) async fn connect(channel: Channel, proofs: Vec<(u64, Vec<u8>)>) -> Result<NodeConnection, Status> {
+pub(crate) async fn connect(
+    channel: Channel,
+    proofs: Vec<(u64, Vec<u8>)>,
+    in_use: DropGuard,
+) -> Result<NodeConnection, Status> {
     let (writer, output) = tokio::io::duplex(BUFFER);
     let mut request = Request::new(send(output));
     for (raft_id, proof) in proofs {
@@ -153,6 +160,7 @@ pub(crate) async fn connect(channel: Channel, proofs: Vec<(u64, Vec<u8>)>) -> Re
         // The text of the node's error is not trusted, and endless empty messages would keep this node busy.
         Ok(_) | Err(_) => Err(io::Error::from(io::ErrorKind::ConnectionAborted)),
     });
+    let incoming = incoming.map(move |data| (data, &in_use).0);
     let reader: Pin<Box<dyn AsyncRead + Send>> = Box::pin(StreamReader::new(incoming));
     Ok(tokio::io::join(reader, writer))
 }
@@ -164,7 +172,7 @@ fn send(output: impl AsyncRead + Send + 'static) -> impl Stream<Item = ApiData> 
 }
 
 /// Writes the received bytes until one of the ends closes the connection.
-async fn receive(incoming: Streaming<ApiData>, mut input: WriteHalf<DuplexStream>) {
+async fn receive(incoming: Streaming<ApiData>, mut input: DuplexStream) {
     let bytes = incoming.map(|message| message.map(|message| message.data).map_err(io::Error::other));
     // Ignored: both ends notice that the connection has closed.
     let _ = tokio::io::copy(&mut StreamReader::new(bytes), &mut input).await;
@@ -178,6 +186,16 @@ mod tests {
     use skep_proto::v1::node_api_server::NodeApiServer;
 
     use super::*;
+
+    #[tokio::test]
+    async fn output_fails_when_the_manager_has_gone_while_input_is_blocked() -> Result<(), Box<dyn std::error::Error>> {
+        let (server, mut connections) = queue();
+        let mut request = Request::new(futures::stream::repeat(ApiData { data: vec![0_u8; BUFFER].into() }).take(4));
+        request.extensions_mut().insert(Peer { node_id: "n".into(), role: Role::Manager, cluster_id: "c".into() });
+        drop(NodeApiClient::new(NodeApiServer::new(server)).open_connection(request).await?);
+        assert!(connections.0.try_recv()?.write_all(b"output").await.is_err());
+        Ok(())
+    }
 
     #[tokio::test]
     async fn only_managers_get_a_connection() {
