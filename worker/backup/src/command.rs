@@ -84,7 +84,7 @@ pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Resu
     let program = ExecSpec { args, ..ExecSpec::default() };
     let config = ExecConfig { program, stdout: true, stderr: true, ..ExecConfig::default() };
     let id = engine.containers().create_exec(container, config)?;
-    let streams = engine.containers().start_exec(&id, false, true, None).await?;
+    let streams = engine.containers().start_exec(&id, false, true, None, None).await?;
     let (mut output, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);
     if let Some(mut streams) = streams {
         let read = async {

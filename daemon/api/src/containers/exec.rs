@@ -5,9 +5,8 @@ use axum::extract::{Extension, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
 use bollard_stubs::models;
 use bytes::Bytes;
-use http::StatusCode;
+use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
-use skep_common::Hinted;
 use skep_engine::{Engine, ExecConfig};
 use skep_runtime::ExecSpec;
 use tokio_util::sync::CancellationToken;
@@ -18,9 +17,14 @@ use crate::protocol::body::{JsonBody, OptionalJson};
 use crate::protocol::params::{Params, Path};
 use crate::{ApiError, ApiVersion};
 
-/// The parameter with which a manager asks about a process that it does not know: its uptime in milliseconds. The
-/// restart of that manager may have cut the streams of an older process.
-pub(crate) const MANAGER_UPTIME: &str = "managerUptime";
+/// The header with which a manager identifies itself in requests about a process. Its value changes with each restart.
+pub(crate) const RELAY: &str = "skep-relay";
+/// The parameter with which a manager confirms that it has sent all output of a process to the client.
+pub(crate) const DELIVERED: &str = "delivered";
+
+fn relay(headers: &HeaderMap) -> Option<&str> {
+    headers.get(RELAY)?.to_str().ok().filter(|value| skep_proto::id::is_id(value))
+}
 
 pub(crate) async fn create(
     State(engine): State<Engine>,
@@ -67,6 +71,8 @@ pub(crate) async fn start(
     mut request: Request,
 ) -> Result<Response, ApiError> {
     let upgrade = Upgrade::take(&mut request);
+    // Without an upgrade, HTTP tells the client whether the output is complete.
+    let relay = relay(request.headers()).filter(|_| upgrade.is_some()).map(str::to_owned);
     let OptionalJson(body) = OptionalJson::<models::ExecStartConfig>::from_request(request, &()).await?;
     let body = body.unwrap_or_default();
     let detached = body.detach.unwrap_or(false);
@@ -75,7 +81,7 @@ pub(crate) async fn start(
     let raw = body.tty.unwrap_or(false);
     let config = engine.containers().inspect_exec(&id).await?.config;
     let keys = config.program.tty.then(|| DetachKeys::parse(&config.detach_keys)).transpose()?;
-    let streams = engine.containers().start_exec(&id, detached, raw, size(body.console_size)).await?;
+    let streams = engine.containers().start_exec(&id, detached, raw, size(body.console_size), relay.as_deref()).await?;
     Ok(match streams {
         Some(stream) => {
             connect_client(ending, version, upgrade, AttachTarget::Program(stream), raw, keys, Bytes::new())
@@ -108,20 +114,16 @@ pub(crate) async fn inspect(
     State(ending): State<CancellationToken>,
     Path(id): Path,
     params: Params,
+    headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
     // The streams were cut, and Docker's client takes a missing exit code for 0.
     if ending.is_cancelled() {
         return Err(ApiError::unavailable("the daemon is stopping, so the input and output of exec may be incomplete"));
     }
-    let exec = engine.containers().inspect_exec(&id).await?;
-    if let Ok(uptime) = params.number(MANAGER_UPTIME)
-        && exec.attached_at.is_some_and(|at| at.elapsed().as_millis() > u128::from(uptime))
-    {
-        return Err(ApiError::unavailable(Hinted::new(
-            "the manager has restarted since exec began, so its input and output may be incomplete",
-            "the process may still run; check that before you start it again",
-        )));
+    if params.flag(DELIVERED) {
+        engine.containers().confirm_exec_output(&id, relay(&headers))?;
     }
+    let exec = engine.containers().inspect_exec_through(&id, relay(&headers)).await?;
     let program = &exec.config.program;
     let (entrypoint, arguments) = program.args.split_first().map_or(("", &[][..]), |(first, rest)| (first, rest));
     Ok(Json(json!({

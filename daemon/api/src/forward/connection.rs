@@ -1,12 +1,14 @@
 //! Sends requests to the Engine API of another node, and passes on its validated responses, streams included.
 
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
-use futures::TryStreamExt as _;
-use http::{StatusCode, Uri};
+use futures::future::BoxFuture;
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::{HeaderValue, StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
@@ -17,6 +19,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 use super::answer::{self, Expected};
 use super::forwarder::Forwarder;
 use crate::containers::attach::{LINGER, copy_streams};
+use crate::containers::exec::{DELIVERED, RELAY};
 use crate::facilities::EngineNode;
 use crate::system::unsupported::page_not_found;
 use crate::{ApiError, ApiVersion};
@@ -93,6 +96,11 @@ async fn exchange(
     let headers = request.headers().iter().filter(|(name, _)| REQUEST_HEADERS.contains(&name.as_str()));
     let headers = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
     *request.headers_mut() = headers;
+    if expected.exec_id.is_some()
+        && let Ok(relay) = HeaderValue::from_str(&forwarder.relay)
+    {
+        request.headers_mut().insert(RELAY, relay);
+    }
     let mut answer = sender.send_request(request).await.map_err(failed)?;
     let program = hyper::upgrade::on(&mut answer);
     let response = answer::check(forwarder, node, expected, answer.map(Body::new)).await?;
@@ -100,17 +108,44 @@ async fn exchange(
         && let Some(client) = client
     {
         let (execs, exec_id, node_id) = (forwarder.execs.clone(), expected.exec_id.clone(), node.id.clone());
+        let confirmation = exec_id.as_deref().map(|id| confirm_output(forwarder.clone(), node.clone(), version, id));
         tokio::spawn(forwarder.ending.clone().run_until_cancelled_owned(async move {
             if let (Ok(client), Ok(program)) = tokio::join!(client, program) {
                 let (output, input) = tokio::io::split(TokioIo::new(program));
                 let output = ReaderStream::with_capacity(output, MAX_BUFFERED)
                     .inspect_err(|_| exec_id.iter().for_each(|id| execs.record_interruption(id, &node_id)));
-                let program = tokio::io::join(StreamReader::new(output), input);
-                copy_streams(TokioIo::new(client), program, (), exec_id.is_some().then_some(LINGER)).await;
+                // The end is read only when everything before it was written to the client.
+                let (delivered, mut is_delivered) = tokio::sync::mpsc::channel(1);
+                let end = futures::stream::poll_fn(move |_| {
+                    let _ = delivered.try_send(());
+                    Poll::Ready(None)
+                });
+                let program = tokio::io::join(StreamReader::new(output.chain(end)), input);
+                let linger = exec_id.is_some().then_some(LINGER);
+                let confirm = async move {
+                    if let Some(confirmation) = confirmation
+                        && is_delivered.recv().await.is_some()
+                    {
+                        confirmation.await;
+                    }
+                };
+                tokio::join!(copy_streams(TokioIo::new(client), program, (), linger), confirm);
             }
         }));
     }
     Ok(response)
+}
+
+/// Tells a node that all output of a process was sent to the client, which may ask another manager for the exit code.
+/// Boxed, because it calls [`exchange`] again.
+fn confirm_output(forwarder: Forwarder, node: EngineNode, version: ApiVersion, id: &str) -> BoxFuture<'static, ()> {
+    let path = format!("/exec/{id}/json?{DELIVERED}=1");
+    Box::pin(async move {
+        let Ok(uri) = path.parse::<Uri>() else { return };
+        if let Err(error) = get(&forwarder, &node, version, &uri).await {
+            tracing::debug!(node.id = node.id.as_str(), error = %error.message, "the output of exec is not confirmed");
+        }
+    })
 }
 
 /// The JSON document at this path of a node.

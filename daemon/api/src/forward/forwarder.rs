@@ -33,8 +33,8 @@ pub(super) struct Forwarder {
     /// Lists of containers have those of all nodes unless the client asks for another scope.
     pub(super) list_all_containers: bool,
     pub(super) execs: ExecNodes,
-    /// When this daemon began to pass requests on.
-    pub(super) started: Instant,
+    /// A random id, by which other nodes recognise the manager that carries the streams of a process.
+    pub(super) relay: String,
     pub(super) silent_nodes: SilentNodes,
     /// Cancelled when the daemon stops; closes the connections to other nodes.
     pub(super) ending: CancellationToken,

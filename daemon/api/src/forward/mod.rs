@@ -13,7 +13,6 @@ mod lists;
 mod search;
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::Router;
 use axum::extract::{Extension, FromRequest, Request, State};
@@ -24,7 +23,6 @@ use skep_common::Hinted;
 use skep_engine::Engine;
 use tokio_util::sync::CancellationToken;
 
-use crate::containers::exec::MANAGER_UPTIME;
 use crate::facilities::{EngineNode, OtherNodes};
 use crate::protocol::body::JsonBody;
 use crate::protocol::query::{parameter, set_parameter, take_filter, with_path};
@@ -63,9 +61,8 @@ pub(crate) fn router(
     list_all_containers: bool,
     ending: CancellationToken,
 ) -> Router {
-    let (execs, started, silent_nodes) = (ExecNodes::default(), Instant::now(), SilentNodes::default());
-    let forwarder =
-        Forwarder { local, table, engine, others, list_all_containers, execs, started, silent_nodes, ending };
+    let (execs, relay, silent_nodes) = (ExecNodes::default(), skep_proto::id::new(), SilentNodes::default());
+    let forwarder = Forwarder { local, table, engine, others, list_all_containers, execs, relay, silent_nodes, ending };
     Router::new().fallback(answer).with_state(Arc::new(forwarder))
 }
 
@@ -324,8 +321,7 @@ async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &
         Some(exec) => Ok(Destination::Node(forwarder.others.node(exec.node_id.as_str())?, uri.clone())),
         None => {
             let Some(node) = search::exec(forwarder, version, id).await? else { return Ok(Destination::Here(None)) };
-            let uri = set_parameter(uri, MANAGER_UPTIME, &forwarder.started.elapsed().as_millis().to_string());
-            Ok(Destination::Node(node, uri.ok_or_else(|| ApiError::bad_request("invalid query"))?))
+            Ok(Destination::Node(node, uri.clone()))
         }
     }
 }

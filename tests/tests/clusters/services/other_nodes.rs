@@ -252,26 +252,46 @@ fn exec_takes_the_name_of_a_service(cluster: &Cluster) -> Result<()> {
     skep("service rm single").map(drop)
 }
 
-/// The manager can't know whether the client got all output before the restart.
-fn a_restarted_manager_reports_no_success_of_an_earlier_exec(cluster: &Cluster) -> Result<()> {
+/// Only the manager that carries the streams knows whether the client has got all output.
+fn exec_succeeds_only_with_all_output(cluster: &Cluster) -> Result<()> {
     let ask = |node: &str, method: &str, path: &str, body: Option<serde_json::Value>| {
         request(UnixStream::connect(cluster.lab.socket(node))?, method, path, body.as_ref(), DEADLINE)
     };
-    let exec = || -> Result<String> {
-        let (_, created) = ask("n2", "POST", "/containers/mine/exec", Some(json!({ "Cmd": ["true"] })))?;
+    let start = |command: &str| -> Result<(String, UnixStream)> {
+        let config = json!({ "Cmd": [command], "AttachStdin": true, "AttachStdout": true });
+        let (_, created) = ask("n1", "POST", "/containers/n2/mine/exec", Some(config))?;
         let id = created["Id"].as_str().context("no id")?;
-        ensure!(ask("n2", "POST", &format!("/exec/{id}/start"), Some(json!({})))?.0 == 200);
-        Ok(format!("/exec/{id}/json"))
+        let mut stream = UnixStream::connect(cluster.lab.socket("n1"))?;
+        stream.set_read_timeout(Some(DEADLINE))?;
+        write!(stream, "POST /exec/{id}/start HTTP/1.1\r\nHost: n1\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n")?;
+        let mut status = [0; 12];
+        stream.read_exact(&mut status)?;
+        ensure!(status.ends_with(b"101"), "{}", String::from_utf8_lossy(&status));
+        Ok((format!("/exec/{id}/json"), stream))
     };
-    let earlier = exec()?;
+    let ends = |node: &str, path: &str, code: i32| {
+        eventually("the exit code", || {
+            let (_, answer) = ask(node, "GET", path, None)?;
+            ensure!(answer["Running"] == false && answer["ExitCode"] == code, "{answer}");
+            Ok(())
+        })
+    };
+    let (complete, mut stream) = start("hostname")?;
+    stream.read_to_end(&mut Vec::new())?;
+    ends("n2", &complete, 0)?;
+
+    // The client dies while both directions are blocked.
+    let (blocked, mut stream) = start("cat")?;
+    stream.set_write_timeout(Some(std::time::Duration::from_secs(1)))?;
+    ensure!(std::io::copy(&mut std::io::repeat(0), &mut stream).is_err());
+    drop(stream);
+    ends("n1", &blocked, 0)?;
+
+    // After its restart, n1 knows as little as any other manager.
+    let (cut, _stream) = start("cat")?;
     cluster.lab.restart_daemon("n1")?;
-    eventually("the states of both processes", || {
-        let (status, answer) = ask("n1", "GET", &earlier, None)?;
-        ensure!(status == 503 && answer.to_string().contains("has restarted"), "{answer}");
-        let (_, answer) = ask("n1", "GET", &exec()?, None)?;
-        ensure!(answer["ExitCode"] == 0, "{answer}");
-        Ok(())
-    })
+    ends("n1", &complete, 0)?;
+    ends("n1", &cut, 255)
 }
 
 #[test]
@@ -344,7 +364,7 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
             == cluster.skep("n1", &["exec", "n2/mine", "hostname"])?
     );
     ensure!(cluster.skep("n1", &["exec", "mine", "hostname"]).is_err(), "a name of another node's user was found");
-    a_restarted_manager_reports_no_success_of_an_earlier_exec(&cluster)?;
+    exec_succeeds_only_with_all_output(&cluster)?;
     let started = || run(&cluster, "inspect --format {{.State.StartedAt}} n2/mine");
     let before = started()?;
     run(&cluster, "restart -t 0 n2/mine")?;

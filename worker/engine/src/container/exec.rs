@@ -39,7 +39,9 @@ const MAX_LATE_BYTES: usize = 2 << 20;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long a program that was started may have no process.
 const PROCESS_START_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval of checks for the process id.
+/// How long a question about an ended program waits for the confirmation of its relay, which needs a new connection.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval of checks for the process id, and for that confirmation.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes read from a program at once, and the size of its pipes. The kernel provides this memory only when it is used.
 const CHUNK: usize = 256 << 10;
@@ -81,8 +83,8 @@ pub struct ExecInfo {
     pub exit_code: Option<i32>,
     /// Process id on the node; 0: not started.
     pub pid: i32,
-    /// When a client was connected to its streams; `None`: it is detached, or not started.
-    pub attached_at: Option<Instant>,
+    /// The manager that passes its streams on, until it confirms that it has sent all output to the client.
+    pub relay: Option<String>,
 }
 
 #[derive(Debug)]
@@ -196,6 +198,39 @@ impl Containers {
         }
     }
 
+    /// Like [`Self::inspect_exec`], for a client that asks through `relay`. The failure of another relay looks like the
+    /// end of the output, and Docker's client takes a missing exit code for 0. So without the confirmation of that
+    /// relay, the code is 255, also while the program runs.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub async fn inspect_exec_through(&self, id: &str, relay: Option<&str>) -> Result<ExecInfo> {
+        let until = Instant::now() + CONFIRMATION_TIMEOUT;
+        loop {
+            let info = self.inspect_exec(id).await?;
+            if info.relay.is_none() || info.relay.as_deref() == relay || info.exit_code.is_some_and(|code| code != 0) {
+                return Ok(info);
+            }
+            if info.running || Instant::now() >= until {
+                return Ok(ExecInfo { exit_code: Some(EXIT_UNKNOWN), ..info });
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Records that `relay` has sent all output of an ended program to its client.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub fn confirm_exec_output(&self, id: &str, relay: Option<&str>) -> Result<()> {
+        let entry = self.0.execs.find(id)?;
+        let mut info = entry.info.lock();
+        if !info.running && info.relay.as_deref() == relay {
+            info.relay = None;
+        }
+        Ok(())
+    }
+
     /// The programs that run in a container.
     pub fn execs_of(&self, container: &str) -> Vec<String> {
         let runs = |entry: &Arc<ExecEntry>| entry.container.id == container && entry.info.lock().running;
@@ -203,7 +238,7 @@ impl Containers {
     }
 
     /// Starts a program. Its streams are those of [`crate::Attachment::stream`]; none if it is detached. `raw`: its
-    /// output comes without frames.
+    /// output comes without frames. `relay`: see [`ExecInfo::relay`].
     ///
     /// # Errors
     /// `Conflict` if it was started before and is detached now. An attached client reads that in the stream, as with
@@ -214,6 +249,7 @@ impl Containers {
         detached: bool,
         raw: bool,
         size: Option<(u16, u16)>,
+        relay: Option<&str>,
     ) -> Result<Option<ExecStreams>> {
         let entry = self.0.execs.find(id)?;
         stream_thread::admit(&entry.container.id, std::time::Instant::now())
@@ -225,7 +261,7 @@ impl Containers {
                 Err(format!("Error: Exec command {id} {state}"))
             } else {
                 info.running = true;
-                info.attached_at = (!detached).then(Instant::now);
+                info.relay = relay.filter(|_| !detached).map(str::to_owned);
                 Ok(ExecSpec {
                     detached,
                     terminal_size: size.or(info.config.program.terminal_size),
