@@ -91,12 +91,17 @@ impl ProcessId {
 
     /// Sends a signal. Returns `None` if the process is gone, or the kernel refuses.
     pub(crate) fn signal(&self, signal: i32) -> Option<()> {
+        send_signal(&self.open()?, signal).ok()
+    }
+
+    /// A pidfd of the process, unless its parent has reaped it.
+    pub(crate) fn open(&self) -> Option<OwnedFd> {
         let handle = pidfd_open(Pid::from_raw(self.pid)?, PidfdFlags::empty()).ok()?;
         // Checked with the pidfd open, so that the signal can't reach a process that reuses the number. A zombie
         // counts: its other threads may run.
         let stat = Stat::from_file(format!("/proc/{}/stat", self.pid)).ok()?;
         let is_same = self.boot == boot_id() && stat.starttime == self.start_time;
-        is_same.then(|| send_signal(&handle, signal).ok())?
+        is_same.then_some(handle)
     }
 }
 
@@ -151,6 +156,10 @@ impl Dirs {
     /// The [`ProcessId`] of the container's process 1.
     pub(crate) fn init_pid(&self) -> PathBuf {
         self.run.join("init.json")
+    }
+    /// The shim's answer about a program that was executed, for the time in which the container blocks the shim.
+    pub(crate) fn running(&self) -> PathBuf {
+        self.run.join("running.json")
     }
     pub(crate) fn record(&self) -> PathBuf {
         self.state.join(RECORD)

@@ -11,6 +11,7 @@ mod files;
 mod resources;
 mod shim_socket;
 mod streams;
+mod unblock;
 mod zygote;
 
 use std::fs;
@@ -42,7 +43,7 @@ use shim_socket::{ask, connect};
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// A suitable [`Config::answer_timeout`] for a node with busy processors.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Without an answer of its shim in this time, a container that has to stop counts as running.
+/// Without an answer of its shim in this time, a container that is ending or has to stop counts as running.
 const STOP_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest that killed processes may take to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -252,6 +253,12 @@ impl Runtime {
     /// The kernel ignores signals to process 1 for which it has no handler, except SIGKILL and SIGSTOP.
     pub async fn signal(&self, id: &str, signal: i32) -> Result<()> {
         let (liveness, init) = (self.read_liveness(id).await?, self.inner.dirs(id).init_pid());
+        if signal == libc::SIGKILL
+            && let Some(process) = self.init(id)
+        {
+            // Not awaited, because a signal does not wait for its effect. The task has a deadline and no result.
+            tokio::spawn(self.unblock(id, process));
+        }
         // Directly, because a container that holds the lock of a pipe blocks its shim. If that fails, the shim has the
         // reason.
         let directly = self.blocking(move |_| Ok(blocking::signal_process(&init, signal)));
@@ -344,7 +351,10 @@ impl Runtime {
             {
                 // The connection closes when the shim exits.
                 let mut byte = [0u8; 1];
-                let _ = stream.read(&mut byte).await;
+                tokio::select! {
+                    _ = stream.read(&mut byte) => {}
+                    () = Box::pin(self.unblock_after_exit(id)) => {}
+                }
             }
         }
     }
@@ -361,7 +371,16 @@ impl Runtime {
             Liveness::Exited(exit) => return Ok(State::Exited(exit)),
             Liveness::Alive => {}
         }
-        match self.request(id, Request::State, answer_timeout).await {
+        // A container that has started can block its shim. That is asked only if the exit status is about to be known.
+        let answer = match read::<ShimResponse>(&self.inner.dirs(id).running()) {
+            Ok(Some(stored)) if self.init(id).is_some_and(|init| init.alive()) => Ok(stored),
+            Ok(Some(stored)) => match self.request(id, Request::State, STOP_ANSWER_TIMEOUT).await {
+                Err(Error::Unresponsive(_)) => Ok(stored),
+                answer => answer,
+            },
+            Ok(None) | Err(_) => self.request(id, Request::State, answer_timeout).await,
+        };
+        match answer {
             Ok(ShimResponse::Running { pid, started_at }) => Ok(State::Running { pid, started_at }),
             Ok(ShimResponse::Created) => Ok(State::Created),
             // The start failed, and the shim is about to exit.

@@ -20,7 +20,7 @@ use super::logs::{Lines, LogWriter};
 use super::protocol::{Attach, MAX_LINE, Request, ShimResponse, line};
 use super::{Error, allocation, failed, memory, reap, terminal};
 use crate::cgroup::Cgroups;
-use crate::state::{Dirs, send_signal};
+use crate::state::{Dirs, send_signal, write_atomic};
 
 /// The most clients that wait for an answer, and the most attached clients.
 const MAX_CLIENTS: usize = 64;
@@ -308,6 +308,8 @@ impl Shim {
             self.program.phase = Phase::Failed(reason.clone());
             ShimResponse::Failed { reason }
         };
+        // Ignored: without the file, the daemon asks.
+        let _ = write_atomic(&self.dirs.running(), &answer);
         let bytes = line(&answer);
         self.clients
             .retain_mut(|client| !std::mem::take(&mut client.starts) || client.stream.write_all(&bytes).is_ok());

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use skep_net_testkit::until;
-use skep_runtime::{Config, Runtime, State};
+use skep_runtime::{Config, Namespace, Runtime, State};
 
 use crate::fixture::{BINARY, Fixture, TIMEOUT, alive, cgroups, init_pid, shim_pid, zygotes};
 
@@ -144,6 +144,9 @@ async fn a_stopped_shim_does_not_block_the_client() -> Result<()> {
     let shim = shim_pid(&fixture.config, "hung")?;
     // SAFETY: a signal to the shim that this test started.
     unsafe { libc::kill(shim, libc::SIGSTOP) };
+    assert!(matches!(fixture.runtime.state("hung").await?, State::Running { started_at: Some(_), .. }));
+    // The shims of earlier versions do not write this file.
+    fs::remove_file(fixture.config.run_dir.join("hung/running.json"))?;
     let answer = tokio::time::timeout(Duration::from_secs(30), fixture.runtime.state("hung")).await?;
     assert!(matches!(answer, Err(skep_runtime::Error::Unresponsive(_))), "{answer:?}");
     fixture.runtime.remove("hung").await?;
@@ -166,6 +169,28 @@ async fn a_container_gets_its_signals_while_its_shim_is_blocked() -> Result<()> 
         signal_shim(libc::SIGCONT);
     };
     let (exit, ()) = tokio::join!(fixture.runtime.stop("hung", Duration::ZERO), unblock);
+    assert_eq!(exit?.signal, Some(libc::SIGKILL));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_process_that_blocks_the_shim_ends_with_process_1() -> Result<()> {
+    let fixture = Fixture::new()?;
+    let mut spec = fixture.shell("hung", "sleep 1000 & echo $!; echo set; wait");
+    spec.namespaces.pid = Namespace::Host;
+    fixture.start(&spec).await?;
+    fixture.printed("hung", "set").await?;
+    let holder: i32 = fixture.lines("hung").await?.first().context("no output")?.parse()?;
+    let shim = shim_pid(&fixture.config, "hung")?;
+    // SAFETY: a signal to the shim that this test started.
+    let signal_shim = |signal| unsafe { libc::kill(shim, signal) };
+    signal_shim(libc::SIGSTOP);
+    kill(init_pid(&fixture.config, "hung")?);
+    let unblock = async {
+        until("the other process is gone", || !alive(holder)).await;
+        signal_shim(libc::SIGCONT);
+    };
+    let (exit, ()) = tokio::join!(fixture.runtime.wait("hung"), unblock);
     assert_eq!(exit?.signal, Some(libc::SIGKILL));
     Ok(())
 }
