@@ -8,6 +8,9 @@
 /// Version 6 adds quotas, and the confinement of the stacks of tokens.
 pub const WIRE: u32 = 6;
 
+/// The wire version from which volumes have stamps, and the state checks their writers.
+pub const VOLUME_CHECKS: u32 = 6;
+
 /// The oldest wire version that this program works with: that of commit 17684ca1.
 pub const OLDEST_WIRE: u32 = 5;
 

@@ -7,6 +7,7 @@ mod node;
 mod put;
 mod remove;
 mod task;
+mod writers;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Command, CommandReply, Meta, ObjectKind, Refusal, RefusalReason, action};

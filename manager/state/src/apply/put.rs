@@ -231,6 +231,7 @@ impl State {
         if !task.observed().is_terminal() {
             self.check_addresses(KIND, &task.id, task_addresses(task), &Owner::Task(task.id().to_owned()))?;
         }
+        self.check_writer(old.as_deref(), task)?;
         let new = Arc::new(Task { meta, ..task.clone() });
         self.insert_task(Arc::clone(&new));
         Ok(change(KIND, &task.id, old.map(Value::Task), Value::Task(new)))

@@ -57,6 +57,7 @@ impl State {
         if new == *old {
             return Ok(None);
         }
+        self.check_writer(Some(&old), &new)?;
         new.meta = now.meta(old.meta.as_ref());
         let new = Arc::new(new);
         self.insert_task(Arc::clone(&new));

@@ -607,3 +607,20 @@ fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
     assert_eq!(ordered(&mut w, "node1"), Some(plan("/by-hand")));
     assert_eq!(claims(&w, "node1")[0].used_backup_target, "/by-hand");
 }
+
+#[test]
+fn the_state_refuses_a_second_writer_and_one_on_another_node() {
+    let mut w = World::new(2);
+    w.start("db", mounting("db", 1, &["data"]));
+    for node in ["node0", "node1"] {
+        let mut state = w.state.clone();
+        let mut accepts = |action| state.apply_action(w.index + 1, UnixTime::EPOCH, &action).is_ok();
+        let status = Some(TaskStatus { state: TaskState::Assigned.into(), ..TaskStatus::default() });
+        let mut next = Task { id: "next".into(), meta: None, node_id: node.into(), status, ..w.ready("db").remove(0) };
+        assert!(!accepts(Action::put(next.clone())), "{node}");
+        next.set_desired_state(TaskState::Ready);
+        assert!(accepts(Action::put(next)), "{node}: a held task does not write");
+        let desired_state = Some(TaskState::Running.into());
+        assert!(!accepts(Action::new(TaskChange { id: "next".into(), desired_state, ..TaskChange::default() })));
+    }
+}
