@@ -4,7 +4,7 @@ use std::path::Path;
 
 use skep_common::labels::{Labels, VOLUME_SHARED};
 
-use crate::v1::{ContainerSpec, LocalVolume, Mount, MountType, MovePhase, Volume, VolumeKind};
+use crate::v1::{ContainerSpec, LocalVolume, Mount, MountType, MovePhase, Volume, VolumeKind, VolumeStamp};
 
 /// The volume driver that each node has.
 const LOCAL_DRIVER: &str = "local";
@@ -33,6 +33,36 @@ impl Volume {
     /// Whether no task may start on the volume, because a move needs its files to stay unchanged.
     pub fn blocks_tasks(&self) -> bool {
         self.moving.as_ref().is_some_and(|moving| moving.phase() != MovePhase::Copying)
+    }
+}
+
+impl VolumeStamp {
+    /// Orders the stamps of one volume by age.
+    pub fn position(self) -> (u64, u64) {
+        (self.epoch, self.generation)
+    }
+
+    /// Whether a copy with this stamp has the data of `earlier`, or data that a user has chosen since.
+    pub fn continues(self, earlier: Self) -> bool {
+        self.epoch > earlier.epoch || self.identity == earlier.identity && self.position() >= earlier.position()
+    }
+
+    /// Whether tasks may start on a copy with this stamp.
+    pub fn satisfies(self, expected: Self) -> bool {
+        expected.generation == 0 || self.continues(expected)
+    }
+
+    /// Whether a copy with this stamp was chosen instead of one with the stamp `other`.
+    pub fn supersedes(self, other: Self) -> bool {
+        self.identity == other.identity && self.epoch > other.epoch
+    }
+
+    /// What managers expect after a move or adoption that began at this time. The time exceeds also the epochs that a
+    /// restored swarm does not know.
+    #[must_use]
+    pub fn chosen_at(self, unix_ns: i64) -> Self {
+        let epoch = self.epoch.saturating_add(1).max(u64::try_from(unix_ns).unwrap_or(0));
+        Self { epoch, generation: 0, ..self }
     }
 }
 

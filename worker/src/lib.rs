@@ -289,6 +289,7 @@ impl Worker {
             program::provide(&mut containers, &program);
             sockets.provide(&mut containers, &self.0.engine).await;
             self.0.engine.volumes().set_claims(volumes::claims(&current, &containers));
+            self.0.engine.volumes().confirm_claims(current.is_confirmed());
             self.0.engine.runtime().set_stacks(translate::stack_limits(&current));
             self.0.engine.runtime().set_reservations(translate::reservations(&containers));
             self.0.containers.reconcile(&containers);

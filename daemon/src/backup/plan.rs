@@ -208,7 +208,7 @@ fn warnings(
     }
     let missing = predecessors.iter().flat_map(|node| volumes_of(state, node)).filter(|name| !own.has_volume(name));
     warnings.extend(
-        missing.map(|name| format!("Volume {name} is missing on this node, so its task starts with an empty one.")),
+        missing.map(|name| format!("Volume {name} is missing on this node, so its task waits; see \"skep status\".")),
     );
     warnings
 }

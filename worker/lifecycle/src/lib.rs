@@ -7,6 +7,7 @@
 //! - [`Policy::after_exit`]: whether a container starts again after its end, and when;
 //! - [`found`]: what a container counts as when a daemon starts;
 //! - [`answer`]: which requests (start, stop, pause, remove, …) a container accepts in its state;
+//! - [`volume`]: whether a task may start on the data that its node has;
 //! - [`Check`] and [`Health`]: when its health check runs, and what the results mean.
 #![forbid(unsafe_code)]
 
@@ -20,6 +21,7 @@ mod recovery;
 mod request;
 mod restart;
 mod task;
+pub mod volume;
 
 pub use command::{AfterRun, Command};
 pub use exclusive::{Exclusive, conflict};

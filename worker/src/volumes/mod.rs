@@ -9,9 +9,11 @@ use std::time::Duration;
 use prost::Message as _;
 use skep_common::labels::BackupPlan;
 use skep_engine::{TaskContainer, VolumeClaims, VolumeInventory, Volumes};
+use skep_lifecycle::volume::STAMP_INTERVAL;
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{MountType, NodeVolumes, VolumeClaim, VolumeFacts};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::assignments::Assignments;
 use crate::facts::Facts;
@@ -23,6 +25,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_REPORT_BYTES: usize = 350 << 10;
 /// The most copies from before moves in a report. They take at most a fifth of it.
 const MAX_KEPT: usize = 256;
+/// The most anonymous volumes of ended tasks in a report. They take at most a tenth of it.
+const MAX_LEFT: usize = 256;
+/// Time between two checks whether such volumes have expired.
+const EXPIRY_INTERVAL: Duration = Duration::from_hours(1);
 /// How long the first report of a new daemon waits for the disk.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time of a backup is reported to the minute, because a schedule may be much shorter.
@@ -53,7 +59,39 @@ pub(crate) fn report(volumes: Volumes, facts: Facts) -> impl Future<Output = ()>
             drop(hold);
         };
         let measure = sizes::measure(&volumes, inventories.subscribe(), &sizes);
-        tokio::join!(release, measure, follow(&volumes, &facts, &inventories, sizes.subscribe()));
+        tokio::join!(
+            release,
+            measure,
+            stamp(&volumes),
+            review_anonymous(&volumes),
+            follow(&volumes, &facts, &inventories, sizes.subscribe())
+        );
+    }
+}
+
+/// Advances the stamps. Apart from `follow`, so that no report waits for a write.
+async fn stamp(volumes: &Volumes) {
+    let (mut changes, mut due) = (volumes.changes(), Instant::now() + STAMP_INTERVAL);
+    loop {
+        let is_due = Instant::now() >= due;
+        if is_due {
+            due = Instant::now() + STAMP_INTERVAL;
+        }
+        volumes.advance_stamps(is_due).await;
+        let has_claims = volumes.claims().is_some_and(|claims| !claims.is_empty());
+        tokio::select! {
+            _ = changes.changed() => {}
+            () = tokio::time::sleep_until(due), if has_claims => {}
+        }
+    }
+}
+
+/// Apart from `follow`, because it reads whole volumes.
+async fn review_anonymous(volumes: &Volumes) {
+    let mut changes = volumes.changes();
+    loop {
+        volumes.review_anonymous().await;
+        drop(tokio::time::timeout(EXPIRY_INTERVAL, changes.changed()).await);
     }
 }
 
@@ -99,7 +137,8 @@ async fn apply_plans(volumes: &Volumes, inventory: &VolumeInventory, claims: &Vo
 
 fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
     let kept = inventory.kept.iter().take(MAX_KEPT).map(|(name, at)| (name.clone(), at.as_ns())).collect();
-    let mut report = NodeVolumes { removed: inventory.removed.clone(), kept, ..NodeVolumes::default() };
+    let left = inventory.left.clone().into_iter().take(MAX_LEFT).collect();
+    let mut report = NodeVolumes { removed: inventory.removed.clone(), kept, left, ..NodeVolumes::default() };
     let mut bytes = report.encoded_len();
     for volume in &inventory.present {
         let (record, usage) = (&volume.record, sizes.get(&volume.record.name));
@@ -113,6 +152,7 @@ fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
             created_ns: record.created_ns,
             stack: record.labels.get(skep_proto::STACK_LABEL).map(|stack| format!("{stack:.64}")).unwrap_or_default(),
             is_plain: record.options.is_empty(),
+            stamp: record.stamp,
         };
         // The entry of the map has a few bytes of its own.
         bytes += record.name.len() + facts.encoded_len() + 8;

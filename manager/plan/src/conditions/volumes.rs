@@ -11,7 +11,7 @@ use skep_state::State;
 use super::finding::{Finding, FindingId, Findings};
 use super::nodes::{Danger, NodeCauses};
 use super::{explained, subjects};
-use crate::volumes::{VolumeProblem, divided, problems};
+use crate::volumes::{VolumeProblem, divided, left_behind, problems};
 
 /// A move that has switched can only go forward, and the users of the volume wait. Its target confirms within a second.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,6 +51,10 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
     for (volume, text) in divided(state) {
         let subject = subjects::volume(state, &volume.id);
         findings.add(Finding::new(&subject, ConditionKind::Ambiguous, text.message).hint(text.hint));
+    }
+    for (name, text) in left_behind(state) {
+        findings
+            .add(Finding::new(&subjects::volume(state, &name), ConditionKind::AtRisk, text.message).hint(text.hint));
     }
     for volume in state.volumes() {
         let Some(node) = state.node(NodeId::new(&volume.node_id)) else { continue };

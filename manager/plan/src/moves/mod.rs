@@ -106,7 +106,9 @@ fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
     };
     // The backups were those of other content.
     let moved_backup_ns = if record.adopt { 0 } else { volume.moved_backup_ns };
-    Volume { node_id: owner.clone(), moving, last_move, moved_backup_ns, ..volume.clone() }
+    let is_done = record.phase() == MovePhase::Done;
+    let stamp = volume.stamp.map(|stamp| if is_done { stamp.chosen_at(record.started_ns) } else { stamp });
+    Volume { node_id: owner.clone(), moving, last_move, moved_backup_ns, stamp, ..volume.clone() }
 }
 
 /// Advances all moves by one step. There are few, so no changes are tracked.

@@ -51,6 +51,8 @@ pub enum MoveError {
     SourceAway { volume: String, node: String, absence: &'static str },
     #[error("{}", Hinted::new(format!("node {node} has no volume {volume}"), restore_hint(volume)))]
     NoCopy { volume: String, node: String },
+    #[error("{}", Hinted::new(format!("node {node} lacks the newest data of volume {volume}"), adopt_hint(volume)))]
+    Mismatch { volume: String, node: String },
     #[error("{}", Hinted::new(format!("node {node} has other data under the name {volume}"), remove_hint(volume, node)))]
     Occupied { volume: String, node: String },
     #[error("{}", Hinted::new(format!("node {node} has only the content that volume {volume} had at {time}, before it moved"), FORCE))]
@@ -188,7 +190,7 @@ fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveE
     {
         return Err(MoveError::Empty { volume, keeper: keeper.name().to_owned(), node });
     }
-    let stored = state.volume(VolumeId::new(name));
+    let stored = state.volume(VolumeId::new(name)).filter(|stored| volumes::mismatch(state, stored).is_none());
     let stored =
         stored.filter(|stored| stored.node_id != target.id && stored.has_data && !volumes::is_absent(state, stored));
     match stored.and_then(|stored| state.node(stored.node_id())) {
@@ -224,6 +226,7 @@ pub(super) fn for_group(state: &State, group: &VolumeGroup, mut record: VolumeMo
         if volumes::is_absent(state, volume) {
             return Err(MoveError::NoCopy { volume: name.clone(), node: node_name(state, &volume.node_id) });
         }
+        require_newest(state, volume)?;
         require_no_job(state, volume)?;
         record.source_node_id.clone_from(&volume.node_id);
         record.volumes.push(name.clone());
@@ -271,6 +274,7 @@ pub(super) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMo
     }
     let check = || {
         for volume in group.volumes.values() {
+            require_newest(state, volume)?;
             require_no_job(state, volume)?;
             let tied = VolumeGroup::of(state, mounters, volume.clone())?;
             if let Some(added) = tied.volumes.into_keys().find(|name| !record.volumes.contains(name)) {
@@ -280,6 +284,14 @@ pub(super) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMo
         require_place(state, &group, &record.target_node_id)
     };
     check().err()
+}
+
+/// Refuses to copy other or older data: on the target, it would count as the volume.
+fn require_newest(state: &State, volume: &Volume) -> Result<(), MoveError> {
+    match volumes::mismatch(state, volume) {
+        Some(_) => Err(MoveError::Mismatch { volume: volume.id.clone(), node: node_name(state, &volume.node_id) }),
+        None => Ok(()),
+    }
 }
 
 /// Refuses to interrupt a job such as a migration. One with a schedule does not count, because it might always be

@@ -39,7 +39,7 @@ pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
         id: source.node_id.to_string(),
         meta: None,
         faults: checked_faults(faults, source),
-        volumes: volumes.map(|report| super::volumes::volumes(report, source.now)),
+        volumes: volumes.map(|report| super::volumes::volumes(report, has_isolation(source.state), source.now)),
         moves: moves.map(checked_moves),
         images: checked_image_answers(images),
     }

@@ -14,9 +14,9 @@ const MAX_NAME: usize = 255;
 const MAX_SIZE: u64 = 1 << 56;
 
 /// Leaves out what is invalid or too much. The report is partial then, so that no volume counts as missing because of
-/// that.
-pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
-    let NodeVolumes { present, mut removed, mut partial, kept } = report;
+/// that. `has_checks`: all managers know stamps and anonymous volumes.
+pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> NodeVolumes {
+    let NodeVolumes { present, mut removed, mut partial, kept, left } = report;
     let mut bytes = 0;
     let mut fits = |more: usize| {
         bytes += more;
@@ -27,6 +27,9 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
     let kept = kept.into_iter().take(MAX_VOLUMES);
     let kept = kept.filter(|(name, _)| is_name(name) && fits(name.len()));
     let kept = kept.map(|(name, at_ns)| (name, past(at_ns, now))).collect();
+    let left = left.into_iter().take(if has_checks { MAX_VOLUMES } else { 0 });
+    let left = left.filter(|(name, service)| is_name(name) && is_name(service) && fits(name.len() + service.len()));
+    let left = left.collect();
     let count = present.len();
     let checked = present.into_iter().take(MAX_VOLUMES).filter_map(|(name, facts)| {
         let VolumeFacts {
@@ -39,6 +42,7 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
             created_ns,
             stack,
             is_plain,
+            stamp,
         } = facts;
         // The next node of the volume gets these labels. Their commands run only in containers that have the volume.
         let backup_labels = BackupPlan::labels(&backup_labels);
@@ -55,12 +59,13 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
             created_ns: past(created_ns, now),
             stack,
             is_plain,
+            stamp: stamp.filter(|_| has_checks),
         };
         (is_name(&name) && fits(size)).then_some((name, facts))
     });
     let present: std::collections::BTreeMap<_, _> = checked.collect();
     partial |= present.len() < count;
-    NodeVolumes { present, removed, partial, kept }
+    NodeVolumes { present, removed, partial, kept, left }
 }
 
 /// A time in the far future becomes unknown. It is not replaced by `now`, which would differ with each report.
@@ -101,13 +106,15 @@ mod tests {
         ];
         let present = present.into_iter().map(|(name, facts)| (name.to_owned(), facts)).collect();
         let kept = ["data", "moved", "a b"].map(|name| (name.to_owned(), i64::MAX)).into();
+        let left = [("a".to_owned(), "e\x1b[2J".to_owned())].into();
         let checked = volumes(
-            NodeVolumes { present, removed: vec!["old".into(), "a/b".into()], partial: false, kept },
+            NodeVolumes { present, removed: vec!["old".into(), "a/b".into()], partial: false, kept, left },
+            true,
             UnixTime::EPOCH,
         );
         let present =
             [("data".to_owned(), VolumeFacts { size_bytes: Some(MAX_SIZE), ..VolumeFacts::default() })].into();
         let kept = [("data".to_owned(), 0), ("moved".to_owned(), 0)].into();
-        assert_eq!(checked, NodeVolumes { present, removed: vec!["old".into()], partial: true, kept });
+        assert_eq!(checked, NodeVolumes { present, removed: vec!["old".into()], partial: true, kept, left: [].into() });
     }
 }

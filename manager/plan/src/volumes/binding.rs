@@ -149,7 +149,7 @@ impl<'a> Consumer<'a> {
         let own = || state.volume(VolumeId::new(&own_id(self.name(), &binding.source)));
         let of_slot = || {
             let volume = state.volume(VolumeId::new(&slot_id(self.name(), slot, &binding.source)));
-            volume.filter(|volume| !super::is_lost(state, volume))
+            volume.filter(|volume| volume.has_data || !super::is_lost(state, volume))
         };
         match binding.reach {
             // The service may have had several replicas before.

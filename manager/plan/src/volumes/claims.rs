@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
-use skep_proto::v1::{NodeFacts, NodeState, Stack, Volume, VolumeClaim, VolumeKind};
+use skep_proto::v1::{NodeFacts, NodeState, Stack, Volume, VolumeClaim, VolumeKind, VolumeStamp};
 use skep_state::{Difference, State};
 
 use super::mounters::{Mounters, name_prefixes};
-use super::records::{changed_reports, changed_specs, reported_names};
-use super::{is_lost, read_report};
+use super::records::{changed_reports, changed_specs};
+use super::{is_lost, read_report, stamps};
 use crate::nodes::node_state;
 
 /// The claims for a node, by name. That for a directory has its path as the name.
@@ -19,12 +19,16 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
     let is_claimed = |volume: &Volume| volume.kind() != VolumeKind::Directory || must_exist(state, volume);
     for volume in state.volumes_of_node(node_id).filter(|volume| is_claimed(volume)) {
         let claim = claims.entry(volume.name().to_owned()).or_default();
-        claim.has_data |= volume.has_data && volume.kind() != VolumeKind::Slot;
+        claim.has_data |= volume.has_data;
+        if !claim.named {
+            claim.stamp = claim.stamp.into_iter().chain(volume.stamp).max_by_key(|stamp| stamp.position());
+        }
         claim.needed |= !volume.services.is_empty()
             || volume.moving.is_some()
             || state.stack(StackId::new(&volume.stack)).is_some();
         if volume.kind() == VolumeKind::Named {
             claim.named = true;
+            claim.stamp = stamps::expected(volume);
             claim.used_backup_target.clone_from(&volume.used_backup_target);
             claim.backup_pending = volume.backup_pending;
             if volume.backup_pending {
@@ -36,9 +40,16 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
     // drained node.
     let mounters = Mounters::new(state);
     read_report(state, node_id.as_str(), |report| {
-        for name in report.present.keys() {
-            if !claims.contains_key(name) && mounters.of(name).iter().any(|user| user.consumer.exists()) {
-                claims.insert(name.clone(), VolumeClaim { needed: true, ..VolumeClaim::default() });
+        for (name, copy) in &report.present {
+            if claims.contains_key(name) {
+                continue;
+            }
+            let needed = mounters.of(name).iter().any(|user| user.consumer.exists());
+            // The node remembers this also if the managers are restored from an earlier backup.
+            let chosen = state.volume(VolumeId::new(name)).and_then(|volume| volume.stamp);
+            let superseded = chosen.zip(copy.stamp).is_some_and(|(chosen, own)| chosen.supersedes(own));
+            if needed || superseded {
+                claims.insert(name.clone(), VolumeClaim { needed, superseded, ..VolumeClaim::default() });
             }
         }
         for name in report.kept.keys().filter(|name| may_be_lost(state, name)) {
@@ -53,6 +64,7 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
 fn may_be_lost(state: &State, name: &str) -> bool {
     state.volume(VolumeId::new(name)).is_some_and(|volume| {
         is_lost(state, &volume)
+            || stamps::mismatch(state, &volume).is_some()
             || state.node(volume.node_id()).is_some_and(|node| node_state(&node) != NodeState::Ready)
     })
 }
@@ -79,8 +91,14 @@ pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet
             nodes.extend(volumes.map(|volume| volume.node_id()));
         }
     }
+    for (old, new) in &difference.volumes {
+        let [before, after] = [old, new].map(|volume| lineage(volume.as_ref()?.stamp));
+        if let Some(volume) = new.as_ref().or(old.as_ref()).filter(|_| before != after) {
+            nodes.extend(state.nodes_with_volume(&volume.id).map(|node| node.id()));
+        }
+    }
     for (old, new) in &difference.node_facts {
-        if !old.iter().flat_map(reported_names).eq(new.iter().flat_map(reported_names)) {
+        if !lineages(old.as_deref()).eq(lineages(new.as_deref())) {
             nodes.extend(old.iter().chain(new).map(|facts| NodeId::new(&facts.id)));
         }
     }
@@ -95,4 +113,14 @@ pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet
         nodes.extend(state.reported_volumes(start).map(|(_, node_id)| node_id));
     }
     nodes.into_iter().map(NodeId::to_owned).collect()
+}
+
+/// The parts of a stamp that decide whether a copy is superseded.
+fn lineage(stamp: Option<VolumeStamp>) -> Option<(u64, u64)> {
+    stamp.map(|stamp| (stamp.identity, stamp.epoch))
+}
+
+fn lineages(facts: Option<&NodeFacts>) -> impl Iterator<Item = (&String, Option<(u64, u64)>)> {
+    let present = facts.and_then(|facts| facts.volumes.as_ref()).into_iter().flat_map(|report| &report.present);
+    present.map(|(name, copy)| (name, lineage(copy.stamp)))
 }

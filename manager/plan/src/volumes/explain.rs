@@ -7,8 +7,10 @@ use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
 
+use super::stamps::{Mismatch, mismatch};
+
 /// The most nodes or services that a message names.
-const MAX_NAMES: usize = 8;
+pub(super) const MAX_NAMES: usize = 8;
 
 /// The nodes that have a volume. `None`: the node does not report its volumes.
 pub(super) type Holders = BTreeMap<OwnedNodeId, Option<VolumeFacts>>;
@@ -16,10 +18,20 @@ pub(super) type Holders = BTreeMap<OwnedNodeId, Option<VolumeFacts>>;
 /// The data of a volume is not where it was. `others`: the nodes that have a volume with its name.
 pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinted {
     let (id, name, node) = (&volume.id, volume.name(), &volume.hostname);
-    let why = match state.node(volume.node_id()) {
-        None => format!("its node {node} was removed"),
-        Some(_) => format!("node {node} does not have it"),
+    let mismatch = mismatch(state, volume);
+    let why = match (state.node(volume.node_id()), &mismatch) {
+        (None, _) => format!("its node {node} was removed"),
+        (_, None) => format!("node {node} does not have it"),
+        (_, Some(Mismatch::Replaced)) => format!("node {node} has another volume with this name"),
+        (_, Some(Mismatch::Older)) => format!("node {node} has older data than its tasks have last used"),
+        (_, Some(Mismatch::Superseded(other))) => {
+            format!("the copy on node {node} was given up for that on node {}", node_name(state, other))
+        }
     };
+    if volume.kind() == VolumeKind::Slot {
+        let hint = format!("restore it on that node, or let the replica start without this data: skep volume rm {id}");
+        return Hinted::new(format!("volume {id} is missing: {why}"), hint);
+    }
     if volume.kind() == VolumeKind::Directory {
         let hint = format!("to start on another node without this data: skep volume rm {id}");
         return Hinted::new(format!("directory {name} is missing: {why}"), hint);
@@ -32,6 +44,10 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         }
         None => why,
     };
+    if mismatch.is_some() {
+        let hint = format!("restore a backup, or choose among the data on {}: {adopt}", holders(state, others));
+        return Hinted::new(format!("volume {name} is missing: {why}"), hint);
+    }
     match others.is_empty() {
         true => Hinted::new(
             format!("volume {name} is missing: {why}"),
@@ -42,6 +58,14 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
             format!("choose the data to use: {adopt}"),
         ),
     }
+}
+
+/// No node has reported the name, but one that is away has never reported its volumes.
+pub(super) fn unreported(name: &str, node: &str) -> Hinted {
+    Hinted::new(
+        format!("volume {name} may be on node {node}, which is away and has not reported its volumes"),
+        format!("start or remove that node, or begin with an empty volume on another one: skep volume create {name}"),
+    )
 }
 
 /// Several nodes have a volume with this name.

@@ -20,7 +20,8 @@
 //!    applies its plan for backups, and creates no empty directory in the place of lost data
 //!    (`worker/engine/src/volumes/swarm.rs`).
 //! 5. The object ends when the node reports that a user has removed the volume (`manager/plan/src/volumes/upkeep.rs`).
-//!    If it is gone without that, it is missing, and tasks wait.
+//!    If it is gone without that, it is missing, and tasks wait. So they do if the stamp of the node's copy shows other
+//!    or older data (`manager/plan/src/volumes/stamps.rs`).
 
 mod binding;
 mod check;
@@ -30,6 +31,7 @@ mod mounters;
 mod records;
 mod site;
 mod site_inputs;
+mod stamps;
 mod upkeep;
 mod views;
 
@@ -38,7 +40,7 @@ use std::sync::Arc;
 
 use skep_common::template;
 use skep_proto::id::NodeId;
-use skep_proto::v1::{MountType, Node, NodeVolumes, Task, Volume, VolumeFacts, VolumeKind, VolumeState};
+use skep_proto::v1::{MountType, Node, NodeVolumes, Task, TaskState, Volume, VolumeFacts, VolumeKind, VolumeState};
 use skep_state::State;
 
 pub(crate) use binding::{Reach, follows_data, has_numbered_volumes, reads_node_files};
@@ -49,14 +51,20 @@ pub(crate) use mounters::Mounters;
 pub(crate) use records::{DirtyVolumes, record_task, run};
 pub(crate) use site::{FirstPlacement, Site, awaits_reports, is_tied};
 pub(crate) use site_inputs::{SiteInput, changed_inputs};
-pub(crate) use views::divided;
+pub(crate) use stamps::mismatch;
 pub use views::{RemovalError, VolumeProblem, list, problems, removal};
+pub(crate) use views::{divided, left_behind};
 
-/// The tasks that mount a volume on its node and have not ended.
+/// The tasks that mount a volume on its node and have not ended, also held ones: a move has to replace these, too.
 pub fn users<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
     let mut tasks = tasks_with(state, volume);
     tasks.retain(|task| task.occupies_node());
     tasks
+}
+
+/// Whether a task waits for its release. It has not created or opened its volumes.
+fn is_held(task: &Task) -> bool {
+    task.desired_state() < TaskState::Running
 }
 
 /// The tasks of a volume's node that mount it, including ended ones.
@@ -125,7 +133,7 @@ fn is_lost(state: &State, volume: &Volume) -> bool {
 pub fn state_of(state: &State, volume: &Volume) -> VolumeState {
     if volume.moving.is_some() {
         VolumeState::Moving
-    } else if is_lost(state, volume) {
+    } else if is_lost(state, volume) || mismatch(state, volume).is_some() {
         VolumeState::Missing
     } else {
         VolumeState::Ready

@@ -9,7 +9,7 @@ use skep_state::{Difference, State};
 
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::mounters::{Mounters, name_prefixes, numbers};
-use super::{copy_on, upkeep};
+use super::{copy_on, is_held, mismatch, upkeep};
 use crate::retire::drain::stop;
 use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot, changed_in, nodes_of_tasks, versions};
 use crate::round::draft::Draft;
@@ -134,7 +134,7 @@ fn add_changed_services(
     }
 }
 
-pub(super) fn reported_names(facts: &Arc<NodeFacts>) -> impl Iterator<Item = &String> {
+fn reported_names(facts: &Arc<NodeFacts>) -> impl Iterator<Item = &String> {
     facts.volumes.iter().flat_map(|report| report.present.keys())
 }
 
@@ -149,11 +149,14 @@ fn adopt(draft: &mut Draft<'_>, mounters: &Mounters<'_>, view: &State, service: 
     }
 }
 
-/// The tasks that tell where the data of a service is. There are none while a service is scaled down to one of several.
+/// The tasks that tell where the data of a service is, held ones last. There are none while a service is scaled down to
+/// one of several.
 fn placed_tasks<'a>(state: &'a State, service: &Service, part: &Dirty) -> Vec<&'a Arc<Task>> {
     let mut tasks = part.tasks(state, service);
     tasks.retain(|task| task.in_service() && task.occupies_node());
-    if tasks.len() > 1 && Consumer::of(service).is_single() { Vec::new() } else { tasks }
+    tasks.sort_by_key(|task| is_held(task));
+    let has_several_slots = tasks.windows(2).any(|pair| pair[0].slot != pair[1].slot);
+    if has_several_slots && Consumer::of(service).is_single() { Vec::new() } else { tasks }
 }
 
 /// The data that the tasks of a service use, and then what a migration has stored in the service.
@@ -171,8 +174,9 @@ fn uses(state: &State, service: &Service, part: &Dirty) -> Vec<DataUse> {
     });
     let mut stored: Vec<DataUse> = stored.collect();
     stored.sort_by_key(|used| (!state.tasks_of_slot(service.id(), used.slot).any(|task| task.in_service()), used.slot));
-    let running: BTreeSet<(u64, String)> = found.iter().map(|used| (used.slot, used.binding.source.clone())).collect();
-    found.extend(stored.into_iter().filter(|used| !running.contains(&(used.slot, used.binding.source.clone()))));
+    found.extend(stored);
+    let mut seen = BTreeSet::new();
+    found.retain(|used| seen.insert((used.slot, used.binding.source.clone())));
     found
 }
 
@@ -255,6 +259,11 @@ fn stop_strays(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Di
     for task in placed_tasks(view, service, part) {
         let is_elsewhere = |used: &DataUse| {
             consumer.volume(view, &used.binding, used.slot).is_some_and(|volume| {
+                // A held task has nothing to lose. Its successor waits without a node, and says why.
+                if is_held(task) && volume.kind() != VolumeKind::Slot {
+                    return volume.moving.is_none()
+                        && (volume.node_id != task.node_id || mismatch(view, &volume).is_some());
+                }
                 // A task that works is not stopped for data that its successor would not find.
                 let exists = match volume.kind() {
                     VolumeKind::Slot => false,

@@ -11,9 +11,9 @@ use skep_state::State;
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::{SiteInput, copies, is_absent, is_lost, keepers};
+use super::{SiteInput, copies, is_absent, is_lost, keepers, mismatch};
 use crate::constraint::Class;
-use crate::nodes::node_state;
+use crate::nodes::{has_left, node_state};
 
 /// Where a task may run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,6 +175,7 @@ impl<'a> SiteSearch<'a, '_> {
             for binding in bindings {
                 match (self.volume(consumer, &binding, slot), binding.reach) {
                     (Some(volume), Reach::Slot) if next == 0 => {
+                        self.require_data(&volume)?;
                         self.former = Some((volume.node_id().to_owned(), volume.id.clone()));
                     }
                     // The service had one replica before.
@@ -199,18 +200,25 @@ impl<'a> SiteSearch<'a, '_> {
         Ok(())
     }
 
-    fn follow(&mut self, volume: &Volume) -> Result<(), Hinted> {
+    /// Fails if the node of a volume lacks the data that tasks have last used.
+    fn require_data(&mut self, volume: &Volume) -> Result<(), Hinted> {
         self.inputs.insert(SiteInput::Volume(volume.id.clone()));
+        self.inputs.extend(volume.stamp.map(|_| SiteInput::Copies(volume.name().to_owned())));
         // No task has used the volume on its node. Another node may have reported the data only after the placement.
         let is_unused = || is_absent(self.state, volume) && super::users(self.state, volume).is_empty();
-        let is_lost = is_lost(self.state, volume);
-        if is_lost || is_unused() {
+        let is_lost = is_lost(self.state, volume) || mismatch(self.state, volume).is_some();
+        if is_lost || volume.kind() == VolumeKind::Named && is_unused() {
             self.inputs.insert(SiteInput::Copies(volume.name().to_owned()));
             let others: Holders = reported(self.state, volume.name()).collect();
-            if is_lost || volume.kind() == VolumeKind::Named && !others.is_empty() {
+            if is_lost || !others.is_empty() {
                 return Err(explain::missing(self.state, volume, &others));
             }
         }
+        Ok(())
+    }
+
+    fn follow(&mut self, volume: &Volume) -> Result<(), Hinted> {
+        self.require_data(volume)?;
         let name = if volume.kind() == VolumeKind::Copy { volume.name() } else { &volume.id };
         self.anchors.entry(volume.node_id().to_owned()).or_insert_with(|| name.to_owned());
         Ok(())
@@ -221,6 +229,12 @@ impl<'a> SiteSearch<'a, '_> {
         self.inputs.insert(SiteInput::Copies(name.clone()));
         let holders = holders(self.state, self.mounters, &name);
         if holders.is_empty() {
+            self.inputs.insert(SiteInput::Unreported);
+            let is_away =
+                |node: &Node| matches!(node_state(node), NodeState::Down | NodeState::Disconnected) && !has_left(node);
+            if let Some(node) = self.state.nodes_without_volume_report().find(|node| is_away(node)) {
+                return Err(explain::unreported(&name, node.name()));
+            }
             for other in self.mounters.of(&name) {
                 match other.binding.reach {
                     Reach::Cluster => self.join(&other),
@@ -289,6 +303,9 @@ impl<'a> SiteSearch<'a, '_> {
         if is_free {
             return Site::Anywhere;
         }
+        // Other services without replicas only have wishes.
+        let idle = self.members.extract_if(1.., |(member, ..)| member.is_idle());
+        self.wishes.extend(idle.map(|(member, ..)| member.class()));
         let classes: Vec<_> = self.members.iter().map(|(member, ..)| member.class()).collect();
         let suits = |node: &Node| {
             self.shared.as_ref().is_none_or(|nodes| nodes.contains(node.id()))

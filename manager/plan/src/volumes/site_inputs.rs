@@ -9,9 +9,9 @@ use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::v1::{NodeFacts, Service, Stack};
 use skep_state::{Difference, State};
 
-use super::is_absent;
 use super::mounters::name_prefixes;
 use super::records::changed_reports;
+use super::{is_absent, read_report};
 use crate::round::dirty::{changed_in, nodes_of_tasks, versions};
 
 /// A part of the state. The task and its own service are always inputs, too.
@@ -27,12 +27,19 @@ pub(crate) enum SiteInput {
     Stack(String),
     /// The objects of all nodes.
     Nodes,
+    /// The nodes that have not reported their volumes.
+    Unreported,
 }
 
 /// The inputs that may differ. `view`: the new state.
 pub(crate) fn changed_inputs(view: &State, difference: &Difference) -> Vec<RangeInclusive<SiteInput>> {
     let mut inputs = changed_data(view, difference);
     inputs.extend((!difference.nodes.is_empty()).then_some(SiteInput::Nodes));
+    if versions(&difference.nodes).any(|node| read_report(view, &node.id, |_| ()).is_none())
+        || changed_in(&difference.node_facts, |facts: &NodeFacts| facts.volumes.is_some()).next().is_some()
+    {
+        inputs.insert(SiteInput::Unreported);
+    }
     inputs.extend(versions(&difference.stacks).map(|stack| SiteInput::Stack(stack.id.clone())));
     let mut ranges = Vec::new();
     for service in changed_in(&difference.services, |it: &Service| (&it.spec, it.removing)) {

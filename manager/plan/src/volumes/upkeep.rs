@@ -3,11 +3,11 @@
 
 use skep_common::labels::BackupPlan;
 use skep_proto::id::{ServiceId, VolumeId};
-use skep_proto::v1::{NodeVolumes, TaskState, Volume, VolumeFacts, VolumeKind};
+use skep_proto::v1::{NodeVolumes, Task, TaskState, Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
 
 use super::mounters::{Mounter, Mounters};
-use super::{copy_on, is_absent, is_lost, read_report, tasks_with};
+use super::{copy_on, is_absent, is_lost, kept_on, read_report, stamps, tasks_with};
 
 /// The volume as it should be stored. `None`: it has ended.
 pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume) -> Option<Volume> {
@@ -16,6 +16,14 @@ pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume)
         return None;
     }
     let (mut next, users) = (volume.clone(), mounters.of_volume(volume));
+    // No task would wait for this data, or it has moved away while its service had one replica.
+    if volume.kind() == VolumeKind::Slot
+        && is_lost(state, volume)
+        && (!volume.has_data || users.is_empty() || kept_on(state, &volume.node_id, volume.name()).is_some())
+    {
+        return None;
+    }
+    next.stamp = stamps::followed(volume, copy.as_ref().and_then(|copy| copy.stamp));
     next.services = users.iter().map(|user| user.consumer.name().to_owned()).collect();
     next.services.sort();
     if let Some(stack) = users.iter().find_map(|user| user.consumer.stack()) {
@@ -42,17 +50,23 @@ fn has_ended(state: &State, volume: &Volume, copy: Option<&VolumeFacts>) -> bool
     // For example, the node lacks the image or the directory. The next task may try another node.
     let was_never_used = || {
         let tasks = tasks_with(state, volume);
-        !tasks.is_empty() && tasks.iter().all(|task| task.observed() == TaskState::Rejected)
+        // A held task can be stopped before it has created its volume.
+        let was_withdrawn = |task: &Task| {
+            volume.kind() != VolumeKind::Directory
+                && task.observed() == TaskState::Shutdown
+                && task.status().container.is_none()
+                && !task.status().lost
+        };
+        !tasks.is_empty() && tasks.iter().all(|task| task.observed() == TaskState::Rejected || was_withdrawn(task))
     };
     if copy.is_some_and(|copy| copy.shared) {
         return true;
     }
     let is_unused = || !volume.has_data && is_absent(state, volume) && was_never_used();
     match volume.kind() {
-        VolumeKind::Named => was_removed() || is_unused(),
+        VolumeKind::Named | VolumeKind::Slot => was_removed() || is_unused(),
         // The user has chosen one of the copies.
         VolumeKind::Copy => was_removed() || state.volume(VolumeId::new(volume.name())).is_some(),
-        VolumeKind::Slot => is_lost(state, volume) || is_unused(),
         VolumeKind::Directory => !volume.has_data && was_never_used(),
     }
 }

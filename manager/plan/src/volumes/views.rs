@@ -1,5 +1,6 @@
 //! What clients learn about volumes, and what they may remove.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::Hinted;
@@ -7,10 +8,10 @@ use skep_proto::id::{OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::{Action, Task, Volume, VolumeFacts, VolumeKind, VolumeState, VolumeView};
 use skep_state::State;
 
-use super::binding::Reach;
+use super::binding::{Reach, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::{Site, copy_on, is_absent, read_report, site, state_of, users};
+use super::{Site, copy_on, is_absent, is_held, read_report, site, state_of, users};
 
 /// A volume about which the user has to decide.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +72,7 @@ pub fn list(state: &State) -> Vec<VolumeView> {
                     VolumeView { name, node_id, hostname, state: state.into(), services, ..VolumeView::default() }
                 }
             };
-            view.facts = Some(facts);
+            view.facts = Some(VolumeFacts { stamp: None, ..facts });
             views.push(view);
         }
         let kept = read_report(state, &node.id, |report| report.kept.clone()).unwrap_or_default();
@@ -85,7 +86,7 @@ pub fn list(state: &State) -> Vec<VolumeView> {
         }));
     }
     let is_unlisted = |volume: &Volume| match volume.kind() {
-        VolumeKind::Slot => false,
+        VolumeKind::Slot => state_of(state, volume) == VolumeState::Missing,
         _ => state.node(volume.node_id()).is_none() || copy_on(state, &volume.node_id, volume.name()).is_none(),
     };
     views.extend(state.volumes().filter(|volume| is_unlisted(volume)).map(|volume| view_of(state, volume)));
@@ -108,13 +109,12 @@ fn view_of(state: &State, volume: &Volume) -> VolumeView {
 /// The volumes that are missing, and the names that services expect to be one volume while several nodes have one.
 pub fn problems(state: &State) -> Vec<VolumeProblem> {
     let mounters = Mounters::new(state);
-    let is_missing =
-        |volume: &Volume| volume.kind() != VolumeKind::Slot && state_of(state, volume) == VolumeState::Missing;
+    let is_missing = |volume: &Volume| state_of(state, volume) == VolumeState::Missing;
     let missing = state.volumes().filter(|volume| is_missing(volume)).map(|volume| VolumeProblem {
         volume: volume.id.clone(),
         state: VolumeState::Missing,
         node_id: Some(volume.node_id().to_owned()),
-        services: volume.services.clone(),
+        services: if is_surplus(state, volume) { Vec::new() } else { volume.services.clone() },
         text: explain::missing(state, volume, &site::holders(state, &mounters, volume.name())),
     });
     let ambiguous = ambiguous_names(state, &mounters).into_iter().map(|(name, holders)| VolumeProblem {
@@ -127,8 +127,65 @@ pub fn problems(state: &State) -> Vec<VolumeProblem> {
     missing.chain(ambiguous).collect()
 }
 
+/// Whether a volume is that of a slot which has no task, because its service was scaled down.
+fn is_surplus(state: &State, volume: &Volume) -> bool {
+    let service = volume.service().filter(|_| volume.kind() == VolumeKind::Slot);
+    service.and_then(|name| state.service_named(name)).is_some_and(|service| {
+        let mut tasks = state.tasks_of_service(service.id()).filter(|task| task.in_service());
+        !tasks.any(|task| slot_id(service.name(), task.slot, volume.name()) == volume.id)
+    })
+}
+
+/// The data that tasks have left in anonymous volumes: the name of one volume for each service and node.
+pub(crate) fn left_behind(state: &State) -> Vec<(String, Hinted)> {
+    let mut found = Vec::new();
+    for node in state.nodes() {
+        let mut by_service: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (name, service) in read_report(state, &node.id, |report| report.left.clone()).unwrap_or_default() {
+            if state.service_named(&service).is_some_and(|service| !service.spec().is_job()) {
+                by_service.entry(service).or_default().push(name);
+            }
+        }
+        let node = node.name();
+        for (service, names) in by_service {
+            let message =
+                format!("ended tasks of {service} have left data in anonymous volumes on {node}; new tasks lack it");
+            let all: Vec<String> = names.iter().take(explain::MAX_NAMES).map(|name| format!("{node}/{name}")).collect();
+            let hint = format!(
+                "mount a named volume or a tmpfs instead, copy what you need, and run: skep volume rm {}",
+                all.join(" ")
+            );
+            found.extend(names.into_iter().next().map(|name| (name, Hinted::new(message, hint))));
+        }
+    }
+    found
+}
+
+/// Finds data that was on another node before the volume was created. That node could not report it in time.
+fn overlooked(state: &State, mounters: &Mounters<'_>, volume: &Volume) -> Option<Hinted> {
+    let name = &volume.id;
+    let own =
+        copy_on(state, &volume.node_id, name).filter(|_| volume.moving.is_none() && volume.last_move.is_none())?;
+    let (node, _) = super::copies(state, name).into_iter().find(|(node, copy)| {
+        (1..own.created_ns).contains(&copy.created_ns)
+            && copy.size_bytes > Some(0)
+            && state.volumes_of_node(node.id()).all(|other| other.name() != name)
+    })?;
+    let users = mounters.of_volume(volume);
+    (!users.is_empty() && users.iter().all(|user| user.binding.reach == Reach::Cluster)).then(|| {
+        Hinted::new(
+            format!(
+                "volume {name} was created on {}, although {} had data with this name",
+                volume.hostname,
+                node.name()
+            ),
+            format!("choose the data to use: skep volume move --adopt --force {name} NODE"),
+        )
+    })
+}
+
 /// The volumes that a service with one replica shares with a service whose replicas have other volumes with that name,
-/// and the directories whose readers run on another node.
+/// those that hide earlier data, and the directories whose readers run on another node.
 pub(crate) fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
     let mounters = Mounters::new(state);
     let problem = |volume: &Volume| {
@@ -148,7 +205,8 @@ pub(crate) fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
     let shared = state.volumes().filter(|volume| volume.kind() == VolumeKind::Named && volume.services.len() > 1);
     let directories = state.volumes().filter(|volume| volume.kind() == VolumeKind::Directory);
     let with_stray_readers = directories.filter_map(|it| Some((it, stray_reader(state, &mounters, it)?)));
-    shared.filter_map(|volume| Some((volume, problem(volume)?))).chain(with_stray_readers).collect()
+    let hiding = state.volumes().filter_map(|it| Some((it, overlooked(state, &mounters, it)?)));
+    shared.filter_map(|volume| Some((volume, problem(volume)?))).chain(hiding).chain(with_stray_readers).collect()
 }
 
 /// Finds a task that reads a directory on another node than its writer, and whose successor would run beside the
@@ -193,7 +251,8 @@ pub fn removal(state: &State, name: &str) -> Result<Action, RemovalError> {
     if volume.moving.is_some() {
         return refuse(format!("volume {name} is being moved"), "wait for the end of the move".to_owned());
     }
-    let (tasks, node) = (users(state, &volume), &volume.hostname);
+    let (mut tasks, node) = (users(state, &volume), &volume.hostname);
+    tasks.retain(|task| !is_held(task));
     if !tasks.is_empty() {
         let tasks = explain::names(tasks.iter().map(|task| task.name.clone()));
         let hint = "remove their services, or scale them to 0. A node that is lost has to be removed first".to_owned();

@@ -303,10 +303,11 @@ impl Containers {
             mount.create_source &= !self.0.volumes.claim(&mount.source).has_data;
         }
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
-        volumes::mark_for_task(&container.id, &mut mounts);
+        let service = container.name.split('.').next().unwrap_or_default();
+        volumes::mark_for_task(&container.id, service, task.container.spares_disk(), &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
         self.0.volumes.wait_until_thawed(&volumes).await;
-        self.0.volumes.create_for(&container.id, mounts).await?;
+        self.0.volumes.create_for_task(&container.id, service, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;
         spec.filesystem.files = files;
         spec.security.sparse_allocation = task.container.spares_disk();

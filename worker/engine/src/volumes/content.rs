@@ -59,8 +59,9 @@ impl Volumes {
                 .map_err(|errno| failed(errno.into()))?;
             fs::File::open(&parent).and_then(|parent| parent.sync_all()).map_err(failed)?;
             // Files without a record would be in the way of a volume that has begun to move here.
-            let inserted = self.insert(NewVolume { name: name.to_owned(), ..NewVolume::default() });
+            let inserted = self.insert_with(NewVolume { name: name.to_owned(), ..NewVolume::default() }, None);
             inserted.inspect_err(|_| drop(fs::rename(&content, &prepared)))?;
+            self.accept_restored(name)?;
             Ok(result)
         };
         let result: Result<T> = create();
@@ -115,7 +116,8 @@ impl VolumeContent {
         }
         let fill = |directory: &Path| fill_durably(directory, fill, failed);
         if in_place {
-            return fill(&self.path).inspect_err(|_| clear(&self.path));
+            let result = fill(&self.path).inspect_err(|_| clear(&self.path))?;
+            return self.volumes.accept_restored(name).map(|()| result);
         }
         let replacement = self.path.with_file_name(REPLACEMENT);
         skep_tree::remove(&replacement).and_then(|()| fs::create_dir(&replacement)).map_err(failed)?;
@@ -134,7 +136,7 @@ impl VolumeContent {
         if let Err(error) = skep_tree::remove(&replacement) {
             tracing::warn!(path = %replacement.display(), %error, "the directory can't be removed");
         }
-        result
+        result.and_then(|result| self.volumes.accept_restored(name).map(|()| result))
     }
 }
 

@@ -1,8 +1,10 @@
 //! Volumes: directories of this node that outlive the containers which use them.
 
+mod anonymous;
 mod content;
 mod moves;
 mod places;
+mod stamps;
 mod swarm;
 mod usage;
 
@@ -15,8 +17,9 @@ use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use sha2::{Digest as _, Sha256};
 use skep_common::labels::BackupPlan;
+use skep_lifecycle::volume::first_stamp;
 use skep_proto::time::unix_ns;
-use skep_proto::v1::{self, Driver, LocalVolume, MountType, VolumeOptions};
+use skep_proto::v1::{self, Driver, LocalVolume, MountType, VolumeOptions, VolumeStamp};
 use skep_runtime::{VolumeSource, mount_volume, unmount_volume};
 use tokio::task::spawn_blocking;
 
@@ -122,7 +125,7 @@ impl Volumes {
             return Ok(());
         }
         tracing::warn!(volume = name, "this volume has lost its labels and options; its content is there");
-        self.insert(NewVolume { name: name.to_owned(), ..NewVolume::default() }).map(drop)
+        self.insert_with(NewVolume { name: name.to_owned(), ..NewVolume::default() }, None).map(drop)
     }
 
     /// The directory where a volume's content is found.
@@ -236,8 +239,11 @@ impl Volumes {
     }
 
     /// Removes an anonymous volume whose container is gone. If another container has the volume, it belongs to the user
-    /// from now on.
+    /// from now on. The data of a task stays for some days.
     pub(crate) async fn remove_anonymous(&self, volume: &LocalVolume) {
+        if self.users(&volume.name).is_empty() && self.outlives_task(volume).await {
+            return;
+        }
         let Err(error) = self.remove(&volume.name).await else { return };
         tracing::warn!(volume = volume.name, %error, "the volume stays");
         if matches!(error, Error::Conflict(_))
@@ -249,7 +255,13 @@ impl Volumes {
     }
 
     /// Returns the volume with this name, and whether it had to be created.
-    fn insert(&self, mut new: NewVolume) -> Result<(Arc<LocalVolume>, bool)> {
+    fn insert(&self, new: NewVolume) -> Result<(Arc<LocalVolume>, bool)> {
+        // The managers may never learn that a user has removed its predecessor.
+        let stamp = (!self.was_removed(&new.name)).then(|| first_stamp(stamps::new_identity()));
+        self.insert_with(new, stamp)
+    }
+
+    fn insert_with(&self, mut new: NewVolume, stamp: Option<VolumeStamp>) -> Result<(Arc<LocalVolume>, bool)> {
         names::check("volume", &new.name)?;
         if !["", DRIVER].contains(&new.driver.as_str()) {
             let driver = &new.driver;
@@ -279,7 +291,14 @@ impl Volumes {
         let path = self.mountpoint(&name);
         let created = std::fs::create_dir_all(&path);
         created.map_err(|error| Error::failed(&format!("volume {name} can't be created"), &error))?;
-        let volume = LocalVolume { name: name.clone(), created_ns, labels: new.labels, options: new.options };
+        let volume = LocalVolume {
+            name: name.clone(),
+            created_ns,
+            labels: new.labels,
+            options: new.options,
+            stamp,
+            ..LocalVolume::default()
+        };
         self.0.records.save(&name, &volume)?;
         let volume = Arc::new(volume);
         self.note_created(&name);
@@ -395,7 +414,7 @@ impl Volumes {
     pub(crate) fn ended(&self, container: &str) {
         let mut table = self.0.table.lock();
         for name in table.running.remove(container).unwrap_or_default() {
-            self.note_touched(&name);
+            self.note_closed(&name);
             let in_use = table.running.values().any(|volumes| volumes.contains(&name));
             let plain = table.volumes.get(&name).is_none_or(|volume| volume.options.is_empty());
             if !in_use
@@ -443,11 +462,14 @@ fn anonymous_name(container: &str, target: &str) -> String {
 }
 
 /// Marks the anonymous volumes among the mounts of a task's container, so that a later daemon can remove them without
-/// the container.
-pub(crate) fn mark_for_task(container: &str, mounts: &mut [v1::Mount]) {
+/// the container. `is_transient`: also if they have data.
+pub(crate) fn mark_for_task(container: &str, service: &str, is_transient: bool, mounts: &mut [v1::Mount]) {
     for mount in mounts.iter_mut().filter(|mount| mount.source == anonymous_name(container, &mount.target)) {
         let value = format!("{container} {}", mount.target);
-        mount.volume.get_or_insert_default().labels.insert(TASK_MOUNT_LABEL.to_owned(), value);
+        let labels = &mut mount.volume.get_or_insert_default().labels;
+        labels.insert(TASK_MOUNT_LABEL.to_owned(), value);
+        labels.insert(anonymous::SERVICE_LABEL.to_owned(), service.to_owned());
+        labels.extend(is_transient.then(|| (anonymous::TRANSIENT_LABEL.to_owned(), String::new())));
     }
 }
 

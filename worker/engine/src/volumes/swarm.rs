@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skep_lifecycle::volume::may_create;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{LocalVolume, VolumeClaim};
 use tokio::sync::watch;
@@ -50,6 +51,8 @@ pub struct VolumeInventory {
     /// The copies from before a move, with the time of their content. A copy is left out once the swarm's volume is
     /// back on this node.
     pub kept: BTreeMap<String, UnixTime>,
+    /// The anonymous volumes with data of ended tasks, each with the name of its service.
+    pub left: BTreeMap<String, String>,
 }
 
 /// The part of [`Volumes`] that is about the swarm. Its lock is never held during a call of the file system.
@@ -73,6 +76,12 @@ struct Known {
     released: BTreeSet<String>,
     /// Volumes that were opened or closed since [`Volumes::take_touched`].
     touched: BTreeSet<String>,
+    /// A manager has sent the claims to this daemon.
+    is_confirmed: bool,
+    /// Volumes that were closed since [`Volumes::take_closed`].
+    closed: BTreeSet<String>,
+    /// Anonymous volumes whose content was read since they were last closed.
+    examined: BTreeSet<String>,
     backups: BTreeMap<String, LastBackup>,
 }
 
@@ -86,9 +95,22 @@ impl Volumes {
                 let had_data = before.into_values().filter(|claim| claim.has_data).map(|claim| claim.name);
                 known.released.extend(had_data.filter(|name| now.get(name).is_none_or(|claim| !claim.has_data)));
             }
+            known.is_confirmed &= claims.is_some();
             known.claims = claims;
             self.notify();
         }
+    }
+
+    /// Says whether the claims are from a manager, and not from the disk. Call after [`Volumes::set_claims`].
+    pub fn confirm_claims(&self, is_confirmed: bool) {
+        if std::mem::replace(&mut self.0.swarm.known.lock().is_confirmed, is_confirmed) != is_confirmed {
+            self.notify();
+        }
+    }
+
+    pub(super) fn confirmed_claim(&self, name: &str) -> Option<VolumeClaim> {
+        let known = self.0.swarm.known.lock();
+        known.claims.as_ref().filter(|_| known.is_confirmed)?.get(name).cloned()
     }
 
     /// What the managers expect. `None`: this node is in no swarm, or has not heard from its managers.
@@ -151,7 +173,8 @@ impl Volumes {
     fn take_inventory(&self) -> VolumeInventory {
         let released = std::mem::take(&mut self.0.swarm.known.lock().released);
         released.iter().for_each(|name| self.forget_lost(name));
-        let open: BTreeSet<String> = self.0.table.lock().running.values().flatten().cloned().collect();
+        let open = self.open_names();
+        let left = self.left(&open);
         let claims = self.claims().unwrap_or_default();
         let mut records = self.list();
         records.retain(|record| claims.contains_key(&record.name) || !record.labels.contains_key(ANONYMOUS_LABEL));
@@ -168,7 +191,7 @@ impl Volumes {
             backup: known.backups.get(&record.name).copied().unwrap_or_default(),
             record,
         });
-        VolumeInventory { present: present.collect(), removed, kept }
+        VolumeInventory { present: present.collect(), removed, kept, left }
     }
 
     /// Removes the record of a volume whose directory is gone. Its schedule would create an empty one, and back that
@@ -197,14 +220,43 @@ impl Volumes {
     /// Refuses to replace lost data by an empty directory. The managers learn of the loss only with the next report.
     /// Blocks.
     pub(super) fn require_data(&self, name: &str) -> Result<()> {
-        if !self.claim(name).has_data || self.is_present(name) || self.0.swarm.known.lock().removed.contains(name) {
+        if may_create(&self.claim(name), self.was_removed(name)) || self.is_present(name) {
             return Ok(());
         }
         self.notify();
         Err(Error::conflict(
             format!("volume {name} is missing: its data was on this node, and is gone"),
-            format!("restore it, or start with an empty one: run `skep volume rm {name}` on a manager"),
+            "restore it, or start with an empty one: \"skep status\" on a manager shows the command",
         ))
+    }
+
+    /// The volumes of containers that run, and those that a backup reads.
+    pub(super) fn open_names(&self) -> BTreeSet<String> {
+        self.0.table.lock().running.values().flatten().cloned().collect()
+    }
+
+    /// Whether a user has removed a volume that the managers still claim.
+    pub(super) fn was_removed(&self, name: &str) -> bool {
+        self.0.swarm.known.lock().removed.contains(name)
+    }
+
+    pub(super) fn take_closed(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.0.swarm.known.lock().closed)
+    }
+
+    pub(super) fn note_closed(&self, name: &str) {
+        let mut known = self.0.swarm.known.lock();
+        known.examined.remove(name);
+        if known.claims.is_some() {
+            known.closed.insert(name.to_owned());
+        }
+        drop(known);
+        self.note_touched(name);
+    }
+
+    /// Returns whether the content may have changed since the last call.
+    pub(super) fn note_examined(&self, name: &str) -> bool {
+        self.0.swarm.known.lock().examined.insert(name.to_owned())
     }
 
     pub(super) fn note_created(&self, name: &str) {
@@ -224,6 +276,7 @@ impl Volumes {
     pub(super) fn note_removal(&self, name: &str) {
         let mut known = self.0.swarm.known.lock();
         known.backups.remove(name);
+        known.examined.remove(name);
         if known.claims.as_ref().is_some_and(|claims| claims.contains_key(name)) {
             known.removed.insert(name.to_owned());
         }

@@ -137,3 +137,34 @@ fn paths_without_a_volume_get_one() {
     assert!(wanted(&mounts[1]).labels.contains_key(ANONYMOUS_LABEL));
     assert_ne!(names[1], names_of(&all_mounts("c2", &spec, &image)).nth(1).unwrap());
 }
+
+#[tokio::test]
+async fn a_task_starts_on_older_data_only_after_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let volumes = open(dir.path()).unwrap();
+    let stamp = volumes.insert(volume("data")).unwrap().0.stamp.map(|own| VolumeStamp { generation: 5, ..own });
+    let claim = v1::VolumeClaim { has_data: true, stamp, ..v1::VolumeClaim::default() };
+    volumes.set_claims(Some([("data".to_owned(), claim)].into()));
+    volumes.confirm_claims(true);
+    let mount = v1::Mount { r#type: MountType::Volume.into(), source: "data".into(), ..v1::Mount::default() };
+    assert!(volumes.create_for_task("c1", "db", vec![mount.clone()]).await.is_err());
+    volumes.content("data").await.unwrap().replace(true, || Ok(()), |_| Ok(())).unwrap();
+    volumes.create_for_task("c2", "db", vec![mount]).await.unwrap();
+    assert_eq!(open(dir.path()).unwrap().find("data").unwrap().stamp.unwrap().generation, 6);
+}
+
+#[tokio::test]
+async fn an_anonymous_volume_with_data_outlives_its_task() {
+    for (content, is_transient, left) in [("rows", false, 1), ("", false, 0), ("rows", true, 0)] {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = open(dir.path()).unwrap();
+        let mut mounts = all_mounts("c1", &v1::ContainerSpec::default(), [&"/data".to_owned()]);
+        mark_for_task("c1", "db", is_transient, &mut mounts);
+        volumes.create_for_task("c1", "db", mounts).await.unwrap();
+        let record = volumes.list().remove(0);
+        std::fs::write(volumes.mountpoint(&record.name).join("file"), content).unwrap();
+        volumes.forget("c1");
+        volumes.remove_anonymous(&record).await;
+        assert_eq!((volumes.list().len(), volumes.inventory().await.unwrap().left.len()), (left, left));
+    }
+}

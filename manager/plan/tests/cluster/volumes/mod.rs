@@ -624,3 +624,62 @@ fn the_state_refuses_a_second_writer_and_one_on_another_node() {
         assert!(!accepts(Action::new(TaskChange { id: "next".into(), desired_state, ..TaskChange::default() })));
     }
 }
+
+fn has_stamp(w: &mut World, node: &str, (identity, epoch, generation): (u64, u64, u64)) {
+    let stamp = Some(VolumeStamp { identity, epoch, generation });
+    report_volume(w, node, "data", VolumeFacts { stamp, ..VolumeFacts::default() });
+    w.settle();
+}
+
+#[test]
+fn no_task_starts_on_other_or_older_data() {
+    for (node, stamp, why) in [
+        ("node0", (1, 0, 6), None),
+        ("node0", (1, 0, 4), Some("has older data")),
+        ("node0", (2, 0, 9), Some("has another volume")),
+        ("node1", (1, 3, 1), Some("was given up for that on node host-node1")),
+        // This node has never had the volume.
+        ("node1", (2, 3, 1), None),
+    ] {
+        let mut w = World::new(2);
+        w.start("db", mounting("db", 1, &["data"]));
+        has_stamp(&mut w, "node0", (1, 0, 5));
+        has_stamp(&mut w, node, stamp);
+        w.fail(&w.ready("db")[0].id);
+        w.rest(20);
+        assert_eq!(volumes::problems(&w.state).len(), usize::from(why.is_some()), "{stamp:?}");
+        match why {
+            Some(why) => assert!(reason(&w, "db").contains(why), "{}", reason(&w, "db")),
+            None => assert_eq!(node_of(&w, "db"), "node0"),
+        }
+    }
+}
+
+#[test]
+fn a_replica_whose_volume_is_gone_waits_for_the_user() {
+    let mut w = World::new(2);
+    w.start("db", mounting("db", 2, &["data"]));
+    let first = w.ready("db").into_iter().find(|task| task.slot == 1).unwrap();
+    has_stamp(&mut w, &first.node_id, (1, 0, 1));
+    report(&mut w, &first.node_id, |report| report.present.clear());
+    w.fail(&first.id);
+    w.rest(20);
+    assert!(reason(&w, "db").ends_with("skep volume rm db.1:data"), "{}", reason(&w, "db"));
+    w.must(vec![volumes::removal(&w.state, "db.1:data").unwrap()]);
+    w.rest(20);
+    assert_eq!(w.ready("db").len(), 2);
+}
+
+#[test]
+fn a_new_volume_waits_for_a_lost_node_that_has_never_reported() {
+    let mut w = World::new(2);
+    let facts = w.state.node_facts(NodeFactsId::new("node1")).unwrap();
+    w.must(vec![Action::put(NodeFacts { volumes: None, ..NodeFacts::clone(&facts) })]);
+    w.worker("node1").connected = false;
+    w.rest(10);
+    w.start("db", mounting("db", 1, &["data"]));
+    assert!(reason(&w, "db").contains("may be on node host-node1"), "{}", reason(&w, "db"));
+    has(&mut w, "node0", "data");
+    w.rest(3);
+    assert_eq!(node_of(&w, "db"), "node0");
+}

@@ -21,6 +21,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             removed: vec![error()],
             partial: false,
             kept: [(error(), i64::MAX)].into(),
+            left: [(error(), error())].into(),
         }),
         ..NodeFacts::default()
     };
