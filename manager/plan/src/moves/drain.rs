@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::id::{OwnedNodeId, OwnedServiceId};
+use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Action, DrainForecast, MovePhase, Node, PlannedMove, Service, StrandedTask, Task, Volume, VolumeKind, VolumeMove,
@@ -49,7 +49,10 @@ pub fn start_drain(
     now: UnixTime,
 ) -> (Vec<Action>, DrainForecast) {
     let DrainPlan { mut forecast, moves, .. } = DrainPlan::of(state, node, others, now);
-    let mut actions = Vec::new();
+    // The nodes get a new version. So of two drains that have chosen each other's node, the later one is planned again.
+    let nodes: BTreeSet<&String> = moves.iter().flat_map(|(_, record)| [&node.id, &record.target_node_id]).collect();
+    let nodes = nodes.into_iter().filter_map(|id| state.node(NodeId::new(id)));
+    let mut actions: Vec<Action> = nodes.map(|node| Action::put(Node::clone(&node))).collect();
     for (number, ((volumes, mut record), planned)) in moves.into_iter().zip(&mut forecast.moves).enumerate() {
         if record.id.is_empty() {
             record.id = format!("{id}-{number}");

@@ -30,7 +30,13 @@ pub fn view(state: &State, record: VolumeMove) -> VolumeMoveView {
         None => format!("node {target}: {}", report.error),
     };
     let group = VolumeGroup::exactly(state, &Mounters::new(state), &record.volumes);
-    let services: BTreeMap<&str, &Service> = group.slots().into_iter().map(|(one, _)| (one.name(), one)).collect();
+    let mut services: BTreeMap<&str, (&Service, BTreeSet<u64>)> = BTreeMap::new();
+    for (service, slot) in group.slots() {
+        if !matches!(service.spec().mode, Some(Mode::Replicated(replicated)) if slot > replicated.replicas.max(1)) {
+            services.entry(service.name()).or_insert((service, BTreeSet::new())).1.insert(slot);
+        }
+    }
+    let lacking = services.values().filter_map(|(service, slots)| shortfall_in(state, service, Some(slots)));
     let has_ended = record.phase() > MovePhase::Switched;
     VolumeMoveView {
         source: node_name(state, &record.source_node_id),
@@ -39,7 +45,7 @@ pub fn view(state: &State, record: VolumeMove) -> VolumeMoveView {
         examined_bytes: report.examined_bytes.min(report.total_bytes),
         waits_for,
         services: services.keys().map(|name| (*name).to_owned()).collect(),
-        shortfalls: services.values().filter(|_| has_ended).filter_map(|service| shortfall(state, service)).collect(),
+        shortfalls: if has_ended { lacking.collect() } else { Vec::new() },
         record: Some(record),
     }
 }
@@ -47,10 +53,20 @@ pub fn view(state: &State, record: VolumeMove) -> VolumeMoveView {
 /// What a replicated service lacks. `None`: each replica has a task that runs, whatever its specification, or that has
 /// succeeded.
 pub(super) fn shortfall(state: &State, service: &Service) -> Option<Shortfall> {
+    shortfall_in(state, service, None)
+}
+
+/// Like [`shortfall`], for some slots. `None`: for all.
+fn shortfall_in(state: &State, service: &Service, slots: Option<&BTreeSet<u64>>) -> Option<Shortfall> {
     let Some(Mode::Replicated(replicated)) = service.spec().mode else { return None };
+    // A single replica can have any slot.
+    let slots = slots.filter(|_| replicated.replicas > 1);
+    let tasks = || {
+        state.tasks_of_service(service.id()).filter(move |task| slots.is_none_or(|slots| slots.contains(&task.slot)))
+    };
     let mut newest: BTreeMap<u64, &Task> = BTreeMap::new();
     let mut served = BTreeSet::new();
-    for task in state.tasks_of_service(service.id()) {
+    for task in tasks() {
         let known = newest.entry(task.slot).or_insert(task);
         if task.meta().created_ns > known.meta().created_ns {
             *known = task;
@@ -65,13 +81,13 @@ pub(super) fn shortfall(state: &State, service: &Service) -> Option<Shortfall> {
             && restart::delay_if_allowed(service.spec().task().restart(), task).is_none()
     };
     served.extend(newest.values().filter(|task| is_final(task) && !task.has_failed()).map(|task| task.slot));
-    let (running, wanted) = (served.len() as u64, replicated.replicas);
+    let (running, wanted) = (served.len() as u64, slots.map_or(replicated.replicas, |slots| slots.len() as u64));
     if running >= wanted || service.removing {
         return None;
     }
     let is_unplaced = |task: &Task| task.observed() <= TaskState::Pending && !task.status().error.is_empty();
     let stuck = newest.values().find(|task| !served.contains(&task.slot) && (is_unplaced(task) || is_final(task)));
-    let failed = state.tasks_of_service(service.id()).filter(|task| task.has_failed() && !served.contains(&task.slot));
+    let failed = tasks().filter(|task| task.has_failed() && !served.contains(&task.slot));
     let explaining = stuck.copied().or_else(|| failed.max_by_key(|task| task.status().at_ns).map(|task| &**task));
     Some(Shortfall {
         service: service.name().to_owned(),

@@ -10,7 +10,7 @@ use skep_proto::id::{ServiceId, VolumeId};
 use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind, service_spec::Mode};
 use skep_state::State;
 
-use super::binding::{Consumer, Reach, own_id, reads_node_files};
+use super::binding::{Binding, Consumer, Reach, own_id, reads_node_files};
 use super::explain::{self, described};
 use super::mounters::{Mounter, Mounters};
 use super::site::{self, Site};
@@ -170,8 +170,13 @@ fn warnings(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> V
     let was_single = state.service(ServiceId::new(consumer.id)).is_none_or(|old| Consumer::of(&old).is_single());
     let companions = mounters.companions(state, consumer, 1);
     let mut bindings = consumer.bindings(consumer.container(), 1);
+    let had_all_slots = |binding: &Binding| {
+        matches!(consumer.spec.mode, Some(Mode::Replicated(replicated))
+            if (2..=replicated.replicas).all(|slot| consumer.volume(state, binding, slot).is_some()))
+    };
     bindings.retain(|binding| {
         was_single
+            && !had_all_slots(binding)
             && matches!(binding.reach, Reach::Slot | Reach::Node)
             && !companions.iter().any(|other| other.binding.source == binding.source)
     });

@@ -167,8 +167,8 @@ impl Repository {
         all.retain(|snapshot| snapshot.is_of(name));
         let nodes: BTreeSet<&str> = all.iter().map(|snapshot| snapshot.hostname.as_str()).collect();
         let machines: BTreeSet<&String> = all.iter().filter_map(|snapshot| snapshot.machine_id.as_ref()).collect();
-        if nodes.len() > 1 || machines.len() > 1 {
-            // Either each machine has its own volume with this name, or the volume has moved. The user must choose.
+        if (nodes.len() > 1 || machines.len() > 1) && !is_one_history(&all) {
+            // Either each machine has its own volume with this name, or several have a copy. The user must choose.
             let nodes = nodes.into_iter().collect::<Vec<_>>().join(", ");
             let message = format!("several nodes have backed up volume {name} ({nodes})");
             let mut seen = BTreeSet::new();
@@ -187,6 +187,16 @@ impl Repository {
             false => invalid(Hinted::new(missing, format!("choose with --from: {volumes}"))),
         })
     }
+}
+
+/// Whether sorted snapshots are those of one volume that has moved: no machine has made one after its successor began.
+fn is_one_history(all: &[Snapshot]) -> bool {
+    let created = all.first().and_then(|first| first.volume_created);
+    let mut machines: Vec<_> = all.iter().map(|snapshot| (&snapshot.hostname, &snapshot.machine_id)).collect();
+    machines.dedup();
+    created.is_some()
+        && all.iter().all(|snapshot| snapshot.volume_created == created)
+        && machines.iter().collect::<BTreeSet<_>>().len() == machines.len()
 }
 
 /// Sorts by time, but each snapshot after its parent: a clock may have been wrong.
