@@ -27,6 +27,7 @@ pub mod notifications;
 pub mod orchestrate;
 pub mod progress;
 pub mod rebalance;
+pub mod reports;
 mod retire;
 mod round;
 pub mod routing;

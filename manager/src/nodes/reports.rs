@@ -1,15 +1,14 @@
 //! The leader's handling of reports from nodes, which all managers relay to it. Heartbeats are kept in memory; task
 //! statuses, registrations and facts are proposed to the Raft log if they change something.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use skep_plan::conditions::failures;
-use skep_plan::facts;
+use skep_plan::{facts, reports};
 use skep_proto::id::OwnedNodeId;
-use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, Task, TaskChange, TaskState, TaskStatusReport};
+use skep_proto::v1::{Action, NodeBeat, RelayRequest, Task};
 use skep_state::State;
 use tonic::Status;
 
@@ -78,7 +77,7 @@ impl ReportHandler {
         let (state, at) = (self.store.view().state, control::now());
         let stored = request.facts.iter().filter_map(|reported| facts::change(&state, reported, at));
         let facts: Vec<Action> = stored.collect();
-        let mut actions = changes(&state, request.reports, tasks, request.registrations);
+        let mut actions = reports::changes(&state, request.reports, tasks, request.registrations);
         actions.splice(..0, facts.into_iter().chain(failures));
         // It would keep the memory of all objects that are replaced during the commit.
         drop(state);
@@ -104,56 +103,11 @@ fn without_acknowledgements(beats: &[NodeBeat]) -> Vec<NodeBeat> {
     heard.map(|beat| NodeBeat { applied_generation: 0, ..beat.clone() }).collect()
 }
 
-/// Actions for the reports that change something. `tasks`: the task of each report.
-fn changes(
-    state: &State,
-    reports: Vec<TaskStatusReport>,
-    tasks: Vec<Option<Arc<Task>>>,
-    registrations: Vec<NodeChange>,
-) -> Vec<Action> {
-    let (mut actions, mut became_ready) = (Vec::with_capacity(reports.len() + registrations.len()), BTreeSet::new());
-    let statuses = reports.into_iter().zip(tasks).filter_map(|(mut report, task)| {
-        let task = task?;
-        let (old, new) = (task.status.as_ref()?, report.status.as_mut()?);
-        // `unhealthy` ends the readiness of a task. A task that was never ready is still starting. Its node can't know
-        // that after a restart of its daemon.
-        new.unhealthy = new.unhealthy
-            && (skep_plan::progress::shown_state(&task) == TaskState::Running || became_ready.contains(task.id()));
-        new.unready |= skep_plan::orchestrate::is_held_back(state, &task, new);
-        if new.state() == TaskState::Running && !new.unready {
-            became_ready.insert(task.id().to_owned());
-        }
-        let same = old.state == new.state
-            && old.message == new.message
-            && old.error == new.error
-            && old.container == new.container
-            && old.http_port == new.http_port
-            && old.unready == new.unready;
-        (!same && !task.observed().is_terminal() && new.state >= old.state).then(|| {
-            Action::new(TaskChange {
-                id: report.task_id,
-                status: report.status,
-                reporter_node_id: report.node_id,
-                ..TaskChange::default()
-            })
-        })
-    });
-    let registrations = registrations.into_iter().filter(|change| {
-        state.node(change.id()).is_some_and(|node| {
-            node.description != change.description
-                || node.status != change.status
-                || Some(node.certificate_role) != change.certificate_role
-        })
-    });
-    actions.extend(statuses.chain(registrations.map(Action::new)));
-    actions
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
     use skep_proto::id::NodeId;
-    use skep_proto::v1::{Node, NodeDescription};
+    use skep_proto::v1::{Node, NodeChange, NodeDescription};
 
     use super::*;
     use crate::testing::start_single_manager;
