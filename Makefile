@@ -83,7 +83,10 @@ compile-tests: setup-build ## compile all tests, and the program and image for c
 	"$(CARGO)" test --workspace --locked --tests --no-run --quiet
 	@$(SCRIPT)/build.sh test-image
 
-sim: setup-build ## simulate managers under faults: SEEDS=100, or SEED=123 repeats one
+sim: setup-build ## simulate whole clusters: SEEDS=1000, or SEED=123 or a script's path for a trace
+	"$(CARGO)" run --profile simulation --locked -p skep-sim -- $(if $(SEED),--trace "$(SEED)",0..$(or $(SEEDS),1000))
+
+sim-raft: setup-build ## simulate the managers' Raft under faults: SEEDS=100, or SEED=123 repeats one
 	SKEP_SIM_SEED="$(SEED)" SKEP_SIM_SEEDS="$(or $(SEEDS),100)" \
 		"$(CARGO)" test --profile simulation --locked -p skep-manager --lib -- --nocapture raft::sim::
 

@@ -14,6 +14,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-state", &["skep-proto"]),
     ("skep-plan", &["skep-proto", "skep-state"]),
     ("skep-seeded", &[]),
+    ("skep-sim", &["skep-proto", "skep-state", "skep-plan", "skep-lifecycle"]),
     ("skep-manager", &["skep-budget", "skep-proto", "skep-state", "skep-plan"]),
     ("skep-lifecycle", &["skep-proto"]),
     ("skep-tree", &["skep-budget"]),

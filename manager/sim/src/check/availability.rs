@@ -1,0 +1,186 @@
+//! No voluntary stop exceeds the budget of its service, or leaves a slot without a successor.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{FailureAction, Service, TaskState, UpdateOrder};
+
+use super::view::{has_host_port, is_withdrawn, update_configs};
+use super::{ClusterView, Violation, Violations};
+use crate::managers::Commit;
+use crate::script::{ScriptStep, UserRequest};
+use crate::world::{End, SlotId, TaskProcess};
+
+/// For so long after a fault, the managers may act on what was true before it.
+const REACTION_TIME: Duration = Duration::from_secs(5);
+/// Enough to leave the balancers, stop, and move a volume. Not enough to download a large image.
+const MAX_GAP: Duration = Duration::from_secs(20);
+
+#[derive(Default)]
+pub(super) struct Availability {
+    /// The processes whose stop was checked.
+    withdrawn: BTreeSet<usize>,
+    gaps: Vec<Gap>,
+    /// The number of working tasks that a broken version has replaced, by the id and revision of the service.
+    casualties: BTreeMap<(String, u64), usize>,
+    /// When the user has last changed where tasks may run.
+    placement_changed: UnixTime,
+}
+
+/// A slot that does not serve, because the managers have stopped its process.
+struct Gap {
+    pid: usize,
+    since: UnixTime,
+    /// The revision and size of the service at that time.
+    intent: (u64, usize),
+    needs_successor: bool,
+    needs_budget: bool,
+}
+
+impl Availability {
+    pub(super) fn note_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
+        if let ScriptStep::Restore | ScriptStep::Request(UserRequest::Node(..) | UserRequest::Adopt(..)) = step {
+            self.gaps.clear();
+            self.placement_changed = view.now;
+        }
+        if let ScriptStep::Restore = step {
+            self.withdrawn.extend(0..view.world.processes.len());
+            self.casualties.clear();
+        }
+    }
+
+    pub(super) fn check_stops(&mut self, commit: &Commit, view: ClusterView<'_>, violations: &mut Violations) {
+        for (pid, process) in view.world.processes.iter().enumerate().filter(|(_, it)| it.runs()) {
+            if view.state.task(process.task().id()).is_some_and(|task| is_withdrawn(&task))
+                && self.withdrawn.insert(pid)
+                && let Some(service) = view.service_of(process)
+                && commit.proposed_at > self.placement_changed.max(UnixTime::from_ns(service.revision_ns))
+                && is_voluntary(process, service, view)
+            {
+                self.check_stop(pid, service, view, violations);
+            }
+        }
+    }
+
+    fn check_stop(&mut self, pid: usize, service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
+        let process = &view.world.processes[pid];
+        let is_evicted = !view.allows(&process.workload.spec, process.node())
+            || !view.allows(service.spec().task(), process.node())
+                && (service.is_global() || self.placement_changed > process.started);
+        let is_moved = process.workload.volume.is_some() && view.state.moving_volumes().next().is_some();
+        let mut others = view.world.processes_of(service).filter(|it| it.task().id != process.task().id);
+        let works = |it: &TaskProcess| !it.workload.is_broken() && (it.serves(view.now) || has_just_ended(it, view));
+        if !is_evicted && must_start_first(process, service) && !others.any(works) {
+            violations.add(Violation::StoppedFirst, process);
+        }
+        self.gaps.push(Gap {
+            pid,
+            since: view.now,
+            intent: (service.revision, view.wanted(service)),
+            needs_successor: !is_evicted,
+            needs_budget: !(is_moved || is_evicted && (service.is_global() || !has_placed_successor(process, view))),
+        });
+    }
+
+    pub(super) fn check_gaps(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
+        self.gaps.retain(|gap| gap.is_open(view));
+        let stopped = |gap: &Gap| &view.world.processes[gap.pid];
+        for gap in &self.gaps {
+            let process = stopped(gap);
+            let has_successor = view.world.running().any(|it| it.slot() == process.slot());
+            if gap.needs_successor && view.now.since(gap.since) > MAX_GAP && !has_successor {
+                violations.add(Violation::NoSuccessor, format_args!("{process} was stopped {MAX_GAP:?} ago"));
+            }
+            let charged = self.gaps.iter().filter(|gap| gap.needs_budget).map(stopped);
+            let charged = charged.filter(|it| it.task().service_id == process.task().service_id);
+            let slots = charged.filter(|it| has_placed_successor(it, view)).unique_by(|it| it.slot()).collect_vec();
+            if view.service_of(process).is_some_and(|service| slots.len() > budget(service)) {
+                violations.add(Violation::OverBudget, slots.iter().join(", "));
+            }
+        }
+    }
+
+    /// A broken version is never proven, so it gets no further than the slots that try it first.
+    pub(super) fn check_start(
+        &mut self,
+        new: &TaskProcess,
+        earlier: &[TaskProcess],
+        view: ClusterView<'_>,
+        violations: &mut Violations,
+    ) {
+        let Some(service) = view.service_of(new).filter(|it| new.workload.is_broken() && !it.is_job()) else { return };
+        let Some(old) = earlier.iter().rfind(|it| it.slot() == new.slot()) else { return };
+        let changed = UnixTime::from_ns(service.revision_ns);
+        let was_working = old.workload.program.is_flawless()
+            && old.started + REACTION_TIME < changed
+            && (old.runs() || old.has_ended_after(changed));
+        let is_excused = update_configs(service).any(|it| it.failure_action() == FailureAction::Continue)
+            || new.task().meta().created_at() < changed
+            || !view.world.is_calm_since(changed - REACTION_TIME);
+        if was_working && !is_excused {
+            let count = self.casualties.entry((service.id.clone(), service.revision)).or_default();
+            *count += 1;
+            if *count > budget(service) {
+                let is_restart = old.has_ended_as(End::Killed);
+                let violation = if is_restart { Violation::BrokenRestart } else { Violation::BrokenVersionSpreads };
+                violations.add(violation, format_args!("{new} replaces working task number {count}"));
+            }
+        }
+    }
+}
+
+impl Gap {
+    /// A gap ends when another process of its slot serves or has failed, or when the circumstances change.
+    fn is_open(&self, view: ClusterView<'_>) -> bool {
+        let stopped = &view.world.processes[self.pid];
+        let Some(service) = view.service_of(stopped).filter(|it| it.yields_to.is_empty()) else { return false };
+        let mut others = view.world.processes_of(service).filter(|it| it.task().id != stopped.task().id);
+        let closes = |it: &TaskProcess| {
+            let has_failed = it.has_ended_after(self.since - REACTION_TIME) && !it.has_ended_as(End::Stopped);
+            it.serves(view.now) || has_failed || it.runs() && it.workload.is_broken()
+        };
+        self.intent == (service.revision, view.wanted(service))
+            && view.world.is_calm_since(self.since)
+            && !others.any(|it| it.slot() == stopped.slot() && closes(it))
+    }
+}
+
+/// Whether the managers knew that the process worked, and its service still needs the slot.
+fn is_voluntary(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
+    let remaining = view.state.tasks_of_service(service.id()).filter(|task| !is_withdrawn(task));
+    let other_slots = remaining.map(|task| SlotId::of(task)).filter(|slot| *slot != process.slot()).unique().count();
+    process.serves(view.now - Duration::from_secs(2))
+        && process.workload.program.is_flawless()
+        && !service.is_job()
+        && service.yields_to.is_empty()
+        && other_slots < view.wanted(service)
+        && view.world.is_calm_since(view.now - REACTION_TIME)
+}
+
+/// Whether none of the reasons applies for which start-first may become stop-first.
+fn must_start_first(process: &TaskProcess, service: &Service) -> bool {
+    let task = service.spec().task();
+    update_configs(service).all(|it| it.order() == UpdateOrder::StartFirst)
+        && update_configs(service).all(|it| it.failure_action() != FailureAction::Continue)
+        && service.spec().replicas() == Some(1)
+        && process.workload.volume.is_none()
+        && !has_host_port(service)
+        && task.placement().max_replicas == 0
+        && task.networks.is_empty()
+}
+
+fn has_just_ended(process: &TaskProcess, view: ClusterView<'_>) -> bool {
+    process.has_ended_after(view.now - REACTION_TIME)
+}
+
+fn has_placed_successor(process: &TaskProcess, view: ClusterView<'_>) -> bool {
+    let mut tasks = view.state.tasks_of_service(process.task().service_id());
+    tasks.any(|it| SlotId::of(it) == process.slot() && !is_withdrawn(it) && it.observed() >= TaskState::Assigned)
+}
+
+fn budget(service: &Service) -> usize {
+    let slots = |parallelism| if parallelism == 0 { usize::MAX } else { parallelism as usize };
+    update_configs(service).map(|config| slots(config.parallelism)).max().unwrap_or(1)
+}

@@ -1,0 +1,58 @@
+//! Each lasting fault has a condition, and each condition has a fault.
+
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Condition, ConditionKind as Kind, Service};
+
+use super::{ClusterView, Violation, Violations};
+use crate::managers;
+use crate::world::{NodeMachine, TaskProcess};
+
+/// What has not changed for this time is lasting.
+const LASTING: Duration = Duration::from_secs(15);
+
+pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violations: &mut Violations) {
+    let since = view.now - LASTING;
+    if last_intervention > since {
+        return;
+    }
+    let conditions = managers::status(view.state, view.now);
+    let kinds_of = |name: &str| -> Vec<Kind> {
+        conditions.iter().filter(|it| it.subject().name == name).map(Condition::kind).collect()
+    };
+    for machine in view.world.machines.values().filter(|machine| machine.last_event < since) {
+        check_machine(machine, &kinds_of(&machine.name), violations);
+    }
+    let is_steady = |process: &TaskProcess| process.started < since && !process.has_ended_after(since);
+    for service in view.services().filter(|it| !it.is_job() && it.meta().updated_at() < since) {
+        if view.world.is_calm_since(since) && view.world.processes_of(service).all(is_steady) {
+            check_service(service, &kinds_of(service.name()), view, violations);
+        }
+    }
+}
+
+fn check_machine(machine: &NodeMachine, kinds: &[Kind], violations: &mut Violations) {
+    let mut compare = |fault: &str, is_real, is_shown| match (is_real, is_shown) {
+        (true, false) => violations.add(Violation::MissingCondition, format_args!("{} is {fault}", machine.name)),
+        (false, true) => violations.add(Violation::FalseCondition, format_args!("{} is not {fault}", machine.name)),
+        _ => {}
+    };
+    compare("absent", !machine.is_connected(), kinds.iter().any(|it| matches!(it, Kind::Down | Kind::Disconnected)));
+    if machine.is_connected() {
+        compare("full", machine.disk.is_full, kinds.contains(&Kind::DiskFull));
+    }
+}
+
+fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, violations: &mut Violations) {
+    let (name, wanted) = (service.name(), view.wanted(service));
+    let serving = view.world.processes_of(service).filter(|process| process.serves(view.now)).count();
+    if serving < wanted && kinds.is_empty() {
+        violations.add(Violation::MissingCondition, format_args!("{serving} of {wanted} tasks of {name} serve"));
+    }
+    let is_complete = wanted > 0 && view.current_processes(service).filter(|it| it.serves(view.now)).count() >= wanted;
+    let shortage = kinds.iter().find(|kind| matches!(kind, Kind::Failed | Kind::Degraded | Kind::Starting));
+    if let Some(kind) = shortage.filter(|_| is_complete) {
+        violations.add(Violation::FalseCondition, format_args!("{name} is {kind:?}, but all its tasks serve"));
+    }
+}

@@ -1,0 +1,132 @@
+//! After the faults have ended, everything converges. Each plan equals its outcome.
+
+use skep_proto::id::{NetworkId, NodeId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Availability, DeploymentResult, RestartCondition, Service, TaskState, UpdateState};
+
+use super::view::{has_flawless_program, has_host_port, volume_of};
+use super::{ClusterView, Violation, Violations};
+use crate::managers::{Commit, Proposer};
+use crate::script::{MachineEvent, NETWORK, ScriptStep, UserRequest};
+use crate::world::{End, MEMORY_BYTES, TaskProcess, reserved_memory};
+
+/// The small network has 13 addresses. A task may need three: for itself, its node and its service.
+const MAX_USED_ADDRESSES: u32 = 10;
+
+#[derive(Default)]
+pub(super) struct Convergence {
+    /// Tasks with volumes may have to wait for a decision of the user.
+    is_data_in_doubt: bool,
+    /// Tasks may have failed before they had a process.
+    was_disk_full: bool,
+}
+
+impl Convergence {
+    pub(super) fn note_step(&mut self, step: &ScriptStep) {
+        match step {
+            ScriptStep::Machine(MachineEvent::LoseVolumes | MachineEvent::Reset, _)
+            | ScriptStep::Request(UserRequest::Adopt(..))
+            | ScriptStep::Restore => self.is_data_in_doubt = true,
+            ScriptStep::Machine(MachineEvent::FillDisk, _) => self.was_disk_full = true,
+            _ => {}
+        }
+    }
+
+    pub(super) fn check(&self, view: ClusterView<'_>, violations: &mut Violations) {
+        for volume in view.state.moving_volumes().filter(|_| !self.is_data_in_doubt) {
+            violations.add(Violation::Endless, format_args!("the move of {}", volume.id));
+        }
+        for service in view.state.services().filter(|service| service.removing) {
+            violations.add(Violation::Endless, format_args!("the removal of {}", service.name()));
+        }
+        let deployments = view.state.stacks().flat_map(|stack| &stack.deployments);
+        for deployment in deployments.filter(|it| it.result() == DeploymentResult::Deploying) {
+            violations.add(Violation::Endless, format_args!("the deployment of revision {}", deployment.number));
+        }
+        for process in view.world.running().filter(|process| is_unwanted(process, view)) {
+            violations.add(Violation::SurplusTasks, process);
+        }
+        for service in view.services().filter(|service| self.can_converge(service, view)) {
+            match service.update_status().state() {
+                UpdateState::Paused | UpdateState::RollbackPaused => self.check_pause(service, view, violations),
+                _ => check_service(service, view, violations),
+            }
+        }
+    }
+
+    /// Whether it is certain that nothing prevents another task of the service.
+    fn can_converge(&self, service: &Service, view: ClusterView<'_>) -> bool {
+        let task = service.spec().task();
+        let suits = |node: &str| view.allows(task, node) && has_room(service, node, view);
+        let mut nodes = view.world.machines.keys();
+        let has_node = match volume_of(task) {
+            Some(_) => !self.is_data_in_doubt && nodes.all(|node| suits(node)) && !has_limited_sharer(service, view),
+            None if service.is_global() => view.allowed_nodes(service).all(suits),
+            None => nodes.any(|node| suits(node)),
+        };
+        let has_address =
+            task.networks.is_empty() || view.state.used_addresses(NetworkId::new(NETWORK)) <= MAX_USED_ADDRESSES;
+        let restarts = task.restart().condition() != RestartCondition::None && task.restart().max_attempts == 0;
+        has_node && has_address && restarts && has_flawless_program(service) && service.yields_to.is_empty()
+    }
+
+    fn check_pause(&self, service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
+        let began = service.update_status().started_at().min(UnixTime::from_ns(service.spec_ns));
+        let was_killed = |it: &TaskProcess| it.has_ended_as(End::Killed) && it.has_ended_after(began);
+        if !self.was_disk_full && !self.is_data_in_doubt && !view.current_processes(service).any(was_killed) {
+            violations.add(Violation::NeedlessPause, service.name());
+        }
+    }
+}
+
+pub(super) fn check_plan(commit: &Commit, violations: &mut Violations) {
+    if commit.was_current && !matches!(commit.proposer, Proposer::Node(_)) {
+        for refusal in commit.reply.refusal.iter().chain(&commit.reply.left_out) {
+            violations.add(Violation::RefusedPlan, format_args!("{:?}: {}", commit.proposer, refusal.message));
+        }
+    }
+}
+
+fn check_service(service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
+    let (name, wanted) = (service.name(), view.wanted(service));
+    let counts =
+        |it: &&TaskProcess| if service.is_job() { it.has_ended_as(End::Succeeded) } else { it.serves(view.now) };
+    let working = view.current_processes(service).filter(counts).count();
+    let running = view.world.processes_of(service).filter(|process| process.runs()).count();
+    let is_updating = matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted);
+    if working < wanted && !service.has_run {
+        violations.add(Violation::MissingTasks, format_args!("{name} has {working} of {wanted} tasks of its version"));
+    } else if running > wanted && !service.is_global() {
+        violations.add(Violation::SurplusTasks, format_args!("{name} has {running} of {wanted} tasks"));
+    } else if is_updating || service.rebalancing {
+        violations.add(Violation::Endless, format_args!("the replacement of the tasks of {name}"));
+    }
+}
+
+/// Whether its service is gone, its node is drained, or no version of the service allows that node.
+fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
+    let Some(service) = view.service_of(process) else { return true };
+    let node = view.state.node(NodeId::new(process.node())).unwrap_or_default();
+    let is_allowed = [service.spec().task(), &process.workload.spec].iter().any(|spec| view.allows(spec, &node.id));
+    node.spec().availability() == Availability::Drain || !(is_allowed || service.is_job())
+}
+
+/// Whether another task fits beside those that the node has got.
+fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
+    let spec = service.spec().task();
+    let tasks = view.state.tasks_of_node(NodeId::new(node));
+    let tasks: Vec<_> =
+        tasks.filter(|it| (TaskState::Assigned..=TaskState::Running).contains(&it.observed())).collect();
+    let used: i64 = tasks.iter().filter_map(|task| view.state.spec_of(task)).map(|it| reserved_memory(&it)).sum();
+    let replicas = tasks.iter().filter(|task| task.service_id == service.id).count() as u64;
+    used + reserved_memory(spec) <= MEMORY_BYTES
+        && (!has_host_port(service) || tasks.iter().all(|task| task.host_ports.is_empty()))
+        && (spec.placement().max_replicas == 0 || replicas < spec.placement().max_replicas)
+}
+
+/// The first node of a volume has to suit all services that share it.
+fn has_limited_sharer(service: &Service, view: ClusterView<'_>) -> bool {
+    let others = view.services().filter(|other| other.id != service.id && view.wanted(other) > 0);
+    let mut sharers = others.filter(|other| volume_of(other.spec().task()) == volume_of(service.spec().task()));
+    sharers.any(|other| view.allowed_nodes(other).next().is_none())
+}

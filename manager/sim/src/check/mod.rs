@@ -1,0 +1,173 @@
+//! Six checkers, each for one promise. They read the state only for what users have asked and what managers claim or
+//! order. Whether that is true or harmful, they decide from the world, and with no predicate of the planner.
+//!
+//! A checker must have no false alarms: it is silent where a fault or a request can explain what it sees.
+
+mod availability;
+mod conditions;
+mod convergence;
+mod jobs;
+mod safety;
+mod success;
+mod view;
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use skep_proto::time::UnixTime;
+
+pub(crate) use view::ClusterView;
+
+use crate::managers::Commit;
+use crate::script::ScriptStep;
+
+/// A kind of broken promise. Its name begins with that of its checker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+pub enum Violation {
+    /// Two processes have a volume that the user has not shared between them.
+    #[strum(to_string = "safety/two-writers")]
+    TwoWriters,
+    /// A process starts with an empty volume in place of its data.
+    #[strum(to_string = "safety/empty-data")]
+    EmptyData,
+    /// A process starts with an earlier state of its data.
+    #[strum(to_string = "safety/older-data")]
+    OlderData,
+    /// The processes of a machine have reserved more memory than it has.
+    #[strum(to_string = "safety/overbooked")]
+    Overbooked,
+    /// Two processes have the same address, or the same port of a host.
+    #[strum(to_string = "safety/same-address")]
+    SameAddress,
+    /// More slots were stopped at a time than the parallelism allows.
+    #[strum(to_string = "availability/over-budget")]
+    OverBudget,
+    /// A working task was stopped, and no other one starts in its place.
+    #[strum(to_string = "availability/no-successor")]
+    NoSuccessor,
+    /// The only task of a start-first service was stopped before another one worked.
+    #[strum(to_string = "availability/stopped-first")]
+    StoppedFirst,
+    /// A version that never works has replaced more working tasks than the parallelism.
+    #[strum(to_string = "availability/broken-version-spreads")]
+    BrokenVersionSpreads,
+    /// The same, through the restart of a slot that the update had not reached.
+    #[strum(to_string = "availability/broken-restart")]
+    BrokenRestart,
+    /// A service counts as converged, but its tasks have not worked.
+    #[strum(to_string = "success/service")]
+    FalseConvergence,
+    /// An update counts as completed, but its version can't work.
+    #[strum(to_string = "success/update")]
+    FalseCompletion,
+    /// A stack counts as deployed, but a change that it has planned has not succeeded.
+    #[strum(to_string = "success/deployment")]
+    FalseDeployment,
+    /// A lasting fault has no condition.
+    #[strum(to_string = "conditions/missing")]
+    MissingCondition,
+    /// A condition has no fault.
+    #[strum(to_string = "conditions/false")]
+    FalseCondition,
+    /// A service lacks tasks of its version, although nothing prevents them.
+    #[strum(to_string = "convergence/missing-tasks")]
+    MissingTasks,
+    /// A process runs that the user no longer wants.
+    #[strum(to_string = "convergence/surplus-tasks")]
+    SurplusTasks,
+    /// An update, rebalancing, removal, move or deployment never ends.
+    #[strum(to_string = "convergence/endless")]
+    Endless,
+    /// An update is paused, although none of its processes has failed.
+    #[strum(to_string = "convergence/needless-pause")]
+    NeedlessPause,
+    /// The state from which a plan was made refuses it.
+    #[strum(to_string = "convergence/refused-plan")]
+    RefusedPlan,
+    /// The planner's memory has changed a decision.
+    #[strum(to_string = "convergence/planners-differ")]
+    PlannersDiffer,
+    /// Rounds follow each other without end.
+    #[strum(to_string = "convergence/livelock")]
+    Livelock,
+    /// A job that has succeeded runs again.
+    #[strum(to_string = "jobs/repeated")]
+    RepeatedJob,
+    /// An assertion has failed.
+    #[strum(to_string = "panic")]
+    Panic,
+}
+
+/// The first violation of each kind.
+#[derive(Default)]
+pub(crate) struct Violations {
+    pub(crate) kinds: BTreeSet<Violation>,
+    /// The descriptions that are not printed yet.
+    pub(crate) messages: Vec<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct Checkers {
+    pub(crate) violations: Violations,
+    safety: safety::Safety,
+    availability: availability::Availability,
+    success: success::Success,
+    convergence: convergence::Convergence,
+    jobs: jobs::Jobs,
+    /// The number of processes whose start was checked.
+    checked_starts: usize,
+    /// The time of the last request or fault.
+    last_intervention: UnixTime,
+}
+
+impl Violations {
+    pub(crate) fn add(&mut self, violation: Violation, details: impl Display) {
+        if self.kinds.insert(violation) {
+            self.messages.push(format!("VIOLATION {violation}: {details}"));
+        }
+    }
+}
+
+impl Checkers {
+    pub(crate) fn after_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
+        self.safety.note_step(step, view);
+        self.availability.note_step(step, view);
+        self.convergence.note_step(step);
+        self.jobs.note_step(step, view);
+        if matches!(step, ScriptStep::Settle) {
+            self.convergence.check(view, &mut self.violations);
+        }
+        match step {
+            ScriptStep::Run(_) | ScriptStep::Settle => {
+                conditions::check(view, self.last_intervention, &mut self.violations)
+            }
+            _ => self.last_intervention = view.now,
+        }
+    }
+
+    pub(crate) fn after_commit(&mut self, commit: &Commit, view: ClusterView<'_>) {
+        self.safety.note_adoptions(view);
+        self.jobs.note_successes(view);
+        self.availability.check_stops(commit, view, &mut self.violations);
+        self.success.check(view, &mut self.violations);
+        convergence::check_plan(commit, &mut self.violations);
+    }
+
+    pub(crate) fn after_event(&mut self, view: ClusterView<'_>) {
+        let processes = &view.world.processes;
+        for (pid, process) in processes.iter().enumerate().skip(self.checked_starts) {
+            let earlier = &processes[..pid];
+            self.safety.check_start(process, earlier, view, &mut self.violations);
+            self.availability.check_start(process, earlier, view, &mut self.violations);
+            self.jobs.check_start(process, earlier, &mut self.violations);
+        }
+        self.checked_starts = processes.len();
+        self.availability.check_gaps(view, &mut self.violations);
+    }
+
+    pub(crate) fn has_converged(&self, view: ClusterView<'_>) -> bool {
+        let mut violations = Violations::default();
+        self.convergence.check(view, &mut violations);
+        violations.kinds.is_empty()
+    }
+}

@@ -1,0 +1,114 @@
+//! A volume has only its allowed writers. No task starts on empty or older data unless the user chose that. No node is
+//! overbooked.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use itertools::Itertools as _;
+use skep_proto::v1::{MovePhase, ServiceSpec};
+
+use super::view::volume_of;
+use super::{ClusterView, Violation, Violations};
+use crate::script::{Definition, MachineEvent, ScriptStep, UserRequest};
+use crate::world::{End, MEMORY_BYTES, TaskProcess, reserved_memory};
+
+#[derive(Default)]
+pub(super) struct Safety {
+    /// The pairs of services that the user has wanted at the same time. They may share volumes.
+    companions: BTreeSet<(String, String)>,
+    /// The names under which each node has its own volume.
+    per_node: BTreeSet<String>,
+    /// By volume: the user has given up the writes of all processes before this one.
+    adoptions: BTreeMap<String, usize>,
+    was_disk_reset: bool,
+    /// The managers have forgotten the processes before this one, with their addresses and reservations.
+    first_after_restore: usize,
+}
+
+impl Safety {
+    pub(super) fn note_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
+        match step {
+            ScriptStep::Request(UserRequest::Deploy(services)) => {
+                self.note_specs(services.iter().map(Definition::spec))
+            }
+            ScriptStep::Request(UserRequest::Create(_) | UserRequest::Update(_)) => {
+                let specs = view.state.services().map(|service| service.spec());
+                self.note_specs(specs.filter(|spec| spec.annotations().stack().is_none()).cloned());
+            }
+            ScriptStep::Machine(MachineEvent::Reset, _) => self.was_disk_reset = true,
+            ScriptStep::Restore => self.first_after_restore = view.world.processes.len(),
+            _ => {}
+        }
+    }
+
+    fn note_specs(&mut self, specs: impl Iterator<Item = ServiceSpec>) {
+        let specs = specs.collect_vec();
+        let names = specs.iter().map(|spec| spec.annotations().name.clone());
+        self.companions.extend(names.clone().cartesian_product(names));
+        let spread = specs.iter().filter(|it| it.replicas().map_or(!it.is_job(), |replicas| replicas > 1));
+        self.per_node.extend(spread.filter_map(|spec| volume_of(spec.task())).map(String::from));
+    }
+
+    pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>) {
+        for volume in view.state.moving_volumes() {
+            if volume.moving.as_ref().is_some_and(|it| it.adopt && it.phase() == MovePhase::Switched) {
+                self.adoptions.insert(volume.name().into(), view.world.processes.len());
+            }
+        }
+    }
+
+    pub(super) fn check_start(
+        &self,
+        new: &TaskProcess,
+        earlier: &[TaskProcess],
+        view: ClusterView<'_>,
+        violations: &mut Violations,
+    ) {
+        let mut memory = reserved_memory(&new.workload.spec);
+        let is_known =
+            |pid, it: &TaskProcess| pid >= self.first_after_restore || view.state.task(it.task().id()).is_some();
+        for (_, other) in earlier.iter().enumerate().filter(|(pid, it)| it.runs() && is_known(*pid, it)) {
+            if have_same_address(new, other) {
+                violations.add(Violation::SameAddress, format_args!("{new} and {other}"));
+            }
+            if other.node() == new.node() {
+                memory += reserved_memory(&other.workload.spec);
+                if self.are_rival_writers(new, other) {
+                    violations.add(Violation::TwoWriters, format_args!("{new} and {other}"));
+                }
+            }
+        }
+        if memory > MEMORY_BYTES {
+            violations.add(Violation::Overbooked, format_args!("{new} makes it {} %", memory * 100 / MEMORY_BYTES));
+        }
+        self.check_data(new, earlier, violations);
+    }
+
+    fn are_rival_writers(&self, a: &TaskProcess, b: &TaskProcess) -> bool {
+        let services = (a.workload.service.clone(), b.workload.service.clone());
+        let may_share = a.slot() != b.slot() && self.companions.contains(&services);
+        a.workload.volume.is_some() && a.workload.volume == b.workload.volume && !may_share
+    }
+
+    /// A process has to find the writes of the last one that had its data, if the managers know of that one.
+    fn check_data(&self, new: &TaskProcess, earlier: &[TaskProcess], violations: &mut Violations) {
+        let Some(volume) = &new.workload.volume else { return };
+        let had_same_data = |it: &TaskProcess| {
+            it.workload.volume == new.workload.volume && (it.slot() == new.slot() || !self.per_node.contains(volume))
+        };
+        let mut writers = earlier.iter().enumerate().skip(self.adoptions.get(volume).copied().unwrap_or(0));
+        let Some((pid, last)) = writers.rfind(|(_, it)| it.is_reported && had_same_data(it)) else { return };
+        // Managers learn of starts, and not of each write. So they can't notice a reset to a moment of the last run.
+        let writes = if last.has_ended_as(End::Stopped) && !self.was_disk_reset { 2 } else { 1 };
+        if new.initial_content.get(&pid).is_none_or(|found| *found < writes) {
+            let violation = if new.initial_content.is_empty() { Violation::EmptyData } else { Violation::OlderData };
+            violations.add(violation, format_args!("{new} lacks what {last} wrote to {volume}"));
+        }
+    }
+}
+
+fn have_same_address(a: &TaskProcess, b: &TaskProcess) -> bool {
+    let mut addresses = a.task().networks.iter().cartesian_product(&b.task().networks);
+    let mut ports = a.task().host_ports.iter().cartesian_product(&b.task().host_ports);
+    addresses.any(|(a, b)| a.address == b.address)
+        || a.node() == b.node() && ports.any(|(a, b)| a.published_port == b.published_port)
+}

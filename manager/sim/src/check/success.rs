@@ -1,0 +1,93 @@
+//! Each reported success is true in the world.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use skep_proto::v1::{DeploymentResult, FailureAction, Service, StackAction, StackDeployment, UpdateState};
+
+use super::view::update_configs;
+use super::{ClusterView, Violation, Violations};
+use crate::world::{End, TaskProcess};
+
+/// The monitor time of 5 s, less the time by which a heartbeat can overtake the report of an end.
+const MIN_SERVICE: Duration = Duration::from_secs(3);
+
+/// The successes that were checked. Each has to be true when it is first reported.
+#[derive(Default)]
+pub(super) struct Success {
+    /// By the id and revision of the service.
+    services: BTreeSet<(String, u64)>,
+    /// By the time of the start.
+    deployments: BTreeSet<i64>,
+}
+
+impl Success {
+    pub(super) fn check(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
+        for service in view.services().filter(|service| !ignores_failures(service)) {
+            let key = (service.id.clone(), service.revision);
+            if !self.services.contains(&key) && is_reported_as_converged(service, view) {
+                self.services.insert(key);
+                if !has_worked(service, view) {
+                    violations.add(Violation::FalseConvergence, service.name());
+                }
+            }
+            check_update(service, view, violations);
+        }
+        for deployment in view.state.stacks().filter_map(|stack| stack.deployments.first()) {
+            let is_success = deployment.result() == DeploymentResult::Deployed && deployment.problems.is_empty();
+            if is_success && self.deployments.insert(deployment.started_ns) {
+                check_deployment(deployment, view, violations);
+            }
+        }
+    }
+}
+
+fn is_reported_as_converged(service: &Service, view: ClusterView<'_>) -> bool {
+    let progress = skep_plan::progress::of(view.state, service);
+    progress.converged && progress.tasks.iter().all(|task| task.error.is_empty())
+}
+
+fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
+    let update = service.update_status();
+    let is_its_task =
+        |it: &&TaskProcess| (update.started_ns..update.completed_ns).contains(&it.task().meta().created_ns);
+    if update.state() == UpdateState::Completed
+        && view.wanted(service) > 0
+        && let Some(broken) = view.current_processes(service).filter(is_its_task).find(|it| it.workload.is_broken())
+        && broken.task().spec_version == service.spec_version
+    {
+        violations.add(Violation::FalseCompletion, format_args!("{broken} can't work"));
+    }
+}
+
+/// The outcome has to be what the plan has announced.
+fn check_deployment(deployment: &StackDeployment, view: ClusterView<'_>, violations: &mut Violations) {
+    for change in &deployment.changes {
+        let is_done = match (change.action(), view.services().find(|service| service.name() == change.name)) {
+            (StackAction::Remove, service) => service.is_none(),
+            (_, service) => service.is_some_and(|it| ignores_failures(it) || has_worked(it, view)),
+        };
+        if !is_done {
+            violations
+                .add(Violation::FalseDeployment, format_args!("{} of revision {}", change.name, deployment.number));
+        }
+    }
+}
+
+fn has_worked(service: &Service, view: ClusterView<'_>) -> bool {
+    let is_proof = |process: &&TaskProcess| match process.end {
+        _ if service.is_job() => process.has_ended_as(End::Succeeded),
+        _ if process.workload.is_broken() => false,
+        Some((end, _)) => process.serves_from().is_some_and(|from| end.since(from) >= MIN_SERVICE),
+        None => process.serves(view.now),
+    };
+    // A global service does not wait for nodes that are down.
+    let needed = if service.is_global() { view.current_processes(service).take(1).count() } else { usize::MAX };
+    let proven = view.current_processes(service).filter(is_proof).unique_by(|process| process.slot()).count();
+    service.has_run || proven >= needed.min(view.wanted(service))
+}
+
+fn ignores_failures(service: &Service) -> bool {
+    update_configs(service).any(|config| config.failure_action() == FailureAction::Continue)
+}

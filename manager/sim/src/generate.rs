@@ -1,0 +1,223 @@
+//! Writes the script of a seed. Each seed uses only some features, so that they meet often and do not hide each other
+//! ("swarm testing", Groce et al., 2012).
+
+use itertools::Itertools as _;
+use strum::{Display, EnumString, VariantArray};
+
+/// A group of settings and steps that a seed may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display, EnumString, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+#[expect(missing_docs, reason = "the tables below define them")]
+pub enum Feature {
+    BrokenImages,
+    SlowImages,
+    Memory,
+    Ports,
+    Networks,
+    Directories,
+    Volumes,
+    StartFirst,
+    UpdatePolicies,
+    RestartPolicies,
+    Constraints,
+    Global,
+    Jobs,
+    Stacks,
+    Rollbacks,
+    Removals,
+    Scaling,
+    Autoscaling,
+    Drains,
+    Rebalancing,
+    Moves,
+    Kills,
+    Reboots,
+    DaemonStops,
+    Partitions,
+    FullDisks,
+    Elections,
+    SlowLog,
+    LostVolumes,
+    Snapshots,
+    Restores,
+}
+
+/// Templates by the feature that enables them. `a|b` is one of the alternatives, `;` separates lines, and words in
+/// capitals are replaced by [`Generator::expand`].
+type Templates = [(Feature, &'static str)];
+
+const PROGRAMS: &Templates = &[
+    (Feature::BrokenImages, "exits|exits|crashes-early|crashes-late|closed|missing"),
+    (Feature::SlowImages, "slow|large"),
+];
+
+const SETTINGS: &Templates = &[
+    (Feature::Memory, "memory=30|memory=50|memory=70"),
+    (Feature::Ports, "port=ingress|port=ingress|port=host"),
+    (Feature::Networks, "network=small"),
+    (Feature::StartFirst, "order=start-first"),
+    (Feature::UpdatePolicies, "parallelism=2|parallelism=0|failure=rollback|failure=rollback|failure=continue"),
+    (Feature::RestartPolicies, "restart-delay=0s|restart-delay=1m|restart-delay=10m|restart=none"),
+    (Feature::Constraints, "on=labelled|on=labelled|on=NODE|on=any|max-replicas=1"),
+];
+
+/// The services besides `web`.
+const SERVICES: &Templates = &[
+    (Feature::Volumes, "db volume=data"),
+    (Feature::Volumes, "shard replicas=2 volume=shard-{{.Task.SlotId}}|cache replicas=2 volume=own|dump volume=data"),
+    (Feature::Directories, "site reads=/site"),
+    (Feature::Global, "agent replicas=global"),
+    (Feature::Jobs, "batch job=1|batch job=3|batch job=global"),
+    (Feature::Autoscaling, "pool autoscale=1..4"),
+];
+
+/// The services of the stack besides `api`. Different ones get the volume in different deployments.
+const STACK: &Templates = &[
+    (Feature::Volumes, "store volume=files|store volume=files|vault volume=files|import job=1 volume=files"),
+    (Feature::Jobs, "migrate job=1|migrate job=1 after=api"),
+];
+
+const STEPS: &Templates = &[
+    (Feature::Memory, "update SERVICE memory=50|update SERVICE memory=70"),
+    (Feature::Constraints, "unlabel NODE|label NODE"),
+    (Feature::Stacks, "deploy STACK"),
+    (Feature::Stacks, "deploy STACK|revert"),
+    (Feature::Rollbacks, "rollback SERVICE"),
+    (Feature::Removals, "remove SERVICE|remove SERVICE;PAUSE;create DEFINITION"),
+    (Feature::Scaling, "update web replicas=COUNT|update web replicas=COUNT|update web replicas=0"),
+    (Feature::Autoscaling, "load pool 200;run 40s|load pool 200|load pool 10"),
+    (Feature::Drains, "drain NODE|evacuate NODE|activate NODE|drain NODE;PAUSE;activate NODE"),
+    (Feature::Rebalancing, "rebalance SERVICE|drain NODE;run 20s;activate NODE;rebalance web"),
+    (Feature::Moves, "move VOLUME NODE|move VOLUME NODE|adopt VOLUME NODE"),
+    (Feature::Kills, "kill SERVICE 1|kill SERVICE 1|kill web COUNT|kill agent 0"),
+    (Feature::Reboots, "reboot NODE|power-off NODE|power-off NODE;PAUSE;repair NODE"),
+    (Feature::DaemonStops, "stop-daemon NODE|stop-daemon NODE;PAUSE;repair NODE"),
+    (Feature::Partitions, "partition NODE|partition NODE;PAUSE;repair NODE"),
+    (Feature::FullDisks, "fill-disk NODE|repair NODE"),
+    (Feature::Elections, "elect"),
+    (Feature::SlowLog, "delay 50ms|delay 300ms|refuse COUNT"),
+    (Feature::LostVolumes, "lose-volumes NODE"),
+    (Feature::Snapshots, "snapshot NODE;update SERVICE IMAGE;PAUSE;reset NODE"),
+    (Feature::Restores, "backup;STEP;settle;restore|backup;STEP;PAUSE;STEP;settle;restore"),
+];
+
+const UPDATES: &str = "update SERVICE IMAGE|update SERVICE IMAGE|update SERVICE IMAGE SETTINGS";
+const PAUSES: &str = "run 10ms|run 400ms|run 1s|run 3s|run 6s|run 10s|run 20s|run 30s";
+
+#[derive(Default)]
+struct Generator {
+    random_state: u64,
+    features: Vec<Feature>,
+    nodes: usize,
+    /// The definitions of the services, without their optional settings.
+    services: Vec<&'static str>,
+    /// The last version of any image.
+    version: u32,
+}
+
+/// The script of a seed, which uses some of the `allowed` features, or all of them if they are few.
+pub fn generate(seed: u64, allowed: &[Feature]) -> String {
+    let mut generator = Generator { random_state: seed, version: 1, ..Generator::default() };
+    generator.choose_features(allowed);
+    generator.script()
+}
+
+impl Generator {
+    fn choose_features(&mut self, allowed: &[Feature]) {
+        let rarity = if allowed.len() <= 5 { 1 } else { 2 + self.below(4) };
+        let mut features: Vec<_> = Feature::VARIANTS.iter().copied().filter(|_| self.below(rarity) == 0).collect();
+        if features.iter().any(|it| matches!(it, Feature::Moves | Feature::LostVolumes | Feature::Snapshots)) {
+            features.push(Feature::Volumes);
+        }
+        // If both the managers and a disk lose their memory, nothing can notice that data is missing.
+        if features.iter().any(|it| matches!(it, Feature::LostVolumes | Feature::Snapshots)) {
+            features.retain(|it| *it != Feature::Restores);
+        }
+        features.retain(|it| allowed.contains(it));
+        self.features = features;
+    }
+
+    fn script(&mut self) -> String {
+        self.nodes = 1 + self.below(5);
+        self.services = self.one_of_each(SERVICES);
+        self.services.push("web replicas=COUNT");
+        let mut lines = vec![format!("nodes {}", self.nodes)];
+        for service in self.services.clone() {
+            lines.push(self.expand(&format!("create {service} SETTINGS")));
+        }
+        lines.push(self.expand("run 10s|run 10s|PAUSE"));
+        for _ in 0..2 + self.below(9) {
+            lines.push(self.expand("STEP;PAUSE"));
+        }
+        lines.push("settle".into());
+        lines.iter().flat_map(|line| line.split(';')).map(|line| line.split_whitespace().join(" ") + "\n").collect()
+    }
+
+    /// Chooses an alternative, and replaces its placeholders. All of them mean the same node and service.
+    fn expand(&mut self, template: &str) -> String {
+        let (node, service) = (1 + self.below(self.nodes), self.pick(&self.services.clone()));
+        let mut text = String::new();
+        for (_, word) in &self.alternative(template).chars().chunk_by(char::is_ascii_uppercase) {
+            let word: String = word.collect();
+            text += &match word.as_str() {
+                "NODE" => format!("n{node}"),
+                "SERVICE" => service.split(' ').take(1).collect(),
+                "DEFINITION" => self.expand(service),
+                "COUNT" => self.expand("1|1|2|3|3|5"),
+                "VOLUME" => self.expand("data|data|data|shard-1|files"),
+                "PAUSE" => self.expand(PAUSES),
+                "STEP" => self.expand_any(STEPS, UPDATES),
+                "IMAGE" => self.image(),
+                "SETTINGS" => self.settings(),
+                "STACK" => self.stack(),
+                _ => word,
+            };
+        }
+        text
+    }
+
+    /// Expands one of the enabled templates. `default` is twice as likely as each of them.
+    fn expand_any(&mut self, templates: &Templates, default: &'static str) -> String {
+        let choices = [self.one_of_each(templates), vec![default; 2]].concat();
+        let template = self.pick(&choices);
+        self.expand(template)
+    }
+
+    fn image(&mut self) -> String {
+        self.version += 1;
+        format!("image={}:{}", self.expand_any(PROGRAMS, "good"), self.version)
+    }
+
+    fn settings(&mut self) -> String {
+        let chosen = self.one_of_each(SETTINGS).into_iter().filter(|_| self.below(3) > 0).join(" ");
+        self.expand(&chosen)
+    }
+
+    fn stack(&mut self) -> String {
+        let services = [vec!["api replicas=COUNT"], self.one_of_each(STACK)].concat();
+        services.iter().map(|it| self.expand(&format!("{it}|{it} IMAGE|{it} IMAGE SETTINGS"))).join(" + ")
+    }
+
+    /// One alternative of each enabled template.
+    fn one_of_each(&mut self, templates: &Templates) -> Vec<&'static str> {
+        let enabled: Vec<_> = templates.iter().filter(|(feature, _)| self.features.contains(feature)).collect();
+        enabled.into_iter().map(|(_, template)| self.alternative(template)).collect()
+    }
+
+    fn alternative<'a>(&mut self, template: &'a str) -> &'a str {
+        self.pick(&template.split('|').collect_vec())
+    }
+
+    fn pick<'a>(&mut self, choices: &[&'a str]) -> &'a str {
+        choices[self.below(choices.len())]
+    }
+
+    /// The generator is `SplitMix64`. That of a library could change with its version, and all seeds with it.
+    fn below(&mut self, limit: usize) -> usize {
+        self.random_state = self.random_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut bits = self.random_state;
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((bits ^ (bits >> 31)) >> 32) as usize % limit
+    }
+}

@@ -1,0 +1,28 @@
+//! Simulates a whole cluster in one thread, with simulated time.
+//!
+//! The decisions are real: the state, the planner, stacks, moves, conditions, and the life cycle of containers. What
+//! surrounds them is a model, and that model is the truth against which they are checked.
+//!
+//! ```text
+//! seed --generate--> script --> simulation --> violations --shrink--> a short script
+//!                                 |- managers   a log, its leader, and the requests of users
+//!                                 |- world      machines, disks and processes
+//!                                 '- check      six checkers
+//! ```
+//!
+//! Only [`generate`] uses random numbers, so a script always has the same outcome. [`script`] describes the language.
+#![forbid(unsafe_code)]
+
+mod check;
+mod generate;
+mod managers;
+pub mod script;
+mod show;
+mod shrink;
+mod simulation;
+mod world;
+
+pub use check::Violation;
+pub use generate::{Feature, generate};
+pub use shrink::shrink;
+pub use simulation::{Outcome, RunOptions, run};

@@ -1,0 +1,103 @@
+//! The leader's loop and its memory. Models `manager/src/leader/` and `manager/src/nodes/liveness.rs`.
+
+use std::time::Duration;
+
+use skep_plan::routing::AppliedRoutes;
+use skep_plan::stack::{self, RoundTimes};
+use skep_plan::{Inputs, LeaderTime, Planner, nodes};
+use skep_proto::id::NodeId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{NodeState, PortAnswer};
+
+use super::{Ids, Log, Proposer};
+
+/// The real leader plans each second. This one relies more on the times that the planner asks for.
+const PLAN_INTERVAL_MAX: Duration = Duration::from_secs(3);
+const DEBOUNCE: Duration = Duration::from_millis(1);
+/// The silence after which the leader knows how a machine answers.
+const PROBE_TIME: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(crate) struct Leader {
+    planner: Planner,
+    inputs: Inputs,
+    /// The log index of the last round.
+    planned_index: u64,
+    pub(super) next_round: UnixTime,
+    /// Whether a new planner would have made another plan in some round.
+    pub(crate) has_diverged: bool,
+}
+
+impl Leader {
+    pub(super) fn elected(now: UnixTime) -> Self {
+        Self { inputs: Inputs { elected_at: clock(now), ..Inputs::default() }, ..Self::default() }
+    }
+
+    /// Heartbeats need no events: a connected node has sent one when it connected, and at each full second.
+    pub(crate) fn record_heartbeat(&mut self, node: &NodeId, now: UnixTime) {
+        let full_second = LeaderTime(Duration::from_secs(clock(now).0.as_secs()));
+        if self.inputs.answers.contains_key(node) || !self.inputs.heartbeats.contains_key(node) {
+            self.inputs.answers.remove(node);
+            self.inputs.heartbeats.entry(node.to_owned()).or_default().at = clock(now);
+            self.next_round = now;
+        } else if self.inputs.heartbeats[node].at < full_second {
+            self.inputs.heartbeats[node].at = full_second;
+        }
+    }
+
+    pub(crate) fn record_acknowledgement(&mut self, node: &NodeId, generation: u64, now: UnixTime) {
+        if self.inputs.heartbeats[node].acknowledged < generation {
+            self.inputs.heartbeats[node].acknowledged = generation;
+            self.next_round = now;
+        }
+    }
+
+    pub(crate) fn record_silence(&mut self, node: &NodeId, answer: PortAnswer, now: UnixTime) {
+        let last = self.inputs.heartbeats.get(node).map_or(self.inputs.elected_at, |heartbeat| heartbeat.at);
+        if clock(now).since(last) >= PROBE_TIME && self.inputs.answers.get(node) != Some(&answer) {
+            self.inputs.answers.insert(node.to_owned(), answer);
+            self.next_round = now;
+        }
+    }
+
+    /// Plans a round if one is due, and the last one is committed.
+    pub(super) fn advance(&mut self, log: &mut Log, ids: &mut Ids, compare: bool, now: UnixTime) {
+        let is_waiting = log.has_proposal_of(&Proposer::Planner) || log.has_proposal_of(&Proposer::Stacks);
+        if is_waiting || (log.index == self.planned_index && now < self.next_round) {
+            return;
+        }
+        let disconnected = log.state.nodes().filter(|node| node.status().state() == NodeState::Disconnected);
+        self.inputs.disconnected = disconnected.map(|it| (it.id().to_owned(), clock(it.status().since()))).collect();
+        (self.inputs.now, self.planned_index) = (clock(now), log.index);
+
+        let mut same_ids = ids.clone();
+        let plan = self.planner.plan(&log.state, now, &self.inputs, &mut || ids.generate().into());
+        self.has_diverged |=
+            compare && plan != skep_plan::plan(&log.state, now, &self.inputs, &mut || same_ids.generate().into());
+        // Stacks see the state only after the planner has reacted to it.
+        let next_step = if plan.actions.is_empty() { self.plan_stacks(log, ids, now) } else { Some(now) };
+        log.propose(Proposer::Planner, plan.actions, now);
+        let wakes = plan.next_wake.into_iter().chain(next_step);
+        self.next_round = wakes.fold(now + PLAN_INTERVAL_MAX, Ord::min).max(now + DEBOUNCE);
+    }
+
+    /// Returns when the next step is due.
+    fn plan_stacks(&self, log: &mut Log, ids: &mut Ids, now: UnixTime) -> Option<UnixTime> {
+        log.state.stacks().next()?;
+        let times = RoundTimes {
+            now,
+            elected_at: UnixTime::EPOCH + self.inputs.elected_at.0,
+            reported_until: nodes::reported_until(log.state.nodes(), &self.inputs, now),
+            applied_by_routers: AppliedRoutes::ALL,
+        };
+        let round = stack::plan(&log.state, times, &mut || ids.generate());
+        for actions in round.commands {
+            log.propose(Proposer::Stacks, actions, now);
+        }
+        if round.continues { Some(now) } else { round.next_wake }
+    }
+}
+
+fn clock(now: UnixTime) -> LeaderTime {
+    LeaderTime(now.since(UnixTime::EPOCH))
+}

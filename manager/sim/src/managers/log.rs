@@ -1,0 +1,90 @@
+//! Raft as its users see it: a log that commits proposals late, or not at all.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Action, Command, CommandReply};
+use skep_state::State;
+
+const MIN_DELAY: Duration = Duration::from_millis(5);
+
+#[derive(Default)]
+pub(crate) struct Log {
+    pub(crate) state: State,
+    pub(crate) index: u64,
+    pub(crate) delay: Duration,
+    /// So many of the next proposals are refused.
+    pub(crate) refusals: u32,
+    /// How often proposals were lost. Nodes then report everything again.
+    pub(crate) losses: u64,
+    proposals: VecDeque<Proposal>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Proposer {
+    Planner,
+    Stacks,
+    Autoscaler,
+    Node(String),
+}
+
+struct Proposal {
+    proposer: Proposer,
+    command: Command,
+    /// The index of the state from which it was made.
+    basis: u64,
+    due: UnixTime,
+}
+
+/// A proposal that was applied.
+pub(crate) struct Commit {
+    pub(crate) proposer: Proposer,
+    pub(crate) proposed_at: UnixTime,
+    /// Whether it was applied to the state from which it was made.
+    pub(crate) was_current: bool,
+    pub(crate) reply: CommandReply,
+}
+
+impl Log {
+    pub(super) fn propose(&mut self, proposer: Proposer, actions: Vec<Action>, now: UnixTime) {
+        if !actions.is_empty() {
+            let best_effort = matches!(proposer, Proposer::Planner | Proposer::Node(_));
+            let command = Command { at_ns: now.as_ns(), actions, best_effort, ..Command::default() };
+            let due = now + self.delay.max(MIN_DELAY);
+            self.proposals.push_back(Proposal { proposer, command, basis: self.index, due });
+        }
+    }
+
+    pub(crate) fn has_proposal_of(&self, proposer: &Proposer) -> bool {
+        self.proposals.iter().any(|proposal| proposal.proposer == *proposer)
+    }
+
+    pub(super) fn next_commit(&self) -> Option<UnixTime> {
+        self.proposals.front().map(|proposal| proposal.due)
+    }
+
+    /// Commits the next proposal, if it is due.
+    pub(crate) fn commit(&mut self, now: UnixTime) -> Option<Commit> {
+        loop {
+            let Proposal { proposer, command, basis, .. } = self.proposals.pop_front_if(|it| it.due <= now)?;
+            if self.refusals == 0 {
+                let (proposed_at, was_current) = (UnixTime::from_ns(command.at_ns), basis == self.index);
+                return Some(Commit { proposer, proposed_at, was_current, reply: self.apply(&command) });
+            }
+            self.refusals -= 1;
+            self.losses += 1;
+        }
+    }
+
+    /// Commits a command before all proposals in progress, which were made without knowing it.
+    pub(super) fn apply(&mut self, command: &Command) -> CommandReply {
+        self.index += 1;
+        self.state.apply(self.index, command).0
+    }
+
+    pub(super) fn lose_proposals(&mut self) {
+        self.proposals.clear();
+        self.losses += 1;
+    }
+}

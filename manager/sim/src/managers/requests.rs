@@ -1,0 +1,96 @@
+//! Turns the requests of users into commands. Models `manager/src/control/`.
+
+use skep_plan::moves::{self, MoveMode};
+use skep_plan::{rebalance, stack, validate};
+use skep_proto::id::{NodeId, ServiceId};
+use skep_proto::time::{NS_PER_SECOND, UnixTime};
+use skep_proto::v1::{Action, Availability, DeployStackRequest, Node, Service, StackDocument};
+use skep_state::State;
+
+use super::{Managers, Refusal};
+use crate::script::{Definition, NODE_LABEL, NodeUpdate, UserRequest};
+
+const AUTHOR: &str = "user@n1";
+
+impl Managers {
+    pub(crate) fn handle(&mut self, request: &UserRequest, now: UnixTime) -> Result<(), Refusal> {
+        let (state, id) = (&self.log.state, self.ids.generate());
+        let actions = match request {
+            UserRequest::Create(definition) => {
+                let spec = validate::service(state, definition.spec(), None)?;
+                vec![Action::put(spec.into_service(ServiceId::new(&id), AUTHOR))]
+            }
+            UserRequest::Update(definition) => {
+                let old = service(state, &definition.name)?;
+                let spec = validate::service(state, definition.applied_to(old.spec().clone()), Some(&old))?;
+                vec![Action::put(spec.update(&old, AUTHOR))]
+            }
+            UserRequest::Rollback(name) => {
+                let old = service(state, name)?;
+                let previous = old.previous_spec.clone().ok_or("it has no previous specification")?;
+                let spec = validate::service(state, previous, Some(&old))?;
+                let next = if spec.is_job() { spec.update(&old, AUTHOR) } else { spec.roll_back(&old, AUTHOR, now) };
+                vec![Action::put(next)]
+            }
+            UserRequest::Remove(name) => vec![Action::put(Service { removing: true, ..service(state, name)? })],
+            UserRequest::Rebalance(name) => {
+                let old = service(state, name)?;
+                let moves = rebalance::moves(state, &old, now).map_err(|reason| reason.to_string())?;
+                Vec::from_iter((!moves.is_empty()).then(|| Action::put(Service { rebalancing: true, ..old })))
+            }
+            UserRequest::Deploy(services) => {
+                let services = services.iter().map(Definition::in_stack).collect();
+                self.deploy(Some(StackDocument { services, ..StackDocument::default() }), now)?
+            }
+            UserRequest::Revert => self.deploy(None, now)?,
+            UserRequest::Node(update, name) => update_node(state, name, *update)?,
+            UserRequest::Evacuate(name) => match moves::start_drain(state, &node(state, name)?, &[], false, &id, now) {
+                (actions, _) if actions.is_empty() => update_node(state, name, NodeUpdate::Drain)?,
+                (actions, _) => actions,
+            },
+            UserRequest::Move(volume, to) => {
+                moves::start(state, volume, &node(state, to)?, MoveMode::Copy, &id, now)?.0
+            }
+            UserRequest::Adopt(volume, on) => {
+                moves::start(state, volume, &node(state, on)?, MoveMode::ForcedAdopt, &id, now)?.0
+            }
+        };
+        self.write(actions, now)
+    }
+
+    /// Stores a revision, and returns the actions that start its deployment. Without a document, it is a rollback.
+    fn deploy(&mut self, document: Option<StackDocument>, now: UnixTime) -> Result<Vec<Action>, Refusal> {
+        let request = DeployStackRequest {
+            name: "app".into(),
+            document,
+            prune: true,
+            confirmed: true,
+            timeout_ns: 60 * NS_PER_SECOND,
+            ..DeployStackRequest::default()
+        };
+        let prepared = stack::prepare(&self.log.state, &request, AUTHOR, now, &mut || self.ids.generate())?;
+        self.write(prepared.staged, now)?;
+        Ok(prepared.commit)
+    }
+}
+
+fn update_node(state: &State, name: &str, update: NodeUpdate) -> Result<Vec<Action>, Refusal> {
+    let old = node(state, name)?;
+    let mut spec = old.spec().clone();
+    let labels = &mut spec.annotations.get_or_insert_default().labels;
+    match update {
+        NodeUpdate::Drain => spec.set_availability(Availability::Drain),
+        NodeUpdate::Activate => spec.set_availability(Availability::Active),
+        NodeUpdate::Unlabel => labels.clear(),
+        NodeUpdate::Label => labels.extend([(NODE_LABEL.into(), "yes".into())]),
+    }
+    Ok(vec![Action::put(Node { spec: Some(validate::node(state, &old, spec)?), ..old })])
+}
+
+fn service(state: &State, name: &str) -> Result<Service, Refusal> {
+    Ok(state.service_named(name).filter(|service| !service.removing).ok_or("no such service")?.as_ref().clone())
+}
+
+fn node(state: &State, name: &str) -> Result<Node, Refusal> {
+    Ok(state.node(NodeId::new(name)).ok_or("no such node")?.as_ref().clone())
+}

@@ -1,0 +1,171 @@
+//! The words `key=value` with which scripts describe services.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use skep_proto::time::duration_ns;
+use skep_proto::v1::service_spec::Mode;
+use skep_proto::v1::{
+    Annotations, DependencyCondition, FailureAction, Global, GlobalJob, Mount, MountType, NetworkAttachmentConfig,
+    PortConfig, PublishMode, Replicated, ReplicatedJob, RestartCondition, ServiceSpec, StackDependency, StackService,
+    UpdateConfig, UpdateOrder,
+};
+
+use super::{Error, duration, parse};
+use crate::world::{Behaviour, MEMORY_BYTES};
+
+/// The name of a network with few addresses.
+pub(crate) const NETWORK: &str = "small";
+pub(crate) const NODE_LABEL: &str = "labelled";
+
+/// The name of a service, and its settings. Without any, it has one replica of `good:1`.
+#[derive(Debug)]
+pub struct Definition {
+    pub(crate) name: String,
+    settings: Vec<Setting>,
+}
+
+/// A part of the specification of a service.
+#[derive(Debug, Clone)]
+pub enum Setting {
+    /// `image=slow:2`: a program of `world/process.rs`, and any version.
+    Image(String),
+    /// `replicas=3`, `replicas=global`, `job=2` for two completions, `job=global`
+    Mode(Mode),
+    /// `memory=30`: reserves so many percent of a node.
+    Memory(i64),
+    /// `volume=data`, `volume=shard-{{.Task.SlotId}}`, or `reads=/site` for a read-only directory
+    Mount(MountType, String),
+    /// `port=ingress`, `port=host`. All services want the same port of a host.
+    Port(PublishMode),
+    /// `network=small`
+    Network,
+    /// `on=labelled`, `on=n2`, `on=any`
+    Constraint(Option<String>),
+    /// `max-replicas=1`
+    MaxReplicas(u64),
+    /// `order=start-first`, `order=stop-first`
+    Order(UpdateOrder),
+    /// `parallelism=2`
+    Parallelism(u64),
+    /// `failure=rollback`, `failure=continue`, `failure=pause`
+    Failure(FailureAction),
+    /// `restart=none`
+    NoRestart,
+    /// `restart-delay=10m`
+    RestartDelay(Duration),
+    /// `autoscale=1..4`, with a goal of half a CPU for each task
+    Autoscale(String),
+    /// `after=store`: a dependency in the stack.
+    After(String),
+}
+
+impl Definition {
+    pub(super) fn parse(words: &[&str]) -> Result<Self, Error> {
+        let (name, settings) = words.split_first().ok_or_else(|| Error(String::new()))?;
+        Ok(Self { name: (*name).into(), settings: settings.iter().copied().map(parse).collect::<Result<_, _>>()? })
+    }
+
+    /// The specification of a new service.
+    pub(crate) fn spec(&self) -> ServiceSpec {
+        let mut spec = ServiceSpec {
+            annotations: Some(Annotations::named(&self.name)),
+            mode: Some(Mode::Replicated(Replicated { replicas: 1 })),
+            ..ServiceSpec::default()
+        };
+        Setting::Image("good:1".into()).apply(&mut spec);
+        self.applied_to(spec)
+    }
+
+    /// Rollbacks get the same configuration as updates.
+    pub(crate) fn applied_to(&self, mut spec: ServiceSpec) -> ServiceSpec {
+        self.settings.iter().cloned().for_each(|setting| setting.apply(&mut spec));
+        ServiceSpec { rollback: spec.update, ..spec }
+    }
+
+    pub(crate) fn in_stack(&self) -> StackService {
+        let condition = DependencyCondition::Healthy.into();
+        let dependencies = self.settings.iter().filter_map(|setting| match setting {
+            Setting::After(service) => Some(StackDependency { service: service.clone(), condition }),
+            _ => None,
+        });
+        StackService { spec: Some(self.spec()), depends_on: dependencies.collect(), ..StackService::default() }
+    }
+}
+
+impl FromStr for Setting {
+    type Err = Error;
+
+    fn from_str(word: &str) -> Result<Self, Error> {
+        Ok(match word.split_once('=').unwrap_or_default() {
+            ("image", image) if Behaviour::of(image).is_some() => Self::Image(image.into()),
+            ("replicas", "global") => Self::Mode(Mode::Global(Global {})),
+            ("replicas", count) => Self::Mode(Mode::Replicated(Replicated { replicas: parse(count)? })),
+            ("job", "global") => Self::Mode(Mode::GlobalJob(GlobalJob {})),
+            ("job", count) => {
+                Self::Mode(Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: parse(count)? }))
+            }
+            ("memory", percent) => Self::Memory(parse(percent)?),
+            ("volume", name) => Self::Mount(MountType::Volume, name.into()),
+            ("reads", path) => Self::Mount(MountType::Bind, path.into()),
+            ("port", "ingress") => Self::Port(PublishMode::Ingress),
+            ("port", "host") => Self::Port(PublishMode::Host),
+            ("network", NETWORK) => Self::Network,
+            ("on", "any") => Self::Constraint(None),
+            ("on", NODE_LABEL) => Self::Constraint(Some(format!("node.labels.{NODE_LABEL}==yes"))),
+            ("on", node) => Self::Constraint(Some(format!("node.hostname=={node}"))),
+            ("max-replicas", count) => Self::MaxReplicas(parse(count)?),
+            ("order", "start-first") => Self::Order(UpdateOrder::StartFirst),
+            ("order", "stop-first") => Self::Order(UpdateOrder::StopFirst),
+            ("parallelism", count) => Self::Parallelism(parse(count)?),
+            ("failure", "rollback") => Self::Failure(FailureAction::Rollback),
+            ("failure", "continue") => Self::Failure(FailureAction::Continue),
+            ("failure", "pause") => Self::Failure(FailureAction::Pause),
+            ("restart", "none") => Self::NoRestart,
+            ("restart-delay", time) => Self::RestartDelay(duration(time)?),
+            ("autoscale", range) => Self::Autoscale(range.into()),
+            ("after", service) => Self::After(service.into()),
+            _ => return Err(Error(word.into())),
+        })
+    }
+}
+
+impl Setting {
+    fn apply(self, spec: &mut ServiceSpec) {
+        let task = spec.task.get_or_insert_default();
+        let container = task.container.get_or_insert_default();
+        let update = UpdateConfig { parallelism: 1, ..UpdateConfig::default() };
+        match self {
+            Self::Image(image) => container.image = image,
+            Self::Mode(mode) => spec.mode = Some(mode),
+            Self::Memory(percent) => {
+                let reservations = task.resources.get_or_insert_default().reservations.get_or_insert_default();
+                reservations.memory_bytes = MEMORY_BYTES / 100 * percent;
+            }
+            Self::Mount(kind, source) => {
+                let (target, read_only) = ("/data".into(), kind == MountType::Bind);
+                container.mounts = vec![Mount { r#type: kind.into(), source, target, read_only, ..Mount::default() }];
+            }
+            Self::Port(mode) => {
+                let published_port = if mode == PublishMode::Host { 8080 } else { 0 };
+                let port = PortConfig { target_port: 80, published_port, mode: mode.into(), ..PortConfig::default() };
+                spec.endpoint.get_or_insert_default().ports = vec![port];
+            }
+            Self::Network => {
+                task.networks = vec![NetworkAttachmentConfig { target: NETWORK.into(), ..Default::default() }];
+            }
+            Self::Constraint(text) => task.placement.get_or_insert_default().constraints = Vec::from_iter(text),
+            Self::MaxReplicas(count) => task.placement.get_or_insert_default().max_replicas = count,
+            Self::Order(order) => spec.update.get_or_insert(update).set_order(order),
+            Self::Parallelism(count) => spec.update.get_or_insert(update).parallelism = count,
+            Self::Failure(action) => spec.update.get_or_insert(update).set_failure_action(action),
+            Self::NoRestart => task.restart.get_or_insert_default().set_condition(RestartCondition::None),
+            Self::RestartDelay(delay) => task.restart.get_or_insert_default().delay_ns = Some(duration_ns(delay)),
+            Self::Autoscale(range) => {
+                let labels = [("skep.replicas".into(), range), ("skep.scale-on".into(), "cpu=50".into())];
+                spec.annotations.get_or_insert_default().labels.extend(labels);
+            }
+            Self::After(_) => {}
+        }
+    }
+}

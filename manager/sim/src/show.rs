@@ -1,0 +1,83 @@
+//! The output of `show`, and traces. Tables have no ids and no times, so that they rarely change with the planner.
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools as _;
+use skep_plan::conditions::kind_name;
+use skep_proto::v1::{Service, Task};
+use skep_state::State;
+
+use crate::check::ClusterView;
+use crate::managers;
+use crate::script::Listing;
+
+/// The last description of the state, with one line for each object.
+#[derive(Default)]
+pub(crate) struct Trace(BTreeSet<String>);
+
+impl Trace {
+    /// The lines that are new since the last call.
+    pub(crate) fn changes(&mut self, state: &State) -> Vec<String> {
+        let tasks = state.tasks().map(|it| format!("task {} {}", it.id, task(state, it)));
+        let nodes = state.nodes().map(|node| format!("node {} {:?}", node.id, node.status().state()));
+        let updates = state.services().filter_map(|service| {
+            let update = service.update_status.as_ref()?;
+            Some(format!("service {} {:?}: {}", service.name(), update.state(), update.message))
+        });
+        let volumes = state.volumes().map(|volume| {
+            let record = volume.moving.as_ref().or(volume.last_move.as_ref());
+            let phase = record.map(|record| format!("{:?} {}", record.phase(), record.error));
+            format!("volume {} on {} {}", volume.id, volume.node_id, phase.unwrap_or_default())
+        });
+        let lines = tasks.chain(nodes).chain(updates).chain(volumes).chain(deployments(state)).collect();
+        let before = std::mem::replace(&mut self.0, lines);
+        self.0.difference(&before).cloned().collect()
+    }
+}
+
+pub(crate) fn table(table: Listing, view: ClusterView<'_>) -> Vec<String> {
+    let ClusterView { world, state, now } = view;
+    let mut lines: Vec<String> = match table {
+        Listing::Tasks => state.tasks().filter(|it| !it.observed().is_terminal()).map(|it| task(state, it)).collect(),
+        Listing::Services => view.services().map(|it| service(view, it)).collect(),
+        Listing::Volumes => {
+            let copies = world.machines.iter().flat_map(|(node, it)| it.disk.volumes.iter().map(move |it| (node, it)));
+            copies.map(|(node, (name, it))| format!("{name} on {node}: {} writers", it.content.len())).collect()
+        }
+        Listing::Stack => deployments(state).collect(),
+        Listing::Status => {
+            let conditions = managers::status(state, now);
+            conditions.iter().map(|it| format!("{}: {}", it.subject().name, kind_name(it.kind()))).collect()
+        }
+    };
+    lines.sort();
+    lines
+}
+
+fn task(state: &State, task: &Task) -> String {
+    let (service, spec) = (state.service(task.service_id()).unwrap_or_default(), state.spec_of(task));
+    format!(
+        "{}.{} {} on {}: {}{}, desired {}{} {}",
+        service.name(),
+        task.slot,
+        spec.unwrap_or_default().container().image,
+        task.node_id().map_or("no node", |id| id.as_str()),
+        task.observed().word(),
+        if task.status().unready { " (not ready)" } else { "" },
+        task.desired_state().word(),
+        if task.drain_version == 0 { "" } else { " (out of service)" },
+        task.status().error,
+    )
+}
+
+fn service(view: ClusterView<'_>, service: &Service) -> String {
+    let serving = view.world.processes_of(service).filter(|process| process.serves(view.now));
+    let images = serving.map(|process| process.workload.image()).sorted().join(" ");
+    let update = service.update_status.as_ref().map(|update| format!(", update {:?}", update.state()));
+    format!("{} serves [{images}]{}", service.name(), update.unwrap_or_default())
+}
+
+fn deployments(state: &State) -> impl Iterator<Item = String> {
+    let all = state.stacks().flat_map(|stack| &stack.deployments);
+    all.map(|it| format!("revision {} {:?} {}", it.number, it.result(), it.failed_service))
+}

@@ -1,0 +1,172 @@
+//! Runs a script. Time jumps from one event to the next.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use skep_proto::time::{NS_PER_SECOND, UnixTime, duration};
+
+use crate::check::{Checkers, ClusterView, Violation};
+use crate::managers::{Managers, Refusal};
+use crate::script::{self, MachineEvent, ScriptStep};
+use crate::show::{self, Trace};
+use crate::world::{NodeMachine, World};
+
+const START: UnixTime = UnixTime::from_ns(1_800_000_000 * NS_PER_SECOND);
+/// How often `settle` looks whether the cluster has converged.
+const SETTLE_INTERVAL: Duration = Duration::from_secs(30);
+/// Enough for an update in which five nodes download a large image in turn. Restart delays are added.
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(6);
+/// More events in one `run`, for each of its seconds and ten more, are an endless loop.
+const MAX_EVENTS_PER_SECOND: u64 = 100;
+
+/// How to run a script.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RunOptions {
+    /// Compares each plan with that of a new planner.
+    pub compare: bool,
+    /// Adds each change of a task, service, volume or deployment to the transcript.
+    pub trace: bool,
+}
+
+/// The result of a script.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// The script, with the output of each step below it. It is a script again.
+    pub transcript: String,
+    /// The promises that were broken.
+    pub violations: BTreeSet<Violation>,
+    /// The simulated time.
+    pub elapsed: Duration,
+}
+
+#[derive(Default)]
+struct Simulation {
+    options: RunOptions,
+    now: UnixTime,
+    managers: Managers,
+    world: World,
+    checkers: Checkers,
+    trace: Trace,
+    transcript: Vec<String>,
+}
+
+/// Runs a script. It continues after each violation except a panic.
+///
+/// # Errors
+/// A line is not valid.
+pub fn run(script: &str, options: RunOptions) -> Result<Outcome, script::Error> {
+    let mut simulation = Simulation { options, now: START, ..Simulation::default() };
+    for line in script.lines().filter(|line| !line.starts_with('>')) {
+        simulation.transcript.push(line.into());
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let step = line.parse()?;
+        match catch_unwind(AssertUnwindSafe(|| simulation.take(&step))) {
+            Ok(Ok(())) => {}
+            Ok(Err(refusal)) => simulation.print(format!("refused: {refusal}").lines().take(1)),
+            Err(panic) => {
+                let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
+                simulation.checkers.violations.add(Violation::Panic, text.unwrap_or_default().replace('\n', " "));
+                simulation.print_events();
+                break;
+            }
+        }
+    }
+    let Simulation { transcript, checkers, now, .. } = simulation;
+    let transcript = transcript.join("\n") + "\n";
+    Ok(Outcome { transcript, violations: checkers.violations.kinds, elapsed: now.since(START) })
+}
+
+impl Simulation {
+    fn take(&mut self, step: &ScriptStep) -> Result<(), Refusal> {
+        let now = self.now;
+        match step {
+            ScriptStep::Nodes(count) => {
+                for _ in 0..*count {
+                    let name = self.managers.join(now)?;
+                    self.world.machines.insert(name.clone(), NodeMachine::new(name));
+                }
+                self.run_for(Duration::from_secs(1));
+            }
+            ScriptStep::Run(time) => self.run_for(*time),
+            ScriptStep::Settle => self.settle(),
+            ScriptStep::Show(table) => {
+                self.print(show::table(*table, ClusterView::new(&self.world, &self.managers, now)))
+            }
+            ScriptStep::Request(request) => self.managers.handle(request, now)?,
+            ScriptStep::Load(service, percent) => _ = self.world.visitors.load.insert(service.clone(), *percent),
+            ScriptStep::Kill(service, slot) => self.world.kill(service, *slot, now),
+            ScriptStep::Machine(event, name) => {
+                let machine = self.world.machines.get_mut(name).ok_or("no such machine")?;
+                machine.apply(*event, &mut self.world.processes, now);
+            }
+            ScriptStep::Elect => self.managers.elect(now),
+            ScriptStep::Delay(delay) => self.managers.log.delay = *delay,
+            ScriptStep::Refuse(count) => self.managers.log.refusals = *count,
+            ScriptStep::Backup => self.managers.back_up(),
+            ScriptStep::Restore => self.managers.restore(now)?,
+        }
+        self.checkers.after_step(step, ClusterView::new(&self.world, &self.managers, self.now));
+        // No two steps have the same time, so their order can be read from the state.
+        self.now = self.now + Duration::from_micros(1);
+        self.advance();
+        Ok(())
+    }
+
+    fn run_for(&mut self, time: Duration) {
+        let end = self.now + time;
+        for _ in 0..(time.as_secs() + 10) * MAX_EVENTS_PER_SECOND {
+            let timers = self.managers.timers().chain(self.world.timers());
+            self.now = timers.filter(|at| *at > self.now).fold(end, Ord::min);
+            self.advance();
+            if self.now == end {
+                return;
+            }
+        }
+        self.checkers.violations.add(Violation::Livelock, "the managers never rest");
+    }
+
+    fn settle(&mut self) {
+        (self.managers.log.delay, self.managers.log.refusals) = (Duration::ZERO, 0);
+        for machine in self.world.machines.values_mut() {
+            machine.apply(MachineEvent::Repair, &mut self.world.processes, self.now);
+        }
+        self.advance();
+        let delays = self.managers.log.state.specs_of_tasks().filter_map(|(_, spec)| spec.restart().delay_ns);
+        let deadline = self.now + SETTLE_TIMEOUT + 2 * duration(delays.max().unwrap_or(0));
+        while self.now < deadline && !self.checkers.violations.kinds.contains(&Violation::Livelock) {
+            self.run_for(SETTLE_INTERVAL);
+            if self.checkers.has_converged(ClusterView::new(&self.world, &self.managers, self.now)) {
+                return;
+            }
+        }
+    }
+
+    /// Does everything that is due now.
+    fn advance(&mut self) {
+        let now = self.now;
+        while let Some(commit) = self.managers.log.commit(now) {
+            self.checkers.after_commit(&commit, ClusterView::new(&self.world, &self.managers, now));
+        }
+        self.world.advance(&mut self.managers, now);
+        self.managers.advance(self.options.compare, now);
+        if self.managers.leader.has_diverged {
+            self.checkers.violations.add(Violation::PlannersDiffer, "a new planner makes another plan");
+        }
+        self.checkers.after_event(ClusterView::new(&self.world, &self.managers, now));
+        self.print_events();
+    }
+
+    fn print_events(&mut self) {
+        let mut events = if self.options.trace { self.trace.changes(&self.managers.log.state) } else { Vec::new() };
+        events.append(&mut self.checkers.violations.messages);
+        let seconds = self.now.since(START).as_secs_f64();
+        self.print(events.iter().map(|event| format!("{seconds:.3}s {event}")));
+    }
+
+    fn print(&mut self, lines: impl IntoIterator<Item = impl AsRef<str>>) {
+        self.transcript.extend(lines.into_iter().map(|line| format!("> {}", line.as_ref().trim_end())));
+    }
+}

@@ -1,0 +1,104 @@
+//! The images and volumes of a machine. Models `worker/engine/src/volumes/`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::task::Poll;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{NodeVolumes, VolumeClaim, VolumeFacts};
+
+use super::Behaviour;
+
+/// The number of writes to a volume, by process id. A process writes when it starts, and when it is stopped.
+pub(crate) type Content = BTreeMap<usize, u32>;
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Disk {
+    pub(crate) is_full: bool,
+    pub(crate) volumes: BTreeMap<String, VolumeCopy>,
+    /// The volumes that no container may mount until their move has ended.
+    pub(super) frozen: BTreeSet<String>,
+    /// The copies that moves to this machine have made so far.
+    pub(super) incoming: BTreeMap<String, VolumeCopy>,
+    /// The copies that moves from this machine have left behind.
+    pub(super) kept: BTreeMap<String, VolumeCopy>,
+    /// When the download of each image ends, or has ended.
+    pub(super) images: BTreeMap<String, UnixTime>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct VolumeCopy {
+    pub(crate) content: Content,
+    created: UnixTime,
+    changed: UnixTime,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Error {
+    #[error("no such image")]
+    NoImage,
+    #[error("the disk is full")]
+    Full,
+    #[error("the volume is missing")]
+    NoVolume,
+    #[error("the volume is in use")]
+    InUse,
+    #[error("it has a volume of its own with this name")]
+    NameTaken,
+    #[error("the connection to the source has failed")]
+    Connection,
+}
+
+impl Disk {
+    /// Starts the download of an image, unless that has happened.
+    pub(super) fn fetch(&mut self, image: &str, now: UnixTime) -> Poll<Result<(), Error>> {
+        let program = Behaviour::of(image).unwrap_or_default();
+        match self.images.get(image) {
+            Some(arrival) if *arrival > now => Poll::Pending,
+            Some(_) if program == Behaviour::Missing => Poll::Ready(Err(Error::NoImage)),
+            Some(_) => Poll::Ready(Ok(())),
+            None if self.is_full => Poll::Ready(Err(Error::Full)),
+            None => {
+                self.images.insert(image.into(), now + program.download_time());
+                Poll::Pending
+            }
+        }
+    }
+
+    /// Creates a missing volume, unless the managers expect data in it.
+    pub(super) fn mount(&mut self, name: &str, claims: &[VolumeClaim], now: UnixTime) -> Poll<Result<(), Error>> {
+        if self.frozen.contains(name) {
+            return Poll::Pending;
+        }
+        if !self.volumes.contains_key(name) {
+            if self.incoming.contains_key(name) || claims.iter().any(|claim| claim.name == name && claim.has_data) {
+                return Poll::Ready(Err(Error::NoVolume));
+            }
+            self.volumes.insert(name.into(), VolumeCopy { created: now, ..VolumeCopy::default() });
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Returns the content before the write.
+    pub(super) fn write(&mut self, name: Option<&str>, pid: usize, now: UnixTime) -> Content {
+        let Some(volume) = name.and_then(|name| self.volumes.get_mut(name)) else { return Content::new() };
+        let before = volume.content.clone();
+        *volume.content.entry(pid).or_default() += 1;
+        volume.changed = now;
+        before
+    }
+
+    pub(super) fn inventory(&self) -> NodeVolumes {
+        let facts = |volume: &VolumeCopy| VolumeFacts {
+            size_bytes: Some(if volume.content.is_empty() { 0 } else { 1 << 20 }),
+            created_ns: volume.created.as_ns(),
+            changed_ns: volume.changed.as_ns(),
+            is_plain: true,
+            ..VolumeFacts::default()
+        };
+        NodeVolumes {
+            present: self.volumes.iter().map(|(name, volume)| (name.clone(), facts(volume))).collect(),
+            kept: self.kept.iter().map(|(name, volume)| (name.clone(), volume.changed.as_ns())).collect(),
+            ..NodeVolumes::default()
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! What really happens, whatever the managers believe. Managers run on none of these machines.
+
+mod container;
+mod disk;
+mod machine;
+mod moves;
+mod process;
+mod session;
+mod visitors;
+
+use std::collections::BTreeMap;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::Service;
+
+pub(crate) use disk::Content;
+pub(crate) use machine::{MEMORY_BYTES, NodeMachine};
+pub(crate) use process::{Behaviour, End, SlotId, TaskProcess, Workload, reserved_memory};
+use visitors::Visitors;
+
+use crate::managers::Managers;
+
+#[derive(Default)]
+pub(crate) struct World {
+    /// By name, which is also the id of the node.
+    pub(crate) machines: BTreeMap<String, NodeMachine>,
+    /// All processes that have ever run, in the order of their starts. The position is the process id.
+    pub(crate) processes: Vec<TaskProcess>,
+    pub(crate) visitors: Visitors,
+}
+
+impl World {
+    /// Does everything that is due.
+    pub(crate) fn advance(&mut self, managers: &mut Managers, now: UnixTime) {
+        for machine in self.machines.values_mut() {
+            session::receive(machine, managers, now);
+            machine.advance(&mut self.processes, now);
+        }
+        moves::advance(&mut self.machines, &self.processes, now);
+        for machine in self.machines.values_mut() {
+            session::report(machine, &mut self.processes, managers, now);
+        }
+        self.visitors.measure(&self.machines, &self.processes, managers, now);
+    }
+
+    /// The moments at which something happens by itself. Some may have passed.
+    pub(crate) fn timers(&self) -> impl Iterator<Item = UnixTime> {
+        self.machines.values().flat_map(|machine| machine.timers(&self.processes)).chain([self.visitors.period_end])
+    }
+
+    pub(crate) fn kill(&mut self, service: &str, slot: u64, now: UnixTime) {
+        let is_victim = |it: &&mut TaskProcess| it.runs() && it.workload.service == service && it.task().slot == slot;
+        if let Some(process) = self.processes.iter_mut().find(is_victim) {
+            process.end = Some((now, End::Killed));
+        }
+    }
+
+    pub(crate) fn running(&self) -> impl Iterator<Item = &TaskProcess> {
+        self.processes.iter().filter(|process| process.runs())
+    }
+
+    pub(crate) fn processes_of(&self, service: &Service) -> impl Iterator<Item = &TaskProcess> {
+        self.processes.iter().filter(|process| process.task().service_id == service.id)
+    }
+
+    /// Whether all machines have been connected since this moment, and nothing has happened to them.
+    pub(crate) fn is_calm_since(&self, moment: UnixTime) -> bool {
+        self.machines.values().all(|machine| machine.is_connected() && machine.last_event < moment)
+    }
+}

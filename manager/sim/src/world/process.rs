@@ -1,0 +1,193 @@
+//! Programs, and the record of each process that runs one.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{MountType, Task, TaskAssignment, TaskSpec};
+use strum::EnumString;
+
+use super::Content;
+use crate::managers::INGRESS;
+
+/// How the processes of an image behave. The name of the image selects it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, EnumString)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum Behaviour {
+    #[default]
+    Good,
+    /// Needs seconds to open its port, and to stop.
+    Slow,
+    /// Works, but its download takes long.
+    Large,
+    /// No registry has the image.
+    Missing,
+    /// Fails at once.
+    Exits,
+    /// Fails within the monitor time.
+    CrashesEarly,
+    /// Fails long after the monitor time.
+    CrashesLate,
+    /// Never opens its port.
+    Closed,
+}
+
+/// Why a process has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    Succeeded,
+    Crashed,
+    Killed,
+    /// The managers have ordered it.
+    Stopped,
+    PowerLoss,
+}
+
+/// The place of a task: a number in a replicated service, a node in a global one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct SlotId<'a> {
+    service_id: &'a str,
+    number: u64,
+    node: Option<&'a str>,
+}
+
+/// What a machine needs to know to run a task.
+#[derive(Debug)]
+pub(crate) struct Workload {
+    pub(crate) task: Task,
+    pub(crate) spec: TaskSpec,
+    /// The name of the service.
+    pub(crate) service: String,
+    pub(crate) program: Behaviour,
+    pub(crate) volume: Option<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct TaskProcess {
+    pub(crate) workload: Rc<Workload>,
+    pub(crate) started: UnixTime,
+    pub(crate) end: Option<(UnixTime, End)>,
+    /// What its volume contained at its start.
+    pub(crate) initial_content: Content,
+    /// Whether the managers have stored a report of its machine since its start.
+    pub(crate) is_reported: bool,
+}
+
+impl Behaviour {
+    pub(crate) fn of(image: &str) -> Option<Self> {
+        image.split(':').next()?.parse().ok()
+    }
+
+    pub(crate) fn is_flawless(self) -> bool {
+        matches!(self, Self::Good | Self::Slow | Self::Large)
+    }
+
+    pub(super) fn download_time(self) -> Duration {
+        Duration::from_millis(if self == Self::Large { 40_000 } else { 300 })
+    }
+
+    /// The time to open its port, and to stop.
+    pub(super) fn reaction_time(self) -> Duration {
+        Duration::from_millis(if self == Self::Slow { 4000 } else { 100 })
+    }
+}
+
+impl<'a> SlotId<'a> {
+    pub(crate) fn of(task: &'a Task) -> Self {
+        Self { service_id: &task.service_id, number: task.slot, node: (task.slot == 0).then_some(&task.node_id) }
+    }
+}
+
+impl Workload {
+    pub(super) fn new(task: &Task, assignment: &TaskAssignment) -> Self {
+        let spec = assignment.spec.clone().unwrap_or_default();
+        let volume = spec.container().mounts.iter().find(|mount| mount.r#type() == MountType::Volume);
+        Self {
+            task: task.clone(),
+            service: assignment.service_name.clone(),
+            program: Behaviour::of(&spec.container().image).unwrap_or_default(),
+            volume: volume.map(|mount| mount.source.replace("{{.Task.SlotId}}", &task.slot.to_string())),
+            spec,
+        }
+    }
+
+    pub(crate) fn image(&self) -> &str {
+        &self.spec.container().image
+    }
+
+    pub(crate) fn has_port(&self) -> bool {
+        !self.task.host_ports.is_empty() || self.task.networks.iter().any(|it| it.network_id == INGRESS)
+    }
+
+    /// Whether it can't serve for the monitor time.
+    pub(crate) fn is_broken(&self) -> bool {
+        match self.program {
+            Behaviour::Missing | Behaviour::Exits | Behaviour::CrashesEarly => true,
+            Behaviour::Closed => self.has_port(),
+            Behaviour::Good | Behaviour::Slow | Behaviour::Large | Behaviour::CrashesLate => false,
+        }
+    }
+}
+
+impl TaskProcess {
+    pub(crate) fn task(&self) -> &Task {
+        &self.workload.task
+    }
+
+    pub(crate) fn slot(&self) -> SlotId<'_> {
+        SlotId::of(self.task())
+    }
+
+    pub(crate) fn node(&self) -> &str {
+        &self.task().node_id
+    }
+
+    pub(crate) fn runs(&self) -> bool {
+        self.end.is_none()
+    }
+
+    pub(crate) fn has_ended_as(&self, end: End) -> bool {
+        self.end.is_some_and(|(_, actual)| actual == end)
+    }
+
+    pub(crate) fn has_ended_after(&self, moment: UnixTime) -> bool {
+        self.end.is_some_and(|(at, _)| at > moment)
+    }
+
+    /// From when it answers visitors. A program without a port does its work from the start.
+    pub(crate) fn serves_from(&self) -> Option<UnixTime> {
+        match self.workload.program {
+            _ if !self.workload.has_port() => Some(self.started),
+            Behaviour::Closed | Behaviour::Exits => None,
+            program => Some(self.started + program.reaction_time()),
+        }
+    }
+
+    pub(crate) fn serves(&self, now: UnixTime) -> bool {
+        self.runs() && self.serves_from().is_some_and(|from| from <= now)
+    }
+
+    /// When and how it ends if nothing interferes.
+    pub(super) fn natural_end(&self) -> Option<(UnixTime, End)> {
+        let (millis, end) = match self.workload.program {
+            Behaviour::Exits => (50, End::Crashed),
+            Behaviour::CrashesEarly => (2000, End::Crashed),
+            Behaviour::CrashesLate => (45_000, End::Crashed),
+            Behaviour::Slow if self.task().job => (20_000, End::Succeeded),
+            _ if self.task().job => (3000, End::Succeeded),
+            _ => return None,
+        };
+        Some((self.started + Duration::from_millis(millis), end))
+    }
+}
+
+impl std::fmt::Display for TaskProcess {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}.{} ({} on {})", self.workload.service, self.task().slot, self.workload.image(), self.node())
+    }
+}
+
+/// In bytes. A process uses exactly what it has reserved.
+pub(crate) fn reserved_memory(spec: &TaskSpec) -> i64 {
+    spec.resources.and_then(|resources| resources.reservations).map_or(0, |reserved| reserved.memory_bytes)
+}
