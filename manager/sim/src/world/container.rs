@@ -73,6 +73,7 @@ impl TaskRunner {
         if let Some((at, end)) = self.pid.and_then(|pid| host.processes[pid].end) {
             self.lifecycle.exited(exit(at, end));
             self.pid = None;
+            host.disk.advance_stamps(host.claims, self.workload.volume.as_deref(), host.now);
         }
         let command = self.lifecycle.next();
         match self.execute(command, host) {

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
 
+use skep_lifecycle::volume::{VolumeUse, admits, first_stamp, may_create, next_stamp};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeVolumes, VolumeClaim, VolumeFacts};
+use skep_proto::v1::{NodeVolumes, VolumeClaim, VolumeFacts, VolumeStamp};
 
 use super::Behaviour;
 
@@ -13,6 +14,7 @@ pub(crate) type Content = BTreeMap<usize, u32>;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk {
+    pub(super) serial_number: u64,
     pub(crate) is_full: bool,
     pub(crate) volumes: BTreeMap<String, VolumeCopy>,
     /// The volumes that no container may mount until their move has ended.
@@ -28,6 +30,7 @@ pub(crate) struct Disk {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct VolumeCopy {
     pub(crate) content: Content,
+    pub(super) stamp: Option<VolumeStamp>,
     created: UnixTime,
     changed: UnixTime,
 }
@@ -40,6 +43,8 @@ pub(super) enum Error {
     Full,
     #[error("the volume is missing")]
     NoVolume,
+    #[error("the volume has other or older data")]
+    OtherData,
     #[error("the volume is in use")]
     InUse,
     #[error("it has a volume of its own with this name")]
@@ -69,13 +74,33 @@ impl Disk {
         if self.frozen.contains(name) {
             return Poll::Pending;
         }
-        if !self.volumes.contains_key(name) {
-            if self.incoming.contains_key(name) || claims.iter().any(|claim| claim.name == name && claim.has_data) {
-                return Poll::Ready(Err(Error::NoVolume));
-            }
-            self.volumes.insert(name.into(), VolumeCopy { created: now, ..VolumeCopy::default() });
+        let claim = claims.iter().find(|claim| claim.name == name).cloned().unwrap_or_default();
+        if !self.volumes.contains_key(name) && (self.incoming.contains_key(name) || !may_create(&claim, false)) {
+            return Poll::Ready(Err(Error::NoVolume));
         }
+        let identity = self.new_identity(now);
+        let empty = VolumeCopy { created: now, stamp: Some(first_stamp(identity)), ..VolumeCopy::default() };
+        let volume = self.volumes.entry(name.into()).or_insert(empty);
+        if !admits(&claim, volume.stamp) {
+            return Poll::Ready(Err(Error::OtherData));
+        }
+        volume.stamp = next_stamp(&claim, volume.stamp, VolumeUse::StartOrEnd, identity);
         Poll::Ready(Ok(()))
+    }
+
+    /// Brings the stamps in line with the claims. `closed`: the volume of a process that has just ended.
+    pub(super) fn advance_stamps(&mut self, claims: &[VolumeClaim], closed: Option<&str>, now: UnixTime) {
+        let identity = self.new_identity(now);
+        for claim in claims {
+            if let Some(volume) = self.volumes.get_mut(&claim.name) {
+                let used = if closed == Some(&claim.name) { VolumeUse::StartOrEnd } else { VolumeUse::Idle };
+                volume.stamp = next_stamp(claim, volume.stamp, used, identity);
+            }
+        }
+    }
+
+    fn new_identity(&self, now: UnixTime) -> u64 {
+        now.as_ns().cast_unsigned() + self.serial_number
     }
 
     /// Returns the content before the write.
@@ -93,6 +118,7 @@ impl Disk {
             created_ns: volume.created.as_ns(),
             changed_ns: volume.changed.as_ns(),
             is_plain: true,
+            stamp: volume.stamp,
             ..VolumeFacts::default()
         };
         NodeVolumes {

@@ -36,7 +36,8 @@ pub(crate) struct NodeMachine {
 
 impl NodeMachine {
     pub(crate) fn new(name: String) -> Self {
-        Self { name, ..Self::default() }
+        let disk = Disk { serial_number: name.bytes().map(u64::from).sum(), ..Disk::default() };
+        Self { name, disk, ..Self::default() }
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -97,6 +98,7 @@ impl NodeMachine {
             return;
         }
         let claims = &self.assignment.volumes;
+        self.disk.advance_stamps(claims, None, now);
         let mut host = Host { disk: &mut self.disk, claims, reservations: &mut self.reservations, processes, now };
         self.containers.values_mut().for_each(|it| it.lifecycle.goal.without_manager = self.is_unreachable);
         while self.containers.values_mut().any(|container| container.step(&mut host)) {}

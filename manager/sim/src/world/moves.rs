@@ -120,7 +120,9 @@ fn install(order: &MoveOrder, disk: &mut Disk) -> Result<(), Error> {
     for name in names(order) {
         if !disk.volumes.contains_key(name) {
             let copies = if order.adopt { &mut disk.kept } else { &mut disk.incoming };
-            disk.volumes.insert(name.clone(), copies.remove(name).ok_or(Error::NoVolume)?);
+            let mut volume = copies.remove(name).ok_or(Error::NoVolume)?;
+            volume.stamp = None;
+            disk.volumes.insert(name.clone(), volume);
             disk.kept.remove(name);
         }
     }

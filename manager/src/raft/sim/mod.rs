@@ -1,7 +1,7 @@
 //! Simulation of managers in one process, with virtual time and random faults.
 //!
 //! The simulation runs the product's code except for the disk and HTTP/2. A seed determines the faults and the order of
-//! all events: `make sim SEED=123` repeats a failed run. Each seed runs in its own process, because Tokio has counters
+//! all events: `make sim-raft SEED=123` repeats a run. Each seed runs in its own process, because Tokio has counters
 //! per process. `invariants` is checked after each step and at the end.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stderr)]
 
@@ -36,7 +36,7 @@ const STEPS: usize = 30;
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(60);
 /// Deadline for a majority without faults to accept commands, while the other managers still have faults.
 const MAJORITY_DEADLINE: Duration = Duration::from_secs(30);
-/// The number of seeds in the test suite. `make sim` runs more.
+/// The number of seeds in the test suite. `make sim-raft` runs more.
 const SEEDS: u64 = 5;
 /// Deadline for one seed, in real time.
 const SEED_DEADLINE: Duration = Duration::from_secs(180);
@@ -385,7 +385,7 @@ fn run_seeds(test: &str, scenario: Scenario) {
         }
     });
     let failed = failed.into_inner().unwrap();
-    assert!(failed.is_empty(), "{test}: seeds that failed: {failed:?}; `make sim SEED={}` repeats one", failed[0]);
+    assert!(failed.is_empty(), "{test}: failed seeds: {failed:?}; `make sim-raft SEED={}` repeats one", failed[0]);
     eprintln!("{test}: {seeds} seeds passed");
 }
 
