@@ -74,6 +74,7 @@ const SERVICES: &Templates = &[
 /// The services of the stack besides `api`. Different ones get the volume in different deployments.
 const STACK: &Templates = &[
     (Feature::Volumes, "store volume=files|store volume=files|vault volume=files|import job=1 volume=files"),
+    (Feature::Directories, "pages reads=/site"),
     (Feature::Jobs, "migrate job=1|migrate job=1 after=api"),
 ];
 

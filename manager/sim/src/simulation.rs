@@ -117,6 +117,7 @@ impl Simulation {
 
     fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
+        self.advance();
         for _ in 0..(time.as_secs() + 10) * MAX_EVENTS_PER_SECOND {
             let timers = self.managers.timers().chain(self.world.timers());
             self.now = timers.filter(|at| *at > self.now).fold(end, Ord::min);
@@ -133,7 +134,6 @@ impl Simulation {
         for machine in self.world.machines.values_mut() {
             machine.apply(MachineEvent::Repair, &mut self.world.processes, self.now);
         }
-        self.advance();
         let delays = self.managers.log.state.specs_of_tasks().filter_map(|(_, spec)| spec.restart().delay_ns);
         let deadline = self.now + SETTLE_TIMEOUT + 2 * duration(delays.max().unwrap_or(0));
         while self.now < deadline && !self.checkers.violations.kinds.contains(&Violation::Livelock) {

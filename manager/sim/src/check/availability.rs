@@ -70,6 +70,8 @@ impl Availability {
             || !view.allows(service.spec().task(), process.node())
                 && (service.is_global() || self.placement_changed > process.started);
         let is_moved = process.workload.volume.is_some() && view.state.moving_volumes().next().is_some();
+        let is_orderly_drain =
+            view.is_drained(process.node()) && !service.is_global() && has_placed_successor(process, view);
         let mut others = view.world.processes_of(service).filter(|it| it.task().id != process.task().id);
         let works = |it: &TaskProcess| !it.workload.is_broken() && (it.serves(view.now) || has_just_ended(it, view));
         if !is_evicted && must_start_first(process, service) && !others.any(works) {
@@ -80,7 +82,7 @@ impl Availability {
             since: view.now,
             intent: (service.revision, view.wanted(service)),
             needs_successor: !is_evicted,
-            needs_budget: !(is_moved || is_evicted && (service.is_global() || !has_placed_successor(process, view))),
+            needs_budget: !is_moved && (!is_evicted || is_orderly_drain),
         });
     }
 
@@ -143,20 +145,25 @@ impl Gap {
         };
         self.intent == (service.revision, view.wanted(service))
             && view.world.is_calm_since(self.since)
+            && is_slot_needed(stopped, service, view)
             && !others.any(|it| it.slot() == stopped.slot() && closes(it))
     }
 }
 
 /// Whether the managers knew that the process worked, and its service still needs the slot.
 fn is_voluntary(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
-    let remaining = view.state.tasks_of_service(service.id()).filter(|task| !is_withdrawn(task));
-    let other_slots = remaining.map(|task| SlotId::of(task)).filter(|slot| *slot != process.slot()).unique().count();
     process.serves(view.now - Duration::from_secs(2))
         && process.workload.program.is_flawless()
         && !service.is_job()
         && service.yields_to.is_empty()
-        && other_slots < view.wanted(service)
+        && is_slot_needed(process, service, view)
         && view.world.is_calm_since(view.now - REACTION_TIME)
+}
+
+fn is_slot_needed(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
+    let remaining = view.state.tasks_of_service(service.id()).filter(|task| !is_withdrawn(task));
+    let other_slots = remaining.map(|task| SlotId::of(task)).filter(|slot| *slot != process.slot()).unique().count();
+    other_slots < view.wanted(service)
 }
 
 /// Whether none of the reasons applies for which start-first may become stop-first.

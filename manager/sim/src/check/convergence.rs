@@ -1,8 +1,10 @@
 //! After the faults have ended, everything converges. Each plan equals its outcome.
 
+use std::collections::BTreeSet;
+
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Availability, DeploymentResult, RestartCondition, Service, TaskState, UpdateState};
+use skep_proto::v1::{DeploymentResult, RestartCondition, Service, TaskState, UpdateState};
 
 use super::view::{has_flawless_program, has_host_port, volume_of};
 use super::{ClusterView, Violation, Violations};
@@ -19,6 +21,8 @@ pub(super) struct Convergence {
     is_data_in_doubt: bool,
     /// Tasks may have failed before they had a process.
     was_disk_full: bool,
+    /// By the time of their start.
+    failed_deployments: BTreeSet<i64>,
 }
 
 impl Convergence {
@@ -50,6 +54,28 @@ impl Convergence {
             match service.update_status().state() {
                 UpdateState::Paused | UpdateState::RollbackPaused => self.check_pause(service, view, violations),
                 _ => check_service(service, view, violations),
+            }
+        }
+    }
+
+    /// Checks the deployments that have just failed, and that nothing has disturbed.
+    pub(super) fn check_failures(
+        &mut self,
+        last_intervention: UnixTime,
+        view: ClusterView<'_>,
+        violations: &mut Violations,
+    ) {
+        for deployment in view.state.stacks().flat_map(|stack| &stack.deployments) {
+            if deployment.result() == DeploymentResult::Failed
+                && self.failed_deployments.insert(deployment.started_ns)
+                && last_intervention <= deployment.started_at()
+                && view.world.is_calm_since(deployment.started_at())
+                && !self.was_disk_full
+                && let Some(service) = view.services().find(|service| service.name() == deployment.failed_service)
+                && service.spec_ns >= deployment.started_ns
+                && self.can_converge(service, view)
+            {
+                violations.add(Violation::NeedlessFailure, &deployment.cause);
             }
         }
     }
@@ -106,9 +132,9 @@ fn check_service(service: &Service, view: ClusterView<'_>, violations: &mut Viol
 /// Whether its service is gone, its node is drained, or no version of the service allows that node.
 fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     let Some(service) = view.service_of(process) else { return true };
-    let node = view.state.node(NodeId::new(process.node())).unwrap_or_default();
-    let is_allowed = [service.spec().task(), &process.workload.spec].iter().any(|spec| view.allows(spec, &node.id));
-    node.spec().availability() == Availability::Drain || !(is_allowed || service.is_job())
+    let node = process.node();
+    let is_allowed = [service.spec().task(), &process.workload.spec].iter().any(|spec| view.allows(spec, node));
+    view.is_drained(node) || !(is_allowed || service.is_job())
 }
 
 /// Whether another task fits beside those that the node has got.

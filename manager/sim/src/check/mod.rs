@@ -81,6 +81,9 @@ pub enum Violation {
     /// An update is paused, although none of its processes has failed.
     #[strum(to_string = "convergence/needless-pause")]
     NeedlessPause,
+    /// A deployment fails because of a service that nothing prevents from working.
+    #[strum(to_string = "convergence/needless-failure")]
+    NeedlessFailure,
     /// The state from which a plan was made refuses it.
     #[strum(to_string = "convergence/refused-plan")]
     RefusedPlan,
@@ -141,6 +144,7 @@ impl Checkers {
             ScriptStep::Run(_) | ScriptStep::Settle => {
                 conditions::check(view, self.last_intervention, &mut self.violations)
             }
+            ScriptStep::Show(_) => {}
             _ => self.last_intervention = view.now,
         }
     }
@@ -150,6 +154,7 @@ impl Checkers {
         self.jobs.note_successes(view);
         self.availability.check_stops(commit, view, &mut self.violations);
         self.success.check(view, &mut self.violations);
+        self.convergence.check_failures(self.last_intervention, view, &mut self.violations);
         convergence::check_plan(commit, &mut self.violations);
     }
 

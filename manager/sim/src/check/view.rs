@@ -48,6 +48,10 @@ impl<'a> ClusterView<'a> {
         node.spec().availability() == Availability::Active && spec.placement().constraints.iter().all(satisfies)
     }
 
+    pub(super) fn is_drained(self, node: &str) -> bool {
+        self.state.node(NodeId::new(node)).is_some_and(|node| node.spec().availability() == Availability::Drain)
+    }
+
     pub(super) fn allowed_nodes(self, service: &'a Service) -> impl Iterator<Item = &'a str> {
         self.world.machines.keys().map(String::as_str).filter(move |node| self.allows(service.spec().task(), node))
     }
