@@ -64,7 +64,7 @@ const SETTINGS: &Templates = &[
 /// The services besides `web`.
 const SERVICES: &Templates = &[
     (Feature::Volumes, "db volume=data"),
-    (Feature::Volumes, "shard replicas=2 volume=shard-{{.Task.SlotId}}|cache replicas=2 volume=own|dump volume=data"),
+    (Feature::Volumes, "shard replicas=2 volume=shard-{{.Task.Slot}}|cache replicas=2 volume=own|dump volume=data"),
     (Feature::Directories, "site reads=/site"),
     (Feature::Global, "agent replicas=global"),
     (Feature::Jobs, "batch job=1|batch job=3|batch job=global"),

@@ -106,7 +106,7 @@ impl Workload {
             task: task.clone(),
             service: assignment.service_name.clone(),
             program: Behaviour::of(&spec.container().image).unwrap_or_default(),
-            volume: volume.map(|mount| mount.source.replace("{{.Task.SlotId}}", &task.slot.to_string())),
+            volume: volume.map(|mount| mount.source.replace("{{.Task.Slot}}", &task.slot.to_string())),
             spec,
         }
     }
