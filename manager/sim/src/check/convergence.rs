@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::id::{NetworkId, NodeId};
+use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DeploymentResult, RestartCondition, Service, TaskState, UpdateState};
+use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateState};
 
 use super::view::{has_flawless_program, has_host_port, volume_of};
 use super::{ClusterView, Violation, Violations};
@@ -137,12 +137,14 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     view.is_drained(node) || !(is_allowed || service.is_job())
 }
 
-/// Whether another task fits beside those that the node has got.
+/// Whether another task fits beside those that the node has got, and beside all that wait for their restart.
 fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
     let spec = service.spec().task();
-    let tasks = view.state.tasks_of_node(NodeId::new(node));
-    let tasks: Vec<_> =
-        tasks.filter(|it| (TaskState::Assigned..=TaskState::Running).contains(&it.observed())).collect();
+    let takes_room = |task: &Task| match task.observed() {
+        TaskState::New | TaskState::Pending => task.service_id != service.id && task.not_before() >= view.now,
+        state => task.node_id == node && state <= TaskState::Running,
+    };
+    let tasks: Vec<_> = view.state.tasks().filter(|task| takes_room(task)).collect();
     let used: i64 = tasks.iter().filter_map(|task| view.state.spec_of(task)).map(|it| reserved_memory(&it)).sum();
     let replicas = tasks.iter().filter(|task| task.service_id == service.id).count() as u64;
     used + reserved_memory(spec) <= MEMORY_BYTES

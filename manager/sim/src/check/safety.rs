@@ -64,8 +64,10 @@ impl Safety {
         violations: &mut Violations,
     ) {
         let mut memory = reserved_memory(&new.workload.spec);
-        let is_known =
-            |pid, it: &TaskProcess| pid >= self.first_after_restore || view.state.task(it.task().id()).is_some();
+        let is_known = |pid, it: &TaskProcess| {
+            pid >= self.first_after_restore
+                || view.state.task(it.task().id()).is_some_and(|task| task.node_id == it.node())
+        };
         for (_, other) in earlier.iter().enumerate().filter(|(pid, it)| it.runs() && is_known(*pid, it)) {
             if have_same_address(new, other) {
                 violations.add(Violation::SameAddress, format_args!("{new} and {other}"));
@@ -95,10 +97,14 @@ impl Safety {
         let had_same_data = |it: &TaskProcess| {
             it.workload.volume == new.workload.volume && (it.slot() == new.slot() || !self.per_node.contains(volume))
         };
-        let mut writers = earlier.iter().enumerate().skip(self.adoptions.get(volume).copied().unwrap_or(0));
+        let adopted = self.adoptions.get(volume).copied().unwrap_or(0);
+        // Only the managers know which slot has used the volume of which node.
+        let forgotten = if self.per_node.contains(volume) { self.first_after_restore } else { 0 };
+        let mut writers = earlier.iter().enumerate().skip(adopted.max(forgotten));
         let Some((pid, last)) = writers.rfind(|(_, it)| it.is_reported && had_same_data(it)) else { return };
+        let was_stopped = last.end.is_some_and(|(at, end)| end == End::Stopped && at < new.started);
         // Managers learn of starts, and not of each write. So they can't notice a reset to a moment of the last run.
-        let writes = if last.has_ended_as(End::Stopped) && !self.was_disk_reset { 2 } else { 1 };
+        let writes = if was_stopped && !self.was_disk_reset { 2 } else { 1 };
         if new.initial_content.get(&pid).is_none_or(|found| *found < writes) {
             let violation = if new.initial_content.is_empty() { Violation::EmptyData } else { Violation::OlderData };
             violations.add(violation, format_args!("{new} lacks what {last} wrote to {volume}"));

@@ -24,6 +24,8 @@ pub(super) struct Session {
     losses: u64,
     /// The log index of the assignments.
     generation: u64,
+    /// Whether a container was being removed then. After a restore, its task may be assigned again.
+    had_removals: bool,
     /// `None`: nothing was sent yet.
     sent_facts: Option<NodeFacts>,
 }
@@ -39,9 +41,10 @@ pub(super) fn receive(machine: &mut NodeMachine, managers: &mut Managers, now: U
     let log = &managers.log;
     machine.session.take_if(|session| session.losses != log.losses);
     let session = machine.session.get_or_insert_with(|| Session { losses: log.losses, ..Session::default() });
-    if std::mem::replace(&mut session.generation, log.index) == log.index {
+    if std::mem::replace(&mut session.generation, log.index) == log.index && !session.had_removals {
         return;
     }
+    session.had_removals = machine.containers.values().any(|it| it.lifecycle.goal.desired == Desired::Gone);
     let assignments = assignment::for_node(&log.state, node_id);
     for assignment in assignments.values() {
         match &assignment.kind {
