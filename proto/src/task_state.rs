@@ -1,6 +1,6 @@
 //! The order of task states.
 
-use crate::v1::{Task, TaskState};
+use crate::v1::{Task, TaskState, Wait};
 
 impl TaskState {
     /// Whether the task has ended.
@@ -38,6 +38,11 @@ impl Task {
     /// Whether the task counts as running in the progress and in the list of services: its process runs, and is ready.
     pub fn counts_as_running(&self) -> bool {
         self.observed() == TaskState::Running && !self.status().unready
+    }
+
+    /// Whether the managers have tried to give the task its addresses and a node, and have failed.
+    pub fn is_blocked(&self) -> bool {
+        self.wait() != Wait::None
     }
 
     /// Whether the task is assigned to a node and may still run there.

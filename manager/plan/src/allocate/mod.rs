@@ -20,6 +20,7 @@ use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId, ServiceId};
 use skep_proto::v1::{
     Endpoint, NetworkAttachmentConfig, NetworkConfig, Node, NodeAttachment, NodeChange, PortConfig, PublishMode,
     ResolutionMode, Service, ServiceSpec, Task, TaskChange, TaskNetwork, TaskSpec, TaskState, TaskStatus, VirtualIp,
+    Wait,
 };
 use skep_proto::{HOST_NETWORK, PublishedPort};
 use skep_state::subnet::{format_address, parse_address};
@@ -218,7 +219,7 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     let mut nodes = NodeReserve::default();
     let mut queues: Vec<_> = view.address_queues().collect();
     let count = queues.len();
-    let mut next_in = |queue: usize| queues[queue].next().map(|task| ((is_waiting(task), task.id()), (task, queue)));
+    let mut next_in = |queue: usize| queues[queue].next().map(|task| ((task.is_blocked(), task.id()), (task, queue)));
     let mut heads: BTreeMap<_, _> = (0..count).filter_map(&mut next_in).collect();
     while let Some((_, (task, queue))) = heads.pop_first() {
         let Some(service) = view.service(task.service_id()).filter(|s| !s.removing) else { continue };
@@ -236,21 +237,16 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
             Err(_) if networks_of(&view, &service, &spec).iter().any(|it| pools.grows(&view, it.target())) => {
                 draft.look_again();
             }
-            Err(why) if task.status().error == *why => {}
+            Err(why) if task.is_blocked() && task.status().error == *why => {}
             Err(why) => {
                 for task in std::iter::successors(Some(task), |_| next_in(queue).map(|(_, (task, _))| task)) {
-                    let replaces = !is_waiting(task) && replaces_ended_task(&view, &service, &spec, task);
+                    let replaces = !task.is_blocked() && replaces_ended_task(&view, &service, &spec, task);
                     let networks = replaces.then(|| allocate(pools, Claim::Replacement).ok()).flatten();
                     store(draft, task, networks.ok_or(&*why));
                 }
             }
         }
     }
-}
-
-/// Whether an earlier round has found no addresses for a task.
-fn is_waiting(task: &Task) -> bool {
-    !task.status().error.is_empty()
 }
 
 /// Whether the predecessor has ended, and had a node and addresses on all networks of this task. The predecessor is the
@@ -270,8 +266,7 @@ fn replaces_ended_task(state: &State, service: &Service, spec: &TaskSpec, task: 
 fn store(draft: &mut Draft<'_>, task: &Task, result: Result<Vec<TaskNetwork>, &str>) {
     let (networks, status) = match result {
         Ok(networks) => (networks, draft.status(TaskState::Pending, PENDING)),
-        // `docker service ps` shows the reason in the column of errors.
-        Err(why) => (Vec::new(), TaskStatus { error: why.to_owned(), ..draft.status(TaskState::New, why) }),
+        Err(why) => return draft.block(task, Wait::Address, why),
     };
     draft.change_task(TaskChange { id: task.id.clone(), networks, status: Some(status), ..TaskChange::default() });
 }

@@ -156,6 +156,7 @@ fn must_be_sent(old: &Task, new: &Task) -> bool {
             id: _,
             meta: _,
             status: _,
+            wait: _,
             service_id,
             spec_version,
             slot,

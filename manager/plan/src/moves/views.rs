@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::id::{NodeId, VolumeId};
-use skep_proto::v1::{MovePhase, Service, Shortfall, Task, TaskState, VolumeMove, VolumeMoveView, service_spec::Mode};
+use skep_proto::v1::{MovePhase, Service, Shortfall, Task, VolumeMove, VolumeMoveView, service_spec::Mode};
 use skep_state::State;
 
 use super::group::VolumeGroup;
@@ -85,8 +85,7 @@ fn shortfall_in(state: &State, service: &Service, slots: Option<&BTreeSet<u64>>)
     if running >= wanted || service.removing {
         return None;
     }
-    let is_unplaced = |task: &Task| task.observed() <= TaskState::Pending && !task.status().error.is_empty();
-    let stuck = newest.values().find(|task| !served.contains(&task.slot) && (is_unplaced(task) || is_final(task)));
+    let stuck = newest.values().find(|task| !served.contains(&task.slot) && (task.is_blocked() || is_final(task)));
     let failed = tasks().filter(|task| task.has_failed() && !served.contains(&task.slot));
     let explaining = stuck.copied().or_else(|| failed.max_by_key(|task| task.status().at_ns).map(|task| &**task));
     Some(Shortfall {

@@ -50,8 +50,7 @@ fn leave_unsuitable_nodes<'a>(
     slot: &mut Slot<'a>,
 ) {
     let start_first = update_config::moves_start_first(service);
-    let has_no_other_node =
-        slot.live.last().is_some_and(|task| task.observed() <= TaskState::Pending && !task.status().error.is_empty());
+    let has_no_other_node = slot.live.last().is_some_and(|task| task.is_blocked());
     let mut kept = Vec::with_capacity(slot.live.len());
     let mut frees_addresses = false;
     for task in std::mem::take(&mut slot.live) {

@@ -11,7 +11,7 @@ use skep_proto::id::{Id, NodeId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, Ow
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Action, Cluster, Network, NodeChange, ObjectKind, ObjectRef, Service, Task, TaskChange, TaskState, TaskStatus,
-    action, object,
+    Wait, action, object,
 };
 use skep_state::{PlainRecord, State};
 
@@ -248,6 +248,14 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Stores why a task gets no node. `docker service ps` shows the message in the column of errors.
+    pub(crate) fn block(&mut self, task: &Task, wait: Wait, message: &str) {
+        if task.wait() != wait || task.status().message != message {
+            let status = Some(TaskStatus { error: message.to_owned(), ..self.status(task.observed(), message) });
+            self.change_task(TaskChange { id: task.id.clone(), status, wait: wait.into(), ..TaskChange::default() });
+        }
+    }
+
     /// Assigns a pending task to a node.
     pub(crate) fn assign(&mut self, task: &Task, node_id: &NodeId, status: &TaskStatus) {
         debug_assert!(task.node_id().is_none_or(|own| own == node_id), "task {} would run on a second node", task.id);
@@ -295,7 +303,9 @@ impl<'a> Draft<'a> {
         };
         earlier.node_id = change.node_id.or(earlier.node_id.take());
         earlier.desired_state = earlier.desired_state.max(change.desired_state);
-        earlier.status = change.status.or(earlier.status.take());
+        if change.status.is_some() {
+            (earlier.status, earlier.wait) = (change.status, change.wait);
+        }
         if !change.networks.is_empty() {
             earlier.networks = change.networks;
         }

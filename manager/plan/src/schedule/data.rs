@@ -7,11 +7,11 @@ use std::time::Duration;
 use skep_common::Hinted;
 use skep_proto::id::{NetworkId, NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Task, TaskState};
+use skep_proto::v1::{Task, TaskState, Wait};
 use skep_state::State;
 
 use super::group::Group;
-use super::{Candidates, explain, is_refused, set_reason};
+use super::{Candidates, explain};
 use crate::images::requests;
 use crate::round::draft::Draft;
 use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
@@ -19,8 +19,6 @@ use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
 /// How long a task with a new volume waits for nodes that have not reported their volumes. They need milliseconds, and
 /// one that never reports must not block the others.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Part of the message of a task that waits for a move.
-const BEING_MOVED: &str = "is being moved";
 
 /// Where a task may run. `state` has the decisions of this round.
 pub(super) fn site(state: &State, mounters: &Mounters<'_>, group: &Group<'_>, task: &Task) -> Site {
@@ -42,17 +40,17 @@ pub(super) fn traced_site(
 }
 
 /// Why a task can run on no node.
-pub(super) fn obstacle(site: &Site) -> Option<String> {
+pub(super) fn obstacle(site: &Site) -> Option<(Wait, String)> {
     match site {
-        Site::Moving(volume) => Some(format!("volume {volume} {BEING_MOVED}")),
-        Site::Blocked(Hinted { message, hint }) => Some(format!("{message}; {hint}")),
+        Site::Moving(volume) => Some((Wait::Move, format!("volume {volume} is being moved"))),
+        Site::Blocked(Hinted { message, hint }) => Some((Wait::Data, format!("{message}; {hint}"))),
         Site::Anywhere | Site::Node(..) | Site::First(_) => None,
     }
 }
 
 /// Whether a task of the group is new, or has waited for a move, and can only run on the node of its data.
 pub(super) fn returns_to_data(view: &State, mounters: &Mounters<'_>, group: &Group<'_>) -> bool {
-    let is_first_attempt = |task: &Task| !is_refused(task) || task.status().error.contains(BEING_MOVED);
+    let is_first_attempt = |task: &Task| matches!(task.wait(), Wait::None | Wait::Move);
     let is_tied = |task: &Task| matches!(site(view, mounters, group, task), Site::Node(..));
     group.has_data && group.unbound.iter().any(|task| is_first_attempt(task) && is_tied(task))
 }
@@ -80,7 +78,7 @@ impl Candidates {
             }
             let site = site(&draft.state, mounters, &group, task);
             match (obstacle(&site), task.node_id(), site) {
-                (Some(why), ..) => set_reason(draft, task, &why),
+                (Some((wait, why)), ..) => explain::block(draft, task, wait, &why),
                 (None, Some(node), _) => bound.push((task, node.to_owned())),
                 (None, None, Site::Node(node, name)) => {
                     ties.insert(task.slot, name);
@@ -95,7 +93,12 @@ impl Candidates {
                                 volumes::record_task(draft, mounters, &task);
                             }
                         }
-                        None => set_reason(draft, task, &explain::among(&self.table, &first.nodes, &group, full)),
+                        None => explain::block(
+                            draft,
+                            task,
+                            Wait::Node,
+                            &explain::among(&self.table, &first.nodes, &group, full),
+                        ),
                     }
                 }
                 (None, None, _) => unbound.push(task),

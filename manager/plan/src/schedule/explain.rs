@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId};
-use skep_proto::v1::{Availability, NodeState, Task};
+use skep_proto::v1::{Availability, NodeState, Task, Wait};
 use skep_state::State;
 
 use super::column::{Column, exchange};
@@ -15,6 +15,7 @@ use crate::constraint::Mismatch;
 use crate::defaults::TASKS_PER_NODE;
 use crate::facts::Hindrance;
 use crate::nodes::node_state;
+use crate::round::draft::Draft;
 
 /// The most avoided nodes that a message names. Each assigned task stores the message.
 const MAX_NAMED_NODES: usize = 10;
@@ -30,6 +31,11 @@ pub(super) fn counts_nodes(view: &State, service_id: &ServiceId, placed: usize) 
 /// The message of a task that waits for a node.
 pub(super) fn no_suitable_node(why: &str) -> String {
     format!("no suitable node ({why})")
+}
+
+/// Stores why a task waits for a node.
+pub(super) fn block(draft: &mut Draft<'_>, task: &Task, wait: Wait, why: &str) {
+    draft.block(task, wait, &no_suitable_node(why));
 }
 
 /// Why a task that has to run on one node waits. `before`: an earlier task of the same slot that still runs there.

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use skep_proto::id::{NetworkId, NodeId, ServiceId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Task, TaskChange, TaskState, TaskStatus};
+use skep_proto::v1::{Task, TaskState, Wait};
 use skep_state::{Baseline, State};
 
 use crate::allocate::Pools;
@@ -131,7 +131,7 @@ fn place_due(draft: &mut Draft<'_>, parked: &mut ParkedTasks, nodes: &mut Candid
 
 /// Whether the scheduler has found no node for a task.
 pub(crate) fn is_refused(task: &Task) -> bool {
-    task.observed() == TaskState::Pending && !task.status().error.is_empty()
+    task.observed() == TaskState::Pending && task.is_blocked()
 }
 
 /// Whether an update has just created tasks of the group. These are placed first: their predecessors were stopped to
@@ -190,7 +190,9 @@ impl Candidates {
                     self.table.occupy(node, group);
                     draft.assign(task, bound_to, &draft.status(TaskState::Assigned, ASSIGNED));
                 }
-                None => set_reason(draft, task, &self.why_unsuitable(view, group, full, task, bound_to)),
+                None => {
+                    explain::block(draft, task, Wait::Node, &self.why_unsuitable(view, group, full, task, bound_to))
+                }
             }
         }
         if group.unbound.is_empty() {
@@ -216,7 +218,7 @@ impl Candidates {
             let why = self.refusals(group, full).message(explain::counts_nodes(view, group.service_id, chosen.len()));
             let has_older_tasks = view.crowded_slots(group.service_id).next().is_some();
             for task in &group.unbound[chosen.len()..] {
-                set_reason(draft, task, &why);
+                explain::block(draft, task, Wait::Node, &why);
                 if has_older_tasks {
                     self.make_way(draft, view, group, full, task);
                 }
@@ -254,13 +256,3 @@ fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a
 
 /// Message in the status of an assigned task.
 const ASSIGNED: &str = "scheduler assigned task to node";
-
-/// Sets the message in the status of a task that waits for a node.
-fn set_reason(draft: &mut Draft<'_>, task: &Task, why: &str) {
-    let message = explain::no_suitable_node(why);
-    if task.status().message == message {
-        return;
-    }
-    let status = TaskStatus { error: message.clone(), ..draft.status(TaskState::Pending, &message) };
-    draft.change_task(TaskChange { id: task.id.clone(), status: Some(status), ..TaskChange::default() });
-}

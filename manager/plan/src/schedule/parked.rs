@@ -36,13 +36,13 @@ pub(super) struct ParkedTasks {
 /// The pending tasks of a service that has at least one parked task.
 #[derive(Debug)]
 struct PendingTasks {
-    parked: BTreeMap<TaskRef, Arc<Wait>>,
+    parked: BTreeMap<TaskRef, Arc<Parking>>,
     due: BTreeSet<OwnedTaskId>,
 }
 
 /// What a parked task waits for.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Wait {
+pub(super) struct Parking {
     pub(super) triggers: Vec<Trigger>,
     /// The capacity that other tasks must leave free for it.
     pub(super) holds: Vec<(OwnedNodeId, Hold)>,
@@ -125,7 +125,7 @@ impl ParkedTasks {
     }
 
     /// Parks a due task.
-    pub(super) fn park(&mut self, view: &State, task: &Arc<Task>, wait: Wait) {
+    pub(super) fn park(&mut self, view: &State, task: &Arc<Task>, wait: Parking) {
         let tasks = self.services.entry(task.service_id().to_owned()).or_insert_with(|| PendingTasks {
             parked: BTreeMap::new(),
             due: view.pending_tasks_of(task.service_id()).map(|task| task.id().to_owned()).collect(),
@@ -209,7 +209,7 @@ impl ParkedTasks {
         self.end_wait(&key, &wait);
     }
 
-    fn end_wait(&mut self, task: &TaskRef, wait: &Wait) {
+    fn end_wait(&mut self, task: &TaskRef, wait: &Parking) {
         for trigger in &wait.triggers {
             if self.by_trigger.get_mut(trigger).is_some_and(|all| all.remove(task) && all.is_empty()) {
                 self.by_trigger.remove(trigger);

@@ -119,7 +119,7 @@ impl<'v> Places<'v> {
                 explain::bound(self.table, self.table.index_of(&node), &group, &[], &task, None)
             }
             Site::First(first) => explain::among(self.table, &first.nodes, &group, &[]),
-            site => data::obstacle(&site).unwrap_or_else(|| explain::unbound(self.table, &group, &[])),
+            site => data::obstacle(&site).map_or_else(|| explain::unbound(self.table, &group, &[]), |(_, why)| why),
         });
         explain::no_suitable_node(&why.unwrap_or_default())
     }

@@ -10,9 +10,9 @@ use skep_state::State;
 
 use super::candidates::MAX_INDEXES;
 use super::group::{Group, group_of, groups};
-use super::parked::{ParkedTasks, Queue, Trigger, Wait};
+use super::parked::{ParkedTasks, Parking, Queue, Trigger};
 use super::table::Hold;
-use super::{Candidates, data, explain, is_refused, set_reason};
+use super::{Candidates, data, explain, is_refused};
 use crate::allocate::Pools;
 use crate::round::draft::Draft;
 use crate::volumes::{Mounters, Site};
@@ -56,15 +56,15 @@ impl Triage<'_, '_> {
         let mut triggers: Vec<Trigger> = inputs.into_iter().map(Trigger::Site).collect();
         if task.not_before() > draft.now {
             triggers.push(Trigger::Time(task.not_before()));
-        } else if let (Site::Moving(_), Some(why)) = (&site, data::obstacle(&site)) {
+        } else if let (Site::Moving(_), Some((wait, why))) = (&site, data::obstacle(&site)) {
             triggers.extend((!shows(task, &why)).then_some(Trigger::NextRound));
-            set_reason(draft, task, &why);
+            explain::block(draft, task, wait, &why);
         } else {
             return;
         }
         let holds =
             nodes_to_hold(self.view, task, site).into_iter().filter_map(|id| Some((id, hold.clone()?))).collect();
-        self.parked.park(self.view, task, Wait { triggers, holds });
+        self.parked.park(self.view, task, Parking { triggers, holds });
     }
 
     fn wake_polled(&mut self) {
@@ -94,7 +94,7 @@ impl Triage<'_, '_> {
             let mut inputs = BTreeSet::new();
             let site = data::traced_site(view, self.mounters, &group, task, &mut inputs);
             let triggers = match (data::obstacle(&site), task.node_id(), site) {
-                (Some(why), ..) => shows(task, &why).then(Vec::new),
+                (Some((_, why)), ..) => shows(task, &why).then(Vec::new),
                 (None, Some(node_id), _) => self.await_node(&group, &full, task, node_id.to_owned()),
                 (None, None, Site::Node(node_id, name)) => {
                     group.ties.insert(task.slot, name);
@@ -114,7 +114,7 @@ impl Triage<'_, '_> {
                 true => Trigger::FreeAddress(id.to_owned()),
                 false => Trigger::FullNetwork(id.to_owned()),
             }));
-            self.parked.park(view, task, Wait { triggers, holds: Vec::new() });
+            self.parked.park(view, task, Parking { triggers, holds: Vec::new() });
         }
     }
 
@@ -225,5 +225,5 @@ fn nodes_to_hold(view: &State, task: &Task, site: Site) -> Vec<OwnedNodeId> {
 }
 
 fn shows(task: &Task, why: &str) -> bool {
-    task.status().message == explain::no_suitable_node(why)
+    task.is_blocked() && task.status().message == explain::no_suitable_node(why)
 }

@@ -41,7 +41,7 @@ impl State {
             && !old.observed().is_terminal()
             && status.state() >= old.observed()
         {
-            new.status = Some(status.clone());
+            (new.status, new.wait) = (Some(status.clone()), wanted.wait);
             // A report that arrives late through another manager must not make a ready task unready.
             if let (Some(new), Some(old)) = (&mut new.status, &old.status)
                 && new.state == old.state
