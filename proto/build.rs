@@ -22,8 +22,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".skep.v1.Assignment.kind.task")
         // Most tasks of a list lack it.
         .boxed(".skep.v1.TaskView.spec")
-        // Only restarted tasks have it.
+        // The first task of a slot lacks these.
         .boxed(".skep.v1.Task.history")
+        .boxed(".skep.v1.Task.replaces")
         .enum_attribute(".skep.v1.Object.kind", "#[derive(derive_more::From)]")
         .enum_attribute(".skep.v1.Action.kind", "#[derive(derive_more::From)]")
         .codec_path("crate::codec::Codec")

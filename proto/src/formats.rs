@@ -5,11 +5,14 @@
 /// A manager that does not know a field drops it. So a field of a replicated object is used only when all managers know
 /// it: when [`Cluster::wire_version`](crate::v1::Cluster) is at least the version that introduced the field.
 ///
-/// Version 6 adds quotas, and the confinement of the stacks of tokens.
+/// Version 6 adds quotas, the confinement of the stacks of tokens, and [`SUCCESSORS`].
 pub const WIRE: u32 = 6;
 
 /// The wire version from which volumes have stamps, and the state checks their writers.
 pub const VOLUME_CHECKS: u32 = 6;
+
+/// The wire version from which tasks store their proof, and may share a node with the task that they replace.
+pub const SUCCESSORS: u32 = 6;
 
 /// The oldest wire version that this program works with: that of commit 17684ca1.
 pub const OLDEST_WIRE: u32 = 5;

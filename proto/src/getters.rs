@@ -20,12 +20,12 @@ use crate::v1::{
     EndpointSpec, HostCertificate, ImageHolder, ImageName, Ipam, JobRuns, JoinRaftRequest, LeaveRaftRequest,
     LocateImageRequest, LogFailure, LogLine, Meta, Network, NetworkAttachmentConfig, NetworkChange, NetworkSpec, Node,
     NodeAttachment, NodeBeat, NodeChange, NodeDescription, NodeFacts, NodeSpec, NodeStatus, Notification,
-    NotificationTarget, OrderHistory, Placement, Platform, ProbeNodeRequest, RemovedNode, ReportImageRequest,
-    Resources, RestartHistory, RestartPolicy, Rights, RootCa, RootRotation, RouterSettings, Routing, RoutingSettings,
-    Secret, SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceFailures, ServiceSpec, Stack,
-    StackDeployment, StackFile, StackGrants, StackNetwork, StackRevision, StackService, StackWork, SwarmAttachment,
-    Task, TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus, VirtualIp,
-    Volume, VolumeMove,
+    NotificationTarget, OrderHistory, Placement, Platform, ProbeNodeRequest, RemovedNode, Replacement,
+    ReportImageRequest, Resources, RestartHistory, RestartPolicy, Rights, RootCa, RootRotation, RouterSettings,
+    Routing, RoutingSettings, Secret, SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceFailures,
+    ServiceSpec, Stack, StackDeployment, StackFile, StackGrants, StackNetwork, StackRevision, StackService, StackWork,
+    SwarmAttachment, Task, TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus,
+    VirtualIp, Volume, VolumeMove,
 };
 
 macro_rules! getters {
@@ -53,7 +53,7 @@ getters! {
     Service { meta: Meta, spec: ServiceSpec, endpoint: Endpoint, update_status: UpdateStatus, runs: JobRuns }
     ServiceSpec { annotations: Annotations, task: TaskSpec, endpoint: EndpointSpec }
     TaskSpec { container: ContainerSpec, placement: Placement, restart: RestartPolicy }
-    Task { meta: Meta, status: TaskStatus, history: RestartHistory }
+    Task { meta: Meta, status: TaskStatus, history: RestartHistory, replaces: Replacement }
     Network { meta: Meta, spec: NetworkSpec }
     NetworkSpec { annotations: Annotations, driver: Driver, ipam: Ipam }
     Secret { meta: Meta, spec: SecretSpec }
@@ -103,6 +103,7 @@ ids! {
     Task { id: TaskId, service_id: ServiceId }
     TaskNetwork { network_id: NetworkId }
     TaskChange { id: TaskId }
+    Replacement { task_id: TaskId }
     Network { id: NetworkId }
     Secret { id: SecretId }
     Config { id: ConfigId }
@@ -170,7 +171,7 @@ times! {
     Meta { created_at: created_ns, updated_at: updated_ns }
     VolumeMove { started_at: started_ns, stopped_at: stopped_ns, checked_at: checked_ns }
     NodeStatus { since: since_ns }
-    Task { drained_at: drain_ns, not_before: not_before_ns }
+    Task { drained_at: drain_ns, not_before: not_before_ns, serving_since: serving_ns }
     TaskStatus { at: at_ns }
     RestartHistory { failed_at: failed_ns, first_short_run_at: first_short_run_ns }
     UpdateStatus { started_at: started_ns }

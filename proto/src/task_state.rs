@@ -45,6 +45,11 @@ impl Task {
         self.wait() != Wait::None
     }
 
+    /// Whether the task is a successor that may not start yet. Its node only gets the image.
+    pub fn is_held(&self) -> bool {
+        self.desired_state() == TaskState::Ready
+    }
+
     /// Whether the task is assigned to a node and may still run there.
     pub fn occupies_node(&self) -> bool {
         !self.node_id.is_empty() && self.observed() >= TaskState::Assigned && !self.observed().is_terminal()

@@ -26,6 +26,7 @@ pub mod nodes;
 pub mod notifications;
 pub mod orchestrate;
 pub mod progress;
+pub mod proof;
 pub mod rebalance;
 pub mod reports;
 mod retire;
@@ -97,6 +98,7 @@ impl Planner {
         draft.dry_run_candidates = std::mem::take(&mut self.dry_run_candidates);
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
+        proof::run(&mut draft);
         allocate::services(&mut draft, &mut self.service_endpoints, &mut pools);
         moves::run(&mut draft);
         volumes::run(&mut draft, &mut self.volumes);

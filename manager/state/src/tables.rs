@@ -371,6 +371,21 @@ impl State {
         self.task_spec(task.service_id(), task.spec_version)
     }
 
+    /// The task that this one replaces, while that may still run on its node.
+    pub fn predecessor_of(&self, task: &Task) -> Option<Arc<Task>> {
+        self.task(task.replaces.as_ref()?.task_id()).filter(|old| old.occupies_node())
+    }
+
+    /// For each service, the tasks that are ready and not proven yet. The one that has served longest is first.
+    pub fn unproven_tasks(&self) -> impl Iterator<Item = (&ServiceId, impl Iterator<Item = &Arc<Task>>)> {
+        self.index.workload.unproven.iter().map(|(id, tasks)| (&**id, tasks.values()))
+    }
+
+    /// Whether all managers know the fields of [`skep_proto::formats::SUCCESSORS`].
+    pub fn has_successors(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.wire_version >= skep_proto::formats::SUCCESSORS)
+    }
+
     /// A network by id.
     pub fn network(&self, id: &NetworkId) -> Option<Arc<Network>> {
         self.networks.get(id).cloned()

@@ -81,6 +81,8 @@ pub(crate) struct Workload {
     pub(crate) unbound: OrdMap<OwnedNetworkId, u32>,
     /// Tasks that have to stop when the balancers have removed them.
     pub(crate) draining: OrdMap<OwnedTaskId, Arc<Task>>,
+    /// Ready tasks without a proof, by the time from which they serve.
+    pub(crate) unproven: Groups<OwnedServiceId, (i64, OwnedTaskId), Arc<Task>>,
     /// The number of tasks that a node has on a network.
     pub(crate) hosts: Groups<OwnedNetworkId, OwnedNodeId, u32>,
     pub(crate) totals: OrdMap<OwnedServiceId, TaskTotals>,
@@ -123,6 +125,7 @@ enum Need {
     Addresses,
     Node,
     Balancers,
+    Proof,
 }
 
 fn need(task: &Task) -> Option<Need> {
@@ -130,6 +133,7 @@ fn need(task: &Task) -> Option<Need> {
         _ if !task.in_service() => (task.desired_state() <= TaskState::Running).then_some(Need::Balancers),
         TaskState::New => Some(Need::Addresses),
         TaskState::Pending => Some(Need::Node),
+        _ if task.is_ready() && task.serving_ns != 0 && !task.proven && !task.job => Some(Need::Proof),
         _ => None,
     }
 }
@@ -197,6 +201,7 @@ impl Workload {
                 self.pending.insert(service(), id.clone(), Arc::clone(task));
                 networks_if_unbound(task).for_each(|network| count_up(&mut self.unbound, &network));
             }
+            Some(Need::Proof) => self.unproven.insert(service(), (task.serving_ns, id.clone()), Arc::clone(task)),
             Some(Need::Balancers) => drop(self.draining.insert(id.clone(), Arc::clone(task))),
             None => {}
         }
@@ -213,6 +218,7 @@ impl Workload {
                 self.pending.remove(service(), id);
                 networks_if_unbound(task).for_each(|network| count_down(&mut self.unbound, &network));
             }
+            Some(Need::Proof) => self.unproven.remove(service(), &(task.serving_ns, id.clone())),
             Some(Need::Balancers) => drop(self.draining.remove(id)),
             None => {}
         }

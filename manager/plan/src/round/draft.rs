@@ -310,6 +310,7 @@ impl<'a> Draft<'a> {
             earlier.networks = change.networks;
         }
         earlier.drain |= change.drain;
+        earlier.proven |= change.proven;
     }
 
     /// Changes fields of a node.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skep_proto::id::NodeId;
-use skep_proto::v1::{ObjectKind, Refusal, TaskChange, TaskState};
+use skep_proto::v1::{ObjectKind, Refusal, Task, TaskChange, TaskState};
 
 use super::put::change;
 use super::{CommandStamp, invalid, not_found};
@@ -50,18 +50,40 @@ impl State {
                 new.unready &= old.unready;
             }
         }
+        if self.has_successors() {
+            record_evidence(&old, &mut new, now);
+        }
         if wanted.drain && old.drain_version == 0 {
             new.drain_version = now.index;
             new.drain_ns = now.at.as_ns();
         }
-        if new == *old {
+        // Clients do not see the proof, so it leaves the version and the time of the last change as they are.
+        let (is_changed, is_proven) = (new != *old, wanted.proven && !new.proven && new.is_ready());
+        new.proven |= is_proven;
+        if !is_changed && !is_proven {
             return Ok(None);
         }
         self.check_writer(Some(&old), &new)?;
-        new.meta = now.meta(old.meta.as_ref());
+        if is_changed {
+            new.meta = now.meta(old.meta.as_ref());
+        }
         let new = Arc::new(new);
         self.insert_task(Arc::clone(&new));
         Ok(Some(change(KIND, &wanted.id, Some(Value::Task(old)), Value::Task(new))))
+    }
+}
+
+/// Keeps what a new status shows about a task, and what later ones would hide.
+fn record_evidence(old: &Task, new: &mut Task, now: CommandStamp) {
+    if old.status == new.status {
+        return;
+    }
+    // It has served since before proofs were stored.
+    new.proven |= old.counts_as_running() && old.serving_ns == 0;
+    new.unprepared = old.is_held() && new.has_failed();
+    let has_recovered = !old.status().error.is_empty() && new.status().error.is_empty();
+    if !new.proven && new.counts_as_running() && (!old.counts_as_running() || has_recovered) {
+        new.serving_ns = now.at.as_ns();
     }
 }
 
@@ -71,7 +93,8 @@ fn check_reporter(wanted: &TaskChange, node_id: Option<&NodeId>) -> Result<(), R
         let message = format!("node {} reports on a task that it was not given", wanted.reporter_node_id);
         return Err(invalid(KIND, &wanted.id, message));
     }
-    if wanted.node_id.is_some() || wanted.desired_state.is_some() || wanted.drain || !wanted.networks.is_empty() {
+    let decides = wanted.desired_state.is_some() || wanted.drain || wanted.proven || wanted.wait != 0;
+    if decides || wanted.node_id.is_some() || !wanted.networks.is_empty() {
         return Err(invalid(KIND, &wanted.id, "a worker's report carries a status and nothing else"));
     }
     Ok(())

@@ -1,0 +1,118 @@
+//! Answers whether a task works. Rollouts, deployments and clients read this answer, and have no timers of their own.
+//!
+//! A task *serves* from the report that it is ready. It is *proven* when it has served for the monitoring period, and
+//! its node has sent a heartbeat after that: a node that has just died reports no failure. The proof is stored, so it
+//! outlasts the leader and the task.
+
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Node, NodeState, ReplacementCause, Task, TaskChange, TaskState, UpdateState};
+
+use crate::defaults;
+use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_silent, node_state};
+use crate::round::draft::Draft;
+
+/// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
+pub(crate) const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
+/// How long a task may take to open a port, after its readiness timeout.
+const PORTS_TIMEOUT: Duration = Duration::from_mins(2);
+/// For how long the changes of a node may delay a proof. It could change its description for ever.
+const MAX_REPORT_DELAY: Duration = Duration::from_secs(30);
+
+/// What a task has shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Proof {
+    /// Nothing yet. With a deadline, it has failed then.
+    Starting(Option<UnixTime>),
+    /// It is ready, but not for long enough.
+    Serving,
+    /// Its specification works. A later end does not change that.
+    Proven,
+    /// It has failed at this time, before it was proven.
+    Failed(ProofFailure, UnixTime),
+    /// It was stopped or lost before it could show anything.
+    Lost,
+}
+
+/// How a task has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProofFailure {
+    /// Its node has not got the image.
+    Image,
+    /// It runs, and has opened none of its ports.
+    Ports,
+    /// It has ended by itself.
+    Ended,
+}
+
+/// The proof of a task.
+pub fn of(task: &Task, now: UnixTime) -> Proof {
+    let changed_at = task.meta().updated_at();
+    let within = |timeout, failure| match changed_at + timeout {
+        deadline if now < deadline => Proof::Starting(Some(deadline)),
+        deadline => Proof::Failed(failure, deadline),
+    };
+    match task.observed() {
+        _ if is_proven(task) => Proof::Proven,
+        _ if task.drain_version != 0 => Proof::Lost,
+        _ if task.unprepared => Proof::Failed(ProofFailure::Image, changed_at),
+        state if task.has_failed() || state == TaskState::Complete => Proof::Failed(ProofFailure::Ended, changed_at),
+        state if state.is_terminal() => Proof::Lost,
+        _ if serves(task) => Proof::Serving,
+        _ if has_closed_ports(task) => within(PORTS_TIMEOUT, ProofFailure::Ports),
+        state if task.is_held() && task.occupies_node() && state < TaskState::Ready => {
+            within(IMAGE_TIMEOUT, ProofFailure::Image)
+        }
+        _ => Proof::Starting(None),
+    }
+}
+
+/// Whether the proof of a task is [`Proof::Proven`].
+pub fn is_proven(task: &Task) -> bool {
+    task.proven || (task.counts_as_running() && task.serving_ns == 0)
+}
+
+/// Whether a task does its work now. Closed ports are evidence only if the task that it updates had open ones.
+pub(crate) fn serves(task: &Task) -> bool {
+    let must_answer = || !task.proven && task.replaces().worked && task.replaces().cause() == ReplacementCause::Update;
+    task.is_ready() && !(has_closed_ports(task) && must_answer())
+}
+
+/// Whether a task runs, and its node reports that it has opened no port within the readiness timeout.
+pub(crate) fn has_closed_ports(task: &Task) -> bool {
+    task.observed() == TaskState::Running && !task.status().unhealthy && !task.status().error.is_empty()
+}
+
+/// Stores the proofs that are due. Those of a service are stored in order, so a round reads one task that has to wait.
+pub(crate) fn run(draft: &mut Draft<'_>) {
+    let view = draft.state.clone();
+    for (id, tasks) in view.unproven_tasks() {
+        let Some(service) = view.service(id) else { continue };
+        let is_rollback = service.update_status().state() == UpdateState::RollbackStarted;
+        let config = if is_rollback { &service.spec().rollback } else { &service.spec().update };
+        let monitor = defaults::update(config.as_ref()).monitor();
+        for task in tasks.filter(|task| serves(task)) {
+            let reporting = view.node_of(task).filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
+            let Some(node) = reporting else { continue };
+            let due = reported_at(draft, &node, task.serving_since(), monitor);
+            let heard = draft.inputs.heartbeats.get(node.id()).map(|beat| draft.now - draft.inputs.now.since(beat.at));
+            if heard < Some(due) {
+                draft.wake_at(due.max(draft.now + HEARTBEAT_POLL_INTERVAL));
+                break;
+            }
+            draft.change_task(TaskChange { id: task.id.clone(), proven: true, ..TaskChange::default() });
+        }
+    }
+}
+
+/// A heartbeat from this time on shows that a task has served for `monitor`. After a time without a session or without
+/// a leader, the reports of a node may follow its first heartbeat.
+fn reported_at(draft: &Draft<'_>, node: &Node, since: UnixTime, monitor: Duration) -> UnixTime {
+    let (end, changed_at) = (since + monitor, node.meta().updated_at());
+    let elected_at = draft.now - draft.inputs.now.since(draft.inputs.elected_at);
+    let latest = end.max(node.status().since()) + MAX_REPORT_DELAY;
+    let after_return = (since < changed_at).then(|| latest.min(changed_at + REPORT_DELAY));
+    let after_election = (since < elected_at).then(|| elected_at + first_reports_within(&draft.state));
+    after_return.into_iter().chain(after_election).fold(end, UnixTime::max)
+}
