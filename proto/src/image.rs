@@ -1,7 +1,6 @@
 //! The digests and names of a container's images.
 
-use crate::id::{NodeId, TaskId};
-use crate::v1::{ContainerSpec, ImageName, Mount, MountType, NamedImage, SuccessorPlace};
+use crate::v1::{ContainerSpec, ImageName, Mount, MountType, NamedImage};
 
 const DIGEST: &str = "@sha256:";
 
@@ -63,18 +62,6 @@ impl ImageName {
     /// The id that `docker images` shows for one of these images.
     pub fn id_of(&self, digest: &str) -> Option<&str> {
         self.images().find(|image| image.digest == digest).map(|image| image.id.as_str())
-    }
-}
-
-impl SuccessorPlace {
-    /// The field `task_id` with its type.
-    pub fn task_id(&self) -> &TaskId {
-        TaskId::new(&self.task_id)
-    }
-
-    /// The field `node_id` with its type.
-    pub fn node_id(&self) -> &NodeId {
-        NodeId::new(&self.node_id)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The order of task states.
 
-use crate::v1::{Task, TaskState, Wait};
+use crate::v1::{Task, TaskNetwork, TaskState, Wait};
 
 impl TaskState {
     /// Whether the task has ended.
@@ -48,6 +48,16 @@ impl Task {
     /// Whether the task is a successor that may not start yet. Its node only gets the image.
     pub fn is_held(&self) -> bool {
         self.desired_state() == TaskState::Ready
+    }
+
+    /// Whether the task waits for an address that its predecessor owns.
+    pub fn inherits_address(&self) -> bool {
+        self.networks.iter().any(|network| network.inherited)
+    }
+
+    /// The networks of the task once it owns the addresses that it inherits.
+    pub fn networks_after_release(&self) -> Vec<TaskNetwork> {
+        self.networks.iter().map(|network| TaskNetwork { inherited: false, ..network.clone() }).collect()
     }
 
     /// Whether the task is assigned to a node and may still run there.

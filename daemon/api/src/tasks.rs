@@ -9,7 +9,7 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use http::header;
 use parking_lot::Mutex;
 use skep_model::task::Task;
-use skep_plan::orchestrate::update;
+use skep_plan::orchestrate;
 use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
 use skep_proto::v1::{self, service_spec::Mode};
 use tokio::runtime::Handle;
@@ -183,7 +183,9 @@ async fn up_to_date(
     let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id());
     let is_current = |view: &v1::TaskView| {
         let Some(task) = &view.task else { return false };
-        services.get(task.service_id()).is_some_and(|it| update::is_current(it, task, view.spec.as_deref(), ingress))
+        services
+            .get(task.service_id())
+            .is_some_and(|it| orchestrate::is_current(it, task, view.spec.as_deref(), ingress))
     };
     let mut chosen: Vec<v1::TaskView> =
         views.iter().filter(|view| selection.includes(view) && is_current(view)).cloned().collect();

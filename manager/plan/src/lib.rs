@@ -30,6 +30,7 @@ pub mod proof;
 pub mod rebalance;
 pub mod reports;
 mod retire;
+pub mod rollout;
 mod round;
 pub mod routing;
 mod schedule;
@@ -67,11 +68,9 @@ use round::{dirty, draft};
 pub struct Planner {
     nodes: nodes::DirtyNodes,
     service_endpoints: dirty::DirtyObjects<Service>,
-    services: orchestrate::DirtySlots,
+    services: orchestrate::Orchestrator,
     new_tasks: allocate::DirtyTasks,
     scheduler: schedule::Scheduler,
-    candidates: schedule::Candidates,
-    dry_run_candidates: schedule::Candidates,
     node_attachments: dirty::DirtyObjects<Node>,
     task_history: reap::DirtyHistory,
     balancers: drain::Balancers,
@@ -94,8 +93,6 @@ impl Planner {
     ) -> Plan {
         let mut draft = draft::Draft::new(state, now);
         draft.inputs = inputs.clone();
-        draft.candidates = std::mem::take(&mut self.candidates);
-        draft.dry_run_candidates = std::mem::take(&mut self.dry_run_candidates);
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
         proof::run(&mut draft);
@@ -113,8 +110,6 @@ impl Planner {
         versions::reap(&mut draft, &mut self.versions);
         cluster::rotation::run(&mut draft, &mut self.outdated_certificate);
         cluster::wire_version::run(&mut draft);
-        self.candidates = std::mem::take(&mut draft.candidates);
-        self.dry_run_candidates = std::mem::take(&mut draft.dry_run_candidates);
         self.forget_new_tasks(&draft);
         let mut plan = draft.finish();
         plan.actions.extend(access::audit::trim(state));

@@ -359,12 +359,6 @@ pub(crate) fn is_silent(node: &Node) -> bool {
     node_state(node) == NodeState::Disconnected || node_state(node) == NodeState::Ready && machine_answers(node)
 }
 
-/// Whether the node of a task is silent, and may have been so before the task had run for the monitoring period.
-pub(crate) fn is_unconfirmed(state: &State, task: &Task, monitor: Duration) -> bool {
-    let noticed_by = || task.meta().updated_at() + monitor + first_reports_within(state);
-    state.node_of(task).is_some_and(|node| is_silent(&node) && node.meta().updated_at() < noticed_by())
-}
-
 /// The message of a status with this cause.
 fn explanation(cause: DownCause) -> &'static str {
     match cause {

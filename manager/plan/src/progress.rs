@@ -10,10 +10,12 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
-use crate::constraint::Class;
-use crate::images::requests;
-use crate::nodes::{is_unconfirmed, node_state};
-use crate::orchestrate::{restart, runs, update, update_config};
+use crate::nodes::{is_silent, node_state};
+use crate::orchestrate::target::Target;
+use crate::orchestrate::unplaced::unplaced_tasks;
+use crate::orchestrate::{restart, runs};
+use crate::proof;
+use crate::rollout::{self, Rollout};
 use crate::round::slot_key::SlotKey;
 
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
@@ -87,16 +89,9 @@ fn of_runs(service: &Service, newest: ServiceProgress) -> ServiceProgress {
 }
 
 fn current(state: &State, service: &Service) -> ServiceProgress {
-    let ingress = state.ingress().map(|network| network.id());
-    let class = Class::of(service.spec().task().placement());
-    let is_current = |task: &&Arc<Task>| {
-        if service.is_job() {
-            return service.is_in_run(task);
-        }
-        let task_spec = state.spec_of(task);
-        update::is_current(service, task, task_spec.as_deref(), ingress)
-            && !update::is_displaced(state, service, &class, task)
-    };
+    let target = Target::new(state, service);
+    let is_current =
+        |task: &&Arc<Task>| if service.is_job() { service.is_in_run(task) } else { !target.is_outdated(task) };
     let (tasks, outdated): (Vec<_>, Vec<_>) = state.tasks_of_service(service.id()).partition(is_current);
     let mut tasks: Vec<&Task> = tasks.into_iter().map(AsRef::as_ref).collect();
     if !service.is_job() {
@@ -107,25 +102,31 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     if service.is_global() && !service.is_job() && !progress.converged {
         progress.wanted += outdated_nodes(&tasks, &outdated, is_up);
     }
-    for task in requests::waiting_tasks(state, service).take(MAX_TASKS.saturating_sub(progress.tasks.len())) {
+    let held = tasks.iter().filter(|task| task.is_held() && !progress.converged);
+    for task in held.take(MAX_TASKS.saturating_sub(progress.tasks.len())) {
         let slot = if task.slot == 0 { progress.tasks.len() as u64 + 1 } else { task.slot };
-        progress.tasks.push(TaskProgress { slot, state: TaskState::Preparing.into(), ..TaskProgress::default() });
+        progress.tasks.push(TaskProgress {
+            slot,
+            state: task.status().state,
+            error: error_of(task).to_owned(),
+            ..TaskProgress::default()
+        });
     }
     // A global service wants as many tasks as it has, so their numbers do not show that one is missing.
     if progress.stopped.is_empty() && (!progress.converged || service.is_global()) {
-        progress.unplaced = update::unplaced_tasks(state, service, MAX_TASKS);
+        progress.unplaced = unplaced_tasks(state, service);
         progress.converged &= progress.unplaced.is_empty();
     }
-    let monitor = update_config::config_of(service, false).monitor();
-    let mut new = tasks.iter().filter(|task| task.is_ready() && task.meta().created_ns >= service.revision_ns);
-    if progress.converged
-        && let Some(task) = new.find(|task| is_unconfirmed(state, task, monitor))
-    {
-        let error = "its node does not report whether it still runs".to_owned();
-        progress.tasks =
-            vec![TaskProgress { slot: task.slot.max(1), state: task.status().state, error, name: String::new() }];
-        progress.converged = false;
+    let is_unproven = |task: &&&Task| task.is_ready() && !proof::is_proven(task) && task.node_id().is_some_and(is_up);
+    for task in tasks.iter().filter(is_unproven).filter(|_| progress.converged) {
+        progress.monitoring = true;
+        if state.node_of(task).is_some_and(|node| is_silent(&node)) {
+            let error = "its node does not report whether it still runs".to_owned();
+            progress.tasks =
+                vec![TaskProgress { slot: task.slot.max(1), state: task.status().state, error, name: String::new() }];
+        }
     }
+    progress.converged &= !progress.monitoring;
     progress
 }
 
@@ -141,7 +142,7 @@ fn outdated_nodes(tasks: &[&Task], outdated: &[&Arc<Task>], is_up: impl Fn(&Node
 /// specification again, but their end says nothing about the task that is to come.
 fn drop_superseded(tasks: &mut Vec<&Task>, outdated: &[&Arc<Task>]) {
     let mut newest: BTreeMap<SlotKey<'_>, i64> = BTreeMap::new();
-    for task in outdated {
+    for task in outdated.iter().filter(|task| !task.withdrawn) {
         let created_ns = newest.entry(SlotKey::of(task)).or_default();
         *created_ns = task.meta().created_ns.max(*created_ns);
     }
@@ -159,7 +160,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
     let (state, message) = (service.update_status().state(), &service.update_status().message);
     let (finished, live) = (finished(service, tasks), live(tasks, is_up));
     let failed = finished.iter().find(|task| task.observed() != TaskState::Complete);
-    let waits = update::waits_for_nodes(service.update_status());
+    let waits = Rollout::of(service) == Rollout::Blocked;
     let stopped = match (state, failed) {
         (UpdateState::Paused, _) if !waits => paused("update", message),
         (UpdateState::RollbackPaused, _) if !waits => paused("rollback", message),
@@ -192,7 +193,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
         converged,
         stopped,
         update: service.update_status.clone(),
-        monitor_ns: update_config::config_of(service, false).monitor_ns,
+        monitor_ns: rollout::config(service).monitor_ns,
         tasks: summarize(&shown, tasks, wanted),
         ..ServiceProgress::default()
     }
@@ -212,7 +213,7 @@ fn live<'a>(tasks: &[&'a Task], is_up: impl Fn(&NodeId) -> bool) -> Vec<&'a Task
 fn finished<'a>(service: &Service, tasks: &[&'a Task]) -> Vec<&'a Task> {
     let policy = service.spec().task().restart();
     let mut slots: BTreeMap<SlotKey<'_>, Vec<&Task>> = BTreeMap::new();
-    tasks.iter().for_each(|task| slots.entry(SlotKey::of(task)).or_default().push(task));
+    tasks.iter().filter(|task| !task.withdrawn).for_each(|task| slots.entry(SlotKey::of(task)).or_default().push(task));
     let ended = |task: &Task| matches!(task.observed(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
     let last = slots.values().filter_map(|tasks| {
         let last = *tasks.iter().max_by_key(|task| task.meta().created_ns)?;

@@ -7,10 +7,11 @@
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Node, NodeState, ReplacementCause, Task, TaskChange, TaskState, UpdateState};
+use skep_proto::v1::{FailureAction, Node, NodeState, ReplacementCause, Task, TaskChange, TaskState, TaskStatus};
+use skep_state::State;
 
-use crate::defaults;
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_silent, node_state};
+use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
 
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
@@ -84,14 +85,26 @@ pub(crate) fn has_closed_ports(task: &Task) -> bool {
     task.observed() == TaskState::Running && !task.status().unhealthy && !task.status().error.is_empty()
 }
 
+/// Whether a new task stays out of the balancers although its node reports that its readiness timeout has ended: it has
+/// opened no port, and other tasks of its service work. Otherwise it would get requests, and take the place of a task
+/// that answers them.
+pub fn is_held_back(state: &State, task: &Task, reported: &TaskStatus) -> bool {
+    if task.is_ready() || reported.state() != TaskState::Running || reported.error.is_empty() {
+        return false;
+    }
+    state.service(task.service_id()).is_some_and(|service| {
+        Rollout::of(&service) != Rollout::Done
+            && rollout::config(&service).failure_action() != FailureAction::Continue
+            && state.tasks_of_service(service.id()).any(|other| other.is_ready() && !has_closed_ports(other))
+    })
+}
+
 /// Stores the proofs that are due. Those of a service are stored in order, so a round reads one task that has to wait.
 pub(crate) fn run(draft: &mut Draft<'_>) {
     let view = draft.state.clone();
     for (id, tasks) in view.unproven_tasks() {
         let Some(service) = view.service(id) else { continue };
-        let is_rollback = service.update_status().state() == UpdateState::RollbackStarted;
-        let config = if is_rollback { &service.spec().rollback } else { &service.spec().update };
-        let monitor = defaults::update(config.as_ref()).monitor();
+        let monitor = rollout::config(&service).monitor();
         for task in tasks.filter(|task| serves(task)) {
             let reporting = view.node_of(task).filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
             let Some(node) = reporting else { continue };

@@ -17,7 +17,8 @@ use skep_proto::v1::{Action, Node, Service, ServiceMoves, Task, TaskMove, TaskSt
 use skep_state::State;
 
 use crate::defaults;
-use crate::orchestrate::update;
+use crate::orchestrate::target::is_current;
+use crate::rollout::Rollout;
 use crate::round::dirty::{DirtyObjects, affects_tasks};
 use crate::round::draft::{Draft, PROVISIONAL};
 use crate::schedule;
@@ -130,7 +131,7 @@ fn movable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a Arc<
     let ingress = state.ingress().map(|network| network.id());
     let is_steady = |task: &&Arc<Task>| {
         let spec = state.spec_of(task);
-        task.is_ready() && update::is_current(service, task, spec.as_deref(), ingress)
+        task.is_ready() && is_current(service, task, spec.as_deref(), ingress)
     };
     if tasks.len() as u64 != replicas || !tasks.iter().all(is_steady) {
         return Err(Obstacle::NotConverged);
@@ -210,7 +211,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
 /// Whether a service has as many ready tasks as replicas, and no update.
 fn is_complete(view: &State, service: &Service) -> bool {
     matches!(service.spec().mode, Some(Mode::Replicated(it)) if it.replicas == view.task_totals(service.id()).ready)
-        && !update::is_updating(service)
+        && Rollout::of(service) != Rollout::Running
 }
 
 /// A later time before which tasks may not move without a request.

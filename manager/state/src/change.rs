@@ -85,10 +85,10 @@ impl Change {
         {
             return None;
         }
-        // Clients do not see the nodes that an update chooses for its next tasks.
+        // Clients do not see the former placements.
         if let (Some(Value::Service(old)), Some(Value::Service(new))) = (&self.old, &self.new)
             && action == EventAction::Update
-            && old.preparation != new.preparation
+            && old.former_placements != new.former_placements
             && (&old.spec, &old.update_status) == (&new.spec, &new.update_status)
         {
             return None;

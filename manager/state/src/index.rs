@@ -7,9 +7,7 @@ use skep_common::labels::{Rebalance, ServiceSettings};
 use skep_proto::PublishedPort;
 use skep_proto::id::{Id, NetworkId, NodeId, OwnedId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{
-    Config, Network, Node, NodeState, PortConfig, PublishMode, Secret, Service, Task, TaskSpec, UpdateState,
-};
+use skep_proto::v1::{Config, Network, Node, NodeState, PortConfig, PublishMode, Secret, Service, Task, TaskSpec};
 
 use crate::subnet::parse_address;
 use crate::tables::{ChangeMark, Names, NetworkAddress, NodeKey, Owner, SharedSpec, State};
@@ -210,14 +208,8 @@ impl State {
             self.remove_unused_spec(&id, old.previous_spec_version);
         }
         self.index_mounts(&service, |group| drop(group.insert(id.clone(), Arc::clone(&service))));
-        if service.preparation.is_some() {
-            self.index.preparing.insert(id.clone(), Arc::clone(&service));
-        }
         if self.settings(&service).http.is_some() {
             self.index.routed.insert(id.clone(), Arc::clone(&service));
-        }
-        if matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted) {
-            self.index.updating.insert(id.clone(), Arc::clone(&service));
         }
         let is_automatic = self.settings(&service).rebalance == Rebalance::Auto;
         if !service.removing && (service.rebalancing || !service.moving.is_empty() || is_automatic) {
@@ -253,9 +245,7 @@ impl State {
     fn release_service(&mut self, id: &OwnedServiceId, old: &Service) {
         release_name(&mut self.index.service_names, old.name(), id);
         self.index_mounts(old, |group| drop(group.remove(id)));
-        self.index.preparing.remove(id);
         self.index.routed.remove(id);
-        self.index.updating.remove(id);
         self.index.spreading.remove(id);
         self.index.global.remove(id);
         if let Some(node_id) = old.attached_node() {
@@ -367,6 +357,7 @@ fn key(network: &NetworkId, address: &str) -> Option<NetworkAddress> {
 pub(crate) fn task_addresses(task: &Task) -> impl Iterator<Item = NetworkAddress> {
     task.networks
         .iter()
+        .filter(|n| !n.inherited)
         .flat_map(|n| [&n.address, &n.held_address].map(|address| key(n.network_id(), address)))
         .flatten()
 }

@@ -129,8 +129,6 @@ pub(crate) struct Indexes {
     pub(crate) absent: Table<Node>,
     /// Since when each node that has had a session is in its state.
     pub(crate) node_states: OrdSet<(UnixTime, OwnedNodeId)>,
-    /// Services whose update or rollback is replacing tasks.
-    pub(crate) updating: Table<Service>,
     /// Services whose tasks may move to spread them again.
     pub(crate) spreading: Table<Service>,
     /// Services that have settings for routers.
@@ -139,8 +137,6 @@ pub(crate) struct Indexes {
     pub(crate) global: Table<Service>,
     /// Services that represent network attachments of a node's containers.
     pub(crate) attachments: Groups<OwnedNodeId, OwnedServiceId, Arc<Service>>,
-    /// Services whose update has chosen nodes for its next tasks.
-    pub(crate) preparing: Table<Service>,
     /// What the labels of each service stand for.
     pub(crate) settings: OrdMap<OwnedServiceId, Arc<ServiceSettings>>,
     /// The ingress network.
@@ -212,11 +208,6 @@ impl State {
     /// When a node has last joined or changed its state.
     pub fn last_node_change(&self) -> Option<UnixTime> {
         self.index.node_states.get_max().map(|(since, _)| *since)
-    }
-
-    /// The services whose update or rollback is replacing tasks, by id.
-    pub fn updating_services(&self) -> impl Iterator<Item = &Arc<Service>> {
-        self.index.updating.values()
     }
 
     /// The services that are being spread again, or do that automatically, by id.
@@ -295,11 +286,6 @@ impl State {
         self.services.values()
     }
 
-    /// The services whose update has chosen nodes for its next tasks, by id.
-    pub fn preparing_services(&self) -> impl Iterator<Item = &Arc<Service>> {
-        self.index.preparing.values()
-    }
-
     /// The services that represent network attachments of a node's containers.
     pub fn attachments_of_node(&self, node_id: &NodeId) -> impl Iterator<Item = &Arc<Service>> {
         self.index.attachments.of(node_id).values()
@@ -374,6 +360,12 @@ impl State {
     /// The task that this one replaces, while that may still run on its node.
     pub fn predecessor_of(&self, task: &Task) -> Option<Arc<Task>> {
         self.task(task.replaces.as_ref()?.task_id()).filter(|old| old.occupies_node())
+    }
+
+    /// The predecessor whose room and addresses a held task may take, because that one can end before it starts.
+    pub fn yielding_predecessor(&self, task: &Task) -> Option<Arc<Task>> {
+        let may_stop_first = task.is_held() && task.replaces().order() != skep_proto::v1::ReplacementOrder::StartFirst;
+        (may_stop_first && self.has_successors()).then(|| self.predecessor_of(task)).flatten()
     }
 
     /// For each service, the tasks that are ready and not proven yet. The one that has served longest is first.

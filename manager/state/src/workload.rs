@@ -1,7 +1,7 @@
 //! Indexes of tasks for the planner: tasks that need an action of the managers, resources in use on each node, the
 //! nodes of each network, and the nodes, failures and numbers of tasks of each service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
@@ -20,6 +20,8 @@ pub struct Usage {
     pub reserved: Resources,
     /// The number of tasks with each host port.
     pub host_ports: BTreeMap<PublishedPort, u32>,
+    /// The held tasks. Each may share its room with its predecessor.
+    pub held: BTreeSet<OwnedTaskId>,
 }
 
 /// The numbers of tasks of a service.
@@ -140,8 +142,8 @@ fn need(task: &Task) -> Option<Need> {
 
 /// Whether two versions of a task use the same resources of the same node.
 fn occupy_the_same(old: &Task, new: &Task) -> bool {
-    (old.occupies_node(), old.in_service(), &old.host_ports, &old.networks)
-        == (new.occupies_node(), new.in_service(), &new.host_ports, &new.networks)
+    (old.occupies_node(), old.in_service(), old.is_held(), &old.host_ports, &old.networks)
+        == (new.occupies_node(), new.in_service(), new.is_held(), &new.host_ports, &new.networks)
 }
 
 pub(crate) fn serves(task: &Task) -> bool {
@@ -242,6 +244,7 @@ impl Workload {
             None => self.nodes.entry(node).or_default(),
         };
         usage.tasks += 1;
+        usage.held.extend(task.is_held().then(|| task.id().to_owned()));
         // Wrapping addition, so that a removal restores the exact value.
         usage.reserved.nano_cpus = usage.reserved.nano_cpus.wrapping_add(reserved.nano_cpus.max(0));
         usage.reserved.memory_bytes = usage.reserved.memory_bytes.wrapping_add(reserved.memory_bytes.max(0));
@@ -299,6 +302,7 @@ impl TaskTotals {
 impl Usage {
     fn take_out(&mut self, task: &Task, reserved: Resources) {
         self.tasks -= 1;
+        self.held.remove(task.id());
         self.reserved.nano_cpus = self.reserved.nano_cpus.wrapping_sub(reserved.nano_cpus.max(0));
         self.reserved.memory_bytes = self.reserved.memory_bytes.wrapping_sub(reserved.memory_bytes.max(0));
         for port in host_ports(task) {

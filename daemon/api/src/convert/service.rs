@@ -5,6 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_model::service::{Progress, Revision, ScalingStep, Service, TaskProgress, UnplacedTask};
 use skep_plan::defaults;
+use skep_plan::rollout::Rollout;
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, service_spec::Mode};
 
@@ -240,7 +241,7 @@ fn status_out(status: &v1::UpdateStatus) -> Option<models::ServiceUpdateStatus> 
     Some(models::ServiceUpdateStatus {
         state: Some(state),
         started_at: (status.started_ns != 0).then(|| rfc3339(status.started_ns)),
-        completed_at: (status.completed_ns != 0 && !skep_plan::orchestrate::update::waits_for_nodes(status))
+        completed_at: (status.completed_ns != 0 && Rollout::read(status) != Rollout::Blocked)
             .then(|| rfc3339(status.completed_ns)),
         message: Some(status.message.clone()),
     })

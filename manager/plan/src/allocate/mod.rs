@@ -179,9 +179,9 @@ fn is_allocated(state: &State, service: &Service) -> bool {
 }
 
 /// The status of a new task. One without addresses can get a node at once.
-pub(crate) fn first_status(draft: &Draft<'_>, service: &Service) -> TaskStatus {
+pub(crate) fn first_status(draft: &Draft<'_>, service: &Service, spec: &TaskSpec) -> TaskStatus {
     let state = &draft.state;
-    match networks_of(state, service, service.spec().task()).is_empty() && is_allocated(state, service) {
+    match networks_of(state, service, spec).is_empty() && is_allocated(state, service) {
         true => draft.status(TaskState::Pending, PENDING),
         false => draft.status(TaskState::New, "created"),
     }
@@ -213,7 +213,7 @@ pub(crate) fn changed_tasks(draft: &mut Draft<'_>, dirty: &mut DirtyTasks, pools
 ///
 /// Tasks that already wait come last, so that they do not take the addresses of a task that is being replaced. If one
 /// keeps waiting for the same reason, the tasks behind it in its queue are not read.
-pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
+fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     let view = draft.state.clone();
     let mut obstacles: BTreeMap<&ServiceId, Option<Arc<str>>> = BTreeMap::new();
     let mut nodes = NodeReserve::default();
@@ -225,11 +225,11 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
         let Some(service) = view.service(task.service_id()).filter(|s| !s.removing) else { continue };
         let Some(spec) = view.spec_of(task) else { continue };
         let obstacle = obstacles.entry(task.service_id()).or_insert_with(|| lack_of_endpoint(&view, &service, pools));
-        let mut allocate = |pools: &mut Pools, claim| match obstacle {
+        let mut allocate = |pools: &mut Pools, claim, predecessor: Option<&Task>| match obstacle {
             Some(why) => Err(Arc::clone(why)),
-            None => addresses(&view, &service, &spec, pools, &mut nodes, claim),
+            None => addresses(&view, &service, &spec, pools, &mut nodes, claim, predecessor),
         };
-        match allocate(pools, Claim::Additional) {
+        match allocate(pools, Claim::Additional, None) {
             Ok(networks) => {
                 store(draft, task, Ok(networks));
                 heads.extend(next_in(queue));
@@ -241,7 +241,10 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
             Err(why) => {
                 for task in std::iter::successors(Some(task), |_| next_in(queue).map(|(_, (task, _))| task)) {
                     let replaces = !task.is_blocked() && replaces_ended_task(&view, &service, &spec, task);
-                    let networks = replaces.then(|| allocate(pools, Claim::Replacement).ok()).flatten();
+                    let networks = match view.yielding_predecessor(task) {
+                        Some(old) => allocate(pools, Claim::Additional, Some(&old)).ok(),
+                        None => replaces.then(|| allocate(pools, Claim::Replacement, None).ok()).flatten(),
+                    };
                     store(draft, task, networks.ok_or(&*why));
                 }
             }
@@ -252,7 +255,9 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
 /// Whether the predecessor has ended, and had a node and addresses on all networks of this task. The predecessor is the
 /// slot's other task with the latest change.
 fn replaces_ended_task(state: &State, service: &Service, spec: &TaskSpec, task: &Task) -> bool {
-    let earlier = tasks_in(state, service, &SlotKey::of(task).into()).into_iter().filter(|other| other.id != task.id);
+    let earlier = tasks_in(state, service, &SlotKey::of(task).into())
+        .into_iter()
+        .filter(|other| other.id != task.id && !other.withdrawn);
     earlier.max_by_key(|other| (other.meta().updated_ns, other.node_id().is_some())).is_some_and(|previous| {
         let was_on =
             |network: &NetworkAttachmentConfig| previous.networks.iter().any(|it| it.network_id == network.target);
@@ -358,7 +363,8 @@ impl NodeReserve {
     }
 }
 
-/// Allocates an address on each network of a task. Fails with a message for users.
+/// Allocates an address on each network of a task. On a full one, the task inherits that of `predecessor`. Fails with
+/// a message for users.
 fn addresses(
     state: &State,
     service: &Service,
@@ -366,18 +372,14 @@ fn addresses(
     pools: &mut Pools,
     nodes: &mut NodeReserve,
     claim: Claim,
+    predecessor: Option<&Task>,
 ) -> Result<Vec<TaskNetwork>, Arc<str>> {
     let mut given: Vec<(TaskNetwork, u32)> = Vec::new();
-    let mut configured_by_nodes = Vec::new();
+    let mut not_allocated = Vec::new();
     for network in networks_of(state, service, spec) {
         if let Some(config) = config_of(state, network.target()) {
             let (network_id, aliases) = (network.target, network.aliases);
-            configured_by_nodes.push(TaskNetwork {
-                network_id,
-                aliases,
-                config: Some(config),
-                ..TaskNetwork::default()
-            });
+            not_allocated.push(TaskNetwork { network_id, aliases, config: Some(config), ..TaskNetwork::default() });
             continue;
         }
         let wanted = parse_address(&network.address);
@@ -385,6 +387,11 @@ fn addresses(
         let is_free = held.is_none_or(|held| pools.take_address(state, network.target(), held));
         let Some(address) = is_free.then(|| nodes.take(state, pools, network.target(), wanted, claim)).flatten() else {
             held.filter(|_| is_free).into_iter().for_each(|held| pools.release(network.target(), held));
+            if let Some(old) = predecessor.iter().flat_map(|it| &it.networks).find(|it| it.network_id == network.target)
+            {
+                not_allocated.push(TaskNetwork { inherited: true, aliases: network.aliases, ..old.clone() });
+                continue;
+            }
             for (network, address) in given {
                 nodes.release(pools, network.network_id(), address);
                 parse_address(&network.held_address)
@@ -402,12 +409,13 @@ fn addresses(
             address: format_address(address),
             aliases: network.aliases,
             config: None,
+            inherited: false,
             ipv6_address: network.ipv6_address,
             held_address: held.map(format_address).unwrap_or_default(),
         };
         given.push((attached, address));
     }
-    Ok(given.into_iter().map(|(network, _)| network).chain(configured_by_nodes).collect())
+    Ok(given.into_iter().map(|(network, _)| network).chain(not_allocated).collect())
 }
 
 /// The IPv4 address that no other task may get while one has this chosen IPv6 address.

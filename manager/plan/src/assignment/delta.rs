@@ -161,6 +161,7 @@ fn must_be_sent(old: &Task, new: &Task) -> bool {
             proven: _,
             unprepared: _,
             replaces: _,
+            withdrawn: _,
             service_id,
             spec_version,
             slot,
@@ -300,7 +301,6 @@ impl Changes<'_> {
             let item = |state, s: Option<&Service>| s.and_then(|s| network::service(state, s, network));
             self.item(network, AssignmentKind::Service, id, item(self.old, old), item(self.new, new));
         }
-        self.nodes.extend(requests::affected(old, new).map(NodeId::to_owned));
         // Assignments of tasks include the name and the labels of the service.
         let shown = |service: &Service| (service.name().to_owned(), labels_for_nodes(service), service.of_token);
         if old.map(shown) != new.map(shown) {

@@ -152,7 +152,8 @@ pub(super) fn service(state: &State, service: &Service, network_id: &NetworkId) 
 
 /// The assignment for the endpoint of a task, if the task is on a node and on the network.
 pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Option<Kind> {
-    let attached = task.networks.iter().find(|n| n.network_id() == network_id).filter(|_| task.occupies_node())?;
+    let attached =
+        task.networks.iter().find(|n| n.network_id() == network_id).filter(|n| task.occupies_node() && !n.inherited)?;
     let ready = task.is_ready() && !state.node_of(task).is_some_and(|node| is_unreachable(&node));
     debug_assert!(!ready || task.drain_version == 0, "task {} drains, and would still get traffic", task.id);
     let is_ingress = state.ingress().is_some_and(|ingress| ingress.id() == network_id);

@@ -5,9 +5,10 @@
 //! manager with an older program that reads this version stops.
 
 use skep_proto::formats;
-use skep_proto::v1::Cluster;
+use skep_proto::v1::{Cluster, Service};
 use skep_state::State;
 
+use crate::rollout::Rollout;
 use crate::round::draft::Draft;
 
 /// Raises the cluster's version when all managers know a higher one.
@@ -23,9 +24,26 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
         if cluster.wire_version < ISOLATION && wire_version >= ISOLATION {
             crate::access::admission::mark_earlier(draft);
         }
+        if cluster.wire_version < formats::SUCCESSORS && wire_version >= formats::SUCCESSORS {
+            store_former_placements(draft);
+        }
         // A plan is not atomic, so the version rises in the round after the last mark is stored.
         if draft.activity() == before {
             draft.put_cluster(Cluster { wire_version, ..cluster.as_ref().clone() });
+        }
+    }
+}
+
+/// Converts unfinished updates, so that the tasks which they keep on unsuitable nodes are not evicted.
+fn store_former_placements(draft: &mut Draft<'_>) {
+    let view = draft.state.clone();
+    let is_open = |it: &Service| Rollout::of(it) != Rollout::Done && it.former_placements.is_empty();
+    for service in view.services().filter(|service| is_open(service)) {
+        let specs = view.specs_of_tasks().filter(|(id, _)| *id == service.id());
+        let mut former_placements: Vec<_> = specs.map(|(_, spec)| spec.placement().clone()).collect();
+        former_placements.dedup();
+        if former_placements.iter().any(|it| it != service.spec().task().placement()) {
+            draft.put_service(Service { former_placements, ..service.as_ref().clone() });
         }
     }
 }

@@ -11,7 +11,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::conditions::{MAX_MESSAGE_CHARS, listed_services, subjects};
-use crate::orchestrate::update::waits_for_nodes;
+use crate::rollout::Rollout;
 
 pub(super) struct FailedDeployment {
     /// Distinguishes it from other deployments of its object.
@@ -92,5 +92,9 @@ fn failed_update(service: &Service) -> Option<&UpdateStatus> {
     let is_paused = |status: &UpdateStatus| matches!(status.state(), UpdateState::Paused | UpdateState::RollbackPaused);
     // A script may roll a service back before the next round.
     let earlier = service.history.iter().flat_map(|revision| &revision.result);
-    service.update_status.iter().chain(earlier).find(|status| is_paused(status) && !waits_for_nodes(status))
+    service
+        .update_status
+        .iter()
+        .chain(earlier)
+        .find(|status| is_paused(status) && Rollout::read(status) != Rollout::Blocked)
 }

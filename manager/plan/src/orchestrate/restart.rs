@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState, UpdateState};
+use skep_proto::v1::{RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState};
 
-use crate::defaults;
-use crate::orchestrate::update_config;
+use crate::proof::{self, Proof};
+use crate::{defaults, rollout};
 
 /// Number of consecutive short runs without a back-off: a dependency may not have been ready yet.
 const SHORT_RUNS_WITHOUT_BACK_OFF: u32 = 2;
@@ -47,8 +47,8 @@ pub(crate) fn max_delay(policy: &RestartPolicy) -> Duration {
 }
 
 /// The history of the task that replaces `last` in its slot. `None` if that is no restart.
-pub(crate) fn history(service: &Service, last: &Task, now: UnixTime) -> Option<RestartHistory> {
-    if !last.observed().is_terminal() || last.drain_version != 0 || last.spec_version != service.spec_version {
+pub(crate) fn history(service: &Service, last: &Task, spec_version: u64, now: UnixTime) -> Option<RestartHistory> {
+    if !last.observed().is_terminal() || last.drain_version != 0 || last.spec_version != spec_version {
         return None;
     }
     let policy = service.spec().task().restart();
@@ -69,23 +69,23 @@ pub(crate) fn history(service: &Service, last: &Task, now: UnixTime) -> Option<R
             1 => last.status().at_ns,
             _ => last.history().first_short_run_ns,
         },
-        failed_ns: failed_at(service, last).map_or(0, UnixTime::as_ns),
+        failed_ns: failed_at(service, last, now).map_or(0, UnixTime::as_ns),
     })
 }
 
-/// When the first task of a slot failed in the current update, or ended by itself within the monitoring period.
-/// `newest`: the newest task of the slot.
-pub(crate) fn failed_at(service: &Service, newest: &Task) -> Option<UnixTime> {
-    let status = service.update_status.as_ref()?;
-    let started = status.started_at();
-    if newest.spec_version != service.spec_version || newest.meta().created_at() < started {
-        return None;
-    }
-    let earlier = Some(newest.history().failed_at()).filter(|at| *at != UnixTime::EPOCH && *at >= started);
-    let monitor = || update_config::config_of(service, status.state() == UpdateState::RollbackStarted).monitor();
-    let ended_early = || newest.observed() == TaskState::Complete && run_time(newest) < monitor();
-    let failed = newest.drain_version == 0 && (newest.has_failed() || ended_early());
-    earlier.or_else(|| failed.then_some(newest.meta().updated_at()))
+/// When the first task of a slot failed in the current rollout. `newest`: its newest task with that specification.
+pub(crate) fn failed_at(service: &Service, newest: &Task, now: UnixTime) -> Option<UnixTime> {
+    let status = service.update_status.as_ref().filter(|_| newest.spec_version == service.spec_version)?;
+    let has_finished =
+        || newest.observed() == TaskState::Complete && run_time(newest) >= rollout::config(service).monitor();
+    let own = match proof::of(newest, now) {
+        // A task that does not answer fails each rollout that finds it so.
+        Proof::Failed(_, at) if newest.occupies_node() => Some(at.max(status.started_at())),
+        Proof::Failed(_, at) if !has_finished() => Some(at),
+        _ => None,
+    };
+    let earlier = Some(newest.history().failed_at()).filter(|at| *at != UnixTime::EPOCH);
+    earlier.into_iter().chain(own).find(|at| *at >= status.started_at())
 }
 
 /// The back-off after this number of consecutive short runs.
@@ -150,7 +150,9 @@ mod tests {
                 not_before_ns,
                 meta: Some(Meta { created_ns, updated_ns, ..Meta::default() }),
                 status: Some(TaskStatus { state: state.into(), ..TaskStatus::default() }),
-                history: last.and_then(|last| history(&service, &last, UnixTime::from_ns(created_ns))).map(Box::new),
+                history: last
+                    .and_then(|last| history(&service, &last, spec_version, UnixTime::from_ns(created_ns)))
+                    .map(Box::new),
                 ..Task::default()
             });
         }

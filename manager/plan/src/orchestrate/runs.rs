@@ -15,12 +15,13 @@ use skep_state::State;
 use crate::constraint::Class;
 use crate::nodes::is_lost;
 use crate::orchestrate::cron;
+use crate::orchestrate::effects::Ids;
 use crate::orchestrate::job;
-use crate::orchestrate::reconcile::{is_suitable, read_slots, reconcile_nodes};
-use crate::orchestrate::resting::Resting;
-use crate::orchestrate::slots::{Ids, SlotState, Slots};
+use crate::orchestrate::scale::is_suitable;
+use crate::orchestrate::settle::read_slots;
+use crate::orchestrate::slots::{Slot, SlotState, Slots};
+use crate::orchestrate::target::Target;
 use crate::retire::drain::stop;
-use crate::round::dirty::Dirty;
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 
@@ -53,21 +54,18 @@ struct RunInput {
     paused: bool,
 }
 
-/// Continues the runs of a service, and starts those that are due. During a single run, returns the slots that the next
-/// round need not read.
+/// Continues the runs of a service, and starts those that are due.
 pub(crate) fn reconcile(
     draft: &mut Draft<'_>,
     view: &State,
     service: &Arc<Service>,
     schedule: &Schedule,
-    (mut resting, part): (Resting, Dirty),
     ids: &mut Ids<'_>,
-) -> Option<Resting> {
+) {
     if let Some(runs) = service.runs.as_ref().filter(|runs| is_idle(view, service, schedule, runs, draft.now)) {
-        draft.wake_at(runs.next_at());
-        return None;
+        return draft.wake_at(runs.next_at());
     }
-    let (tasks, class) = (part.tasks(view, service), Class::of(service.spec().task().placement()));
+    let tasks: Vec<_> = view.tasks_of_service(service.id()).collect();
     let mut runs = service.runs.clone().unwrap_or_else(|| first(service, &tasks));
     let running: BTreeSet<u64> = runs.running().map(|run| run.number).collect();
     let slots = match service.spec().mode {
@@ -79,25 +77,16 @@ pub(crate) fn reconcile(
     tasks.iter().filter(left).for_each(|task| stop(draft, task, "its run was replaced, or has fewer tasks now"));
     // The tasks of a run that was replaced end first.
     let waits = schedule.overlap != Overlap::Allow && tasks.iter().filter(left).any(|task| !is_lost(view, task));
-    let may_rest = service.runs.is_some() && running.len() == 1 && !waits;
     // A run that is not in the state yet has no tasks: a change of the service at the same time may prevent it.
     for run in runs.runs.iter_mut().filter(|run| service.runs.is_some() && run.state() == JobRunState::Running) {
         let job = of_run(service, run.number);
         let own: Vec<&Arc<Task>> = tasks.iter().filter(|task| task.run == run.number).copied().collect();
-        let mut slots = read_slots(draft, view, &job, &class, &own);
-        if part != Dirty::Service && may_have_ended(&job, &slots, &resting) {
-            return reconcile(draft, view, service, schedule, (Resting::default(), Dirty::Service), ids);
-        }
-        match job.spec().mode {
-            _ if (part == Dirty::Service && end(view, &job, &class, &slots, run, draft.now)) || waits => {}
-            Some(Mode::ReplicatedJob(spec)) => job::run(draft, &job, spec, &resting, &mut slots, ids),
-            _ => reconcile_nodes(draft, view, &job, &class, &part, &mut slots, ids),
-        }
-        if may_rest {
-            resting.store(&slots, |slot| Some(job::rest(slot)));
+        let target = Target::new(view, &job);
+        let slots = read_slots(draft, &target, &own);
+        if !end(view, &job, &target.class, &slots, run, draft.now) && !waits {
+            job::run(draft, &target, slots, ids);
         }
     }
-    tasks.iter().filter(left).for_each(|task| resting.keep_active(SlotKey::of(task)));
     let request = RunInput {
         now: draft.now,
         changed_at: service.meta().updated_at().min(draft.now),
@@ -108,19 +97,6 @@ pub(crate) fn reconcile(
     decide(&mut runs, schedule, request);
     draft.wake_at(runs.next_at());
     put(draft, service, Some(runs));
-    may_rest.then_some(resting)
-}
-
-/// Whether the slots of a run have to be read for [`end`].
-fn may_have_ended(service: &Service, slots: &Slots<'_>, resting: &Resting) -> bool {
-    let count = |state| slots.values().filter(|slot| slot.state == state).count();
-    resting.unfinished.len() == 0
-        && match service.spec().mode {
-            Some(Mode::ReplicatedJob(job)) => {
-                count(SlotState::Done) as u64 + resting.all.len() >= job.total_completions
-            }
-            _ => count(SlotState::Done) + count(SlotState::Empty) == slots.len(),
-        }
 }
 
 /// Whether there is nothing to do before the next run is due.
@@ -182,7 +158,7 @@ fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &
     if !ended {
         return false;
     }
-    let mut last: Vec<&Arc<Task>> = slots.values().filter_map(|slot| slot.newest).collect();
+    let mut last: Vec<&Task> = slots.values().filter_map(Slot::last).collect();
     last.sort_by_key(|task| (task.observed() != TaskState::Complete, task.meta().updated_ns));
     let Some(task) = last.last() else {
         (run.state, run.ended_ns) = (JobRunState::Succeeded.into(), now.as_ns());

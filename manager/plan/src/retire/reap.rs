@@ -134,15 +134,21 @@ fn is_removed(view: &State, slot: SlotKey<'_>) -> bool {
 /// Removes the ended tasks of a slot that exceed the limit, or all of them if the slot itself was removed.
 fn reap(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize, slot_removed: bool) {
     let limit = if slot_removed { 0 } else { limit };
-    // The newest task is always kept, because the state of the slot follows from it.
-    let newest = usize::from(!slot_removed);
-    let ended = tasks.iter().enumerate().filter(|(_, t)| t.observed().is_terminal());
-    for (_, task) in ended.skip(limit).filter(|(at, _)| *at >= newest) {
+    // The state of the slot follows from its newest task, and from the one to which it returns if that is withdrawn.
+    let is_needed = |task: &Task| {
+        let newest = tasks.iter().find(|it| !it.withdrawn || it.drain_version == 0);
+        let last = tasks.iter().find(|it| !it.withdrawn && !it.is_held());
+        !slot_removed && newest.into_iter().chain(last).any(|it| it.id == task.id)
+    };
+    // A successor that never had a node is no history.
+    let ended = tasks.iter().filter(|task| task.observed().is_terminal());
+    let (unused, ended): (Vec<&&Arc<Task>>, Vec<_>) = ended.partition(|task| task.withdrawn && task.node_id.is_empty());
+    for task in ended.into_iter().skip(limit).filter(|task| !is_needed(task)).chain(unused) {
         draft.remove(task.id());
     }
 }
 
 /// Whether a slot has a task in service, or its newest task ended by itself. `tasks`: the newest first.
 fn is_filled(tasks: &[&Arc<Task>]) -> bool {
-    tasks.iter().any(|t| t.in_service()) || tasks.first().is_some_and(|t| t.drain_version == 0)
+    tasks.iter().any(|t| t.in_service()) || tasks.iter().find(|t| !t.withdrawn).is_some_and(|t| t.drain_version == 0)
 }

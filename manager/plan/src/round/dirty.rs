@@ -109,14 +109,7 @@ impl DirtyServices {
     ) -> BTreeMap<OwnedServiceId, Dirty> {
         let mut dirty = std::mem::take(&mut self.pending);
         let Some(difference) = since(&mut self.last, view) else { return all_services(view) };
-        for pair in &difference.services {
-            match pair {
-                (Some(old), Some(new)) if is_step_of_update(old, new) => {
-                    dirty.entry(new.id().to_owned()).or_insert(Dirty::NOTHING);
-                }
-                (old, new) => dirty.extend(old.iter().chain(new).map(|it| (it.id().to_owned(), Dirty::Service))),
-            }
-        }
+        dirty.extend(versions(&difference.services).map(|service| (service.id().to_owned(), Dirty::Service)));
         for id in difference.services_of_tasks().filter(|id| wanted(id)) {
             let Dirty::Slots(slots) = dirty.entry(id.to_owned()).or_insert(Dirty::NOTHING) else { continue };
             let service = view.service(id).filter(|service| !watches_starts(service));
@@ -174,18 +167,15 @@ fn watches_starts(service: &Service) -> bool {
     has_update || service.is_job() || service.is_global()
 }
 
-/// Whether a task with the current specification has only come closer to running. A slot that waits for that does not
-/// rest.
+/// Whether a task with the current specification has only come closer to running. Other slots may wait for that, so the
+/// orchestrator looks at a service with open replacements in any case.
 fn is_step_of_start(service: &Service, old: &Task, new: &Task) -> bool {
     let is_wanted =
         |task: &Task| task.in_service() && task.occupies_node() && task.desired_state() == TaskState::Running;
-    is_wanted(old) && is_wanted(new) && old.observed() < new.observed() && new.spec_version == service.spec_version
-}
-
-/// Whether an update has at most chosen nodes for its next tasks.
-pub(crate) fn is_step_of_update(old: &Service, new: &Service) -> bool {
-    let rest = |service: &Service| Service { meta: None, preparation: None, ..service.clone() };
-    old.revision == new.revision && rest(old) == rest(new)
+    is_wanted(old)
+        && is_wanted(new)
+        && (old.observed(), old.proven) < (new.observed(), new.proven)
+        && new.spec_version == service.spec_version
 }
 
 /// Replaces the last state, and returns the difference from it. `None`: all objects may be affected.

@@ -16,7 +16,6 @@ use skep_proto::v1::{
 use skep_state::{PlainRecord, State};
 
 use super::inputs::Inputs;
-use crate::schedule::Candidates;
 
 /// Placeholder for the log index of this round's command, which is not known yet. Greater than all known indexes.
 pub(crate) const PROVISIONAL: u64 = u64::MAX;
@@ -55,10 +54,6 @@ pub(crate) struct Draft<'a> {
     pub(crate) state: State,
     pub(crate) now: UnixTime,
     pub(crate) inputs: Inputs,
-    /// The nodes as updates see them. Lent by the planner.
-    pub(crate) candidates: Candidates,
-    /// The same for the dry runs of updates.
-    pub(crate) dry_run_candidates: Candidates,
     /// This round places no task. It has stopped one that may have held capacity, and the next round creates the
     /// successor.
     pub(crate) postpones_placement: bool,
@@ -117,8 +112,6 @@ impl<'a> Draft<'a> {
             state: base.clone(),
             now,
             inputs: Inputs::default(),
-            candidates: Candidates::default(),
-            dry_run_candidates: Candidates::default(),
             postpones_placement: false,
             changes_cluster: false,
             networks: BTreeSet::new(),
@@ -278,12 +271,6 @@ impl<'a> Draft<'a> {
         self.decisions += 1;
     }
 
-    /// The node of a task after the decisions so far.
-    pub(crate) fn node_of(&self, id: &TaskId) -> Option<OwnedNodeId> {
-        let deferred = self.deferred.get(id).map(|assignment| assignment.node_id.clone());
-        deferred.or_else(|| self.state.task(id)?.node_id().map(NodeId::to_owned))
-    }
-
     /// Changes fields of a task.
     pub(crate) fn change_task(&mut self, change: TaskChange) {
         let action = Action::new(change);
@@ -310,6 +297,7 @@ impl<'a> Draft<'a> {
             earlier.networks = change.networks;
         }
         earlier.drain |= change.drain;
+        earlier.withdraw |= change.withdraw;
         earlier.proven |= change.proven;
     }
 

@@ -88,17 +88,6 @@ impl SlotSet {
         self.len -= u64::from(was_there);
         was_there
     }
-
-    /// The slots in ascending order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = OwnedSlotKey> {
-        let numbers = self.numbers.iter().flat_map(Clone::clone).map(OwnedSlotKey::Number);
-        numbers.chain(self.nodes.iter().cloned().map(OwnedSlotKey::Node))
-    }
-
-    /// The numbers from 1 on that are not in the set.
-    pub(crate) fn other_numbers(&self) -> impl Iterator<Item = u64> {
-        self.numbers.gaps(&(1..u64::MAX)).flatten()
-    }
 }
 
 /// The tasks in one slot of a service.

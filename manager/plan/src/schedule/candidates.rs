@@ -12,7 +12,6 @@ use skep_proto::id::{NetworkId, OwnedServiceId};
 use super::explain::Refusals;
 use super::group::{Group, Needs};
 use super::place::{ClassNodes, Search};
-use super::places::PlaceInputs;
 use super::spread::Ranking;
 use super::table::NodeTable;
 use crate::constraint::Class;
@@ -25,7 +24,7 @@ const MAX_NODES_OF_SHARED_RANKING: usize = 256;
 
 /// The nodes and their load.
 #[derive(Debug, Default)]
-pub(crate) struct Candidates {
+pub(super) struct Candidates {
     pub(super) table: NodeTable,
     pub(super) classes: Recent<Class, ClassNodes>,
     searches: Recent<Needs, Search>,
@@ -33,7 +32,6 @@ pub(crate) struct Candidates {
     rankings: Recent<(Class, Vec<String>, Option<OwnedServiceId>), Ranking>,
     /// For the needs that no node has met.
     pub(super) refusals: BTreeMap<Needs, Refusals>,
-    pub(super) inputs: PlaceInputs,
 }
 
 /// The indexes that were used last, the latest first.
@@ -41,11 +39,6 @@ pub(crate) struct Candidates {
 pub(super) struct Recent<K, V>(Vec<(K, V)>);
 
 impl Candidates {
-    /// What the answers of [`Places`](super::Places) have depended on since the last call.
-    pub(crate) fn take_inputs(&mut self) -> PlaceInputs {
-        std::mem::take(&mut self.inputs)
-    }
-
     /// Chooses a node for each unbound task of the table's current service, as long as suitable nodes are left, and
     /// updates their load.
     pub(super) fn choose_nodes(&mut self, group: &Group<'_>, full: &[&NetworkId], failing: &[usize]) -> Vec<usize> {

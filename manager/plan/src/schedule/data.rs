@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::Hinted;
-use skep_proto::id::{NetworkId, NodeId, OwnedNodeId};
+use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Task, TaskState, Wait};
 use skep_state::State;
 
 use super::group::Group;
 use super::{Candidates, explain};
-use crate::images::requests;
 use crate::round::draft::Draft;
 use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
 
@@ -68,8 +67,6 @@ impl Candidates {
         let global = std::mem::take(&mut group.bound).into_iter().map(|(task, _)| task);
         let tasks: Vec<&'v Arc<Task>> = global.chain(std::mem::take(&mut group.unbound)).collect();
         let (mut bound, mut unbound, mut ties) = (Vec::new(), Vec::new(), BTreeMap::new());
-        let service = view.service(group.service_id);
-        let prepared = service.as_ref().map(|service| requests::chosen_nodes(view, service)).unwrap_or_default();
         for &task in &tasks {
             let until = task.meta().created_at() + REPORT_TIMEOUT;
             if draft.now < until && volumes::awaits_reports(&draft.state, task) {
@@ -85,7 +82,7 @@ impl Candidates {
                     bound.push((task, node));
                 }
                 (None, None, Site::First(first)) => {
-                    match self.choose(view, &group, full, &first, prepared.get(&task.slot).copied(), draft.now) {
+                    match self.choose(view, &group, full, &first, draft.now) {
                         // The next slot has to see the load and the data of this one.
                         Some(node) => {
                             self.place_group(draft, view, &Group { bound: vec![(task, node)], ..group.clone() }, full);
@@ -105,7 +102,6 @@ impl Candidates {
             }
         }
         (group.bound, group.unbound, group.ties) = (bound, unbound, ties);
-        self.bind_successors(view, &mut group, full);
         self.place_group(draft, view, &group, full);
         let assigned = tasks.iter().filter_map(|task| draft.state.task(task.id())).filter(|task| task.occupies_node());
         let assigned: Vec<Arc<Task>> = assigned.collect();
@@ -114,15 +110,13 @@ impl Candidates {
         }
     }
 
-    /// Chooses the node for a new volume, and prefers one with room for all services that mount it. `prepared`: the
-    /// node that has got the images for an update.
+    /// Chooses the node for a new volume, and prefers one with room for all services that mount it.
     fn choose(
         &self,
         view: &State,
         group: &Group<'_>,
         full: &[&NetworkId],
         first: &FirstPlacement,
-        prepared: Option<&NodeId>,
         now: UnixTime,
     ) -> Option<OwnedNodeId> {
         let (table, all) = (&self.table, Group { reserved: first.reserved, ..group.clone() });
@@ -133,16 +127,8 @@ impl Candidates {
         let suitable = first.nodes.iter().filter_map(|id| table.index_of(id));
         let best = suitable.filter(|at| table.refusal(*at, group, full).is_none()).min_by_key(|at| {
             let is_preferred = first.preferred.as_deref() == Some(table.node(*at).id());
-            let (is_prepared, has_room) =
-                (prepared == Some(table.node(*at).id()), table.refusal(*at, &all, full).is_none());
-            (
-                failing.contains(at),
-                rejecting.contains(at),
-                !is_preferred,
-                !has_room,
-                !is_prepared,
-                table.rank(*at, false),
-            )
+            let has_room = table.refusal(*at, &all, full).is_none();
+            (failing.contains(at), rejecting.contains(at), !is_preferred, !has_room, table.rank(*at, false))
         });
         best.map(|at| table.node(at).id().to_owned())
     }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use skep_proto::PublishedPort;
 use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, ServiceId};
-use skep_proto::v1::{PortConfig, Resources, Task, TaskSpec};
+use skep_proto::v1::{Placement, PortConfig, Resources, Service, Task, TaskSpec};
 use skep_state::State;
 
-use crate::allocate::Pools;
+use crate::allocate::{Pools, host_ports};
 use crate::constraint::Class;
 
 /// Pending tasks with the same requirements.
@@ -59,6 +59,11 @@ struct GroupKey<'a> {
     spec_version: u64,
     /// Allocated ports differ between the tasks of one specification.
     host_ports: Vec<u32>,
+    networks: usize,
+    /// A held task is placed alone, because it may take the room of its predecessor.
+    held: Option<&'a str>,
+    /// See [`former_placement`].
+    has_former_placement: bool,
 }
 
 impl<'a> Group<'a> {
@@ -92,7 +97,14 @@ pub(super) fn groups<'a>(view: &State, tasks: impl IntoIterator<Item = &'a Arc<T
     let mut groups: BTreeMap<GroupKey<'_>, Group<'_>> = BTreeMap::new();
     for task in tasks {
         let host_ports = task.host_ports.iter().map(|port| port.published_port).collect();
-        let key = GroupKey { service_id: task.service_id(), spec_version: task.spec_version, host_ports };
+        let key = GroupKey {
+            service_id: task.service_id(),
+            spec_version: task.spec_version,
+            host_ports,
+            networks: task.networks.len(),
+            held: task.is_held().then_some(&task.id),
+            has_former_placement: former_placement(view, task).is_some(),
+        };
         let group = match groups.entry(key) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => match group_of(view, task) {
@@ -111,9 +123,9 @@ pub(super) fn groups<'a>(view: &State, tasks: impl IntoIterator<Item = &'a Arc<T
 /// The group for a task. `None`: the state has no specification for it, which does not happen.
 pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
     let spec = view.spec_of(task)?;
-    // The current placement of the service applies, not the one that the task was created with.
-    let service = view.service(task.service_id());
-    let placement = service.as_ref().map_or(spec.as_ref(), |service| service.spec().task()).placement();
+    let (service, former) = (view.service(task.service_id()), former_placement(view, task));
+    let current = service.as_ref().map_or(spec.as_ref(), |service| service.spec().task()).placement();
+    let placement = former.as_ref().unwrap_or(current);
     Some(Group {
         service_id: task.service_id(),
         class: Class::of(placement),
@@ -131,6 +143,25 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
             || service.as_ref().is_some_and(|service| crate::volumes::reads_node_files(service.spec())),
         volumes: spec.container.iter().flat_map(|c| c.volumes_of_node()).map(|m| m.source.clone()).collect(),
     })
+}
+
+/// The placement for a task whose slot a rollout has not reached. All other tasks have the current one of their service.
+fn former_placement(view: &State, task: &Task) -> Option<Placement> {
+    let service = task.replaces.as_ref().and_then(|_| view.service(task.service_id()))?;
+    let keeps_spec = task.spec_version != service.spec_version && task.meta().created_ns > service.spec_ns;
+    service.former_placements.first().filter(|_| keeps_spec).cloned()
+}
+
+/// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other
+/// one.
+pub(super) fn next_task(service: &Service, slot: u64) -> Task {
+    Task {
+        service_id: service.id.clone(),
+        spec_version: service.spec_version,
+        slot,
+        host_ports: host_ports::in_spec(service).cloned().collect(),
+        ..Task::default()
+    }
 }
 
 pub(super) fn reservation(spec: &TaskSpec) -> Resources {

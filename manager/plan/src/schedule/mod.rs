@@ -9,10 +9,10 @@ mod candidates;
 mod column;
 mod data;
 mod explain;
+mod forecast;
 mod group;
 mod parked;
 mod place;
-mod places;
 mod rebalance;
 mod spread;
 mod table;
@@ -27,16 +27,13 @@ use skep_proto::v1::{Task, TaskState, Wait};
 use skep_state::{Baseline, State};
 
 use crate::allocate::Pools;
-use crate::images::requests;
-use crate::orchestrate::update::is_updating;
-use crate::retire::drain::stop;
 use crate::round::dirty::since;
 use crate::round::draft::Draft;
 use crate::volumes::Mounters;
-pub(crate) use candidates::Candidates;
+use candidates::Candidates;
+pub(crate) use forecast::{opens_soon, why_no_node};
 use group::{Group, groups};
 use parked::{ParkedTasks, Trigger};
-pub(crate) use places::{PlaceInputs, Places, may_suit};
 pub(crate) use rebalance::{moves, moves_of_all};
 pub(crate) use vacancies::{NoVacancy, Vacancies};
 use waiting::Triage;
@@ -95,68 +92,36 @@ impl Scheduler {
     }
 }
 
-/// Assigns the pending tasks of a service and those of all updates, which get their nodes first. Tasks that wait for a
-/// move hold their capacity. The other tasks that wait do not change the result, and may be very many.
-pub(crate) fn run_for_update(draft: &mut Draft<'_>, service_id: &ServiceId, nodes: &mut Candidates, pools: &mut Pools) {
-    let state = &draft.state;
-    let of_moves =
-        state.moving_volumes().flat_map(|volume| &volume.services).filter_map(|name| state.service_named(name));
-    let services = state.updating_services().chain(of_moves).map(|service| service.id());
-    let mut parked = ParkedTasks::with_due(services.chain([service_id]));
-    place_due(draft, &mut parked, nodes, pools);
-}
-
 /// The tasks that it places or refuses stay due, because the managers' log may refuse these decisions.
 fn place_due(draft: &mut Draft<'_>, parked: &mut ParkedTasks, nodes: &mut Candidates, pools: &mut Pools) {
     let view = &draft.state.clone();
     let mounters = &Mounters::new(view);
     Triage { view, mounters, parked, nodes, pools }.run(draft);
     let mut groups = groups(view, parked.due_tasks(view));
+    // Room that a task has left is for the next one in its slot, and not for waiting tasks of other services.
     groups.sort_by_cached_key(|group| {
-        let restarts = group.tasks().any(|task| task.not_before_ns != 0 && !is_refused(task));
-        (!has_successors(view, group), !data::returns_to_data(view, mounters, group), !restarts)
+        let follows = |task: &Arc<Task>| {
+            task.replaces.is_some() && !task.is_held() && matches!(task.wait(), Wait::None | Wait::Move)
+        };
+        (!group.tasks().any(follows), !data::returns_to_data(view, mounters, group))
     });
-    for mut group in groups {
+    for group in groups {
         let full = group.full_networks(view, pools);
-        nodes.table.select_service(view, group.service_id);
+        nodes.table.select_service(&draft.state, group.service_id);
+        let first = group.tasks().next();
+        let yielding = first.and_then(|task| nodes.table.yielding_room(view, task, &group, &full));
+        yielding.iter().for_each(|old| nodes.table.vacate(view, old));
         match group.has_data {
             true => nodes.place_with_data(draft, view, mounters, group, &full),
-            false => {
-                nodes.bind_successors(view, &mut group, &full);
-                nodes.place_group(draft, view, &group, &full);
-            }
+            false => nodes.place_group(draft, view, &group, &full),
+        }
+        if let Some(old) = yielding {
+            nodes.table.restore(view, &old, first.and_then(|task| draft.state.task(task.id())).as_deref());
         }
     }
-}
-
-/// Whether the scheduler has found no node for a task.
-pub(crate) fn is_refused(task: &Task) -> bool {
-    task.observed() == TaskState::Pending && task.is_blocked()
-}
-
-/// Whether an update has just created tasks of the group. These are placed first: their predecessors were stopped to
-/// make room for them, and not for waiting tasks of other services.
-fn has_successors(view: &State, group: &Group<'_>) -> bool {
-    view.service(group.service_id).is_some_and(|service| is_updating(&service))
-        && group.tasks().any(|task| !is_refused(task))
 }
 
 impl Candidates {
-    /// Binds the next tasks of an update to the nodes that have got their images for them, if these still have room.
-    fn bind_successors(&mut self, view: &State, group: &mut Group<'_>, full: &[&NetworkId]) {
-        let Some(service) = view.service(group.service_id).filter(|service| service.preparation.is_some()) else {
-            return;
-        };
-        let chosen = requests::chosen_nodes(view, &service);
-        for task in std::mem::take(&mut group.unbound) {
-            let is_suitable = |id: &&NodeId| self.index_if_suitable(view, group, full, task, id).is_some();
-            match chosen.get(&task.slot).copied().filter(is_suitable) {
-                Some(node) => group.bound.push((task, node.to_owned())),
-                None => group.unbound.push(task),
-            }
-        }
-    }
-
     /// The index of a node in the table, if a task of the group can start there now.
     fn index_if_suitable(
         &self,
@@ -209,42 +174,27 @@ impl Candidates {
         let status = Arc::new(draft.status(TaskState::Assigned, &message));
         for (task, node) in group.unbound.iter().zip(&chosen) {
             let node = self.table.id(*node);
-            match group.has_data {
+            match group.has_data || group.max_replicas != 0 || task.is_held() {
                 true => draft.assign(task, node, &status),
                 false => draft.assign_last(task, node, &status),
             }
         }
         if chosen.len() < group.unbound.len() {
             let why = self.refusals(group, full).message(explain::counts_nodes(view, group.service_id, chosen.len()));
-            let has_older_tasks = view.crowded_slots(group.service_id).next().is_some();
-            for task in &group.unbound[chosen.len()..] {
-                explain::block(draft, task, Wait::Node, &why);
-                if has_older_tasks {
-                    self.make_way(draft, view, group, full, task);
-                }
-            }
-        }
-    }
-
-    /// Stops the old task of a start-first update if only that task keeps its pending successor off its node. The
-    /// update would wait for ever otherwise. A lack of resources does not count, because resources may become free.
-    fn make_way(&self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&NetworkId], task: &Task) {
-        let older = |other: &&Arc<Task>| {
-            other.id != task.id && other.run == task.run && other.in_service() && other.occupies_node()
-        };
-        for old in view.tasks_of_slot(group.service_id, task.slot).filter(older) {
-            if self.table.is_in_the_way(view, old, group, full) {
-                stop(draft, old, "it keeps its successor off its node");
-            }
+            group.unbound[chosen.len()..].iter().for_each(|task| explain::block(draft, task, Wait::Node, &why));
         }
     }
 }
 
 /// An earlier task of the same slot that may still run on the node. The new task has to wait for its end, because two
-/// tasks must not write to one volume.
+/// tasks must not write to one volume. A held task is placed beside the one that it replaces.
 fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
     let in_same_slot = |other: &&Arc<Task>| {
-        other.id != task.id && other.slot == task.slot && other.service_id == task.service_id && other.occupies_node()
+        other.id != task.id
+            && other.slot == task.slot
+            && other.service_id == task.service_id
+            && other.occupies_node()
+            && !(task.is_held() && other.id == task.replaces().task_id)
     };
     match task.slot {
         0 => view.tasks_of_node(node_id).find(in_same_slot),

@@ -20,7 +20,7 @@ use skep_state::{Difference, State};
 use super::explain::MAX_TASKS_WITH_COUNTS;
 use super::group::Needs;
 use super::table::{Hold, Holds};
-use crate::round::dirty::{changed_nodes, is_step_of_update};
+use crate::round::dirty::{changed_nodes, versions};
 use crate::volumes::{SiteInput, changed_inputs};
 
 /// The pending tasks of all services. Each is either parked or *due*.
@@ -157,12 +157,7 @@ impl ParkedTasks {
                 self.wake_service(service_id);
             }
         }
-        for pair in &difference.services {
-            match pair {
-                (Some(old), Some(new)) if is_step_of_update(old, new) => {}
-                (old, new) => old.iter().chain(new).for_each(|service| self.wake_service(service.id())),
-            }
-        }
+        versions(&difference.services).for_each(|service| self.wake_service(service.id()));
         if self.by_trigger.keys().next_back().is_some_and(|last| matches!(last, Trigger::Node(_) | Trigger::Site(_))) {
             changed_nodes(difference).into_iter().for_each(|id| self.wake(view, &Trigger::Node(id.to_owned())));
             for (first, last) in changed_inputs(view, difference).into_iter().map(RangeInclusive::into_inner) {

@@ -17,7 +17,6 @@ type LoadKey = (u32, Position);
 pub(super) struct ClassNodes {
     keys: Column<LoadKey>,
     by_load: BTreeSet<LoadKey>,
-    by_id: BTreeSet<Position>,
 }
 
 impl ClassNodes {
@@ -28,18 +27,12 @@ impl ClassNodes {
             let new = is_member.then(|| load_key(table, at));
             let old = self.keys.replace(at, new);
             exchange(&mut self.by_load, old, new);
-            exchange(&mut self.by_id, old.map(|(_, position)| position), new.map(|(_, position)| position));
         }
         self
     }
 
     pub(super) fn len(&self) -> usize {
-        self.by_id.len()
-    }
-
-    /// The nodes by id, from this one on.
-    pub(super) fn by_id(&self, first: Position) -> impl Iterator<Item = Position> {
-        self.by_id.range(first..).copied()
+        self.by_load.len()
     }
 }
 

@@ -324,47 +324,29 @@ impl NodeTable {
         self.rows[at].refusal(&self.counts, group, full)
     }
 
-    /// Whether this task of the group's service is the only reason why another one can't run on its node: both publish
-    /// the same port there, or the service may have no more replicas on it.
-    pub(super) fn is_in_the_way(&self, view: &State, task: &Task, group: &Group<'_>, full: &[&NetworkId]) -> bool {
-        let Some(at) = self.index_of_task(task) else { return false };
-        let mut row = self.rows[at].clone();
-        if !matches!(row.refusal(&self.counts, group, full), Some(Refusal::HostPort | Refusal::MaxReplicas)) {
-            return false;
-        }
-        row.release(view, task, group.service_id);
-        row.refusal(&self.counts, group, full).is_none() && group.class.check(&row.node).is_ok()
+    /// The predecessor of a task of the group, if the task may take its room and fits there.
+    pub(super) fn yielding_room(
+        &self,
+        view: &State,
+        task: &Task,
+        group: &Group<'_>,
+        full: &[&NetworkId],
+    ) -> Option<Arc<Task>> {
+        let old = view.yielding_predecessor(task)?;
+        let mut row = self.rows[self.index_of_task(&old)?].clone();
+        row.release(view, &old, group.service_id);
+        (row.refusal(&self.counts, group, full).is_none() && group.class.check(&row.node).is_ok()).then_some(old)
     }
 
-    /// Whether a task of the group fits on the node when these tasks have ended.
-    pub(super) fn fits_after(&self, at: usize, view: &State, leaving: &[&Arc<Task>], group: &Group<'_>) -> bool {
-        self.row_without(at, view, leaving).refusal(&self.counts, group, &[]).is_none()
-    }
-
-    /// Whether a task of the group does not fit on the node after the end of `leaving`, but will when all tasks that
-    /// are stopping there have ended, and the node answers again.
-    pub(super) fn opens_soon(&self, at: usize, view: &State, leaving: &[&Arc<Task>], group: &Group<'_>) -> bool {
-        let mut row = self.row_without(at, view, leaving);
-        if row.refusal(&self.counts, group, &[]).is_none() {
-            return false;
-        }
-        // A node that does not answer within its timeout is down.
-        row.available =
-            row.node.spec().availability() == Availability::Active && node_state(&row.node) != NodeState::Down;
-        let is_stopping = |task: &&Arc<Task>| {
-            task.occupies_node() && !task.in_service() && leaving.iter().all(|other| other.id != task.id)
-        };
-        view.tasks_of_node(&self.rows[at].id)
-            .filter(is_stopping)
-            .for_each(|task| row.release(view, task, &self.service));
-        row.refusal(&self.counts, group, &[]).is_none()
-    }
-
-    fn row_without(&self, at: usize, view: &State, leaving: &[&Arc<Task>]) -> Row {
-        let mut row = self.rows[at].clone();
-        let here = leaving.iter().filter(|task| task.occupies_node() && self.index_of_task(task) == Some(at));
-        here.for_each(|task| row.release(view, task, &self.service));
-        row
+    /// Undoes [`Self::vacate`] for a task of the current service, after its successor was placed.
+    pub(super) fn restore(&mut self, view: &State, old: &Task, successor: Option<&Task>) {
+        let Some(at) = self.index_of_task(old) else { return };
+        let row = self.touch(at);
+        row.reserve(reserved_by(view, old));
+        row.host_ports.extend(ports(&old.host_ports));
+        row.tasks += 1;
+        row.more_replicas += 1;
+        successor.into_iter().for_each(|new| row.share(view, old, new));
     }
 
     /// Frees what a task uses on its node.
@@ -400,19 +382,28 @@ impl NodeTable {
     }
 }
 
-/// Whether a task of the group would fit on the node if that were available, and the tasks had ended that `leaves`
-/// selects.
+/// Whether a task of the group fits on a node once that answers, and the tasks have ended that `leaves` selects.
 pub(super) fn fits_without(
     view: &State,
     node: &Arc<Node>,
     group: &Group<'_>,
-    mut leaves: impl FnMut(&Task) -> bool,
+    full: &[&NetworkId],
+    leaves: impl Fn(&Task) -> bool,
 ) -> bool {
-    let mut row = Row { available: true, ..Row::of(view, node) };
-    for task in view.tasks_of_node(node.id()).filter(|task| task.occupies_node() && leaves(task)) {
-        row.release(view, task, group.service_id);
+    // A node that does not answer within its timeout is down.
+    let available = node.spec().availability() == Availability::Active && node_state(node) != NodeState::Down;
+    let mut row = Row { available, ..Row::empty(view, node) };
+    for task in view.tasks_of_node(node.id()).filter(|task| task.occupies_node() && !leaves(task)) {
+        row.reserve(reserved_by(view, task));
+        row.host_ports.extend(ports(&task.host_ports));
+        row.tasks += 1;
+        row.more_replicas += i32::from(task.service_id() == group.service_id);
     }
-    row.refusal(&view.node_counts(group.service_id), group, &[]).is_none()
+    row.refusal(&NodeCounts::default(), group, full).is_none()
+}
+
+fn reserved_by(view: &State, task: &Task) -> Resources {
+    view.spec_of(task).map(|spec| reservation(&spec)).unwrap_or_default()
 }
 
 /// The first bytes of an id, as a number with the same order.
@@ -431,9 +422,9 @@ impl Hold {
 }
 
 impl Row {
-    fn of(view: &State, node: &Arc<Node>) -> Self {
+    fn empty(view: &State, node: &Arc<Node>) -> Self {
         let active = node.spec().availability() == Availability::Active;
-        let mut row = Self {
+        Self {
             id: node.id().to_owned(),
             node: Arc::clone(node),
             // A slow node may take long to start a task.
@@ -444,13 +435,38 @@ impl Row {
             host_ports: BTreeSet::new(),
             more_in_service: 0,
             more_replicas: 0,
-        };
+        }
+    }
+
+    fn of(view: &State, node: &Arc<Node>) -> Self {
+        let mut row = Self::empty(view, node);
         if let Some(usage) = view.usage(node.id()) {
             row.reserve(usage.reserved);
             row.tasks = usage.tasks;
             row.host_ports.extend(usage.host_ports.keys());
+            for new in usage.held.iter().filter_map(|id| view.task(id)) {
+                view.yielding_predecessor(&new).into_iter().for_each(|old| row.share(view, &old, &new));
+            }
         }
         row
+    }
+
+    /// Lets a task and its successor count as the larger of the two if both are on this node. Only one runs at a time.
+    fn share(&mut self, view: &State, old: &Task, new: &Task) {
+        if new.occupies_node() && new.node_id == old.node_id {
+            let (old, new) = (reserved_by(view, old), reserved_by(view, new));
+            self.give_back(Resources {
+                nano_cpus: old.nano_cpus.min(new.nano_cpus),
+                memory_bytes: old.memory_bytes.min(new.memory_bytes),
+            });
+        }
+    }
+
+    /// Frees the resources of one task.
+    fn give_back(&mut self, reserved: Resources) {
+        self.free.nano_cpus = self.free.nano_cpus.saturating_add(reserved.nano_cpus.max(0));
+        self.free.memory_bytes = self.free.memory_bytes.saturating_add(reserved.memory_bytes.max(0));
+        self.tasks = self.tasks.saturating_sub(1);
     }
 
     fn is_impaired(&self) -> bool {
@@ -499,10 +515,7 @@ impl Row {
 
     /// `counted`: the service whose replicas the row counts.
     fn release(&mut self, view: &State, task: &Task, counted: &ServiceId) {
-        let reserved = view.spec_of(task).map(|spec| reservation(&spec)).unwrap_or_default();
-        self.free.nano_cpus = self.free.nano_cpus.saturating_add(reserved.nano_cpus.max(0));
-        self.free.memory_bytes = self.free.memory_bytes.saturating_add(reserved.memory_bytes.max(0));
-        self.tasks = self.tasks.saturating_sub(1);
+        self.give_back(reserved_by(view, task));
         self.more_replicas -= i32::from(task.service_id() == counted);
         for port in ports(&task.host_ports) {
             self.host_ports.remove(&port);

@@ -7,11 +7,9 @@ use skep_proto::v1::{NetworkAttachmentConfig, Node, Resources, Service, Task};
 use skep_state::State;
 
 use super::explain;
-use super::group::{Group, group_of};
-use super::places::successor;
+use super::group::{Group, group_of, next_task};
 use super::table::NodeTable;
 use crate::allocate::{networks_of, shortage};
-use crate::round::slot_key::SlotKey;
 
 /// The room that nodes have left, after the tasks that were given a node so far.
 pub(crate) struct Vacancies<'v> {
@@ -40,7 +38,7 @@ impl<'v> Vacancies<'v> {
         is_allowed: impl Fn(&Node) -> bool,
     ) -> Result<Arc<Node>, NoVacancy> {
         let view = self.view;
-        let tasks: Vec<Task> = slots.iter().map(|(service, slot)| successor(service, SlotKey::Number(*slot))).collect();
+        let tasks: Vec<Task> = slots.iter().map(|(service, slot)| next_task(service, *slot)).collect();
         let mut groups: Vec<Group<'_>> = tasks.iter().filter_map(|task| group_for(view, task)).collect();
         let mut total = Resources::default();
         for group in &groups {

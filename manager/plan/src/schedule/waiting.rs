@@ -12,7 +12,7 @@ use super::candidates::MAX_INDEXES;
 use super::group::{Group, group_of, groups};
 use super::parked::{ParkedTasks, Parking, Queue, Trigger};
 use super::table::Hold;
-use super::{Candidates, data, explain, is_refused};
+use super::{Candidates, data, explain};
 use crate::allocate::Pools;
 use crate::round::draft::Draft;
 use crate::volumes::{Mounters, Site};
@@ -40,7 +40,7 @@ impl Triage<'_, '_> {
             self.parked.wake(view, &Trigger::Node(node_id));
         }
         self.wake_polled();
-        for group in groups(view, self.parked.due_tasks(view).into_iter().filter(|task| is_refused(task))) {
+        for group in groups(view, self.parked.due_tasks(view).into_iter().filter(|task| task.is_blocked())) {
             self.park_refused(group);
         }
         self.serve_queues();
@@ -48,7 +48,7 @@ impl Triage<'_, '_> {
 
     /// Parks a task that waits for its restart delay, or holds capacity during a move.
     fn park_if_delayed(&mut self, draft: &mut Draft<'_>, group: &Group<'_>, task: &Arc<Task>) {
-        let (hold, mut inputs) = (Hold::of(group), BTreeSet::new());
+        let (hold, mut inputs) = (Hold::of(group).filter(|_| !task.is_held()), BTreeSet::new());
         let site = match hold {
             Some(_) => data::traced_site(self.view, self.mounters, group, task, &mut inputs),
             None => Site::Anywhere,
@@ -91,6 +91,9 @@ impl Triage<'_, '_> {
         self.nodes.table.select_replicas(view, group.service_id);
         let mut last_queue: Option<Arc<Queue>> = None;
         for task in group.tasks().collect::<Vec<_>>() {
+            if self.nodes.table.yielding_room(view, task, &group, &full).is_some() {
+                continue;
+            }
             let mut inputs = BTreeSet::new();
             let site = data::traced_site(view, self.mounters, &group, task, &mut inputs);
             let triggers = match (data::obstacle(&site), task.node_id(), site) {
@@ -101,14 +104,16 @@ impl Triage<'_, '_> {
                     self.await_node(&group, &full, task, node_id)
                 }
                 (None, None, Site::First(first)) => self.await_one_of(&group, &full, task, &first.nodes),
-                (None, None, _) => self.await_predecessors(&group, &full, task).map(|mut triggers| {
+                (None, None, _) => {
                     last_queue.take_if(|queue| queue.message != task.status().message);
                     let queue = last_queue.get_or_insert_with(|| Arc::new(queue_of(view, &group, &full, task)));
-                    triggers.push(Trigger::Queue(Arc::clone(queue)));
-                    triggers
-                }),
+                    Some(vec![Trigger::Queue(Arc::clone(queue))])
+                }
             };
             let Some(mut triggers) = triggers else { continue };
+            // The room of its predecessor may come to suffice, also if that task has no node yet.
+            let old = task.is_held().then(|| view.task(task.replaces().task_id())).flatten();
+            triggers.extend(old.map(|old| old.node_id().map_or(Trigger::NextRound, |id| Trigger::Node(id.to_owned()))));
             triggers.extend(inputs.into_iter().map(Trigger::Site));
             triggers.extend(group.networks.iter().map(|&id| match full.contains(&id) {
                 true => Trigger::FreeAddress(id.to_owned()),
@@ -137,22 +142,6 @@ impl Triage<'_, '_> {
         let waits = ids.iter().filter_map(|id| table.index_of(id)).all(|at| table.refusal(at, group, full).is_some())
             && shows(task, &explain::among(table, ids, group, full));
         waits.then(|| vec![Trigger::Refusals(Arc::new(group.needs(full)), self.nodes.refusals(group, full).revision())])
-    }
-
-    /// The triggers for the nodes of the other tasks in a slot, which may have to stop for this one. `None`: one has
-    /// to, or has no node.
-    fn await_predecessors(&self, group: &Group<'_>, full: &[&NetworkId], task: &Task) -> Option<Vec<Trigger>> {
-        if self.view.crowded_slots(group.service_id).next().is_none() {
-            return Some(Vec::new());
-        }
-        let is_other = |other: &&Arc<Task>| {
-            other.id != task.id && other.run == task.run && other.in_service() && !other.observed().is_terminal()
-        };
-        let trigger = |other: &Arc<Task>| {
-            let node_id = other.node_id().filter(|_| !self.nodes.table.is_in_the_way(self.view, other, group, full))?;
-            Some(Trigger::Node(node_id.to_owned()))
-        };
-        self.view.tasks_of_slot(group.service_id, task.slot).filter(is_other).map(trigger).collect()
     }
 
     /// Wakes as many tasks of each queue as the nodes can take, or all if they need another message.
@@ -215,7 +204,10 @@ fn nodes_to_hold(view: &State, task: &Task, site: Site) -> Vec<OwnedNodeId> {
                 Some(node) => view.tasks_of_node(node).filter(|it| it.service_id == task.service_id).collect(),
                 None => view.tasks_of_slot(task.service_id(), task.slot).collect(),
             };
-            let last = earlier.into_iter().filter(|it| it.id != task.id).max_by_key(|it| it.meta().created_ns);
+            let last = earlier
+                .into_iter()
+                .filter(|it| it.id != task.id && !it.withdrawn)
+                .max_by_key(|it| it.meta().created_ns);
             // Another specification may need more than the node has.
             let node = last.filter(|it| it.spec_version == task.spec_version).and_then(|it| it.node_id());
             node.map(ToOwned::to_owned).into_iter().collect()

@@ -21,7 +21,7 @@ use super::{RoundTimes, content, history, jobs};
 use crate::defaults;
 use crate::images::requests;
 use crate::orchestrate::replaces_tasks;
-use crate::orchestrate::slots::STOP_TIMEOUT;
+use crate::orchestrate::settle::STOP_TIMEOUT;
 
 /// The author of what the managers do without a request.
 const MANAGERS: &str = "managers";
@@ -226,7 +226,7 @@ fn wait_for_images(
     let stored = step.preparation.take().filter(|stored| stored.node_id == node.id);
     let requested_ns = stored.map_or(times.now.as_ns(), |stored| stored.requested_ns);
     let id = format!("{}/{requested_ns}", step.name);
-    let until = UnixTime::from_ns(requested_ns).max(times.elected_at) + timeout.unwrap_or(requests::IMAGE_TIMEOUT);
+    let until = UnixTime::from_ns(requested_ns).max(times.elected_at) + timeout.unwrap_or(crate::proof::IMAGE_TIMEOUT);
     let answer = requests::answer_to(state, &id, node.id());
     let request = Some(ImageRequest { id, images: skep_proto::image::all(wanted.task().container()) });
     step.preparation = Some(HandoverPreparation { node_id: node.id.clone(), request, requested_ns });

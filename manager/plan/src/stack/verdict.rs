@@ -12,7 +12,6 @@ use skep_state::State;
 
 use super::RoundTimes;
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_silent};
-use crate::orchestrate::update_config::config_of;
 use crate::round::slot_key::SlotKey;
 use crate::{defaults, progress};
 
@@ -166,7 +165,8 @@ impl Judge<'_> {
         let failure = self.failure("fails again and again", reason);
         #[expect(clippy::cast_precision_loss, reason = "a ratio of counts far below 2^52")]
         let ratio = looping as f64 / self.progress.wanted.max(1) as f64;
-        if self.progress.running == 0 || ratio > config_of(self.service, false).max_failure_ratio {
+        if self.progress.running == 0 || ratio > defaults::update(self.service.spec().update.as_ref()).max_failure_ratio
+        {
             return Some(Verdict::Failed(failure));
         }
         (self.progress.running + looping as u64 >= self.progress.wanted).then_some(Verdict::Incomplete(failure.cause))
@@ -191,7 +191,8 @@ impl Judge<'_> {
 
     /// All tasks that have a node are ready, or have ended for good.
     fn settled(&self) -> Option<Verdict> {
-        let ServiceProgress { converged, running, completed, wanted, ref unplaced, .. } = self.progress;
+        let ServiceProgress { converged, running, completed, wanted, monitoring, ref unplaced, .. } = self.progress;
+        let converged = converged || monitoring;
         if !converged && unplaced.is_empty() || self.nodes_of_new_tasks().any(|node| is_silent(&node)) {
             return None;
         }
@@ -325,11 +326,12 @@ impl Judge<'_> {
 
     /// The time without progress that the specification itself asks for.
     fn configured_waits(&self) -> Duration {
-        let of_policy =
-            |rollback| config_of(self.service, rollback).delay() + config_of(self.service, rollback).monitor();
+        let policies =
+            [&self.service.spec().update, &self.service.spec().rollback].map(|it| defaults::update(it.as_ref()));
+        let [update, rollback] = policies.map(|policy| policy.delay() + policy.monitor());
         let health = self.service.spec().task().container().healthcheck.as_ref();
         let health = health.map_or(Duration::ZERO, |it| duration(it.start_period_ns) + duration(it.interval_ns));
-        of_policy(false).max(of_policy(true)) + health + defaults::stop_grace(self.service)
+        update.max(rollback) + health + defaults::stop_grace(self.service)
     }
 
     fn live(&self) -> impl Iterator<Item = &Task> {

@@ -10,7 +10,7 @@ use skep_state::State;
 use super::{Error, invalid};
 use crate::allocate::shortage;
 use crate::constraint::Class;
-use crate::orchestrate::update::is_updating;
+use crate::rollout::Rollout;
 
 /// Refuses to add a network that lacks addresses for a running service. The update would stop a task whose successor
 /// can't start.
@@ -35,7 +35,9 @@ pub(crate) fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Serv
 fn demand_above(state: &State, spec: &ServiceSpec, old: &Service, network: &NetworkId, free: u64) -> Option<u64> {
     let has_endpoint = |service: &Service| service.endpoint().virtual_ips.iter().any(|it| it.network_id() == network);
     let is_joining = |other: &&Arc<Service>| {
-        !other.removing && is_attached(other.spec(), network) && (!has_endpoint(other) || is_updating(other))
+        !other.removing
+            && is_attached(other.spec(), network)
+            && (!has_endpoint(other) || Rollout::of(other) == Rollout::Running)
     };
     let others = state.services().filter(|other| other.id != old.id).filter(is_joining);
     let (mut tasks, mut virtual_ips, mut classes) = (0, 0, BTreeSet::new());

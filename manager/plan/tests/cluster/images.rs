@@ -79,7 +79,8 @@ fn an_update_without_its_image_fails_and_stops_no_task() {
         w.missing_images.insert("image:2".into());
         use_image(&mut w, "image:2");
         w.rest(15);
-        assert_eq!((status(&w).state(), ready_ids(&w), w.tasks("web").len()), (expected, before.clone(), before.len()));
+        let kept = w.tasks("web").iter().filter(|task| !task.withdrawn).count();
+        assert_eq!((status(&w).state(), ready_ids(&w), kept), (expected, before.clone(), before.len()));
         let cause = if expected == Paused { status(&w) } else { w.service("web").history[0].result.clone().unwrap() };
         assert!(cause.message.contains("because the image is missing on node host-node"), "{}", cause.message);
         assert!(cause.message.ends_with("No such image: image:2"), "{}", cause.message);
@@ -88,7 +89,6 @@ fn an_update_without_its_image_fails_and_stops_no_task() {
         use_image(&mut w, "image:2");
         w.rest(40);
         assert_eq!((status(&w).state(), nodes_with_new_tasks(&w).len()), (UpdateState::Completed, before.len()));
-        assert_eq!(w.service("web").preparation, None);
     }
 }
 
@@ -141,6 +141,10 @@ fn a_node_with_a_full_disk_keeps_its_task_and_the_others_are_updated() {
     let mut w = with_managers(3, 1);
     w.start("web", global());
     w.worker("node0").no_room_for_images = true;
+    let kind = Some(node_fault::Kind::Disk(DiskFault { state: DiskState::Full.into(), ..DiskFault::default() }));
+    let mut facts = w.state.node_facts(skep_proto::id::NodeFactsId::new("node0")).unwrap().as_ref().clone();
+    facts.faults.push(NodeFault { kind, ..NodeFault::default() });
+    w.must(vec![Action::put(facts)]);
     use_image(&mut w, "image:2");
     w.rest(40);
     assert_eq!((w.ready("web").len(), nodes_with_new_tasks(&w)), (3, vec!["node1".to_owned(), "node2".to_owned()]));

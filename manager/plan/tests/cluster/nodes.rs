@@ -156,7 +156,7 @@ fn start_first_leaves_a_drained_node_without_a_gap() {
 
 #[test]
 fn a_node_is_drained_start_first_within_the_parallelism_of_updates() {
-    // Nodes, parallelism; the fewest ready tasks, and the most tasks in service.
+    // Nodes, parallelism; the fewest ready tasks, and the most tasks in service on nodes.
     for (nodes, parallelism, expected) in [(2, 1, (6, 7)), (2, 2, (6, 8)), (2, 0, (6, 9)), (1, 1, (0, 6))] {
         let mut w = world(nodes);
         let mut wanted = web(6);
@@ -170,7 +170,7 @@ fn a_node_is_drained_start_first_within_the_parallelism_of_updates() {
         for _ in 0..60 {
             w.turn(100, 1);
             fewest = fewest.min(w.ready("web").len());
-            most = most.max(w.tasks("web").iter().filter(|t| t.in_service()).count());
+            most = most.max(w.tasks("web").iter().filter(|t| t.in_service() && t.occupies_node()).count());
         }
         assert_eq!((fewest, most), expected, "{nodes} nodes, parallelism {parallelism}");
         assert!(w.ready("web").iter().all(|t| t.node_id != "node0"));

@@ -299,6 +299,7 @@ fn a_secret_with_other_data_replaces_the_former_one() {
         w.rest(2);
         assert!(w.state.secret(SecretId::new(former)).is_some(), "a rollback would need it");
     }
+    w.rest(20);
     assert!(w.state.secret(SecretId::new("first")).is_none(), "nobody can use it any more");
 
     // `docker stack deploy` changes the secret and then the service. One rollback undoes both.

@@ -141,12 +141,12 @@ fn a_successor_waits_until_the_task_that_has_its_volume_has_ended() {
     let (_, why) = waiting(&w);
     assert!(why.contains(&format!("its volumes are on node host-{}", old.node_id)), "{why}");
     assert!(why.contains("bring the node back"), "{why}");
-    // The node is back, and its container takes a while to stop.
+    // The node is back.
     let worker = w.workers.get_mut(&old.node_id).unwrap();
     (worker.connected, worker.last_beat) = (true, w.now);
     w.settle();
-    let (next, why) = waiting(&w);
-    assert!(why.contains(&format!("task {} has not ended", old.name)), "{why}");
+    let next = w.tasks("db").into_iter().find(|task| task.is_held() && task.occupies_node()).unwrap();
+    assert_eq!(w.ready("db")[0].id, old.id, "it serves until its node has the new image");
     w.rest(5);
     assert_eq!(w.ready("db").iter().map(|task| &task.id).collect::<Vec<_>>(), [&next.id]);
     assert_eq!(w.ready("db")[0].node_id, old.node_id);

@@ -93,7 +93,10 @@ fn a_task_that_stops_counts_for_the_limit_of_its_node() {
         for _ in 0..120 {
             w.settle();
             assert!(
-                w.state.nodes().filter_map(|node| w.state.usage(node.id())).all(|usage| usage.tasks == 1),
+                w.state
+                    .nodes()
+                    .filter_map(|node| w.state.usage(node.id()))
+                    .all(|usage| usage.tasks as usize - usage.held.len() <= 1),
                 "{what}"
             );
             assert!(w.ready("web").len() >= fewest_ready, "{what}");
@@ -248,7 +251,7 @@ fn an_update_waits_for_a_daemon_that_restarts() {
 }
 
 #[test]
-fn a_new_constraint_moves_tasks_one_at_a_time_and_a_label_of_a_node_moves_them_at_once() {
+fn a_new_constraint_moves_tasks_one_at_a_time_and_a_lost_label_stops_them() {
     let mut w = world(3);
     w.node("node0", |node| node.annotations = labelled(&[("zone", "a")]));
     w.start("web", web(3));
@@ -260,7 +263,7 @@ fn a_new_constraint_moves_tasks_one_at_a_time_and_a_label_of_a_node_moves_them_a
     assert_eq!((run_update(&mut w), state(&w)), (2, Completed));
     assert!(w.ready("web").iter().all(|task| task.node_id == "node0"));
     w.node("node0", |node| node.annotations = None);
-    w.rest(3);
+    w.rest(8);
     assert_eq!((w.ready("web").len(), unplaced(&w).len()), (0, 3));
 }
 

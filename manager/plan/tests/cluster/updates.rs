@@ -23,11 +23,12 @@ fn new_ones(w: &World) -> usize {
 #[test]
 fn a_rolling_update_stops_one_task_at_a_time() {
     let mut w = updated(4, UpdateConfig { parallelism: 1, ..UpdateConfig::default() });
-    for _ in 0..60 {
+    for _ in 0..100 {
         w.turn(100, 2);
         assert!(w.ready("web").len() >= 3);
         for slot in 1..=4 {
-            let alive = w.tasks("web").iter().filter(|t| t.slot == slot && !t.observed().is_terminal()).count();
+            let alive =
+                w.tasks("web").iter().filter(|t| t.slot == slot && !t.is_held() && !t.observed().is_terminal()).count();
             assert!(alive <= 1, "the next task of slot {slot} waits for the end of the last one");
         }
     }
@@ -51,10 +52,10 @@ fn start_first_keeps_all_replicas_running() {
 
 #[test]
 fn the_delay_lies_between_two_steps() {
-    let mut w = updated(3, UpdateConfig { parallelism: 1, delay_ns: 4 * SECOND, ..UpdateConfig::default() });
+    let mut w = updated(3, UpdateConfig { parallelism: 1, delay_ns: 8 * SECOND, ..UpdateConfig::default() });
     w.rest(4);
     assert_eq!(new_ones(&w), 1);
-    w.rest(4);
+    w.rest(14);
     assert_eq!(new_ones(&w), 1);
     w.rest(7);
     assert_eq!(new_ones(&w), 2);

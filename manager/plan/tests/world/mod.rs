@@ -336,6 +336,10 @@ impl World {
             present.insert(task.id.clone());
             let image = assigned.spec.as_ref().unwrap().container.as_ref().unwrap().image.clone();
             let fails = self.failing_images.contains(&image);
+            let lack = match self.missing_images.contains(&image) {
+                true => Some(format!("No such image: {image}")),
+                false => worker.no_room_for_images.then(|| "the node's disk is full".to_owned()),
+            };
             let addresses: Vec<_> = task.networks.iter().map(|n| (n.network_id.clone(), n.address.clone())).collect();
             let (mut state, is_held) = (task.observed(), task.desired_state() == TaskState::Ready);
             if state == TaskState::Running && self.unhealthy_images.contains(&image) {
@@ -350,7 +354,7 @@ impl World {
                     match state {
                         TaskState::Assigned => TaskState::Accepted,
                         TaskState::Accepted => TaskState::Preparing,
-                        TaskState::Preparing if is_held && self.missing_images.contains(&image) => TaskState::Rejected,
+                        TaskState::Preparing if is_held && lack.is_some() => TaskState::Rejected,
                         TaskState::Preparing if is_held && self.endless_images.contains(&image) => TaskState::Preparing,
                         TaskState::Preparing | TaskState::Ready if is_held => TaskState::Ready,
                         TaskState::Preparing | TaskState::Ready => TaskState::Starting,
@@ -362,6 +366,8 @@ impl World {
                 state = next;
                 if state == TaskState::Preparing {
                     worker.images.insert(image.clone());
+                }
+                if state >= TaskState::Preparing && !is_held {
                     worker.running.insert(task.id.clone(), addresses.clone());
                 }
                 if state.is_terminal() {
@@ -373,6 +379,10 @@ impl World {
             if state != task.observed() || (task.status().unready && !late) {
                 reports.push(if late {
                     unready(&task.id, id, self.now)
+                } else if let (TaskState::Rejected, Some(error)) = (state, lack) {
+                    let status =
+                        Some(TaskStatus { at_ns: self.now, state: state.into(), error, ..TaskStatus::default() });
+                    Action::new(TaskChange { id: task.id.clone(), status, ..TaskChange::default() })
                 } else {
                     report(&task.id, id, state, self.now)
                 });
@@ -515,8 +525,9 @@ impl World {
         self.state.tasks_of_service(ServiceId::new(service)).map(|t| t.as_ref().clone()).collect()
     }
 
+    /// Without their proofs, so that the results of two calls are equal if the same tasks serve.
     pub fn ready(&self, service: &str) -> Vec<Task> {
-        self.tasks(service).into_iter().filter(Task::is_ready).collect()
+        self.tasks(service).into_iter().filter(Task::is_ready).map(|task| Task { proven: false, ..task }).collect()
     }
 }
 

@@ -27,6 +27,9 @@ fn is_manager(node: &Node) -> bool {
     node.spec().role() == Role::Manager
 }
 
+/// Limits the size of a service whose placement changes again and again in unfinished rollouts.
+const MAX_FORMER_PLACEMENTS: usize = 4;
+
 impl State {
     pub(super) fn put(&mut self, now: CommandStamp, object: &Object) -> Result<Change, Refusal> {
         match &object.kind {
@@ -122,6 +125,11 @@ impl State {
         let same_task = old.as_ref().filter(|old| old.spec().task() == task);
         (new.spec_version, new.spec_ns) =
             same_task.map_or((now.index, now.at.as_ns()), |o| (o.spec_version, o.spec_ns));
+        let former = old.as_ref().map(|old| old.spec().task().placement()).filter(|it| *it != task.placement());
+        if let Some(former) = former.filter(|_| self.has_successors() && !new.is_job() && !new.is_global()) {
+            new.former_placements.truncate(MAX_FORMER_PLACEMENTS - 1);
+            new.former_placements.push(former.clone());
+        }
         // A rollback needs the stored specification.
         if !self.specs.contains_key(&(id.clone(), new.previous_spec_version)) {
             new.previous_spec_version = 0;
@@ -184,7 +192,10 @@ impl State {
     }
 
     /// Checks that the networks, secrets and configs of a service exist.
-    fn check_references(&self, id: &ServiceId, task: &TaskSpec) -> Result<(), Refusal> {
+    ///
+    /// # Errors
+    /// One of them does not exist.
+    pub fn check_references(&self, id: &ServiceId, task: &TaskSpec) -> Result<(), Refusal> {
         let missing = |kind: ObjectKind, reference: &str| {
             let message = format!("the service names {} {reference}, which does not exist", kind.word());
             refuse(RefusalReason::NotFound, ObjectKind::Service, id.as_str(), message)

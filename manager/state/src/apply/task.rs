@@ -30,7 +30,7 @@ impl State {
             new.node_id.clone_from(node_id);
         }
         if !wanted.networks.is_empty() && wanted.networks != old.networks {
-            if old.observed() >= TaskState::Assigned {
+            if old.observed() >= TaskState::Assigned && wanted.networks != old.networks_after_release() {
                 return Err(invalid(KIND, &old.id, "the addresses of a task stay as they are once a node has it"));
             }
             new.networks.clone_from(&wanted.networks);
@@ -53,6 +53,7 @@ impl State {
         if self.has_successors() {
             record_evidence(&old, &mut new, now);
         }
+        new.withdrawn |= wanted.withdraw;
         if wanted.drain && old.drain_version == 0 {
             new.drain_version = now.index;
             new.drain_ns = now.at.as_ns();
@@ -93,7 +94,8 @@ fn check_reporter(wanted: &TaskChange, node_id: Option<&NodeId>) -> Result<(), R
         let message = format!("node {} reports on a task that it was not given", wanted.reporter_node_id);
         return Err(invalid(KIND, &wanted.id, message));
     }
-    let decides = wanted.desired_state.is_some() || wanted.drain || wanted.proven || wanted.wait != 0;
+    let decides =
+        wanted.desired_state.is_some() || wanted.drain || wanted.proven || wanted.withdraw || wanted.wait != 0;
     if decides || wanted.node_id.is_some() || !wanted.networks.is_empty() {
         return Err(invalid(KIND, &wanted.id, "a worker's report carries a status and nothing else"));
     }

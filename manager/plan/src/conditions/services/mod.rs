@@ -18,7 +18,7 @@ use super::volumes::VolumeCauses;
 use super::{RECENT, explained, failures, listed_services};
 use crate::nodes::is_lost;
 use crate::orchestrate::handover;
-use crate::orchestrate::update::waits_for_nodes;
+use crate::rollout::Rollout;
 
 /// A drain and the default grace period take less.
 const USUAL_STOP: Duration = Duration::from_secs(20);
@@ -174,7 +174,7 @@ impl ExaminedService<'_> {
                 self.finding(ConditionKind::Updating, &explained("is being rolled back", &status.message)).notice()
             }
             UpdateState::Paused | UpdateState::RollbackPaused => {
-                let (error, verb) = match (waits_for_nodes(status), status.state()) {
+                let (error, verb) = match (Rollout::read(status) == Rollout::Blocked, status.state()) {
                     (true, _) => (String::new(), "ps"),
                     (false, UpdateState::Paused) if of_tasks.is_none() => {
                         (self.error_since(status.started_at()), "rollback")

@@ -15,7 +15,7 @@ const CLOSED: &str = "it accepts no connections";
 /// The node says that a task may get traffic, and has this error. The leader stores that.
 fn report_error(shop: &mut Shop, task: &Task, error: &str) {
     let mut status = TaskStatus { error: error.to_owned(), unready: false, ..task.status().clone() };
-    status.unready = skep_plan::orchestrate::is_held_back(&shop.w.state, task, &status);
+    status.unready = skep_plan::proof::is_held_back(&shop.w.state, task, &status);
     let (id, reporter_node_id, status) = (task.id.clone(), task.node_id.clone(), Some(status));
     shop.commit(vec![Action::new(TaskChange { id, status, reporter_node_id, ..TaskChange::default() })]);
 }
@@ -374,7 +374,7 @@ fn a_new_task_with_closed_ports_gets_no_traffic_and_replaces_no_further_task() {
         if opens {
             shop.w.late_images.clear();
             report_error(&mut shop, &task, "");
-            (0..10).for_each(|_| shop.turn(500));
+            (0..24).for_each(|_| shop.turn(500));
         }
         assert_eq!(running(&shop, "2").len(), if opens { replicas } else { 0 });
         let ended = shop.finish(2);

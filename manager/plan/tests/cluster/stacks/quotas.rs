@@ -174,7 +174,8 @@ fn a_failed_deployment_returns_to_what_exceeded_the_quota() {
     let mut shop = Shop::new();
     shop.deploy(web(|it| it.set_replicas(4)));
     shop.set_quota(QuotaKind::Tasks, 2);
-    assert_eq!(shop.run(&limited(document([service("shop_web", BROKEN)]))).result(), DeploymentResult::RolledBack);
+    let ended = shop.run(&limited(document([service("shop_web", BROKEN)])));
+    assert_eq!(ended.result(), DeploymentResult::RolledBack, "{:?}", shop.w.state.stacks().next());
 }
 
 #[test]

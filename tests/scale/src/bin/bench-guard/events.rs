@@ -2,7 +2,7 @@
 //! assignments that follow from it. Its service grows with the cluster, too.
 
 use anyhow::{Context, Result, ensure};
-use skep_plan::orchestrate::update::waits_for_nodes;
+use skep_plan::rollout::Rollout;
 use skep_plan::{Heartbeat, validate};
 use skep_proto::id::{NetworkId, NodeFactsId, NodeId, ServiceId, VolumeId};
 use skep_proto::v1::service_spec::Mode;
@@ -131,7 +131,7 @@ fn block_update(swarm: &mut Swarm, pauses: bool) -> Result<()> {
             Some(v1::UpdateConfig { failure_action: action.into(), monitor_ns: HOUR_NS, ..Default::default() });
     })?;
     let service = swarm.state.service(OTHER_SERVICE).context("no service")?;
-    ensure!(waits_for_nodes(service.update_status()) == pauses, "the update is in another state");
+    ensure!((Rollout::of(&service) == Rollout::Blocked) == pauses, "the update is in another state");
     Ok(())
 }
 

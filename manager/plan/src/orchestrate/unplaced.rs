@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use skep_proto::v1::{Availability, NodeState, Service, Task, TaskProgress, UpdateState, service_spec::Mode};
+use skep_proto::v1::{Availability, NodeState, Service, Task, TaskProgress, service_spec::Mode};
 use skep_state::State;
 
 use super::target::Target;
-use super::{on_nodes, waits_for_nodes};
+use super::verdict::MAX_FORECASTS;
 use crate::constraint::Class;
 use crate::nodes::{has_left, is_lost, node_problem, node_state};
 use crate::orchestrate::restart;
 use crate::orchestrate::slots::{self, Slot};
+use crate::rollout::Rollout;
 use crate::round::slot_key::SlotKey;
-use crate::schedule::{Candidates, Places, is_refused};
+use crate::schedule::{opens_soon, why_no_node};
 
 /// What keeps a slot from having a ready task with the current specification.
 enum Standing<'a> {
@@ -24,33 +25,30 @@ enum Standing<'a> {
     Changing,
     /// The scheduler has found no node for the task.
     Refused(&'a Task),
-    /// The outdated task runs on, because its successor would have no node.
+    /// An outdated task runs on, because this successor has no node.
     Kept(&'a Task),
     /// The task is tied to a node that is down.
     Lost(&'a Task),
 }
 
-/// At most `limit` tasks that have no node. Empty while anything else still changes, or a node is about to become
+/// The first tasks that have no node. Empty while anything else still changes, or a node is about to become
 /// suitable: clients take this as the result of a change.
-pub(crate) fn unplaced_tasks(state: &State, service: &Service, limit: usize) -> Vec<TaskProgress> {
-    let status = service.update_status();
-    let waits = waits_for_nodes(status);
-    if !waits
-        && !matches!(status.state(), UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted)
-    {
+pub(crate) fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgress> {
+    let waits = Rollout::of(service) == Rollout::Blocked;
+    if !waits && Rollout::of(service) != Rollout::Done {
         return Vec::new();
     }
     let in_run = |task: &&Arc<Task>| !service.is_job() || service.is_in_run(task);
     let tasks: Vec<&Arc<Task>> = state.tasks_of_service(service.id()).filter(in_run).collect();
-    let (slots, mut target) = (slots::group(&tasks), Target::new(state, service));
+    let (slots, target) = (slots::group(&tasks), Target::new(state, service));
     let (mut present, mut blocked) = (0, Vec::new());
     for slot in slots.values() {
-        match standing(&mut target, slot) {
+        match standing(&target, slot) {
             Standing::Changing => return Vec::new(),
             Standing::Kept(_) if !waits => return Vec::new(),
             Standing::Unused => continue,
             Standing::Done => {}
-            standing => blocked.push((slot, standing)),
+            standing => blocked.push(standing),
         }
         present += 1;
     }
@@ -61,19 +59,12 @@ pub(crate) fn unplaced_tasks(state: &State, service: &Service, limit: usize) -> 
     {
         return Vec::new();
     }
-    let mut candidates = Candidates::default();
-    let mut places = Places::of(state, service, &mut candidates);
     let mut unplaced = Vec::new();
-    for (slot, standing) in blocked {
-        let old = on_nodes(slot);
-        let is_placed_next = matches!(standing, Standing::Refused(_)) && places.has_node(slot.key, &slot.stopping);
-        if is_placed_next || places.opens_soon(slot.key, &old) {
-            return Vec::new();
-        }
+    for standing in blocked.into_iter().take(MAX_FORECASTS) {
         let (task, error) = match standing {
-            _ if unplaced.len() == limit => continue,
+            Standing::Refused(task) | Standing::Kept(task) if opens_soon(state, task) => return Vec::new(),
             Standing::Refused(task) => (task, task.status().error.clone()),
-            Standing::Kept(task) => (task, format!("keeps its former specification: {}", places.explain(slot.key))),
+            Standing::Kept(task) => (task, format!("keeps its former specification: {}", task.status().error)),
             Standing::Lost(task) => (task, node_problem(state, task).unwrap_or_else(|| "its node is down".to_owned())),
             Standing::Done | Standing::Unused | Standing::Changing => continue,
         };
@@ -87,14 +78,14 @@ pub(crate) fn unplaced_tasks(state: &State, service: &Service, limit: usize) -> 
     unplaced
 }
 
-fn standing<'a>(target: &mut Target<'_>, slot: &Slot<'a>) -> Standing<'a> {
+fn standing<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Standing<'a> {
     let (state, service) = (target.state, target.service);
-    let mut is_outdated = |task: &Task| !service.is_job() && target.is_outdated(task);
+    let is_outdated = |task: &Task| !service.is_job() && target.is_outdated(task);
     let is_global = matches!(slot.key, SlotKey::Node(_));
     let may_return = |task: &Task| state.node_of(task).is_some_and(|node| !has_left(&node));
-    let Some(task) = slot.live.last().copied() else {
-        let ended = slot.newest.filter(|task| task.drain_version == 0 && task.observed().is_terminal());
-        return match (slot.stopping.last().copied(), ended) {
+    let Some(task) = slot.successor.or(slot.current) else {
+        let ended = slot.last().filter(|task| task.drain_version == 0 && task.observed().is_terminal());
+        return match (slot.stopping.iter().copied().rfind(|task| !task.withdrawn), ended) {
             (Some(task), _) if !is_lost(state, task) => Standing::Changing,
             // The container of the former specification may still run.
             (Some(task), _) if is_global && may_return(task) && is_outdated(task) => Standing::Lost(task),
@@ -108,9 +99,9 @@ fn standing<'a>(target: &mut Target<'_>, slot: &Slot<'a>) -> Standing<'a> {
             _ => Standing::Unused,
         };
     };
-    match (is_outdated(task), is_refused(task)) {
-        (true, true) => Standing::Changing,
-        (true, false) => Standing::Kept(task),
+    match (is_outdated(task), task.is_blocked()) {
+        (true, _) => Standing::Changing,
+        (false, true) if slot.current.is_some_and(is_outdated) => Standing::Kept(task),
         (false, true) => Standing::Refused(task),
         _ if is_lost(state, task) && is_global && task.counts_as_running() => Standing::Unused,
         _ if is_lost(state, task) => Standing::Lost(task),
@@ -127,7 +118,7 @@ fn without_any_node(state: &State, service: &Service) -> Option<TaskProgress> {
             && node_state(node) != NodeState::Down
             && class.check(node).is_ok()
     });
-    let reason = || Places::of(state, service, &mut Candidates::default()).explain(SlotKey::Number(1));
+    let reason = || why_no_node(state, service);
     (!has_node).then(|| TaskProgress { name: service.name().to_owned(), error: reason(), ..TaskProgress::default() })
 }
 

@@ -1,5 +1,6 @@
 //! Decides which tasks of a service are outdated.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -14,20 +15,20 @@ use crate::orchestrate::slots::{self, Slot};
 use crate::round::draft::PROVISIONAL;
 
 /// The specification that tasks of a service should have.
-pub(super) struct Target<'a> {
+pub(crate) struct Target<'a> {
     pub(super) state: &'a State,
     pub(super) service: &'a Service,
-    class: Class,
+    pub(super) class: Class,
     /// Ids of networks to which each task has to be attached.
     networks: Vec<OwnedNetworkId>,
     /// Id of the ingress network, if the service publishes no port there.
     unused_ingress: Option<OwnedNetworkId>,
     /// Whether tasks with this version of the specification are outdated.
-    versions: BTreeMap<u64, bool>,
+    versions: RefCell<BTreeMap<u64, bool>>,
 }
 
 impl<'a> Target<'a> {
-    pub(super) fn new(state: &'a State, service: &'a Service) -> Self {
+    pub(crate) fn new(state: &'a State, service: &'a Service) -> Self {
         let spec = service.spec();
         // Only the ingress network is not part of the task's specification: it follows from published ports and host
         // names.
@@ -42,25 +43,39 @@ impl<'a> Target<'a> {
             class: Class::of(spec.task().placement()),
             networks,
             unused_ingress,
-            versions: BTreeMap::new(),
+            versions: RefCell::default(),
         }
     }
 
     /// Whether a task with the current specification has to replace this one.
-    pub(super) fn is_outdated(&mut self, task: &Task) -> bool {
+    pub(crate) fn is_outdated(&self, task: &Task) -> bool {
         if !has_ports_and_networks(task, self.service, &self.networks, self.unused_ingress.as_deref()) {
             return true;
         }
         if task.spec_version == self.service.spec_version {
             return false;
         }
-        if is_displaced(self.state, self.service, &self.class, task) {
+        if task.occupies_node() && self.is_displaced(task) {
             return true;
         }
-        *self.versions.entry(task.spec_version).or_insert_with(|| {
+        *self.versions.borrow_mut().entry(task.spec_version).or_insert_with(|| {
             let old = self.state.task_spec(self.service.id(), task.spec_version);
             old.is_none_or(|old| needs_new_task(&old, self.service.spec().task()))
         })
+    }
+
+    /// Whether a change of its service's placement, and not a change of its node, has made the node of a task
+    /// unsuitable. The rollout replaces such a task, so that a wrong constraint does not stop the service.
+    ///
+    /// The constraints of a global service choose its nodes, and a task on another node gets no successor.
+    pub(super) fn is_displaced(&self, task: &Task) -> bool {
+        let is_candidate = task.spec_version != self.service.spec_version && task.slot != 0 && !task.job;
+        is_candidate
+            && self.state.node_of(task).is_some_and(|node| {
+                let mut former = self.service.former_placements.iter();
+                self.class.check(&node).is_err()
+                    && (!self.state.has_successors() || former.any(|it| Class::of(it).check(&node).is_ok()))
+            })
     }
 }
 
@@ -91,25 +106,6 @@ pub fn is_current(service: &Service, task: &Task, task_spec: Option<&TaskSpec>, 
         && (task.spec_version == service.spec_version || task_spec.is_some_and(|old| !needs_new_task(old, spec.task())))
 }
 
-/// Whether a change of its service's placement, and not a change of its node, has made the node of a task unsuitable.
-/// Such a task is replaced by an update, so that a wrong constraint does not stop the service. `class`: that of the
-/// service.
-///
-/// The constraints of a global service choose its nodes, and a task on another node gets no successor.
-pub(crate) fn is_displaced(state: &State, service: &Service, class: &Class, task: &Task) -> bool {
-    if task.spec_version == service.spec_version || task.slot == 0 || task.job || !task.occupies_node() {
-        return false;
-    }
-    // The state does not show which label of a node has changed. An unrelated one must not stop what an update keeps
-    // running.
-    let has_open_update = super::is_updating(service) || super::is_paused(service);
-    state.node_of(task).is_some_and(|node| {
-        class.check(&node).is_err()
-            && (has_open_update || node.meta().client_version() < service.spec_version)
-            && state.spec_of(task).is_some_and(|own| Class::of(own.placement()).check(&node).is_ok())
-    })
-}
-
 /// The number of present tasks that are replaced if a service gets this specification. For a job, these are the tasks
 /// of its last run. Unlike [`replaces_tasks`], this knows the nodes of the tasks, and tasks that an earlier update has
 /// left.
@@ -121,11 +117,19 @@ pub fn tasks_to_replace(state: &State, service: &Service, new: &ServiceSpec) -> 
         return if replaces_tasks(service.spec(), new) { slots.len() } else { 0 };
     }
     let spec_version = if service.spec().task() == new.task() { service.spec_version } else { PROVISIONAL };
-    let changed = Service { id: service.id.clone(), spec: Some(new.clone()), spec_version, ..Service::default() };
-    let mut target = Target::new(state, &changed);
+    let former_placements =
+        service.former_placements.iter().chain([service.spec().task().placement()]).cloned().collect();
+    let changed = Service {
+        id: service.id.clone(),
+        former_placements,
+        spec: Some(new.clone()),
+        spec_version,
+        ..Service::default()
+    };
+    let target = Target::new(state, &changed);
     let is_replaced = |slot: &&Slot<'_>| {
-        let ended_by_itself = slot.newest.filter(|task| task.drain_version == 0);
-        slot.live.last().copied().or(ended_by_itself).is_some_and(|task| target.is_outdated(task))
+        let ended_by_itself = slot.last().filter(|task| task.drain_version == 0);
+        slot.current.or(ended_by_itself).is_some_and(|task| target.is_outdated(task))
     };
     slots.values().filter(is_replaced).count()
 }

@@ -1,0 +1,154 @@
+//! Limits how many slots of a service are replaced at a time, for all causes together.
+//!
+//! A slot takes a share when its task gets a successor, and also when it loses its task. It returns the share when its
+//! new task is *accepted*. The first task with a new specification is accepted when it is proven, so that a bad version
+//! reaches no further slot. The others are accepted as soon as they serve.
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{ReplacementOrder, Task};
+
+use super::restart;
+use super::slots::{Slot, SlotState, Slots};
+use super::target::Target;
+use crate::nodes::is_lost;
+use crate::proof::{self, Proof};
+use crate::rollout::{self, Rollout};
+
+/// After so many failed starts in a row, other slots no longer wait for this one.
+const CRASH_LOOP: u64 = 3;
+
+/// What a slot takes from the budget.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Share {
+    None,
+    /// Its task serves, and the successor has no node. That holds up no other slot.
+    Blocked,
+    /// Its task serves, and the successor is held.
+    Preparing,
+    /// Its new task is not accepted yet.
+    Trial,
+    /// It does not serve, and is expected to do so again.
+    Down,
+}
+
+/// The shares of all slots of a service.
+#[derive(Debug, Default)]
+pub(super) struct Budget {
+    limit: u64,
+    blocked: u64,
+    preparing: u64,
+    trial: u64,
+    down: u64,
+    /// A task with the current specification is proven.
+    pub(super) is_spec_proven: bool,
+    /// When a slot returns its share without a change of its tasks.
+    pub(super) next_change: Option<UnixTime>,
+}
+
+impl Budget {
+    pub(super) fn of(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Self {
+        let mut tasks = slots.values().flat_map(|slot| [slot.current, slot.successor]).flatten();
+        let mut budget = Self {
+            limit: Some(rollout::config(target.service).parallelism).filter(|limit| *limit != 0).unwrap_or(u64::MAX),
+            is_spec_proven: tasks.any(|task| proof::is_proven(task) && !target.is_outdated(task)),
+            ..Self::default()
+        };
+        for slot in slots.values() {
+            match budget.share(target, slot, now) {
+                Share::None => {}
+                Share::Blocked => budget.blocked += 1,
+                Share::Preparing => budget.preparing += 1,
+                Share::Trial => budget.trial += 1,
+                Share::Down => budget.down += 1,
+            }
+        }
+        budget
+    }
+
+    fn share(&mut self, target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Share {
+        let rollout = Rollout::of(target.service);
+        // The failure ratio decides what becomes of the rollout.
+        if let Some((_, at)) = failure(target, slot, now).filter(|_| rollout != Rollout::Done) {
+            return self.after_delay(target, at, now);
+        }
+        let is_new = |task: &Task| rollout.is_active() && !target.is_outdated(task);
+        if let Some(Proof::Starting(Some(deadline))) = slot.successor.or(slot.current).map(|it| proof::of(it, now)) {
+            self.changes_at(deadline);
+        }
+        match (slot.current, slot.successor) {
+            (_, Some(new)) if new.is_blocked() => Share::Blocked,
+            (Some(old), Some(new)) if new.is_held() && is_available(target, old) => Share::Preparing,
+            (_, Some(_)) => Share::Trial,
+            (Some(task), None) if task.is_blocked() || is_lost(target.state, task) => Share::None,
+            (Some(task), None) if is_new(task) && self.accepts(task) => {
+                self.after_delay(target, task.serving_since(), now)
+            }
+            (Some(task), None) if is_new(task) => Share::Trial,
+            (Some(task), None) if task.is_ready() || is_in_crash_loop(task) => Share::None,
+            (None, None) if slot.state == SlotState::Done => Share::None,
+            (None, None) if slot.last().map_or(rollout.is_active(), is_new) => Share::Trial,
+            _ => Share::Down,
+        }
+    }
+
+    /// The share of a slot whose trial has ended at `since`.
+    fn after_delay(&mut self, target: &Target<'_>, since: UnixTime, now: UnixTime) -> Share {
+        let until = since + rollout::config(target.service).delay();
+        if until <= now || since < target.service.update_status().started_at() {
+            return Share::None;
+        }
+        self.changes_at(until);
+        Share::Trial
+    }
+
+    fn changes_at(&mut self, at: UnixTime) {
+        self.next_change = Some(self.next_change.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    /// Whether a task with the current specification has shown enough.
+    pub(super) fn accepts(&self, task: &Task) -> bool {
+        self.is_spec_proven && proof::serves(task)
+    }
+
+    /// Takes a share for the successor of a task that serves. Each blocked successor allows another one, so that few
+    /// rounds show which slots can be replaced.
+    pub(super) fn prepare(&mut self) -> bool {
+        let is_free = self.trial + self.preparing < self.limit.saturating_add(self.blocked);
+        self.preparing += u64::from(is_free);
+        is_free
+    }
+
+    /// Takes a share for the trial of a new task. With the order stop-first, a task that serves makes way for it.
+    pub(super) fn try_out(&mut self, order: ReplacementOrder) -> bool {
+        let is_free = match order {
+            ReplacementOrder::StartFirst => self.trial < self.limit,
+            ReplacementOrder::StopFirst => self.trial + self.down < self.limit,
+            // The user has asked that no replica is missing.
+            ReplacementOrder::Either => self.trial + self.down == 0,
+        };
+        self.trial += u64::from(is_free);
+        is_free
+    }
+
+    /// Whether no replacement is under way that could leave room behind.
+    pub(super) fn is_idle(&self) -> bool {
+        self.trial + self.preparing == 0
+    }
+}
+
+/// Whether the stop of a task would take a replica away.
+pub(super) fn is_available(target: &Target<'_>, task: &Task) -> bool {
+    task.is_ready() && !is_lost(target.state, task)
+}
+
+/// If a task of the slot has failed in the current rollout: its newest task with that specification, and the time.
+pub(super) fn failure<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -> Option<(&'a Task, UnixTime)> {
+    let is_new = |task: &&Task| task.spec_version == target.service.spec_version && !target.is_outdated(task);
+    let newest = slot.tasks.iter().copied().rfind(is_new)?;
+    Some((newest, restart::failed_at(target.service, newest, now)?))
+}
+
+fn is_in_crash_loop(task: &Task) -> bool {
+    let history = task.history();
+    u64::from(history.short_runs) >= CRASH_LOOP || (history.restarts >= CRASH_LOOP && !task.replaces().worked)
+}

@@ -1,0 +1,124 @@
+//! Creates, releases and stops the tasks of a slot. The other modules decide when.
+
+use skep_proto::id::OwnedTaskId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{FailureAction, Replacement, ReplacementCause, Service, Task, TaskChange, TaskState};
+
+use super::intent::Intent;
+use super::restart;
+use super::slots::{Slot, SlotState};
+use crate::allocate::{self, host_ports};
+use crate::retire::drain;
+use crate::round::draft::{Draft, PROVISIONAL, Reason};
+use crate::round::slot_key::SlotKey;
+use crate::{proof, rollout};
+
+/// Generates unique ids.
+pub(crate) type Ids<'a> = dyn FnMut() -> OwnedTaskId + 'a;
+
+/// The next task of a slot.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct NewTask<'a> {
+    /// `None`: the slot has lost its task, or never had one.
+    pub(super) intent: Option<Intent>,
+    /// The task whose specification it gets. `None`: it gets that of its service.
+    pub(super) like: Option<&'a Task>,
+    pub(super) not_before: Option<UnixTime>,
+}
+
+/// Creates the next task of a slot. It is held if the slot has a task in service.
+pub(super) fn create(
+    draft: &mut Draft<'_>,
+    service: &Service,
+    slot: &mut Slot<'_>,
+    new: NewTask<'_>,
+    ids: &mut Ids<'_>,
+) {
+    let spec_version = new.like.map_or(service.spec_version, |task| task.spec_version);
+    // The version of a specification that changed in this round is its log index, which is not known yet.
+    let Some(spec) = draft.state.task_spec(service.id(), spec_version).filter(|_| spec_version != PROVISIONAL) else {
+        return;
+    };
+    let (id, predecessor) = (ids(), slot.current.or(slot.last()));
+    let (number, node_id, suffix) = match slot.key {
+        SlotKey::Number(number) => (number, String::new(), number.to_string()),
+        SlotKey::Node(node) => (0, node.to_string(), node.to_string()),
+    };
+    let attempt = if slot.current.is_some() { slot.tasks.last().copied() } else { predecessor };
+    draft.create_task(Task {
+        name: [service.name(), &suffix, id.as_str()].join("."),
+        id: id.to_string(),
+        service_id: service.id.clone(),
+        spec_version,
+        slot: number,
+        node_id,
+        status: Some(allocate::first_status(draft, service, &spec)),
+        desired_state: if slot.current.is_some() { TaskState::Ready } else { TaskState::Running }.into(),
+        host_ports: new
+            .like
+            .map_or_else(|| host_ports::allocate(&draft.state, service, &id), |it| it.host_ports.clone()),
+        http_port: new.like.map_or_else(|| service.spec().task_http_port(), |task| task.http_port),
+        not_before_ns: new.not_before.map_or(0, UnixTime::as_ns),
+        job: service.is_job(),
+        run: service.runs().number,
+        history: attempt.and_then(|last| restart::history(service, last, spec_version, draft.now)).map(Box::new),
+        replaces: predecessor.map(|old| Box::new(replacement(service, old, new.intent))),
+        ..Task::default()
+    });
+    let text = match (new.intent.map(|intent| intent.cause), slot.state) {
+        (Some(ReplacementCause::Update), _) => "its service is updated",
+        (Some(_), _) => "its predecessor has to leave its node",
+        (None, SlotState::Restart { .. }) => "its predecessor has ended by itself",
+        (None, _) => "its slot has no task in service",
+    };
+    draft.explain(&id, Reason { text, predecessor: predecessor.map(|task| task.id().to_owned()) });
+    slot.state = SlotState::Live;
+}
+
+fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
+    let task_id = old.id.clone();
+    let Some(Intent { cause, order }) = intent else {
+        return Replacement { task_id, worked: proof::is_proven(old), ..Replacement::default() };
+    };
+    let is_compared = rollout::config(service).failure_action() != FailureAction::Continue;
+    let worked = is_compared && old.is_ready() && !proof::has_closed_ports(old);
+    Replacement { task_id, cause: cause.into(), order: order.into(), worked }
+}
+
+/// Lets a held task start. Returns whether the state allows that: its addresses and volumes have no other owner.
+pub(super) fn release(draft: &mut Draft<'_>, task: &Task) -> bool {
+    draft.change_task(TaskChange {
+        id: task.id.clone(),
+        desired_state: Some(TaskState::Running.into()),
+        networks: if task.inherits_address() { task.networks_after_release() } else { Vec::new() },
+        ..TaskChange::default()
+    });
+    draft.state.task(task.id()).is_some_and(|task| !task.is_held())
+}
+
+/// Stops a task of a slot. Its successor takes its place.
+pub(super) fn stop<'a>(draft: &mut Draft<'_>, slot: &mut Slot<'a>, task: &'a Task, reason: &'static str) {
+    drain::stop(draft, task, reason);
+    slot.stopping.extend(task.occupies_node().then_some(task));
+    slot.successor.take_if(|it| it.id == task.id);
+    if slot.current.is_some_and(|it| it.id == task.id) {
+        slot.current = slot.successor.take();
+    }
+}
+
+/// Gives up a successor, so that its slot continues as if it had never existed.
+pub(super) fn withdraw<'a>(draft: &mut Draft<'_>, slot: &mut Slot<'a>, task: &'a Task, reason: &'static str) {
+    if !task.observed().is_terminal() {
+        stop(draft, slot, task, reason);
+    }
+    draft.change_task(TaskChange { id: task.id.clone(), withdraw: true, ..TaskChange::default() });
+    slot.withdrawn.push(task);
+}
+
+/// Leaves a slot without a task, and without a claim to a restart.
+pub(super) fn clear(draft: &mut Draft<'_>, slot: &mut Slot<'_>, reason: &'static str) {
+    let ended = slot.last().filter(|task| task.observed().is_terminal());
+    for task in [slot.successor, slot.current, ended].into_iter().flatten() {
+        stop(draft, slot, task, reason);
+    }
+}

@@ -1,0 +1,110 @@
+//! Decides which slots a service has.
+
+use std::collections::BTreeMap;
+
+use skep_proto::v1::{Availability, Node, NodeState, Service};
+use skep_state::State;
+
+use super::effects;
+use super::intent::is_unsuitable;
+use super::slots::{Slot, SlotState, Slots};
+use crate::constraint::{Class, spread_value};
+use crate::nodes::{is_tied, node_state};
+use crate::round::draft::Draft;
+use crate::round::slot_key::SlotKey;
+
+/// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service
+/// does not delay the others.
+const NEW_TASKS_PER_ROUND: u64 = 5_000;
+/// A round that has created this many tasks for each node, and the minimum in all, leaves further large services to the
+/// next one. That limits its time and memory. The more tasks a node gets at once, the fewer messages they cost.
+const ROUND_TASKS_PER_NODE: usize = 6;
+const MIN_ROUND_TASKS: usize = 20_000;
+/// A service that lacks no more tasks than this never waits for large ones.
+const FEW_TASKS: u64 = 20;
+
+/// Leaves `replicas` slots in `slots`, and stops the tasks of the others.
+pub(super) fn to_replicas(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Slots<'_>) {
+    let mut vacant: Slots<'_> = slots.extract_if(.., |_, slot| !slot.is_filled()).collect();
+    for key in to_remove(&draft.state, service, slots, (slots.len() as u64).saturating_sub(replicas)) {
+        slots
+            .remove(&key)
+            .into_iter()
+            .for_each(|mut slot| effects::clear(draft, &mut slot, "its service was scaled down"));
+    }
+    let missing = (replicas - slots.len() as u64).min(NEW_TASKS_PER_ROUND);
+    if missing > FEW_TASKS && !has_room_for_many(draft) {
+        return draft.look_again();
+    }
+    let free = (1..).map(SlotKey::Number).filter(|key| !slots.contains_key(key));
+    let free: Vec<_> = (0..missing).zip(free).map(|(_, key)| key).collect();
+    slots.extend(free.into_iter().map(|key| (key, vacant.remove(&key).unwrap_or_else(|| Slot::empty(key)))));
+}
+
+/// Leaves the slots of a global service in `slots` that have a task, or whose node takes one.
+pub(super) fn to_nodes<'a>(view: &'a State, class: &Class, slots: &mut Slots<'a>) {
+    let is_open = |node: &Node| is_suitable(node, class) && node.spec().availability() == Availability::Active;
+    let has_task = |slot: &Slot<'_>| matches!(slot.state, SlotState::Live | SlotState::Done);
+    let mut vacant: Slots<'_> = slots.extract_if(.., |_, slot| !has_task(slot)).collect();
+    for key in view.nodes().filter(|node| is_open(node)).map(|node| SlotKey::Node(node.id())) {
+        slots.entry(key).or_insert_with(|| vacant.remove(&key).unwrap_or_else(|| Slot::empty(key)));
+    }
+}
+
+/// Whether a global service should have a task on the node.
+pub(super) fn is_suitable(node: &Node, class: &Class) -> bool {
+    node_state(node) == NodeState::Ready && !is_unsuitable(node, class)
+}
+
+/// Whether this round may create many more tasks. Nodes that get tasks faster than the managers store their reports
+/// would wait beyond their deadlines, open new sessions, and report everything again.
+fn has_room_for_many(draft: &Draft<'_>) -> bool {
+    let limit = MIN_ROUND_TASKS.max(draft.state.node_count() * ROUND_TASKS_PER_NODE);
+    draft.created_tasks() < limit && draft.unreported_tasks() <= limit as u64 / 2
+}
+
+/// Chooses `surplus` slots to remove: first slots without a running task, then those whose task may soon be replaced
+/// because its node is disconnected, then slots where the service has the most tasks, by its placement preferences and
+/// then by node. Higher slot numbers go first.
+///
+/// If each slot has a volume with its number, only the number counts, so that the same replicas always have the same
+/// data.
+fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>> {
+    if surplus == 0 {
+        return Vec::new();
+    }
+    let only_by_number = crate::volumes::has_numbered_volumes(service);
+    let (mut removed, mut disconnected, mut running) = (Vec::new(), Vec::new(), Vec::new());
+    for (key, slot) in slots.iter().rev().filter(|(_, s)| s.is_filled()) {
+        match slot.current.filter(|task| !only_by_number && task.counts_as_running()) {
+            Some(task) if state.absent_node_of(task).is_some() && !is_tied(state, task) => disconnected.push(*key),
+            Some(task) => running.push((*key, state.node_of(task))),
+            None => removed.push(*key),
+        }
+    }
+    let running: Vec<_> = running.iter().map(|(key, node)| (*key, node.as_deref())).collect();
+    removed.append(&mut disconnected);
+    removed.extend(fullest_first(&running, &service.spec().task().placement().spread));
+    removed.truncate(usize::try_from(surplus).unwrap_or(usize::MAX));
+    removed
+}
+
+/// Sorts slots so that the rest stays spread after each removal. `slots`: in descending order, each with its node.
+fn fullest_first<'a>(slots: &[(SlotKey<'a>, Option<&Node>)], spread: &[String]) -> Vec<SlotKey<'a>> {
+    let mut branches: BTreeMap<Option<&str>, Vec<_>> = BTreeMap::new();
+    for &(key, node) in slots {
+        let value = node.map(|node| spread.first().map_or(node.id.as_str(), |label| spread_value(node, label)));
+        branches.entry(value).or_default().push((key, node));
+    }
+    let mut ranked = Vec::new();
+    for branch in branches.into_values() {
+        let keys = match spread {
+            [] => branch.into_iter().map(|(key, _)| key).collect(),
+            [_, rest @ ..] => fullest_first(&branch, rest),
+        };
+        // The rank of a slot is the number of those that its branch has left afterwards.
+        ranked.extend(keys.into_iter().rev().enumerate());
+    }
+    ranked.sort_unstable();
+    ranked.into_iter().rev().map(|(_, key)| key).collect()
+}

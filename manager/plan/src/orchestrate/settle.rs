@@ -1,0 +1,140 @@
+//! Takes in what has happened to the tasks of a slot: they have ended, their nodes are lost, or their predecessors have
+//! made way. None of this takes a working replica away, so it needs no budget. Services and jobs both begin with it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{ReplacementCause, Service, Task, TaskChange, TaskState};
+use skep_state::State;
+
+use super::effects::{release, stop, withdraw};
+use super::intent::is_evicted;
+use super::restart;
+use super::slots::{self, Slot, SlotState, Slots, is_live};
+use super::target::Target;
+use crate::defaults;
+use crate::facts::is_stuck;
+use crate::nodes::{is_lost, is_tied};
+use crate::retire::drain;
+use crate::round::draft::Draft;
+
+/// How long after the stop grace period of its specification a stopping task keeps its slot.
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Why an evicted task is stopped.
+pub(super) const EVICTED: &str = "its node is drained, or violates its constraints";
+/// Why a rollout stops a task.
+pub(super) const OUTDATED: &str = "its specification is outdated";
+
+/// Groups tasks by slot, and determines the state of each.
+pub(super) fn read_slots<'a>(draft: &mut Draft<'_>, target: &Target<'_>, tasks: &[&'a Arc<Task>]) -> Slots<'a> {
+    let mut slots = slots::group(tasks);
+    for slot in slots.values_mut() {
+        // The newest first, so that a successor is judged while its predecessor is in service.
+        for at in (0..slot.tasks.len()).rev() {
+            settle_task(draft, target, slot, slot.tasks[at]);
+        }
+        if let Some(task) = slot.current.filter(|task| task.is_held()) {
+            take_over(draft, target, slot, task);
+        }
+        slot.state = state_of(draft, target, slot);
+    }
+    slots
+}
+
+fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>, task: &'a Task) {
+    if !task.in_service() {
+        return;
+    }
+    // A predecessor that has just ended is still in service.
+    let has_predecessor = slot.tasks.iter().any(|old| old.id == task.replaces().task_id && old.in_service());
+    let is_attempt = task.is_held() || has_predecessor;
+    if !is_live(task) {
+        let desired_state = Some(TaskState::Shutdown.into());
+        draft.change_task(TaskChange { id: task.id.clone(), desired_state, ..TaskChange::default() });
+        if is_attempt {
+            withdraw(draft, slot, task, "it has ended");
+        }
+    } else if [slot.current, slot.successor].into_iter().flatten().all(|it| it.id != task.id) {
+        withdraw(draft, slot, task, "its slot has a newer task");
+    } else if let Some(reason) = obstacle(target, task, is_attempt, draft.now) {
+        (if is_attempt { withdraw } else { stop })(draft, slot, task, reason);
+    }
+}
+
+/// Why a task has to stop without waiting for a successor.
+fn obstacle(target: &Target<'_>, task: &Task, is_attempt: bool, now: UnixTime) -> Option<&'static str> {
+    let Target { state, service, .. } = *target;
+    let is_evicted = is_evicted(target, task);
+    // A task that can only run on its lost node is kept, because its container may still run. That node may stay down
+    // for good, which must not leave the rollout of a global service unfinished.
+    let awaits_node = || {
+        let is_wanted = !is_evicted && !task.job && !is_attempt && (task.slot != 0 || !target.is_outdated(task));
+        is_wanted && state.node_of(task).is_some() && is_tied(state, task)
+    };
+    let gets_successor = || {
+        let is_replica = task.slot != 0 && !task.job && service.attached_container().is_none();
+        is_replica && !is_attempt && task.observed() == TaskState::Running
+    };
+    if is_lost(state, task) && !awaits_node() {
+        Some("its node is down")
+    } else if is_stuck(state, service, task) {
+        Some("its node can't start tasks")
+    } else if is_evicted && !gets_successor() {
+        Some(EVICTED)
+    } else if task.spec_version == service.spec_version || task.occupies_node() {
+        None
+    } else if task.job && task.is_blocked() {
+        // Otherwise its run might never end, and no run would get the new specification.
+        Some("its job has changed while it had no node")
+    } else {
+        let is_late = task.not_before() > now + restart::max_delay(service.spec().task().restart());
+        is_late.then_some("its restart delay was shortened")
+    }
+}
+
+/// Releases a held task when its predecessor has ended.
+fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>, task: &'a Task) {
+    if !task.occupies_node() {
+        // The slot needs a task that can run, and that gets the room and the addresses which have become free.
+        withdraw(draft, slot, task, "its predecessor has ended before it had a node");
+    } else if task.replaces().cause() == ReplacementCause::Update && target.is_outdated(task) {
+        withdraw(draft, slot, task, OUTDATED);
+    } else if task.observed() >= TaskState::Ready || !slot.stopping.is_empty() || is_old_node(target.state, task) {
+        let shares_node = slot.stopping.iter().any(|old| old.node_id == task.node_id);
+        if !awaits_end(draft, target.state, target.service, &slot.stopping) && (shares_node || !release(draft, task)) {
+            stop(draft, slot, task, "its predecessor has not made way");
+        }
+    }
+}
+
+/// Whether the node of a held task never reports it as prepared while its predecessor has its ports or volumes.
+pub(super) fn is_old_node(state: &State, task: &Task) -> bool {
+    state.node_of(task).is_some_and(|node| node.description().wire_version < skep_proto::formats::SUCCESSORS)
+}
+
+/// Whether the successors of these tasks have to wait. They start after the last one has ended, or after a timeout.
+pub(super) fn awaits_end(draft: &mut Draft<'_>, view: &State, service: &Service, stopping: &[&Task]) -> bool {
+    let timeout = || STOP_TIMEOUT + defaults::stop_grace(service) + drain::requests_timeout(view, service);
+    let awaited = stopping.iter().filter(|task| !is_lost(view, task) && !is_stuck(view, service, task));
+    let since = awaited.map(|task| if task.drain_version == 0 { draft.now } else { task.drained_at() }).max();
+    let until = since.map(|since| since + timeout()).filter(|until| draft.now < *until);
+    until.inspect(|until| draft.wake_at(*until)).is_some()
+}
+
+fn state_of(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> SlotState {
+    if slot.current.is_some() {
+        return SlotState::Live;
+    }
+    if awaits_end(draft, target.state, target.service, &slot.stopping) {
+        return SlotState::Stopping;
+    }
+    // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.
+    let Some(ended) = slot.last().filter(|last| last.drain_version == 0 && last.observed().is_terminal()) else {
+        return SlotState::Empty;
+    };
+    match restart::delay_if_allowed(target.service.spec().task().restart(), ended) {
+        Some(delay) => SlotState::Restart { not_before: draft.now + delay },
+        None => SlotState::Done,
+    }
+}

@@ -1,0 +1,193 @@
+//! The one way to replace a task. The successor is created first, and is the reservation: a task that serves is stopped
+//! only when its successor has a node, its addresses and the image.
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::service_spec::Mode;
+use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, ServiceSpec, Task, TaskState};
+
+use super::budget::{Budget, failure, is_available};
+use super::effects::NewTask;
+use super::intent::Intent;
+use super::restart;
+use super::settle::{EVICTED, OUTDATED, is_old_node};
+use super::slots::{Slot, SlotState};
+use super::target::Target;
+use crate::access::revoked;
+use crate::allocate::host_ports;
+use crate::nodes::{is_silent, node_state};
+use crate::rollout::Rollout;
+use crate::{proof, schedule};
+
+/// What happens to a slot in this round.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Step<'a> {
+    /// Nothing, until a task or node of the service changes.
+    Wait,
+    /// Nothing, but other services are about to leave room.
+    Poll,
+    /// The slot gets a task, or its task gets a successor in the place of the one that it may have.
+    Create(NewTask<'a>),
+    /// A new task takes the place of one that has no node.
+    Exchange(&'a Task, NewTask<'a>),
+    /// The successor starts beside its predecessor.
+    Release(&'a Task),
+    Stop(&'a Task, &'static str),
+    Withdraw(&'a Task, &'static str),
+}
+
+/// Decides the next step of a slot.
+pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut Budget, now: UnixTime) -> Step<'a> {
+    let Some(old) = slot.current else { return fill(target, slot, budget) };
+    match (slot.successor, Intent::of(target, old)) {
+        (Some(new), _) if new.replaces().cause() == ReplacementCause::Update && target.is_outdated(new) => {
+            Step::Withdraw(new, OUTDATED)
+        }
+        (Some(new), _) if !new.is_held() => {
+            let is_known = new.replaces().cause() != ReplacementCause::Update;
+            match budget.accepts(new) || (is_known && proof::serves(new)) {
+                true => Step::Stop(old, "its successor is ready"),
+                false => Step::Wait,
+            }
+        }
+        (Some(new), intent) => match intent.filter(|intent| intent.cause == new.replaces().cause()) {
+            None => Step::Withdraw(new, "its predecessor stays"),
+            Some(intent) if new.is_blocked() => without_room(target, old, new, intent, budget),
+            Some(_) => hand_over(target, old, new, budget),
+        },
+        (None, Some(intent)) if !old.is_held() => begin(target, slot, old, intent, budget, now),
+        (None, _) => Step::Wait,
+    }
+}
+
+/// The step of a slot without a task in service.
+fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut Budget) -> Step<'a> {
+    let last = slot.last();
+    let like = last.filter(|last| keeps_spec(target, last));
+    match slot.state {
+        SlotState::Empty => Step::Create(NewTask { like, ..NewTask::default() }),
+        SlotState::Restart { not_before } => {
+            let is_same = like.is_some() || !last.is_some_and(|last| target.is_outdated(last));
+            Step::Create(NewTask { like, not_before: is_same.then_some(not_before), intent: None })
+        }
+        SlotState::Done => match last.and_then(|last| Intent::of(target, last)) {
+            intent @ Some(Intent { cause: ReplacementCause::Update, .. })
+                if budget.try_out(ReplacementOrder::StartFirst) =>
+            {
+                Step::Create(NewTask { intent, ..NewTask::default() })
+            }
+            _ => Step::Wait,
+        },
+        SlotState::Live | SlotState::Stopping => Step::Wait,
+    }
+}
+
+/// Whether the task after this one gets its specification, because the rollout has not reached the slot.
+pub(super) fn keeps_spec(target: &Target<'_>, task: &Task) -> bool {
+    let Target { state, service, .. } = *target;
+    let left_ns = if task.drain_version == 0 { task.meta().updated_ns } else { task.drain_ns };
+    Rollout::of(service) != Rollout::Done
+        && (task.in_service() || left_ns > service.spec_ns)
+        && (target.is_outdated(task) || target.is_displaced(task))
+        && state.spec_of(task).is_some_and(|own| {
+            let spec = ServiceSpec { task: Some(own.as_ref().clone()), ..service.spec().clone() };
+            state.check_references(service.id(), &own).is_ok() && revoked::check(state, &spec).is_ok()
+        })
+}
+
+/// The successor that an intent asks for.
+fn successor<'a>(target: &Target<'_>, old: &'a Task, intent: Intent) -> NewTask<'a> {
+    let like = Some(old).filter(|old| intent.cause != ReplacementCause::Update && keeps_spec(target, old));
+    NewTask { intent: Some(intent), like, not_before: None }
+}
+
+/// Gives a task a successor when it is the turn of its slot.
+fn begin<'a>(
+    target: &Target<'_>,
+    slot: &Slot<'a>,
+    old: &'a Task,
+    intent: Intent,
+    budget: &mut Budget,
+    now: UnixTime,
+) -> Step<'a> {
+    let (service, is_update) = (target.service, intent.cause == ReplacementCause::Update);
+    let (policy, mut new) = (service.spec().task().restart(), successor(target, old, intent));
+    if is_update && !target.state.has_successors() {
+        return Step::Wait;
+    }
+    if let Some((failed, _)) = failure(target, slot, now).filter(|_| is_update) {
+        // The slot has had its turn, and the rollout tolerates the failure.
+        let delay = restart::delay_if_allowed(policy, failed);
+        return delay.map_or(Step::Wait, |delay| Step::Create(NewTask { not_before: Some(now + delay), ..new }));
+    }
+    let failed = slot.tasks.last().filter(|it| !is_update && it.observed().is_terminal() && it.drain_version == 0);
+    new.not_before = failed.map(|failed| now + restart::delay_with_back_off(policy, failed));
+    // A restart from before the change, or of a version that does not work, is no better than a new task.
+    let is_dispensable = Rollout::of(service) == Rollout::Running
+        && (old.meta().created_ns <= service.revision_ns || (old.history.is_some() && !old.replaces().worked));
+    match old.occupies_node() {
+        true if is_available(target, old) => {
+            if budget.prepare() {
+                Step::Create(new)
+            } else {
+                Step::Wait
+            }
+        }
+        false if is_dispensable && old.is_blocked() => Step::Exchange(old, new),
+        // It keeps its room during its restart delay, and gets a successor when it has started.
+        false if !is_dispensable && !old.is_blocked() => Step::Wait,
+        _ if !budget.try_out(ReplacementOrder::StartFirst) => Step::Wait,
+        false if is_dispensable => Step::Exchange(old, new),
+        _ => Step::Create(new),
+    }
+}
+
+/// The step of a slot whose successor has no node or no address.
+fn without_room<'a>(target: &Target<'_>, old: &'a Task, new: &Task, intent: Intent, budget: &mut Budget) -> Step<'a> {
+    let starts_first = new.replaces().order() == ReplacementOrder::StartFirst;
+    match intent.cause {
+        ReplacementCause::Update if awaits_other_order(target.service, new) && budget.is_idle() => {
+            match schedule::opens_soon(target.state, new) {
+                true => Step::Poll,
+                false => Step::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
+            }
+        }
+        // As in Docker, a drain empties its node, unless the service itself asks for start-first.
+        ReplacementCause::Eviction if !(starts_first && asks_to_start_first(target.service)) => {
+            if budget.try_out(ReplacementOrder::StopFirst) { Step::Stop(old, EVICTED) } else { Step::Wait }
+        }
+        _ => Step::Wait,
+    }
+}
+
+fn asks_to_start_first(service: &Service) -> bool {
+    crate::rollout::config(service).order() == skep_proto::v1::UpdateOrder::StartFirst
+}
+
+/// Whether the blocked successor of a start-first update may give up that order: other replicas serve meanwhile, or no
+/// free resources would ever let two tasks run on one node.
+pub(super) fn awaits_other_order(service: &Service, new: &Task) -> bool {
+    let may_stop_first = matches!(service.spec().mode, Some(Mode::Replicated(it)) if it.replicas > 1)
+        || host_ports::in_spec(service).next().is_some()
+        || service.spec().task().placement().max_replicas != 0;
+    may_stop_first && new.is_held() && new.replaces().order() == ReplacementOrder::StartFirst
+}
+
+/// Lets a held successor take over, once it is prepared and the budget allows that.
+fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut Budget) -> Step<'a> {
+    let shares = new.node_id == old.node_id || new.inherits_address();
+    let prepared = if shares && is_old_node(target.state, new) { TaskState::Preparing } else { TaskState::Ready };
+    let answers = target.state.node_of(new).is_some_and(|it| node_state(&it) == NodeState::Ready && !is_silent(&it));
+    let order = match new.replaces().order() {
+        ReplacementOrder::Either if !shares => ReplacementOrder::StartFirst,
+        order => order,
+    };
+    // A slot that does not serve has taken its share with its successor.
+    if new.observed() < prepared || !answers || (is_available(target, old) && !budget.try_out(order)) {
+        return Step::Wait;
+    }
+    match (order, new.replaces().cause()) {
+        (ReplacementOrder::StartFirst, _) => Step::Release(new),
+        (_, ReplacementCause::Update) => Step::Stop(old, OUTDATED),
+        _ => Step::Stop(old, EVICTED),
+    }
+}

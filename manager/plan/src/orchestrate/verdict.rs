@@ -1,0 +1,151 @@
+//! Moves a rollout from state to state, by the proofs of its tasks.
+
+use std::time::Duration;
+
+use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{FailureAction, ReplacementCause, Service, Task, UpdateState, UpdateStatus};
+
+use super::budget::failure;
+use super::slots::{Slot, SlotState, Slots};
+use super::target::Target;
+use crate::access::revoked;
+use crate::nodes::is_lost;
+use crate::proof::{self, IMAGE_TIMEOUT, Proof, ProofFailure};
+use crate::rollout::{self, Rollout};
+use crate::round::draft::Draft;
+use crate::{schedule, validate};
+
+/// How often a service looks whether others have left the room that it waits for.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The most blocked tasks of a service for which one round looks for room that is about to become free.
+pub(super) const MAX_FORECASTS: usize = 20;
+
+/// The service with the next state of its rollout. `None`: the state stays.
+pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>) -> Option<Service> {
+    let (service, now) = (target.service, draft.now);
+    let is_open = |slot: &Slot<'_>| is_outdated(target, slot) && failure(target, slot, now).is_none();
+    let has_open_slot = slots.values().any(is_open);
+    let blocked = || slots.values().filter_map(|slot| blocked_task(target, slot));
+    // If no new task has a node, nothing has shown that the specification works.
+    let is_unfinished = || has_open_slot || (!slots.is_empty() && blocked().count() == slots.len());
+    let enter = |state: Rollout, details: &str| {
+        Some(Service { update_status: Some(state.status(service, details, now)), ..service.clone() })
+    };
+    let rollout = Rollout::of(service);
+    if let Some(cause) = rollout.is_active().then(|| cause_of_failure(target, slots, now)).flatten() {
+        return rolled_back(target, &cause, now).or_else(|| enter(Rollout::Paused, &format!(" {cause}")));
+    }
+    match rollout {
+        Rollout::Done if has_open_slot => enter(Rollout::Running, ""),
+        Rollout::Done if !service.former_placements.is_empty() && !slots.values().any(|it| is_outdated(target, it)) => {
+            Some(Service { former_placements: Vec::new(), ..service.clone() })
+        }
+        Rollout::Blocked if !is_unfinished() || slots.values().any(has_placed_update) => enter(Rollout::Running, ""),
+        Rollout::Running if slots.values().all(|slot| has_result(draft, target, slot)) => {
+            if blocked().take(MAX_FORECASTS).any(|task| schedule::opens_soon(target.state, task)) {
+                poll(draft);
+                return None;
+            }
+            let count = blocked().count();
+            let lack = format!("no node is suitable for {count} new {}", if count == 1 { "task" } else { "tasks" });
+            match count {
+                0 => enter(Rollout::Done, ""),
+                _ if is_unfinished() => enter(Rollout::Blocked, &format!(": {lack}; it continues when one is")),
+                _ => enter(Rollout::Done, &format!(", but {lack}")),
+            }
+        }
+        _ => None,
+    }
+}
+
+/// Looks at the service again in the next round, and soon.
+pub(super) fn poll(draft: &mut Draft<'_>) {
+    draft.look_again();
+    draft.wake_at(draft.now + POLL_INTERVAL);
+}
+
+fn is_outdated(target: &Target<'_>, slot: &Slot<'_>) -> bool {
+    // A task that is lost in this round still counts, and so does one whose restart is to come.
+    let is_open = Rollout::of(target.service) != Rollout::Done;
+    let last = || slot.last().filter(|last| slot.is_filled() || last.in_service() || is_open);
+    slot.current.or_else(last).is_some_and(|task| target.is_outdated(task))
+}
+
+/// The newest task of a slot, if it has no node, or is tied to one that is down.
+pub(super) fn blocked_task<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+    slot.successor.or(slot.current).filter(|task| task.is_blocked() || is_lost(target.state, task))
+}
+
+fn has_placed_update(slot: &Slot<'_>) -> bool {
+    slot.successor.is_some_and(|new| new.replaces().cause() == ReplacementCause::Update && new.occupies_node())
+}
+
+/// Whether the rollout can do no more for a slot.
+fn has_result(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> bool {
+    if failure(target, slot, draft.now).is_some() {
+        return true;
+    }
+    if let Some(task) = blocked_task(target, slot) {
+        return !target.is_outdated(task) && !super::step::awaits_other_order(target.service, task);
+    }
+    // Clients expect the old version to be gone. But one long request must not delay the result.
+    let stopped = slot.stopping.iter().filter(|old| !is_lost(target.state, old)).map(|old| old.drained_at()).max();
+    let until = stopped.map(|at| at + crate::defaults::MONITOR).filter(|until| draft.now < *until);
+    let works = slot.current.map_or(slot.state == SlotState::Done, |task| task.is_ready() && proof::is_proven(task));
+    works && slot.successor.is_none() && !is_outdated(target, slot) && until.inspect(|at| draft.wake_at(*at)).is_none()
+}
+
+/// Why a rollout has failed. The text continues "update paused".
+fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Option<String> {
+    let (config, mut count, mut cause) = (rollout::config(target.service), 0_u32, None);
+    for (slot, (newest, _)) in slots.values().filter_map(|slot| Some((slot, failure(target, slot, now)?))) {
+        let has_failed =
+            |it: &&Task| it.spec_version == newest.spec_version && matches!(proof::of(it, now), Proof::Failed(..));
+        let task = slot.tasks.iter().copied().rfind(has_failed).unwrap_or(newest);
+        let error = task.status().error.trim_start_matches("task: ");
+        count += 1;
+        cause = Some(match proof::of(task, now) {
+            // No policy tolerates this: the old task still serves, and the rollout would end without having replaced it.
+            Proof::Failed(ProofFailure::Image, _) => {
+                let node = target.state.node_of(task).map(|node| node.name().to_owned()).unwrap_or_default();
+                let minutes = IMAGE_TIMEOUT.as_secs() / 60;
+                let late = format!("it did not arrive within {minutes} minutes; see the log of that node");
+                return Some(format!("{DUE_TO_MISSING_IMAGE} {node}: {}", if task.unprepared { error } else { &late }));
+            }
+            Proof::Failed(ProofFailure::Ports, _) => format!("{DUE_TO_FAILED_TASK} {}: {error}", task.id),
+            _ => format!("{DUE_TO_FAILED_TASK} {}", task.id),
+        });
+    }
+    let ratio = f64::from(count) / f64::from(u32::try_from(slots.len()).unwrap_or(u32::MAX));
+    cause.filter(|_| ratio > config.max_failure_ratio && config.failure_action() != FailureAction::Continue)
+}
+
+/// The service with its previous specification, if its policy asks for that after a failure.
+fn rolled_back(target: &Target<'_>, cause: &str, now: UnixTime) -> Option<Service> {
+    let Target { state, service, .. } = *target;
+    let is_wanted =
+        rollout::config(service).failure_action() == FailureAction::Rollback && !rollout::is_rollback(service);
+    let previous = service.previous_spec.as_ref().filter(|spec| {
+        is_wanted && revoked::check(state, spec).is_ok() && state.check_references(service.id(), spec.task()).is_ok()
+    })?;
+    let status = UpdateStatus {
+        state: UpdateState::RollbackStarted.into(),
+        started_ns: now.as_ns(),
+        completed_ns: 0,
+        message: format!("update rolled back {cause}"),
+    };
+    let mut history = validate::history(service);
+    history.first_mut()?.result = Some(status.clone());
+    Some(Service {
+        revision: service.revision + 1,
+        history,
+        spec: Some(previous.clone()),
+        previous_spec: None,
+        previous_spec_version: service.spec_version,
+        update_status: Some(status),
+        failed_revision: service.revision,
+        changed_by: "managers".to_owned(),
+        ..service.clone()
+    })
+}

@@ -1,0 +1,71 @@
+//! The state of a service's rollout: the replacement of its tasks after an update or a rollback.
+//!
+//! It is stored in `Service.update_status`, with the states that clients of Docker's API know. Only this module
+//! translates between the two.
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Service, UpdateConfig, UpdateState, UpdateStatus};
+
+use crate::defaults;
+
+/// How far a rollout is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rollout {
+    /// It replaces tasks.
+    Running,
+    /// The remaining successors have no node or no address. It continues by itself.
+    Blocked,
+    /// New tasks have failed. It waits for the user.
+    Paused,
+    /// It has ended, or there was none.
+    Done,
+}
+
+impl Rollout {
+    /// The state of the rollout of a service.
+    pub fn of(service: &Service) -> Self {
+        Self::read(service.update_status())
+    }
+
+    /// The state that a status stores.
+    pub fn read(status: &UpdateStatus) -> Self {
+        match status.state() {
+            UpdateState::Updating | UpdateState::RollbackStarted => Self::Running,
+            UpdateState::Paused | UpdateState::RollbackPaused if status.completed_ns != 0 => Self::Blocked,
+            UpdateState::Paused | UpdateState::RollbackPaused => Self::Paused,
+            UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted => Self::Done,
+        }
+    }
+
+    /// Whether outdated tasks get successors.
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Running | Self::Blocked)
+    }
+
+    /// The status of a service whose rollout enters this state. `details` continue "update paused".
+    pub(crate) fn status(self, service: &Service, details: &str, now: UnixTime) -> UpdateStatus {
+        let (of_update, of_rollback, words) = match self {
+            Self::Running => (UpdateState::Updating, UpdateState::RollbackStarted, "in progress"),
+            Self::Blocked | Self::Paused => (UpdateState::Paused, UpdateState::RollbackPaused, "paused"),
+            Self::Done => (UpdateState::Completed, UpdateState::RollbackCompleted, "completed"),
+        };
+        let (state, what) = if is_rollback(service) { (of_rollback, "rollback") } else { (of_update, "update") };
+        UpdateStatus {
+            state: state.into(),
+            started_ns: if self == Self::Running { now.as_ns() } else { service.update_status().started_ns },
+            completed_ns: if matches!(self, Self::Blocked | Self::Done) { now.as_ns() } else { 0 },
+            message: format!("{what} {words}{details}"),
+        }
+    }
+}
+
+/// Whether an unfinished rollout returns to the previous specification.
+pub(crate) fn is_rollback(service: &Service) -> bool {
+    matches!(service.update_status().state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
+}
+
+/// The settings with which the tasks of a service are replaced now, for any cause.
+pub(crate) fn config(service: &Service) -> UpdateConfig {
+    let spec = service.spec();
+    defaults::update(if is_rollback(service) { spec.rollback.as_ref() } else { spec.update.as_ref() })
+}

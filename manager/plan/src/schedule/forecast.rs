@@ -1,0 +1,44 @@
+//! Tells whether the lack of a node is a result, or passes by itself. No task is stopped because of these answers.
+//!
+//! Cost: each answer may read all nodes with their tasks.
+
+use std::sync::Arc;
+
+use skep_proto::id::NodeId;
+use skep_proto::v1::{Node, Service, Task, Wait};
+use skep_state::State;
+
+use super::group::{group_of, next_task};
+use super::table::{NodeTable, fits_without};
+use super::{data, explain};
+use crate::allocate::Pools;
+use crate::volumes::{Mounters, Site};
+
+/// Whether a blocked task is about to get a node without an action of a user: one whose tasks are stopping, or that is
+/// expected to answer again.
+pub(crate) fn opens_soon(view: &State, task: &Task) -> bool {
+    if task.wait() == Wait::Address {
+        let is_ending = |other: &Arc<Task>| other.occupies_node() && !other.in_service();
+        return view.tasks_of_service(task.service_id()).any(|it| is_ending(it) && view.absent_node_of(it).is_none());
+    }
+    let Some(group) = group_of(view, task).filter(|_| task.is_blocked()) else { return false };
+    let (full, yielding) = (group.full_networks(view, &mut Pools::default()), view.yielding_predecessor(task));
+    let leaves = |other: &Task| !other.in_service() || yielding.as_ref().is_some_and(|old| old.id == other.id);
+    let opens = |node: &Arc<Node>| group.class.check(node).is_ok() && fits_without(view, node, &group, &full, leaves);
+    let opens_at = |id: &NodeId| view.node(id).is_some_and(|node| opens(&node));
+    match (data::site(view, &Mounters::new(view), &group, task), task.node_id()) {
+        (Site::Moving(_), _) => true,
+        (Site::Blocked(_), _) => false,
+        (_, Some(own)) => opens_at(own),
+        (Site::Node(node, _), None) => opens_at(&node),
+        (Site::First(first), None) => first.nodes.iter().any(|node| opens_at(node)),
+        (Site::Anywhere, None) => view.nodes().any(opens),
+    }
+}
+
+/// Why no node suits a service, in the words of the scheduler.
+pub(crate) fn why_no_node(view: &State, service: &Service) -> String {
+    let task = next_task(service, 1);
+    let why = group_of(view, &task).map(|group| explain::unbound(&NodeTable::of(view), &group, &[]));
+    explain::no_suitable_node(&why.unwrap_or_default())
+}
