@@ -108,6 +108,8 @@ pub struct Restarts {
 /// The observed state of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Facts {
+    /// A task has got its images while it was held.
+    pub prepared: bool,
     /// The image of a task is on this node.
     pub image: bool,
     /// The exclusive resources of a task are reserved.

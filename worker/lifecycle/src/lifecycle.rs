@@ -77,6 +77,7 @@ impl Lifecycle {
     /// A user's container has its image since its creation, and allocates its ports and addresses with its sandbox.
     fn prepare(&self) -> Command {
         match self.facts.sandbox {
+            _ if self.goal.desired == Desired::Ready && self.facts.prepared => Command::Rest,
             _ if self.is_task() && !self.facts.image => Command::EnsureImage,
             _ if self.is_task() && !self.facts.reserved => Command::Reserve,
             Sandbox::Absent | Sandbox::Closed => Command::OpenSandbox,
@@ -206,6 +207,8 @@ impl Lifecycle {
         let facts = &mut self.facts;
         match command {
             Command::BeginRun => self.begin_run(),
+            // The command is repeated at the release, because a user may remove the image by force until then.
+            Command::EnsureImage if self.goal.desired == Desired::Ready => facts.prepared = true,
             Command::EnsureImage => facts.image = true,
             Command::Reserve => facts.reserved = true,
             Command::OpenSandbox => facts.sandbox = Sandbox::Open,

@@ -29,6 +29,8 @@ impl Lifecycle {
             (_, None) if gives_up => TaskState::Shutdown,
             (Container::Created, None) if is_at_rest => TaskState::Ready,
             (Container::Created, None) => TaskState::Starting,
+            // Also after its release: from STARTING on, a later daemon takes a task without a container for lost.
+            (Container::Absent | Container::Registered, None) if facts.prepared => TaskState::Ready,
             (Container::Absent | Container::Registered, None) => TaskState::Preparing,
         };
         if facts.restarts.count > 0 { state.max(TaskState::Running) } else { state }

@@ -61,6 +61,15 @@ fn the_straight_path() {
 }
 
 #[test]
+fn a_held_task_gets_only_its_image() {
+    let mut held = task(Desired::Ready, Facts::default());
+    assert_eq!(settle(&mut held, None), [Command::EnsureImage]);
+    assert_eq!(held.task_state(), TaskState::Ready);
+    assert_eq!(next(Desired::Running, &held.facts), Next { state: TaskState::Ready, command: Command::EnsureImage });
+    assert_eq!(next(Desired::Stopped, &held.facts), Next { state: TaskState::Shutdown, command: Command::Rest });
+}
+
+#[test]
 fn how_a_task_ends_says_why() {
     let ended = |desired, code, stop_ordered| {
         let container = Container::Exited(Exit { code, ..Exit::default() });
