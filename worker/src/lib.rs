@@ -29,9 +29,8 @@
 //!    document contains the digest of the next one, so a node can't send a different image.
 //! 5. Layers go through `worker/registry/src/transfer.rs` into the store, like those from a registry, and are unpacked
 //!    while others arrive (`worker/image/src/transfer/fetched.rs`).
-//! 6. An update asks the scheduler where the next task will run, and stops the old one when that node has the image
-//!    (`manager/plan/src/orchestrate/update/preparation.rs`). The node finds the request in its assignments, and
-//!    answers in its facts (`worker/src/images/requests.rs`).
+//! 6. An update creates the next task held (`manager/plan/src/orchestrate/step.rs`). Its node only gets the images, and
+//!    reports the task as ready (`worker/lifecycle/src/lifecycle.rs`). The old task stops after that.
 //! 7. Two nodes keep each used image that no registry has (`manager/plan/src/images/copies.rs`). Before a prune or the
 //!    clean-up (`daemon/src/image_cleaner.rs`) removes images, the node asks a manager which of them are in use.
 #![forbid(unsafe_code)]

@@ -226,7 +226,7 @@ fn inherit_errors(views: &mut [v1::TaskView]) {
         *latest = error.max(std::mem::take(latest));
     }
     for task in views.iter_mut().filter_map(|view| view.task.as_mut()) {
-        let waits = task.in_service() && task.observed() < v1::TaskState::Running;
+        let waits = task.in_service() && !task.is_held() && task.observed() < v1::TaskState::Running;
         let error = errors.get(&slot(task)).filter(|_| waits && task.status().error.is_empty());
         if let (Some((_, error)), Some(status)) = (error, &mut task.status) {
             status.error.clone_from(error);
@@ -235,7 +235,7 @@ fn inherit_errors(views: &mut [v1::TaskView]) {
 }
 
 /// For tasks of global services that an update has not replaced yet, returns their future replacements. These are
-/// created only when the old tasks have ended, but clients need the total number of nodes that the update affects.
+/// created only when it is their turn, but clients need the total number of nodes that the update affects.
 fn successors<'a>(
     all: impl Iterator<Item = &'a v1::TaskView>,
     current: &[v1::TaskView],

@@ -113,8 +113,9 @@ fn find<'a>(tasks: impl Iterator<Item = &'a Task>, reference: &str) -> Option<Ta
     let is_short = |id: &str| reference.len() >= SHORT_ID && id.starts_with(reference);
     let in_slot = |task: &Task| slot_name(task) == Some(reference);
     let tasks: Vec<&Task> = tasks.collect();
-    // Until a node has its successor, the name of the slot still means the former task.
-    let has_successor = tasks.iter().any(|&task| in_slot(task) && task.in_service() && !task.node_id.is_empty());
+    // Until a node may start its successor, the name of the slot still means the former task.
+    let has_successor =
+        tasks.iter().any(|&task| in_slot(task) && task.in_service() && !task.is_held() && !task.node_id.is_empty());
     let found = tasks.into_iter().filter_map(|task| {
         let status = task.status.as_ref()?;
         let container = status.container.as_ref().filter(|container| !container.container_id.is_empty())?;

@@ -122,9 +122,10 @@ impl ConfigBuilder {
 
     /// The allowed source addresses for published ports of services and of this node's tasks.
     fn sources(&self, assignments: &Assignments, open: &[OwnedTaskId]) -> Sources {
-        // A task on the network `host` has no sandbox.
+        // A task on the network `host` has no sandbox. The ports of a held one still belong to its predecessor.
         let on_host = assignments.tasks().filter(|assigned| {
-            on_host_network(assigned) && assigned.task.as_ref().is_some_and(|task| !task.observed().is_terminal())
+            on_host_network(assigned)
+                && assigned.task.as_ref().is_some_and(|task| !task.observed().is_terminal() && !task.is_held())
         });
         let tasks = open_tasks(assignments, open).map(|(_, assigned)| assigned).chain(on_host);
         let ports = self.restricted.values().flatten().chain(tasks.flat_map(TaskAssignment::host_ports));

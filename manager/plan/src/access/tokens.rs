@@ -110,7 +110,9 @@ pub fn authenticate(state: &State, credential: &Credential, now: UnixTime) -> Op
         Credential::Task(id) => {
             // The desired state counts too, because a hostile node would never report the end.
             let task = state.task(id).filter(|task| {
-                !task.observed().is_terminal() && task.desired_state() < skep_proto::v1::TaskState::Shutdown
+                !task.observed().is_terminal()
+                    && !task.is_held()
+                    && task.desired_state() < skep_proto::v1::TaskState::Shutdown
             })?;
             let rights = socket_rights(&state.spec_of(&task)?.container().labels)?;
             let service = state.service(task.service_id())?;
