@@ -184,8 +184,8 @@ struct Agent {
 
 #[derive(Default)]
 struct SimulatedNode {
-    /// Whether each assigned task runs, and since when in Unix nanoseconds.
-    tasks: HashMap<String, (bool, i64)>,
+    /// The state of each assigned task, and its time in Unix nanoseconds.
+    tasks: HashMap<String, (TaskState, i64)>,
     unreported: Vec<String>,
     image_answers: Vec<ImageAnswer>,
     has_new_facts: bool,
@@ -306,18 +306,20 @@ impl SimulatedNode {
     fn apply(&mut self, change: AssignmentChange) {
         self.generation = change.generation;
         for removed in change.remove.iter().filter(|key| key.kind() == AssignmentKind::Task) {
-            self.traffic.running -= u64::from(self.tasks.remove(&removed.id).is_some_and(|(runs, _)| runs));
+            self.traffic.running -=
+                u64::from(self.tasks.remove(&removed.id).is_some_and(|(state, _)| state == TaskState::Running));
         }
         for kind in change.put.into_iter().filter_map(|item| item.kind) {
             match kind {
                 assignment::Kind::Task(assigned) => {
                     let Some(task) = assigned.task else { continue };
-                    let runs = task.desired_state() <= TaskState::Running;
-                    let ran = self.tasks.get(&task.id).map(|(ran, _)| *ran);
-                    if ran != Some(runs) {
-                        self.tasks.insert(task.id.clone(), (runs, unix_ns(SystemTime::now())));
+                    let state = task.desired_state().min(TaskState::Shutdown);
+                    let before = self.tasks.get(&task.id).map(|(before, _)| *before);
+                    if before != Some(state) {
+                        let (runs, ran) = (state == TaskState::Running, before == Some(TaskState::Running));
+                        self.tasks.insert(task.id.clone(), (state, unix_ns(SystemTime::now())));
                         self.traffic.starts += u64::from(runs);
-                        self.traffic.running = self.traffic.running + u64::from(runs) - u64::from(ran == Some(true));
+                        self.traffic.running = self.traffic.running + u64::from(runs) - u64::from(ran);
                         self.unreported.push(task.id);
                     }
                 }
@@ -335,17 +337,17 @@ impl SimulatedNode {
     fn take_report(&mut self, session_id: &str) -> ReportRequest {
         let ids = self.unreported.split_off(self.unreported.len().saturating_sub(REPORT_SIZE));
         let report = |task_id: String| {
-            let (runs, at_ns) = *self.tasks.get(&task_id)?;
-            let (state, message) = match runs {
-                true => (TaskState::Running, "started"),
-                false => (TaskState::Shutdown, "shutdown"),
-            };
+            let (state, at_ns) = *self.tasks.get(&task_id)?;
             let container_id = task_container_id(TaskId::new(&task_id));
             let status = TaskStatus {
                 at_ns,
                 state: state.into(),
-                message: message.to_owned(),
-                container: Some(ContainerStatus { container_id, pid: 1000, ..ContainerStatus::default() }),
+                message: state.word().to_owned(),
+                container: (state != TaskState::Ready).then(|| ContainerStatus {
+                    container_id,
+                    pid: 1000,
+                    ..ContainerStatus::default()
+                }),
                 ..TaskStatus::default()
             };
             Some(TaskStatusReport { task_id, status: Some(status), ..TaskStatusReport::default() })

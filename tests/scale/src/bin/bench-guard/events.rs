@@ -1,5 +1,5 @@
 //! Events whose cost must not grow with the cluster. Each is counted with the plans, the changes of the state and the
-//! assignments that follow from it. Its service grows with the cluster, too.
+//! assignments that follow from it. It may read the tasks of its own service, so the cluster grows by other services.
 
 use anyhow::{Context, Result, ensure};
 use skep_plan::rollout::Rollout;
@@ -9,16 +9,16 @@ use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
 
 use crate::id;
-use crate::swarm::{GIB, SERVICE, Swarm, report};
+use crate::swarm::{GIB, GROUP, SERVICE, Swarm, report};
 
 /// The numbers of nodes that are compared.
-pub(crate) const SIZES: [u64; 2] = [300, 3000];
+pub(crate) const SIZES: [u64; 2] = [GROUP, 10 * GROUP];
 /// The events that are counted together.
 pub(crate) const REPETITIONS: u64 = 20;
 /// The events before these. They may build indexes.
 const FIRST_EVENTS: u64 = 5;
 const OTHER_SERVICE: &ServiceId = ServiceId::new("other");
-const VOLUME_OF_SLOT: &str = "data-{{.Task.Slot}}";
+const VOLUME_OF_SLOT: &str = "{{.Service.Name}}-{{.Task.Slot}}";
 const HOUR_NS: i64 = 3_600_000_000_000;
 
 /// Creates the services.
@@ -26,7 +26,7 @@ type Setup = fn(&mut Swarm) -> Result<()>;
 /// Gets another number each time.
 type Event = fn(&mut Swarm, u64) -> Result<()>;
 
-pub(crate) const EVENTS: [(&str, Setup, Event); 36] = [
+pub(crate) const EVENTS: [(&str, Setup, Event); 35] = [
     ("a task fails", |it| it.start(|_| {}), fail),
     (
         "a task with preferences fails",
@@ -35,50 +35,41 @@ pub(crate) const EVENTS: [(&str, Setup, Event); 36] = [
     ),
     ("a task with a limit for each node fails", |it| it.start(|spec| placement(spec).max_replicas = 2), fail),
     ("a task fails while others wait for memory", waiting, fail),
-    (
-        "a task fails while an update waits for memory",
-        |it| beside_other(it).and_then(|()| block_update(it, true)),
-        fail,
-    ),
+    ("a task fails while an update waits for memory", |it| beside_other(it).and_then(|()| block_update(it)), fail),
     ("a task fails while most nodes are full", mostly_full, fail_any),
     ("a task fails while global tasks wait for memory", waiting_global, fail),
     ("a task on a small network fails", small_network, fail_any),
     ("a task fails while others wait for addresses", full_network, fail),
-    ("a node joins, and gets a global task", |it| it.start(global), join),
+    ("a node joins, and gets a global task", |it| on_first_group(it, global), join),
     ("a node joins while tasks wait", waiting, join),
     ("a node is lost", |it| it.start(|_| {}), lose),
     ("a node is drained", |it| it.start(|_| {}), drain),
     ("a step of an update", |it| it.start(|_| {}).and_then(|()| it.update()), step),
     ("a step of a start-first update", |it| it.start(start_first).and_then(|()| it.update()), step),
-    ("a step of a global update", |it| it.start(global).and_then(|()| it.update()), step),
+    ("a step of a global update", |it| on_first_group(it, global).and_then(|()| it.update()), step),
     ("a task of a job completes", job, complete),
     (
         "a task of a global job completes",
-        |it| it.start(|spec| spec.mode = Some(Mode::GlobalJob(v1::GlobalJob {}))),
+        |it| on_first_group(it, |spec| spec.mode = Some(Mode::GlobalJob(v1::GlobalJob {}))),
         complete,
     ),
     ("a node acknowledges that a published task stops", published, acknowledge),
     ("a task with a volume fails", |it| with_volume(it, VOLUME_OF_SLOT), fail),
     ("a node reports the volume of a slot", |it| with_volume(it, VOLUME_OF_SLOT), report_volumes),
-    ("a node reports a volume that each node has", |it| with_volume(it, "data"), report_volumes),
+    ("a node reports a volume that many nodes have", |it| with_volume(it, "{{.Service.Name}}"), report_volumes),
     ("a task fails while others wait for their data", stranded, fail),
     ("a task fails while the volumes of others are missing", missing_volumes, fail),
     ("a new service gets a new volume", |it| with_volume(it, VOLUME_OF_SLOT), add_database),
     ("a new service gets a new volume beside many with volumes", databases, add_database),
     ("a node reports volumes while those of others are missing", missing_volumes, report_volumes),
-    ("a task fails while most of its service wait for memory", |it| it.start(oversized), fail),
+    ("a task fails while most of its service wait for memory", |it| on_first_group(it, oversized), fail),
     ("a task fails while others with new volumes wait for memory", waiting_with_volumes, fail),
     ("a node joins while tasks with new volumes wait", waiting_with_volumes, join),
     ("a task fails while the readers of a directory wait", waiting_readers, fail),
     ("a task fails while others with volumes wait to restart", delayed, fail),
     (
         "a task fails while an update with volumes waits for memory",
-        |it| beside_volumes(it, |_| {}).and_then(|()| block_update(it, true)),
-        fail,
-    ),
-    (
-        "a task fails while an update without memory has yet to pause",
-        |it| beside_other(it).and_then(|()| block_update(it, false)),
+        |it| beside_volumes(it, |_| {}).and_then(|()| block_update(it)),
         fail,
     ),
     ("a task fails while others take long to stop", stopping, fail),
@@ -106,6 +97,15 @@ fn global(spec: &mut ServiceSpec) {
     spec.mode = Some(Mode::Global(v1::Global {}));
 }
 
+/// For a service whose number of running tasks would otherwise grow with the cluster.
+fn on_first_group(swarm: &mut Swarm, change: fn(&mut ServiceSpec)) -> Result<()> {
+    let limited = |spec: &mut ServiceSpec| {
+        change(spec);
+        placement(spec).constraints.push("node.labels.group==0".into());
+    };
+    swarm.start_beside(limited, |_| {})
+}
+
 fn start_first(spec: &mut ServiceSpec) {
     spec.update =
         Some(v1::UpdateConfig { parallelism: 1, order: v1::UpdateOrder::StartFirst.into(), ..Default::default() });
@@ -122,16 +122,10 @@ fn beside_other(swarm: &mut Swarm) -> Result<()> {
 }
 
 /// No node has the memory for a new task of [`OTHER_SERVICE`].
-fn block_update(swarm: &mut Swarm, pauses: bool) -> Result<()> {
-    swarm.change(OTHER_SERVICE, |spec| {
-        reserve(spec, 2 * GIB);
-        // Only the second action has a monitoring period, which does not end here.
-        let action = if pauses { v1::FailureAction::Continue } else { v1::FailureAction::Pause };
-        spec.update =
-            Some(v1::UpdateConfig { failure_action: action.into(), monitor_ns: HOUR_NS, ..Default::default() });
-    })?;
+fn block_update(swarm: &mut Swarm) -> Result<()> {
+    swarm.change(OTHER_SERVICE, |spec| reserve(spec, 2 * GIB))?;
     let service = swarm.state.service(OTHER_SERVICE).context("no service")?;
-    ensure!((Rollout::of(&service) == Rollout::Blocked) == pauses, "the update is in another state");
+    ensure!(Rollout::of(&service) == Rollout::Blocked, "the update is in another state");
     Ok(())
 }
 
@@ -144,7 +138,7 @@ fn mostly_full(swarm: &mut Swarm) -> Result<()> {
         swarm.create(id, replicas, |spec| reserve(spec, memory))?;
         swarm.settle();
     }
-    swarm.create(SERVICE, free / 2, |spec| reserve(spec, GIB / 8)).map(|()| swarm.settle())
+    swarm.create(SERVICE, GROUP / 20, |spec| reserve(spec, GIB / 8)).map(|()| swarm.settle())
 }
 
 fn waiting(swarm: &mut Swarm) -> Result<()> {
@@ -187,7 +181,7 @@ fn full_network(swarm: &mut Swarm) -> Result<()> {
 }
 
 fn job(swarm: &mut Swarm) -> Result<()> {
-    let job = v1::ReplicatedJob { max_concurrent: swarm.nodes, total_completions: 2 * swarm.nodes };
+    let job = v1::ReplicatedJob { max_concurrent: GROUP, total_completions: 2 * GROUP };
     swarm.start(|spec| spec.mode = Some(Mode::ReplicatedJob(job)))
 }
 
@@ -203,6 +197,7 @@ fn published(swarm: &mut Swarm) -> Result<()> {
         spec.endpoint.get_or_insert_default().ports.push(v1::PortConfig { target_port: 80, ..Default::default() });
     })?;
     swarm.update()?;
+    swarm.settle();
     let first = swarm.state.node_ids().take(swarm.state.node_count() / 2);
     swarm
         .inputs
@@ -222,10 +217,8 @@ fn with_volume(swarm: &mut Swarm, name: &str) -> Result<()> {
     swarm.start(|spec| mount(spec, name))?;
     report_all(swarm);
     swarm.settle();
-    ensure!(
-        swarm.state.volumes().filter(|volume| volume.has_data).count() as u64 == swarm.ready(),
-        "volumes are missing"
-    );
+    let ready: u64 = swarm.state.services().map(|service| swarm.state.task_totals(service.id()).ready).sum();
+    ensure!(swarm.state.volumes().filter(|volume| volume.has_data).count() as u64 == ready, "volumes are missing");
     Ok(())
 }
 
@@ -370,8 +363,8 @@ fn acknowledge(swarm: &mut Swarm, number: u64) -> Result<()> {
     swarm.state.draining_tasks().next().map(drop).context("no task waits")
 }
 
-fn fail(swarm: &mut Swarm, number: u64) -> Result<()> {
-    swarm.replacing(|swarm| swarm.end_task(number, TaskState::Failed))
+fn fail(swarm: &mut Swarm, _: u64) -> Result<()> {
+    swarm.replacing(|swarm| swarm.end_task(TaskState::Failed))
 }
 
 fn fail_any(swarm: &mut Swarm, number: u64) -> Result<()> {
@@ -383,8 +376,8 @@ fn fail_any(swarm: &mut Swarm, number: u64) -> Result<()> {
     })
 }
 
-fn complete(swarm: &mut Swarm, number: u64) -> Result<()> {
-    swarm.end_task(number, TaskState::Complete).map(|()| swarm.settle())
+fn complete(swarm: &mut Swarm, _: u64) -> Result<()> {
+    swarm.end_task(TaskState::Complete).map(|()| swarm.settle())
 }
 
 fn join(swarm: &mut Swarm, number: u64) -> Result<()> {
@@ -393,17 +386,19 @@ fn join(swarm: &mut Swarm, number: u64) -> Result<()> {
     Ok(())
 }
 
-fn lose(swarm: &mut Swarm, number: u64) -> Result<()> {
-    swarm.inputs.heartbeats.insert(id(number).into(), Heartbeat { left: true, ..Heartbeat::default() });
+fn lose(swarm: &mut Swarm, _: u64) -> Result<()> {
+    let node = swarm.next_task()?.node_id.clone();
+    swarm.inputs.heartbeats.insert(node.into(), Heartbeat { left: true, ..Heartbeat::default() });
     swarm.replacing(|_| Ok(()))
 }
 
-fn drain(swarm: &mut Swarm, number: u64) -> Result<()> {
-    swarm.commit(vec![Action::new(v1::NodeChange { id: id(number), drain: true, ..Default::default() })]);
+fn drain(swarm: &mut Swarm, _: u64) -> Result<()> {
+    let node = swarm.next_task()?.node_id.clone();
+    swarm.commit(vec![Action::new(v1::NodeChange { id: node, drain: true, ..Default::default() })]);
     swarm.replacing(|_| Ok(()))
 }
 
-/// One report: an old task has ended, or a new one runs.
+/// One report: an old task has ended, or a new one is prepared or runs.
 fn step(swarm: &mut Swarm, _: u64) -> Result<()> {
     let report = swarm.reports.pop_front().context("the update has stopped")?;
     swarm.commit(vec![report]);

@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 use std::hint::black_box;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use skep_plan::assignment::Delta;
 use skep_plan::{Heartbeat, Inputs, Planner, validate};
 use skep_proto::formats::WIRE;
-use skep_proto::id::{NodeId, ServiceId};
+use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{self, Action, ServiceSpec, TaskState};
@@ -18,6 +19,8 @@ use crate::{id, node};
 
 /// The service to which events happen.
 pub(crate) const SERVICE: &ServiceId = ServiceId::new("service");
+/// The cluster has one service like [`SERVICE`] for so many nodes.
+pub(crate) const GROUP: u64 = 300;
 /// The memory of each node.
 pub(crate) const GIB: i64 = 1 << 30;
 
@@ -88,10 +91,12 @@ impl Swarm {
 
     pub(crate) fn add_nodes(&mut self, numbers: std::ops::Range<u64>) {
         let resources = Some(v1::Resources { memory_bytes: GIB, ..Default::default() });
-        let description = Some(v1::NodeDescription { resources, ..Default::default() });
+        let description = Some(v1::NodeDescription { resources, wire_version: WIRE, ..Default::default() });
         let add = |number| {
             self.inputs.heartbeats.insert(id(number).into(), Heartbeat::default());
-            let labels = [("zone".to_owned(), (number % 3).to_string())].into();
+            // Nodes that join later belong to the first group.
+            let labels = [("zone", number % 3), ("group", number % self.nodes / GROUP)];
+            let labels = labels.map(|(name, value)| (name.to_owned(), value.to_string())).into();
             let spec = v1::NodeSpec {
                 annotations: Some(v1::Annotations { labels, ..Default::default() }),
                 ..Default::default()
@@ -121,9 +126,23 @@ impl Swarm {
         Ok(())
     }
 
-    /// Starts [`SERVICE`], with more tasks than nodes.
-    pub(crate) fn start(&mut self, change: impl FnOnce(&mut ServiceSpec)) -> Result<()> {
-        self.create(SERVICE, self.nodes * 11 / 10, change)?;
+    /// Starts [`SERVICE`] and others like it. Together they have more tasks than the cluster has nodes.
+    pub(crate) fn start(&mut self, change: impl Fn(&mut ServiceSpec)) -> Result<()> {
+        self.start_beside(&change, &change)
+    }
+
+    /// Like [`Self::start`], but the other services differ from [`SERVICE`].
+    pub(crate) fn start_beside(
+        &mut self,
+        change: impl FnOnce(&mut ServiceSpec),
+        others: impl Fn(&mut ServiceSpec),
+    ) -> Result<()> {
+        let replicas = GROUP * 11 / 10;
+        self.create(SERVICE, replicas, change)?;
+        self.settle();
+        for number in 1..self.nodes / GROUP {
+            self.create(ServiceId::new(&format!("copy{number}")), replicas, &others)?;
+        }
         self.settle();
         ensure!(self.ready() > 0, "no task runs");
         Ok(())
@@ -150,14 +169,15 @@ impl Swarm {
         self.state.pending_tasks().next().map(drop).context("no task waits")
     }
 
-    /// Ends a task of a node.
-    pub(crate) fn end_task(&mut self, node: u64, state: TaskState) -> Result<()> {
-        let task = self
-            .state
-            .tasks_of_node(NodeId::new(&id(node)))
-            .find(|task| task.is_ready() && task.service_id() == SERVICE)
-            .cloned();
-        self.commit(vec![report(&*task.context("the node has no task")?, state)]);
+    /// A running task of [`SERVICE`] whose slot no event has affected yet.
+    pub(crate) fn next_task(&self) -> Result<Arc<v1::Task>> {
+        let mut tasks = self.state.tasks_of_service(SERVICE);
+        tasks.find(|task| task.is_ready() && task.replaces.is_none()).cloned().context("no task is left")
+    }
+
+    pub(crate) fn end_task(&mut self, state: TaskState) -> Result<()> {
+        let task = self.next_task()?;
+        self.commit(vec![report(&task, state)]);
         Ok(())
     }
 
@@ -171,7 +191,13 @@ impl Swarm {
     }
 }
 
+/// Hardly any time passes here, so a task is proven as soon as it runs.
 pub(crate) fn report(task: &v1::Task, state: TaskState) -> Action {
     let status = Some(v1::TaskStatus { state: state.into(), ..Default::default() });
-    Action::new(v1::TaskChange { id: task.id.clone(), status, ..Default::default() })
+    Action::new(v1::TaskChange {
+        id: task.id.clone(),
+        status,
+        proven: state == TaskState::Running,
+        ..Default::default()
+    })
 }
