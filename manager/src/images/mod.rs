@@ -87,7 +87,7 @@ impl Images {
     /// Selects the images that the swarm uses. The answer includes each deployment that was acknowledged before.
     pub(crate) async fn used(&self, mut images: ImageReferences) -> Result<ImageReferences, Status> {
         self.control.raft.read_barrier(QUORUM_TIMEOUT).await.map_err(crate::control::raft_error)?;
-        let used = skep_plan::images::used(&self.control.store.view().state);
+        let used = skep_plan::images::protected(&self.control.store.view().state);
         images.references.retain(|reference| used.contains(reference));
         Ok(images)
     }

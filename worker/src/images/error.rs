@@ -47,7 +47,7 @@ impl FetchError {
         causes.filter_map(|cause| cause.downcast_ref::<io::Error>()).find(is_full)
     }
 
-    /// The message of a task or an update that needs the image.
+    /// The message of a task or a deployment that needs the image.
     pub(crate) fn explain(&self, image: &str) -> String {
         match self.full_disk() {
             Some(why) => format!(

@@ -1,4 +1,4 @@
-//! Gets the images that managers ask for without a task: those of the next tasks of updates, and second copies of
+//! Gets the images that managers ask for without a task: those of services that take over data, and second copies of
 //! images that no registry has.
 
 use std::collections::BTreeMap;
@@ -56,9 +56,8 @@ pub(crate) async fn answer(images: Arc<Images>, mut assigned: watch::Receiver<Ar
 async fn fetch(images: Arc<Images>, request: ImageRequest) -> ImageAnswer {
     for image in &request.images {
         if let Err(error) = Box::pin(images.ensure(image)).await {
-            tracing::warn!(image = image.image, %error, "the image of an update is not available");
-            let disk_full = error.full_disk().is_some();
-            return ImageAnswer { request_id: request.id.clone(), error: error.explain(&image.image), disk_full };
+            tracing::warn!(image = image.image, %error, "the image of a deployment is not available");
+            return ImageAnswer { request_id: request.id.clone(), error: error.explain(&image.image) };
         }
     }
     ImageAnswer { request_id: request.id, ..ImageAnswer::default() }

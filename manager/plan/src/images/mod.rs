@@ -12,6 +12,7 @@ use skep_proto::v1::{ContainerSpec, NamedImage, NodeState, ServiceSpec};
 use skep_state::State;
 
 use crate::nodes::node_state;
+use crate::rollout::Rollout;
 
 /// The digits of an id or a digest that lists show.
 const SHORT_DIGITS: usize = 12;
@@ -26,6 +27,15 @@ pub fn used(state: &State) -> BTreeSet<String> {
     containers.flat_map(references).collect()
 }
 
+/// The images that no prune may remove: the [`used`] ones, and those of slots that a rollout has not reached. Their
+/// restarts and held successors may have any earlier specification.
+pub fn protected(state: &State) -> BTreeSet<String> {
+    let unfinished = state.services().filter(|service| Rollout::of(service) != Rollout::Done);
+    let tasks = unfinished.flat_map(|service| state.tasks_of_service(service.id())).filter(|task| task.in_service());
+    let specs = tasks.filter_map(|task| state.spec_of(task));
+    specs.flat_map(|spec| references(spec.container())).chain(used(state)).collect()
+}
+
 /// The digest of each image of a container, or else its name.
 pub fn references(container: &ContainerSpec) -> impl Iterator<Item = String> + use<> {
     let reference =
@@ -34,7 +44,7 @@ pub fn references(container: &ContainerSpec) -> impl Iterator<Item = String> + u
 }
 
 /// Whether a node may get an image from other nodes. Managers may get all images. A worker gets those of its tasks,
-/// those of the tasks that an update or a move is about to give it, and those of which it keeps a copy.
+/// those of the tasks that a handover or a move is about to give it, and those of which it keeps a copy.
 pub fn may_get(state: &State, node_id: &NodeId, digest: &str) -> bool {
     let has_digest = |container: &ContainerSpec| references(container).any(|reference| reference == digest);
     let is_copy = |name: &String| name.split_once('@').is_some_and(|(_, of_copy)| of_copy == digest);

@@ -47,10 +47,9 @@ pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
 
 /// An answer only counts for a request that its sender got, so its id needs no further check.
 fn checked_image_answers(answers: Vec<ImageAnswer>) -> Vec<ImageAnswer> {
-    let check = |ImageAnswer { request_id, error, disk_full }| ImageAnswer {
+    let check = |ImageAnswer { request_id, error }| ImageAnswer {
         request_id: text::line(&request_id, MAX_REQUEST_ID),
         error: text::line(&error, MAX_FAULT_CHARS),
-        disk_full,
     };
     answers.into_iter().take(MAX_IMAGE_ANSWERS).map(check).collect()
 }

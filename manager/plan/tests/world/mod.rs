@@ -410,7 +410,7 @@ impl World {
             if self.missing_images.contains(image) {
                 answer.error = format!("No such image: {image}");
             } else if worker.no_room_for_images && !worker.images.contains(image) {
-                (answer.error, answer.disk_full) = ("the node's disk is full".into(), true);
+                answer.error = "the node's disk is full".into();
             } else {
                 worker.images.insert(image.clone());
             }

@@ -212,11 +212,18 @@ impl TaskSteps for NodeSteps {
 }
 
 impl Containers {
-    /// Returns an image, and fetches it if this node lacks it. Each error rejects the task.
+    /// Returns an image, and fetches it if this node lacks it or one of its layers. Each error rejects the task.
     async fn fetch_image(&self, task: &AssignedTask, spec: &ContainerSpec) -> Result<Image> {
         let name = skep_proto::image::pinned(spec);
         let mut found = self.image(by_source(&name)).await;
-        if let Err(Error::NotFound { .. }) = found {
+        let is_missing = match &found {
+            Ok(image) => {
+                let (store, id) = (Arc::clone(&self.0.images), image.id.clone());
+                tokio::task::spawn_blocking(move || store.layers(&id).is_err()).await?
+            }
+            Err(error) => matches!(error, Error::NotFound { .. }),
+        };
+        if is_missing {
             tokio::select! {
                 biased;
                 error = self.disk_shortage(), if task.container.spares_disk() => return Err(error),
