@@ -164,6 +164,7 @@ impl Op {
                     networks: at.filter(|_| !quiet).map(|n| address("w0", &ip(n))).into_iter().collect(),
                     drain: drain && !quiet,
                     reporter_node_id: reporter.map(|n| format!("n{n}")).unwrap_or_default(),
+                    ..TaskChange::default()
                 })
             }
             Self::Node { id, attach, detach } => {
