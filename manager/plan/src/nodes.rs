@@ -198,9 +198,9 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
         _ => silence > timeout,
     };
     let locked_out = inputs.locked_out.get(node.id()).filter(|_| is_silent && !left && answer == PortAnswer::Accepted);
-    if let Some(message) = locked_out.filter(|message| **message != node.status().message).cloned() {
-        let state = NodeState::Down.into();
-        set_status(draft, node, NodeStatus { state, message, machine_answers: true, ..NodeStatus::default() });
+    if let Some((cause, message)) = locked_out.filter(|(_, message)| *message != node.status().message).cloned() {
+        let (state, cause) = (NodeState::Down.into(), cause.into());
+        set_status(draft, node, NodeStatus { state, message, machine_answers: true, cause, ..NodeStatus::default() });
         return Some(now);
     }
     let (state, cause) = match node_state(node) {
@@ -362,7 +362,7 @@ pub(crate) fn is_silent(node: &Node) -> bool {
 /// The message of a status with this cause.
 fn explanation(cause: DownCause) -> &'static str {
     match cause {
-        DownCause::Unspecified => "",
+        DownCause::Unspecified | DownCause::CertificateExpired | DownCause::ClockDiffers => "",
         DownCause::Silence => "heartbeat failure",
         DownCause::DaemonStopped => "its daemon does not run",
         DownCause::NeverConnected => "has a certificate and never connected",
@@ -376,6 +376,11 @@ pub(crate) fn down_cause(node: &Node) -> DownCause {
     match (node.status().cause(), node.status().message.as_str()) {
         (DownCause::Unspecified, WIRE_5_LEFT) => DownCause::Left,
         (DownCause::Unspecified, WIRE_5_OTHER_SWARM) => DownCause::OtherSwarm,
+        (DownCause::Unspecified, of_wire_5) => match NodeProblem::of_message(of_wire_5) {
+            Some(NodeProblem::CertificateExpired) => DownCause::CertificateExpired,
+            Some(NodeProblem::ClockDiffers) => DownCause::ClockDiffers,
+            Some(NodeProblem::Slow) | None => DownCause::Unspecified,
+        },
         (cause, _) => cause,
     }
 }

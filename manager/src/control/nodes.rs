@@ -8,8 +8,8 @@ use skep_plan::nodes::NO_HEARTBEAT_YET;
 use skep_plan::validate;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{
-    Action, Empty, GetRequest, ListNodesRequest, ListNodesResponse, Node, NodeState, ObjectKind, RemoveNodeRequest,
-    Role, UpdateNodeRequest,
+    Action, Empty, GetRequest, ListNodesRequest, ListNodesResponse, Node, NodeRemark, NodeState, ObjectKind,
+    RemoveNodeRequest, Role, UpdateNodeRequest,
 };
 use skep_state::State;
 use tonic::{Code, Status};
@@ -203,6 +203,7 @@ fn show(control: &Control, node: &Node) -> Node {
         && control.liveness.awaits(node.id())
     {
         NO_HEARTBEAT_YET.clone_into(&mut status.message);
+        status.set_remark(NodeRemark::NoHeartbeatYet);
     }
     let is_self = node.raft_id() == Some(control.raft.id());
     if let Some(status) = &mut shown.status
@@ -211,11 +212,14 @@ fn show(control: &Control, node: &Node) -> Node {
         && let Some(message) = control.clocks.node_message(node, is_self)
     {
         status.message = message;
+        status.set_remark(NodeRemark::ClockDiffers);
     }
     if let Some(manager) = &mut shown.manager {
         if is_self && let Some(successor) = control.successor() {
             let Hinted { message, hint } = successor.conflict();
-            shown.status.get_or_insert_default().message = format!("{message}; {hint}");
+            let status = shown.status.get_or_insert_default();
+            status.set_remark(NodeRemark::Conflict);
+            status.message = format!("{message}; {hint}");
         }
         let leader = control.raft.leadership().borrow().leader.as_ref().map(|l| l.id);
         manager.leader = leader == Some(manager.raft_id);

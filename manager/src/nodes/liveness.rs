@@ -9,7 +9,7 @@ use imbl::OrdMap;
 use parking_lot::Mutex;
 use skep_plan::{Heartbeat, Inputs, LeaderTime};
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::{Node, NodeBeat, NodeState, PortAnswer};
+use skep_proto::v1::{DownCause, Node, NodeBeat, NodeState, PortAnswer};
 use skep_state::Pair;
 use tokio::sync::watch;
 
@@ -33,7 +33,7 @@ pub struct Liveness {
     /// How nodes without heartbeats answer a TCP connection; see `silent_nodes`.
     answers: Mutex<OrdMap<OwnedNodeId, PortAnswer>>,
     /// See [`Inputs::locked_out`].
-    locked_out: Mutex<OrdMap<OwnedNodeId, String>>,
+    locked_out: Mutex<OrdMap<OwnedNodeId, (DownCause, String)>>,
     /// See [`Inputs::disconnected`]. Followers keep this, too.
     disconnected: Mutex<OrdMap<OwnedNodeId, LeaderTime>>,
     changed: watch::Sender<u64>,
@@ -93,7 +93,7 @@ impl Liveness {
     }
 
     /// Stores why a silent node whose daemon runs can't open a session. `None`: no reason is known.
-    pub fn set_locked_out(&self, id: &NodeId, reason: Option<String>) {
+    pub fn set_locked_out(&self, id: &NodeId, reason: Option<(DownCause, String)>) {
         let before = match reason.clone() {
             Some(reason) => self.locked_out.lock().insert(id.to_owned(), reason),
             None => self.locked_out.lock().remove(id),

@@ -19,8 +19,8 @@ use skep_common::timer;
 use skep_plan::cluster::clocks::Verdict;
 use skep_plan::{Inputs, defaults};
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, Role, action};
+use skep_proto::v1::{DownCause, peers_client::PeersClient};
 use skep_state::State;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -256,7 +256,7 @@ async fn check_certificate(control: &Control, node: &Node) {
     let Some(cluster) = control.store.view().state.cluster() else { return };
     let is_disputed = matches!(control.clocks.verdict(), Verdict::Disputed(_));
     let lockout = Lockout::of(clock, control.clocks.now(), is_disputed, cluster.certificate_lifetime());
-    control.liveness.set_locked_out(node.id(), lockout.map(|lockout| lockout.message(node.spec().role())));
+    control.liveness.set_locked_out(node.id(), lockout.map(|it| (it.cause(), it.message(node.spec().role()))));
 }
 
 /// Why a node whose daemon runs can't open a session.
@@ -279,6 +279,13 @@ impl Lockout {
             return Some(Self::Expired(expiry));
         }
         (is_expired_there || is_far_ahead && !is_disputed).then_some(Self::ClockAhead)
+    }
+
+    fn cause(self) -> DownCause {
+        match self {
+            Self::Expired(_) => DownCause::CertificateExpired,
+            Self::ClockAhead => DownCause::ClockDiffers,
+        }
     }
 
     /// The message of the node's status. It has no current time, because each change is a log entry.

@@ -13,8 +13,8 @@ use skep_proto::id::{NodeId, OwnedNodeId, ServiceId, TaskId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
 use skep_proto::v1::{
-    Availability, ConditionKind, DiskFault, DiskState, DownCause, LimitFault, Node, NodeFault, NodeState, OverlayFault,
-    Severity,
+    Availability, ConditionKind, DiskFault, DiskState, DownCause, LimitFault, Node, NodeFault, NodeRemark, NodeState,
+    OverlayFault, Severity,
 };
 use skep_state::State;
 use skep_state::subnet::{parse_subnet, subnets_of};
@@ -25,7 +25,7 @@ use crate::allocate::uses_ingress;
 use crate::defaults;
 use crate::facts::{NodeReport, hindrance_of, report};
 use crate::membership::family_conflict;
-use crate::nodes::{NO_HEARTBEAT_YET, down_cause, has_left};
+use crate::nodes::{down_cause, has_left};
 
 /// How a condition of a node harms the tasks that run there.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -167,10 +167,10 @@ fn absence(node: &Node) -> Option<(Finding, Option<Danger>)> {
             (found.hint(on(node, "systemctl start skep")), Some(Danger::Silence))
         }
         NodeState::Down => {
-            let kind = match NodeProblem::of_message(&status.message) {
-                Some(NodeProblem::CertificateExpired) => ConditionKind::CertificateExpired,
-                Some(NodeProblem::ClockDiffers) => ConditionKind::ClockDiffers,
-                Some(NodeProblem::Slow) | None => ConditionKind::Down,
+            let kind = match down_cause(node) {
+                DownCause::CertificateExpired => ConditionKind::CertificateExpired,
+                DownCause::ClockDiffers => ConditionKind::ClockDiffers,
+                _ => ConditionKind::Down,
             };
             let is_drained = node.spec().availability() == Availability::Drain;
             let hint = match &node.manager {
@@ -196,12 +196,12 @@ fn absence(node: &Node) -> Option<(Finding, Option<Danger>)> {
 /// What the leader says about a node that is ready.
 fn remark(node: &Node, observed: &Observations) -> Option<Finding> {
     let message = &node.status().message;
-    let is_conflict = observed.conflict.as_ref().is_some_and(|conflict| message.starts_with(&conflict.message));
-    let (kind, hint) = match NodeProblem::of_message(message) {
-        _ if message.is_empty() || is_conflict => return None,
-        _ if message == NO_HEARTBEAT_YET => (ConditionKind::NotReported, "skep node ls".to_owned()),
-        Some(NodeProblem::ClockDiffers) => (ConditionKind::ClockDiffers, on(node, "timedatectl set-ntp true")),
-        _ => (ConditionKind::Misconfigured, on(node, "skep info")),
+    let (kind, hint) = match node.status().remark() {
+        _ if message.is_empty() => return None,
+        NodeRemark::Conflict if observed.conflict.is_some() => return None,
+        NodeRemark::NoHeartbeatYet => (ConditionKind::NotReported, "skep node ls".to_owned()),
+        NodeRemark::ClockDiffers => (ConditionKind::ClockDiffers, on(node, "timedatectl set-ntp true")),
+        NodeRemark::Conflict | NodeRemark::Unspecified => (ConditionKind::Misconfigured, on(node, "skep info")),
     };
     Some(finding(node, kind, &format!(": {message}")).hint(hint))
 }

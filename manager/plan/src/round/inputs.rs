@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 use skep_proto::id::OwnedNodeId;
-use skep_proto::v1::PortAnswer;
+use skep_proto::v1::{DownCause, PortAnswer};
 
 /// A moment of the leader's monotonic clock: the time since its manager started. It can't be compared with the times in
 /// the state.
@@ -46,7 +46,7 @@ pub struct Inputs {
     /// Answers of the hosts of nodes that send no heartbeats, by node id.
     pub answers: OrdMap<OwnedNodeId, PortAnswer>,
     /// Why nodes whose daemons run can't open a session, by node id: a message for users.
-    pub locked_out: OrdMap<OwnedNodeId, String>,
+    pub locked_out: OrdMap<OwnedNodeId, (DownCause, String)>,
     /// When this manager learned that a node is disconnected, by node id. Known since before it was elected, if it was
     /// a manager then.
     pub disconnected: OrdMap<OwnedNodeId, LeaderTime>,
