@@ -12,11 +12,13 @@ use std::time::Duration;
 use skep_common::labels::{Autoscaling, LoadGoals};
 use skep_proto::id::{NodeId, OwnedNodeId, StackId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ScalingStep, Service, ServiceSpec, Task, UpdateState};
+use skep_proto::v1::{ScalingStep, Service, ServiceSpec, Task};
 use skep_state::State;
 
 use crate::conditions::listed_services;
 use crate::nodes::{is_lost, is_unreachable};
+use crate::proof;
+use crate::rollout::Rollout;
 
 /// The length of a period: the interval at which nodes measure.
 pub const PERIOD: Duration = Duration::from_secs(10);
@@ -96,15 +98,14 @@ fn settled_tasks<'a>(state: &'a State, service: &'a Service, replicas: u64) -> O
     let stack = service.spec().annotations().stack().and_then(|name| state.stack(StackId::new(name)));
     let is_changing = stack.is_some_and(|stack| stack.deploying().is_some())
         || service.is_yielding()
-        || !matches!(
-            service.update_status().state(),
-            UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted
-        );
+        || Rollout::of(service) != Rollout::Done;
     let (mut working, mut unplaced) = (Vec::new(), 0);
     for task in state.tasks_of_service(service.id()).filter(|task| task.in_service()) {
         match task.node_id() {
+            // Its predecessor stands for the slot.
+            None if task.is_held() => {}
             None => unplaced += 1,
-            Some(_) if task.is_ready() && !is_lost(state, task) => working.push(task.as_ref()),
+            Some(_) if proof::serves(task) && !is_lost(state, task) => working.push(task.as_ref()),
             Some(_) => return None,
         }
     }

@@ -6,17 +6,18 @@ use std::sync::Arc;
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    JobRun, JobRunState, NodeState, Service, ServiceProgress, Task, TaskProgress, TaskState, UpdateState, service_spec,
+    JobRun, JobRunState, NodeState, Service, ServiceProgress, Task, TaskProgress, TaskState, service_spec,
 };
 use skep_state::State;
 
+use crate::facts::is_stuck;
 use crate::nodes::{is_silent, node_state};
 use crate::orchestrate::target::Target;
 use crate::orchestrate::unplaced::unplaced_tasks;
 use crate::orchestrate::{restart, runs};
-use crate::proof;
 use crate::rollout::{self, Rollout};
 use crate::round::slot_key::SlotKey;
+use crate::{defaults, proof};
 
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
 const MAX_TASKS: usize = 20;
@@ -29,9 +30,16 @@ pub fn shown_state(task: &Task) -> TaskState {
     }
 }
 
-/// Whether a task gets traffic although its node reports an error, such as that none of its published ports is open.
-pub(crate) fn serves_with_error(task: &Task) -> bool {
-    task.is_ready() && !error_of(task).is_empty()
+/// Like [`of`], for a client that waits for a change. Tasks that the change keeps have their proofs already, but their
+/// nodes need time to apply it, and to probe other ports.
+pub fn of_change(state: &State, service: &Service, now: UnixTime) -> ServiceProgress {
+    let mut progress = of(state, service);
+    let period = rollout::config(service).monitor().min(defaults::MONITOR);
+    let is_recent = now.checked_since(UnixTime::from_ns(service.revision_ns)).is_some_and(|age| age < period);
+    if is_recent && progress.converged && progress.running > progress.completed {
+        (progress.converged, progress.monitoring) = (false, true);
+    }
+    progress
 }
 
 /// The progress of a service. Tasks that an update has to replace do not count.
@@ -44,10 +52,9 @@ pub fn of(state: &State, service: &Service) -> ServiceProgress {
     }
     if service.is_yielding() {
         progress.stopped = format!("service {} {}", service.name(), yielding(service));
-        progress.converged = false;
+        (progress.converged, progress.monitoring) = (false, false);
     }
     progress.revision = if service.failed_revision == 0 { service.revision } else { service.failed_revision };
-    progress.converged &= !service.rebalancing;
     progress
 }
 
@@ -102,23 +109,19 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     if service.is_global() && !service.is_job() && !progress.converged {
         progress.wanted += outdated_nodes(&tasks, &outdated, is_up);
     }
-    let held = tasks.iter().filter(|task| task.is_held() && !progress.converged);
-    for task in held.take(MAX_TASKS.saturating_sub(progress.tasks.len())) {
-        let slot = if task.slot == 0 { progress.tasks.len() as u64 + 1 } else { task.slot };
-        progress.tasks.push(TaskProgress {
-            slot,
-            state: task.status().state,
-            error: error_of(task).to_owned(),
-            ..TaskProgress::default()
-        });
+    progress.converged = progress.converged && !service.rebalancing && !has_surplus(state, service, &tasks);
+    if !progress.converged && progress.wanted <= MAX_TASKS as u64 {
+        add_held(&mut progress.tasks, service, &tasks);
     }
     // A global service wants as many tasks as it has, so their numbers do not show that one is missing.
     if progress.stopped.is_empty() && (!progress.converged || service.is_global()) {
         progress.unplaced = unplaced_tasks(state, service);
         progress.converged &= progress.unplaced.is_empty();
     }
-    let is_unproven = |task: &&&Task| task.is_ready() && !proof::is_proven(task) && task.node_id().is_some_and(is_up);
-    for task in tasks.iter().filter(is_unproven).filter(|_| progress.converged) {
+    let is_settled = progress.converged || !progress.unplaced.is_empty();
+    let is_unproven =
+        |task: &&&Task| proof::serves(task) && !proof::is_proven(task) && task.node_id().is_some_and(is_up);
+    for task in tasks.iter().filter(|task| is_settled && is_unproven(task)) {
         progress.monitoring = true;
         if state.node_of(task).is_some_and(|node| is_silent(&node)) {
             let error = "its node does not report whether it still runs".to_owned();
@@ -130,10 +133,35 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     progress
 }
 
-/// The number of nodes on which the update of a global service has not created a task yet.
+/// Whether a task still runs in a slot that the service has given up, on a node that is expected to report its end.
+fn has_surplus(state: &State, service: &Service, current: &[&Task]) -> bool {
+    let slots: BTreeSet<_> = current.iter().copied().filter(|task| task.in_service()).map(SlotKey::of).collect();
+    let mut placed = state.tasks_of_service(service.id()).filter(|task| !task.job && task.occupies_node());
+    placed.any(|task| {
+        !slots.contains(&SlotKey::of(task))
+            && state.node_of(task).is_some_and(|node| node_state(&node) == NodeState::Ready && !is_silent(&node))
+            && !is_stuck(state, service, task)
+    })
+}
+
+/// Shows held successors in the place of their predecessors. A running rollout may still find room for a blocked one.
+fn add_held(shown: &mut Vec<TaskProgress>, service: &Service, tasks: &[&Task]) {
+    let is_running = Rollout::of(service) == Rollout::Running;
+    let held = tasks.iter().filter(|task| task.is_held() && task.in_service());
+    for task in held.filter(|task| !(is_running && task.is_blocked())).take(MAX_TASKS) {
+        let slot = if task.slot == 0 { shown.len() as u64 + 1 } else { task.slot };
+        let error = error_of(task).to_owned();
+        shown.retain(|other| other.slot != slot);
+        shown.push(TaskProgress { slot, state: task.status().state, error, name: String::new() });
+    }
+    shown.sort_by_key(|task| task.slot);
+    shown.truncate(MAX_TASKS);
+}
+
+/// The number of nodes on which the update of a global service has not started a task yet.
 fn outdated_nodes(tasks: &[&Task], outdated: &[&Arc<Task>], is_up: impl Fn(&NodeId) -> bool) -> u64 {
     let updated: BTreeSet<&NodeId> =
-        tasks.iter().filter(|task| task.in_service()).filter_map(|task| task.node_id()).collect();
+        tasks.iter().filter(|task| task.in_service() && !task.is_held()).filter_map(|task| task.node_id()).collect();
     let nodes = outdated.iter().filter(|task| task.occupies_node()).filter_map(|task| task.node_id());
     nodes.filter(|node| is_up(node) && !updated.contains(node)).collect::<BTreeSet<_>>().len() as u64
 }
@@ -157,13 +185,11 @@ fn paused(what: &str, message: &str) -> String {
 }
 
 fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, has_nodes: bool) -> ServiceProgress {
-    let (state, message) = (service.update_status().state(), &service.update_status().message);
+    let (state, message) = (Rollout::of(service), &service.update_status().message);
     let (finished, live) = (finished(service, tasks), live(tasks, is_up));
     let failed = finished.iter().find(|task| task.observed() != TaskState::Complete);
-    let waits = Rollout::of(service) == Rollout::Blocked;
     let stopped = match (state, failed) {
-        (UpdateState::Paused, _) if !waits => paused("update", message),
-        (UpdateState::RollbackPaused, _) if !waits => paused("rollback", message),
+        (Rollout::Paused, _) => paused(if rollout::is_rollback(service) { "rollback" } else { "update" }, message),
         (_, Some(task)) => {
             format!("a task failed and the restart policy does not start it again: {}", error_of(task))
         }
@@ -182,10 +208,10 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
         // A global service has not converged before its tasks are created.
         _ => (present, present > 0 || !has_nodes),
     };
-    let updating = waits || matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
+    let updating = state.is_active();
     let succeeded = !service.is_job() || live.is_empty();
     let converged = stopped.is_empty() && running == wanted && present == wanted && created && !updating && succeeded;
-    let shown: Vec<&Task> = live.into_iter().filter(|task| !converged || serves_with_error(task)).collect();
+    let shown: Vec<&Task> = live.into_iter().filter(|task| !converged || proof::has_closed_ports(task)).collect();
     ServiceProgress {
         wanted,
         running,
@@ -205,7 +231,7 @@ fn error_of(task: &Task) -> &str {
 
 /// The tasks that should run, except those on nodes that are down.
 fn live<'a>(tasks: &[&'a Task], is_up: impl Fn(&NodeId) -> bool) -> Vec<&'a Task> {
-    let wanted = tasks.iter().filter(|task| task.desired_state() == TaskState::Running);
+    let wanted = tasks.iter().filter(|task| task.desired_state() == TaskState::Running && !task.withdrawn);
     wanted.filter(|task| task.node_id().is_none_or(&is_up)).copied().collect()
 }
 
@@ -259,7 +285,7 @@ fn summarize(live: &[&Task], all: &[&Task], wanted: u64) -> Vec<TaskProgress> {
 mod tests {
     use skep_proto::v1::{
         Global, Meta, Replicated, RestartCondition, RestartHistory, RestartPolicy, ServiceSpec, TaskSpec, TaskStatus,
-        UpdateStatus,
+        UpdateState, UpdateStatus,
     };
 
     use super::*;

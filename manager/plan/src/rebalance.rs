@@ -13,7 +13,7 @@ use std::time::Duration;
 use prost::Message;
 use skep_proto::id::{OwnedServiceId, TaskId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, Node, Service, ServiceMoves, Task, TaskMove, TaskState, UpdateState, service_spec::Mode};
+use skep_proto::v1::{Action, Node, Service, ServiceMoves, Task, TaskMove, TaskState, service_spec::Mode};
 use skep_state::State;
 
 use crate::defaults;
@@ -21,7 +21,7 @@ use crate::orchestrate::target::is_current;
 use crate::rollout::Rollout;
 use crate::round::dirty::{DirtyObjects, affects_tasks};
 use crate::round::draft::{Draft, PROVISIONAL};
-use crate::schedule;
+use crate::{proof, schedule};
 
 /// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A
 /// node that comes and goes then gets no tasks.
@@ -117,10 +117,10 @@ fn movable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a Arc<
     if task.container().exclusive_mounts().next().is_some() || crate::volumes::reads_node_files(service.spec()) {
         return Err(Obstacle::Directories);
     }
-    match service.update_status().state() {
-        UpdateState::Updating | UpdateState::RollbackStarted => return Err(Obstacle::Updating),
-        UpdateState::Paused | UpdateState::RollbackPaused => return Err(Obstacle::UpdatePaused),
-        _ => {}
+    match Rollout::of(service) {
+        Rollout::Running => return Err(Obstacle::Updating),
+        Rollout::Blocked | Rollout::Paused => return Err(Obstacle::UpdatePaused),
+        Rollout::Done => {}
     }
     let in_service = |task: &&Arc<Task>| task.in_service() && !task.observed().is_terminal();
     let tasks: Vec<&Arc<Task>> = state.tasks_of_service(service.id()).filter(in_service).collect();
@@ -131,7 +131,7 @@ fn movable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a Arc<
     let ingress = state.ingress().map(|network| network.id());
     let is_steady = |task: &&Arc<Task>| {
         let spec = state.spec_of(task);
-        task.is_ready() && is_current(service, task, spec.as_deref(), ingress)
+        proof::serves(task) && is_current(service, task, spec.as_deref(), ingress)
     };
     if tasks.len() as u64 != replicas || !tasks.iter().all(is_steady) {
         return Err(Obstacle::NotConverged);

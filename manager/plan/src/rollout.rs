@@ -4,7 +4,7 @@
 //! translates between the two.
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, UpdateConfig, UpdateState, UpdateStatus};
+use skep_proto::v1::{Service, ServiceRevision, UpdateConfig, UpdateState, UpdateStatus};
 
 use crate::defaults;
 
@@ -62,6 +62,15 @@ impl Rollout {
 /// Whether an unfinished rollout returns to the previous specification.
 pub(crate) fn is_rollback(service: &Service) -> bool {
     matches!(service.update_status().state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
+}
+
+/// Whether new tasks have failed in the rollout of a revision, so that it was paused or rolled back.
+pub fn has_failed(service: &Service, revision: &ServiceRevision) -> bool {
+    revision.result.as_ref().is_some_and(|status| match status.state() {
+        // A rollback that has created the revision began before it.
+        UpdateState::RollbackStarted => revision.revision < service.revision && status.started_ns > revision.at_ns,
+        _ => Rollout::read(status) == Rollout::Paused,
+    })
 }
 
 /// The settings with which the tasks of a service are replaced now, for any cause.

@@ -5,7 +5,6 @@ use serde_json::Value;
 use skep_client::Client;
 use skep_client::services::ContainerSpecExt;
 use skep_common::labels::REPLICAS;
-use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
 use skep_model::docker::ServiceUpdateStatusStateEnum as State;
 use skep_model::service::{Revision, ScalingStep};
 
@@ -71,16 +70,15 @@ fn listed_image(revision: &Revision) -> &str {
 /// How the rolling update to a revision has ended.
 fn result(revision: &Revision, is_newest: bool) -> (Tone, &str) {
     let message = revision.result.as_ref().map_or("", |status| spec::text(&status.message));
-    let has_failed = DUE_TO_FAILED_TASK.is_in(message) || DUE_TO_MISSING_IMAGE.is_in(message);
     match revision.result.as_ref().and_then(|status| status.state) {
         None | Some(State::EMPTY) if revision.revision == 1 => (Tone::Good, "created"),
         // The change needed no rolling update.
         None | Some(State::EMPTY) => (Tone::Good, "applied"),
         Some(State::COMPLETED) => (Tone::Good, "completed"),
-        Some(State::UPDATING | State::ROLLBACK_STARTED) if !is_newest && !has_failed => {
+        Some(State::UPDATING | State::ROLLBACK_STARTED) if !is_newest && !revision.failed => {
             (Tone::Faint, "replaced by the next revision before it was completed")
         }
-        Some(_) => (if has_failed { Tone::Bad } else { Tone::Warning }, message),
+        Some(_) => (if revision.failed { Tone::Bad } else { Tone::Warning }, message),
     }
 }
 
@@ -156,7 +154,7 @@ mod tests {
                     "TaskTemplate": { "ContainerSpec": { "Image": image } },
                     "Mode": { "Replicated": { "Replicas": number } },
                 },
-                "Result": { "State": state, "Message": message },
+                "Result": { "State": state, "Message": message }, "Failed": state == "rollback_started",
             });
             from_value(revision).unwrap()
         };

@@ -12,10 +12,7 @@ use skep_client::Client;
 use skep_client::services::ServiceSpecExt;
 use skep_common::Hinted;
 use skep_common::labels::TIME_ZONE;
-use skep_model::docker::{
-    ServiceSpec, ServiceSpecRollbackConfigFailureActionEnum as RollbackAction,
-    ServiceSpecUpdateConfigFailureActionEnum as UpdateAction, ServiceUpdateStatusStateEnum as UpdateState, TaskState,
-};
+use skep_model::docker::{ServiceUpdateStatusStateEnum as UpdateState, TaskState};
 use skep_model::service::{Progress, Service, TaskProgress};
 
 use crate::ui::bars::Bars;
@@ -162,13 +159,10 @@ struct Wait<'a> {
     failures_checked: Instant,
     /// The reason for a rollback. The managers report the failed task only during the rollback.
     rollback: Option<String>,
-    /// Whether the managers have monitored the new tasks.
-    is_monitored: bool,
     has_converged: bool,
-    converged_since: Option<Instant>,
+    /// Since when all tasks run.
+    running_since: Option<Instant>,
     unplaced_since: Option<Instant>,
-    /// Since when all tasks run except those without a node.
-    incomplete_since: Option<Instant>,
 }
 
 impl<'a> Wait<'a> {
@@ -192,11 +186,9 @@ impl<'a> Wait<'a> {
             failures: FailureCheck::new(since),
             failures_checked: Instant::now(),
             rollback: None,
-            is_monitored: false,
             has_converged: false,
-            converged_since: None,
+            running_since: None,
             unplaced_since: None,
-            incomplete_since: None,
         }
     }
 
@@ -219,13 +211,11 @@ impl<'a> Wait<'a> {
             if let Some(why) = stop_reason(&progress) {
                 bail!(failure::explain(self.client, &self.service.id, why).await);
             }
-            if !progress.unplaced.is_empty() {
-                self.incomplete(&progress).await?;
-            } else {
-                self.incomplete_since = None;
+            if !progress.unplaced.is_empty() && !progress.monitoring {
+                return self.incomplete(&progress).await;
             }
-            let step =
-                if progress.converged { self.converged(&progress).await } else { self.converging(&progress).await };
+            let all_run = progress.converged || (progress.monitoring && progress.unplaced.is_empty());
+            let step = if all_run { self.converged(&progress).await } else { self.converging(&progress).await };
             if step?.is_break() {
                 return progress.urls.iter().try_for_each(|url| print(self.bars, self.display.note(url)));
             }
@@ -244,8 +234,6 @@ impl<'a> Wait<'a> {
                         let unknown = format!("the result of the change of service {name} is not known");
                         return Err(anyhow::Error::new(error).context(unknown));
                     }
-                    // Tasks may have failed in the meantime, and their nodes have yet to report that.
-                    self.converged_since = None;
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 progress => return Ok(progress?),
@@ -253,16 +241,12 @@ impl<'a> Wait<'a> {
         }
     }
 
-    /// Fails with the names of the tasks without a node, once the other tasks were monitored.
-    async fn incomplete(&mut self, progress: &Progress) -> Result<()> {
-        let monitor = Duration::from_nanos(u64::try_from(progress.monitor).unwrap_or(0));
-        if self.incomplete_since.get_or_insert_with(Instant::now).elapsed() < monitor && !self.is_monitored {
-            return Ok(());
-        }
+    /// Fails with the names of the tasks without a node.
+    async fn incomplete(&self, progress: &Progress) -> Result<()> {
         let tasks = unplaced_text(self.service.spec.name(), progress);
         let is_rolled_back =
             matches!(update_state(progress), Some(UpdateState::ROLLBACK_COMPLETED | UpdateState::ROLLBACK_PAUSED));
-        if is_rolled_back && self.operation == Operation::Change {
+        if is_rolled_back && self.is_undone(progress).await {
             let why = format!("service rolled back: {}", self.rollback.as_deref().unwrap_or("its update has failed"));
             let why = failure::explain(self.client, &self.service.id, why).await;
             bail!(NotCompleted(Outcome::RolledBack, format!("{why}\n{tasks}")));
@@ -272,10 +256,9 @@ impl<'a> Wait<'a> {
 
     async fn converging(&mut self, progress: &Progress) -> Result<ControlFlow<()>> {
         let Progress { running, wanted: desired, ref tasks, .. } = *progress;
-        self.converged_since = None;
+        self.running_since = None;
         // The managers decide when an update has failed.
         if matches!(update_state(progress), Some(UpdateState::UPDATING | UpdateState::ROLLBACK_STARTED)) {
-            self.is_monitored |= !tolerates_failures(&self.service.spec, self.operation);
             self.rollback = rollback_reason(progress).map(str::to_owned).or(self.rollback.take());
         } else if (self.has_converged || running == 0 || tasks.iter().any(|task| !task.err.is_empty()))
             && self.failures_checked.elapsed() >= FAILURE_CHECK_INTERVAL
@@ -302,6 +285,15 @@ impl<'a> Wait<'a> {
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Whether a rollback has undone the user's change. Scaling keeps the status of a rollback that began before it.
+    async fn is_undone(&self, progress: &Progress) -> bool {
+        if self.operation != Operation::Change {
+            return false;
+        }
+        let revisions = self.client.services().history(&self.service.id).await.unwrap_or_default();
+        revisions.first().is_none_or(|newest| newest.revision != progress.revision)
+    }
+
     /// Why the revision before the current one has failed. A rollback that replaces no task can end between two polls.
     async fn cause_in_history(&self) -> Option<String> {
         let revisions = self.client.services().history(&self.service.id).await.ok()?;
@@ -314,9 +306,10 @@ impl<'a> Wait<'a> {
     }
 
     async fn converged(&mut self, progress: &Progress) -> Result<ControlFlow<()>> {
-        use Operation::{Rebalance, Rollback};
         (self.has_converged, self.unplaced_since) = (true, None);
-        if let Some(end) = rollback_reason(progress).filter(|_| !matches!(self.operation, Rollback | Rebalance)) {
+        if let Some(end) = rollback_reason(progress)
+            && self.is_undone(progress).await
+        {
             let cause = match self.rollback.take() {
                 Some(cause) => Some(cause),
                 None => self.cause_in_history().await,
@@ -328,8 +321,8 @@ impl<'a> Wait<'a> {
         let is_updated =
             matches!(update_state(progress), Some(UpdateState::COMPLETED | UpdateState::ROLLBACK_COMPLETED));
         let monitor = Duration::from_nanos(u64::try_from(progress.monitor).unwrap_or(0));
-        let stable = self.converged_since.get_or_insert_with(Instant::now).elapsed();
-        let faulty = progress.tasks.iter().find(|task| !task.err.is_empty() && self.operation != Rebalance);
+        let stable = self.running_since.get_or_insert_with(Instant::now).elapsed();
+        let faulty = progress.tasks.iter().find(|task| !task.err.is_empty() && self.operation != Operation::Rebalance);
         let (verify, step) = if let Some(task) = faulty {
             if stable >= FAULT_TIMEOUT {
                 let (name, error) = (self.service.spec.name(), task.err.trim_start_matches("task: "));
@@ -340,12 +333,12 @@ impl<'a> Wait<'a> {
         } else if has_ended && !is_updated {
             // Completed tasks need no monitoring.
             (completion(progress.completed), ControlFlow::Break(()))
-        } else if (is_updated && self.is_monitored) || stable >= monitor {
+        } else if progress.converged {
             (Tone::Good.paint("Service converged"), ControlFlow::Break(()))
         } else {
-            // A pipe gets one line instead of a countdown.
-            let left = if self.bars.is_hidden() { monitor } else { monitor - stable };
-            let seconds = left.as_millis().div_ceil(1000);
+            // The countdown is an estimate: the managers decide. A pipe gets one line instead.
+            let left = if self.bars.is_hidden() { monitor } else { monitor.saturating_sub(stable) };
+            let seconds = left.as_millis().div_ceil(1000).max(1);
             (format!("Waiting {seconds} seconds to verify that tasks are stable..."), ControlFlow::Continue(()))
         };
         let status = Status { running: progress.wanted, desired: progress.wanted, tasks: &[], verify: Some(&verify) };
@@ -373,19 +366,6 @@ fn stop_reason(Progress { stopped, tasks, .. }: &Progress) -> Option<String> {
     }
     let cause = tasks.iter().find(|task| !stopped.contains(&task.err));
     Some(cause.map_or_else(|| stopped.clone(), |task| format!("{stopped}: {}", task.err)))
-}
-
-/// Whether the managers complete the operation although its tasks fail.
-fn tolerates_failures(spec: &ServiceSpec, operation: Operation) -> bool {
-    if operation == Operation::Rollback {
-        spec.rollback_config.as_ref().is_some_and(|config| {
-            config.failure_action == Some(RollbackAction::CONTINUE) || config.max_failure_ratio > Some(0.0)
-        })
-    } else {
-        spec.update_config.as_ref().is_some_and(|config| {
-            config.failure_action == Some(UpdateAction::CONTINUE) || config.max_failure_ratio > Some(0.0)
-        })
-    }
 }
 
 /// Names the tasks without a node.

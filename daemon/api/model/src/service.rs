@@ -97,14 +97,16 @@ pub struct Progress {
     pub running: u64,
     /// The number of tasks that have finished.
     pub completed: u64,
-    /// The tasks match the spec now.
+    /// The tasks match the spec, and are proven.
     pub converged: bool,
+    /// Only the proofs of tasks are missing, apart from tasks without a node.
+    pub monitoring: bool,
     /// Why the service does not converge further. Empty while it does.
     pub stopped: String,
     /// The state of the last rolling update, as `UpdateStatus` of a service.
     #[schema(value_type = Option<Object>)]
     pub update_status: Option<docker::ServiceUpdateStatus>,
-    /// How long the service has to stay converged, in nanoseconds.
+    /// How long a task has to serve for its proof, in nanoseconds.
     pub monitor: i64,
     /// The newest revision that a client has requested, starting at 1. An automatic rollback does not change it.
     pub revision: u64,
@@ -173,6 +175,8 @@ pub struct Revision {
     /// The result of the rolling update to this revision, as `UpdateStatus` of a service.
     #[schema(value_type = Option<Object>)]
     pub result: Option<docker::ServiceUpdateStatus>,
+    /// New tasks have failed, so the rollout was paused or rolled back.
+    pub failed: bool,
     /// What autoscaling has done during this revision, the newest step first. A service keeps its last 20 steps.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub scaling_steps: Vec<ScalingStep>,

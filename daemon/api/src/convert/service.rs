@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_model::service::{Progress, Revision, ScalingStep, Service, TaskProgress, UnplacedTask};
 use skep_plan::defaults;
-use skep_plan::rollout::Rollout;
+use skep_plan::rollout::{self, Rollout};
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, service_spec::Mode};
 
@@ -212,6 +212,7 @@ pub fn progress_out(progress: &v1::ServiceProgress) -> Progress {
         running: progress.running,
         completed: progress.completed,
         converged: progress.converged,
+        monitoring: progress.monitoring,
         stopped: progress.stopped.clone(),
         update_status: progress.update.as_ref().and_then(status_out),
         monitor: progress.monitor_ns,
@@ -283,6 +284,7 @@ pub fn history_out(service: &v1::Service) -> Vec<Revision> {
         image_id: None,
         spec: revision.spec.as_ref().map(spec_out),
         result: revision.result.as_ref().and_then(status_out),
+        failed: rollout::has_failed(service, revision),
         scaling_steps: service
             .scaling_steps
             .iter()

@@ -11,6 +11,7 @@ use super::request::running_move;
 use super::{absence, node_name, report};
 use crate::nodes::{is_lost, node_state};
 use crate::orchestrate::restart;
+use crate::proof;
 use crate::volumes::Mounters;
 
 /// The move of a volume that is in progress, or else its last one.
@@ -66,12 +67,12 @@ fn shortfall_in(state: &State, service: &Service, slots: Option<&BTreeSet<u64>>)
     };
     let mut newest: BTreeMap<u64, &Task> = BTreeMap::new();
     let mut served = BTreeSet::new();
-    for task in tasks() {
+    for task in tasks().filter(|task| !task.withdrawn) {
         let known = newest.entry(task.slot).or_insert(task);
         if task.meta().created_ns > known.meta().created_ns {
             *known = task;
         }
-        if task.is_ready() && !is_lost(state, task) {
+        if proof::serves(task) && !is_lost(state, task) {
             served.insert(task.slot);
         }
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use skep_common::{shortened, text};
 use skep_proto::id::{ServiceId, StackId};
 use skep_proto::v1::{
-    Condition, ConditionSubject, DeploymentResult, Service, Severity, Stack, SubjectKind, UpdateState, UpdateStatus,
+    Condition, ConditionSubject, DeploymentResult, Service, Severity, Stack, SubjectKind, UpdateStatus,
 };
 use skep_state::State;
 
@@ -40,12 +40,10 @@ pub(crate) fn starts(state: &State) -> BTreeMap<String, i64> {
 /// Whether the managers are deploying, updating or rolling back a stack or service.
 pub(super) fn is_in_progress(state: &State, subject: &ConditionSubject) -> bool {
     let stack_is_deploying = || state.stack(StackId::new(&subject.stack)).is_some_and(|it| it.deploying().is_some());
-    let update = || state.service(ServiceId::new(&subject.id)).map(|service| service.update_status().state());
+    let rollout = || state.service(ServiceId::new(&subject.id)).map(|service| Rollout::of(&service));
     match subject.kind() {
         SubjectKind::Stack => stack_is_deploying(),
-        SubjectKind::Service => {
-            stack_is_deploying() || matches!(update(), Some(UpdateState::Updating | UpdateState::RollbackStarted))
-        }
+        SubjectKind::Service => stack_is_deploying() || rollout() == Some(Rollout::Running),
         SubjectKind::Swarm | SubjectKind::Node | SubjectKind::Volume => false,
     }
 }
@@ -89,12 +87,7 @@ fn failed_update(service: &Service) -> Option<&UpdateStatus> {
         // The service's own status is that of the rollback.
         return service.history.first()?.result.as_ref();
     }
-    let is_paused = |status: &UpdateStatus| matches!(status.state(), UpdateState::Paused | UpdateState::RollbackPaused);
     // A script may roll a service back before the next round.
     let earlier = service.history.iter().flat_map(|revision| &revision.result);
-    service
-        .update_status
-        .iter()
-        .chain(earlier)
-        .find(|status| is_paused(status) && Rollout::read(status) != Rollout::Blocked)
+    service.update_status.iter().chain(earlier).find(|status| Rollout::read(status) == Rollout::Paused)
 }

@@ -9,7 +9,7 @@ use skep_proto::network::is_encrypted;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
     Annotations, MountType, Network, NetworkSpec, PortConfig, Rights, Service, ServiceSpec, StackFile, StackObject,
-    StackRevision, UpdateState,
+    StackRevision,
 };
 use skep_state::State;
 
@@ -21,6 +21,7 @@ use crate::access::{Denial, Permit};
 use crate::allocate::is_mesh;
 use crate::cluster::wire_version::has_isolation;
 use crate::orchestrate::{replaces_tasks, same_meaning};
+use crate::rollout::Rollout;
 use crate::{progress, validate, volumes};
 
 /// What a deployment is to achieve.
@@ -157,7 +158,7 @@ impl Goal<'_> {
         mut spec: validate::Valid<ServiceSpec>,
     ) -> Result<Option<Service>, validate::Error> {
         let has_stopped = has_stopped(&batch.state, old);
-        let is_paused = matches!(old.update_status().state(), UpdateState::Paused | UpdateState::RollbackPaused);
+        let is_paused = matches!(Rollout::of(old), Rollout::Paused | Rollout::Blocked);
         if has_stopped && !is_paused && !self.is_rollback && !replaces_tasks(old.spec(), &spec) {
             // The user has deployed again, for example after the repair of what a job has failed on.
             let mut forced = spec.into_inner();
@@ -176,7 +177,10 @@ impl Goal<'_> {
             spec.roll_back(old, self.author, batch.now)
         } else {
             // The default for rollbacks would stop the tasks first, also those that their updates start first.
-            spec.update(old, self.author)
+            let mut next = spec.update(old, self.author);
+            // Each deployment resumes a paused rollout, also one that only scales.
+            next.update_status.take_if(|_| is_paused);
+            next
         }))
     }
 

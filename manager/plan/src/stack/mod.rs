@@ -112,7 +112,7 @@ pub struct RoundTimes {
     /// When this leader was elected. The time before does not count against a service: nodes may have had nobody to
     /// report to.
     pub elected_at: UnixTime,
-    /// See [`crate::nodes::reported_until`]. Only the time before counts in favour of a new task.
+    /// See [`crate::nodes::reported_until`]. Only the time before counts in favour of a changed port.
     pub reported_until: UnixTime,
     /// How far the routers have followed the log.
     pub applied_by_routers: crate::routing::AppliedRoutes,

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::{UnixTime, duration};
-use skep_proto::v1::{Node, Protocol, Service, ServiceProgress, ServiceSpec, StackStep, Task, TaskState};
+use skep_proto::v1::{Protocol, ReplacementCause, Service, ServiceProgress, ServiceSpec, StackStep, Task, TaskState};
 use skep_state::State;
 
 use super::RoundTimes;
-use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_silent};
+use crate::nodes::{HEARTBEAT_POLL_INTERVAL, is_silent};
 use crate::round::slot_key::SlotKey;
-use crate::{defaults, progress};
+use crate::{defaults, progress, proof};
 
 /// After so many failures in one slot, a service has failed. The first ones may only show that a dependency was not
 /// ready.
@@ -42,7 +42,7 @@ pub(super) enum Verdict {
         /// When the verdict changes if the state does not.
         until: UnixTime,
     },
-    /// Its tasks have been ready for the monitoring period, or have ended successfully.
+    /// Its tasks are proven, or have ended successfully.
     Ready {
         has_ended: bool,
     },
@@ -155,7 +155,7 @@ impl Judge<'_> {
         let limit = self.max_failures();
         let is_in_doubt = |task: &Task| match self.watch.applied {
             Some((at, _)) => !task.counts_as_running() && task.meta().created_at() >= at,
-            None => !task.counts_as_running() || self.stable_at(task) > self.watch.times.now,
+            None => !task.counts_as_running() || !proof::is_proven(task),
         };
         let looping = self.live().filter(|task| is_in_doubt(task) && self.failures_before(task) >= limit).count();
         if looping == 0 {
@@ -189,24 +189,20 @@ impl Judge<'_> {
         short_runs.max(restarts).max(self.state.failed_tasks(self.service.id()).filter(is_earlier).count() as u64)
     }
 
-    /// All tasks that have a node are ready, or have ended for good.
+    /// All tasks that have a node are proven, or have ended for good.
     fn settled(&self) -> Option<Verdict> {
         let ServiceProgress { converged, running, completed, wanted, monitoring, ref unplaced, .. } = self.progress;
-        let converged = converged || monitoring;
-        if !converged && unplaced.is_empty() || self.nodes_of_new_tasks().any(|node| is_silent(&node)) {
+        if monitoring || (!converged && unplaced.is_empty()) {
             return None;
         }
-        let monitored = self.live().filter(|task| self.watch.is_changed || task.history().short_runs > 0);
-        let stable_at = monitored.filter(|task| task.counts_as_running()).map(|task| self.stable_at(task)).max();
         // Tasks stay when only their ports change, and their nodes need time to probe the new ones.
         let probed_at = self.has_other_ports().then(|| self.watch.since() + defaults::MONITOR);
         let RoundTimes { now, reported_until, .. } = self.watch.times;
-        let unreported = stable_at.max(probed_at).filter(|at| *at > reported_until);
-        let next_look = unreported.map(|at| at.max(now + HEARTBEAT_POLL_INTERVAL));
-        if let Some(until) = next_look.max(self.reported_at()).filter(|at| *at > now) {
+        if let Some(at) = probed_at.filter(|at| *at > reported_until) {
+            let until = at.max(now + HEARTBEAT_POLL_INTERVAL);
             return Some(Verdict::Converging { has_started: true, is_healthy: true, until });
         }
-        if let Some(task) = self.live().find(|task| progress::serves_with_error(task)) {
+        if let Some(task) = self.live().find(|task| task.is_ready() && proof::has_closed_ports(task)) {
             return Some(self.without_ports(task));
         }
         if converged {
@@ -224,28 +220,11 @@ impl Judge<'_> {
         })
     }
 
-    /// The nodes of the tasks that the deployment has started.
-    fn nodes_of_new_tasks(&self) -> impl Iterator<Item = Arc<Node>> {
-        let new = self.live().filter(|task| self.watch.is_changed && task.meta().created_at() >= self.watch.since());
-        new.filter_map(|task| self.state.node_of(task))
-    }
-
-    /// By when these nodes have reported what happened while they had no leader or no session, for example in a power
-    /// failure.
-    fn reported_at(&self) -> Option<UnixTime> {
-        let (since, elected_at) = (self.watch.since(), self.watch.times.elected_at);
-        // A node could change its description for ever.
-        let changed_at =
-            self.nodes_of_new_tasks().map(|node| node.meta().updated_at()).max()?.min(since + STALL_TIMEOUT);
-        let after_election = (since < elected_at).then(|| elected_at + first_reports_within(self.state));
-        after_election.max(Some(changed_at + REPORT_DELAY))
-    }
-
     /// The verdict for a service with a task that has opened no port.
     fn without_ports(&self, task: &Task) -> Verdict {
         let is_kept = self.has_other_ports() && task.meta().created_at() < self.watch.since();
         let timeout = if is_kept { Duration::ZERO } else { self.watch.timeout.unwrap_or(PORTS_TIMEOUT) };
-        let until = self.stable_at(task) + timeout;
+        let until = task.serving_since() + duration(self.progress.monitor_ns) + timeout;
         if self.watch.is_changed && until > self.watch.times.now {
             return Verdict::Converging { has_started: true, is_healthy: true, until };
         }
@@ -274,7 +253,8 @@ impl Judge<'_> {
         // Not the changes of a running task: its node could report them for ever.
         let last_event = |task: &Task| {
             let ended = if task.observed().is_terminal() { task.meta().updated_at() } else { UnixTime::EPOCH };
-            task.meta().created_at().max(task.not_before()).max(task.drained_at()).max(ended)
+            let start = task.meta().created_at().max(task.not_before());
+            start.max(task.serving_since().min(start + STALL_TIMEOUT)).max(task.drained_at()).max(ended)
         };
         let start = self.watch.since().max(self.watch.times.elected_at).max(self.service.meta().created_at());
         let timeout = self.stall_timeout();
@@ -283,13 +263,16 @@ impl Judge<'_> {
         let until = self.tasks.iter().copied().filter(is_progress).map(last_event).fold(start, UnixTime::max)
             + timeout
             + self.configured_waits();
-        if until > self.watch.times.now {
+        let is_unreported =
+            |task: &Task| !proof::is_proven(task) && self.state.node_of(task).is_some_and(|node| is_silent(&node));
+        let is_healthy = self.progress.monitoring && !self.live().any(is_unreported);
+        if until > self.watch.times.now || (is_healthy && self.watch.applied.is_none()) {
             let has_run = |task: &&Task| {
                 task.spec_version == self.service.spec_version
                     && matches!(task.observed(), TaskState::Running | TaskState::Complete | TaskState::Failed)
             };
             let has_started = self.progress.running > 0 || self.tasks.iter().any(has_run);
-            return Verdict::Converging { has_started, is_healthy: false, until };
+            return Verdict::Converging { has_started, is_healthy, until };
         }
         let (name, ServiceProgress { running, wanted, .. }) = (self.service.name(), &self.progress);
         let stuck = self.live().find(|task| !task.counts_as_running() || self.service.is_job());
@@ -334,16 +317,10 @@ impl Judge<'_> {
         update.max(rollback) + health + defaults::stop_grace(self.service)
     }
 
+    /// The tasks in service. A successor that a drain prepares says nothing about the deployment.
     fn live(&self) -> impl Iterator<Item = &Task> {
-        self.tasks.iter().copied().filter(|task| task.in_service() && !task.observed().is_terminal())
-    }
-
-    /// When a task that is ready has been so for the monitoring period.
-    fn stable_at(&self, task: &Task) -> UnixTime {
-        let monitor = duration(self.progress.monitor_ns);
-        let at = task.meta().updated_at() + monitor;
-        // A node could report changes of a running task for ever.
-        at.min(task.meta().created_at().max(task.not_before()) + STALL_TIMEOUT + self.configured_waits())
+        let tasks = self.tasks.iter().copied().filter(|task| task.in_service() && !task.observed().is_terminal());
+        tasks.filter(|task| !task.is_held() || task.replaces().cause() == ReplacementCause::Update)
     }
 
     /// A failure with the task that ended last by itself. `reason`: for the case that there is no such task.

@@ -17,6 +17,8 @@ use super::{
 use crate::access::{revoked, squatting};
 use crate::constraint::Constraint;
 use crate::defaults::TASKS_PER_NODE;
+use crate::orchestrate::canonical::replaces_tasks;
+use crate::orchestrate::target::tasks_to_replace;
 
 /// Maximum number of replicas of a service.
 const MAX_REPLICAS: u64 = 1_000_000;
@@ -101,7 +103,24 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     squatting::check_networks(state, &spec, old).map_err(|why| invalid("TaskTemplate.Networks", why))?;
     squatting::check_hosts(state, &spec, old).map_err(|why| invalid("Labels", why))?;
     old.map_or(Ok(()), |old| check_added_networks(state, &spec, old))?;
+    old.map_or(Ok(()), |old| check_managers(state, &spec, old))?;
     Ok(Valid(spec))
+}
+
+/// Refuses a change that needs successors while some managers can't store them. A new cluster has no version yet.
+fn check_managers(state: &State, spec: &ServiceSpec, old: &Service) -> Result<(), Error> {
+    let is_upgrading = !state.has_successors() && state.cluster().is_some_and(|cluster| cluster.wire_version != 0);
+    let displaces =
+        || old.spec().task().placement() != spec.task().placement() && tasks_to_replace(state, old, spec) > 0;
+    if is_upgrading && !spec.is_job() && (replaces_tasks(old.spec(), spec) || displaces()) {
+        let why = format!(
+            "the tasks of service {} can't be replaced while some managers run an older version of Skep: upgrade all \
+             managers, and then repeat this change",
+            old.name()
+        );
+        return Err(invalid("TaskTemplate", why));
+    }
+    Ok(())
 }
 
 /// Refuses a new constraint with a host name that several nodes have: the tasks and their secrets could get to the

@@ -9,7 +9,8 @@ use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, ServiceRevision, ServiceSpec, UpdateState, UpdateStatus};
 
-use crate::orchestrate::canonical::{is_same_task, replaces_tasks};
+use crate::orchestrate::canonical::{is_same_task, replaces_tasks, same_meaning};
+use crate::rollout::{self, Rollout};
 
 /// Maximum number of earlier specifications that a service keeps.
 const MAX_HISTORY: usize = 9;
@@ -58,8 +59,7 @@ fn split_versions(spec: &ServiceSpec) -> (ServiceSpec, Vec<String>) {
 /// Whether `next` belongs to the same deployment as the service's change to new versions of secrets or configs.
 /// `docker stack deploy` updates these first and the service afterwards, and a rollback has to undo both.
 fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
-    let is_open =
-        matches!(service.update_status().state(), UpdateState::Unknown | UpdateState::Updating | UpdateState::Paused);
+    let is_open = service.update_status.is_none() || is_updating(service);
     let Some(previous) = service.previous_spec.as_ref().filter(|_| is_open && !service.is_job()) else { return false };
     let [(before, old), (now, new), (_, kept)] = [previous, service.spec(), next].map(split_versions);
     before == now && old != new && new.iter().all(|id| old.contains(id) || kept.contains(id))
@@ -68,9 +68,23 @@ fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
 /// Whether an update is unfinished and `next` replaces no task, for example because it only scales the service. The
 /// previous specification then has to stay: otherwise a rollback would replace working tasks with the failed version.
 fn continues_update(service: &Service, next: &ServiceSpec) -> bool {
-    matches!(service.update_status().state(), UpdateState::Updating | UpdateState::Paused)
+    is_updating(service)
         && !replaces_tasks(service.spec(), next)
         && service.previous_spec.as_ref().is_some_and(|previous| replaces_tasks(previous, next))
+}
+
+/// Whether a rollout is unfinished, and is no rollback.
+fn is_updating(service: &Service) -> bool {
+    Rollout::of(service) != Rollout::Done && !rollout::is_rollback(service)
+}
+
+/// Whether an unfinished rollout stays as it is, because `next` changes neither tasks nor their placement. A request
+/// that changes nothing at all resumes the rollout.
+fn keeps_rollout(service: &Service, next: &ServiceSpec) -> bool {
+    Rollout::of(service) != Rollout::Done
+        && !same_meaning(service.spec(), next)
+        && !replaces_tasks(service.spec(), next)
+        && service.spec().task().placement() == next.task().placement()
 }
 
 impl Valid<ServiceSpec> {
@@ -87,6 +101,7 @@ impl Valid<ServiceSpec> {
             self.0.task.clone_from(&service.spec().task);
         }
         let is_same = service.spec.as_ref() == Some(&self.0);
+        let keeps_rollout = keeps_rollout(service, &self.0);
         let continues = continues_deployment(service, &self.0) || continues_update(service, &self.0);
         let (previous_spec, previous_spec_version) = if continues {
             (service.previous_spec.clone(), service.previous_spec_version)
@@ -104,7 +119,7 @@ impl Valid<ServiceSpec> {
             update_status: service
                 .update_status
                 .clone()
-                .filter(|status| is_same && status.state() == UpdateState::Completed),
+                .filter(|status| keeps_rollout || (is_same && status.state() == UpdateState::Completed)),
             failed_revision: 0,
             changed_by: if is_same { &service.changed_by } else { changed_by }.to_owned(),
             ..service.clone()

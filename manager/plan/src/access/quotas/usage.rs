@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use skep_common::labels::{Overlap, ServiceSettings};
-use skep_proto::id::StackId;
+use skep_proto::id::{StackId, TaskId};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Annotations, FailureAction, ObjectKind, QuotaKind, Service, ServiceSpec, TaskSpec};
 use skep_state::State;
@@ -102,12 +102,16 @@ fn of_service(state: &State, kind: QuotaKind, service: &Service) -> Share {
         for task in
             state.tasks_of_service(service.id()).filter(|it| !it.observed().is_terminal() && !is_lost(state, it))
         {
-            let held = state.spec_of(task).map_or(0, |own| of_task(state, kind, spec.annotations(), &own));
+            // A held successor runs nothing, and its predecessor counts for the slot.
+            if task.is_held() && state.task(TaskId::new(&task.replaces().task_id)).is_some_and(|old| old.in_service()) {
+                continue;
+            }
+            let taken = state.spec_of(task).map_or(0, |own| of_task(state, kind, spec.annotations(), &own));
             if task.in_service() && !service.removing {
                 // A paused update keeps a larger task for any time.
-                share.current = share.current.saturating_add(held.saturating_sub(wanted));
+                share.current = share.current.saturating_add(taken.saturating_sub(wanted));
             } else {
-                share.former = share.former.saturating_add(held);
+                share.former = share.former.saturating_add(taken);
             }
         }
     }

@@ -6,9 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{
-    ConditionKind, ConditionSubject, JobRunState, Service, Task, TaskState, UpdateState, service_spec,
-};
+use skep_proto::v1::{ConditionKind, ConditionSubject, JobRunState, Service, Task, TaskState, service_spec};
 use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings};
@@ -18,7 +16,8 @@ use super::volumes::VolumeCauses;
 use super::{RECENT, explained, failures, listed_services};
 use crate::nodes::is_lost;
 use crate::orchestrate::handover;
-use crate::rollout::Rollout;
+use crate::proof;
+use crate::rollout::{self, Rollout};
 
 /// A drain and the default grace period take less.
 const USUAL_STOP: Duration = Duration::from_secs(20);
@@ -47,6 +46,11 @@ pub fn count_tasks(state: &State, service: &Service) -> TaskCounts {
         // A task that can't move, such as one of a global service, stays in service while its node is down.
         let totals = state.task_totals(service.id());
         counts = TaskCounts { running: totals.ready, desired: totals.in_service, completed: totals.completed };
+        if service.is_global() && totals.in_service > totals.ready {
+            // A task and its successor count once.
+            let tasks = state.tasks_of_service(service.id()).filter(|task| task.in_service());
+            counts.desired = tasks.map(|task| &task.node_id).collect::<BTreeSet<_>>().len() as u64;
+        }
     }
     match service.spec().mode {
         Some(service_spec::Mode::Replicated(replicated)) => counts.desired = replicated.replicas,
@@ -149,7 +153,7 @@ impl ExaminedService<'_> {
     }
 
     fn is_updating(&self) -> bool {
-        matches!(self.service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted)
+        Rollout::of(self.service) == Rollout::Running
     }
 
     fn yielding(&self) -> Option<Finding> {
@@ -167,25 +171,25 @@ impl ExaminedService<'_> {
     /// `of_tasks`: what is wrong with the tasks, which is why an update does not go on.
     fn update(&self, of_tasks: Option<FindingId>) -> Option<Finding> {
         let status = self.service.update_status();
-        let found = match status.state() {
-            UpdateState::Unknown | UpdateState::Completed => return None,
-            UpdateState::Updating => self.finding(ConditionKind::Updating, "is being updated").notice(),
-            UpdateState::RollbackStarted => {
+        let paused = |error: &str, verb: &str| {
+            let predicate = explained(&explained("is half updated", &status.message), error);
+            self.finding(ConditionKind::UpdatePaused, &predicate).hint(self.command(verb))
+        };
+        let is_rollback = rollout::is_rollback(self.service);
+        let found = match Rollout::of(self.service) {
+            Rollout::Running if is_rollback => {
                 self.finding(ConditionKind::Updating, &explained("is being rolled back", &status.message)).notice()
             }
-            UpdateState::Paused | UpdateState::RollbackPaused => {
-                let (error, verb) = match (Rollout::read(status) == Rollout::Blocked, status.state()) {
-                    (true, _) => (String::new(), "ps"),
-                    (false, UpdateState::Paused) if of_tasks.is_none() => {
-                        (self.error_since(status.started_at()), "rollback")
-                    }
-                    (false, UpdateState::Paused) => (String::new(), "rollback"),
-                    (false, _) => (self.error_since(status.started_at()), "history"),
-                };
-                let predicate = explained(&explained("is half updated", &status.message), &error);
-                self.finding(ConditionKind::UpdatePaused, &predicate).hint(self.command(verb))
+            Rollout::Running => self.finding(ConditionKind::Updating, "is being updated").notice(),
+            Rollout::Blocked => {
+                let mut tasks = self.state.tasks_of_service(self.service.id());
+                let blocked = tasks.find(|task| task.in_service() && task.is_held() && task.is_blocked());
+                paused(blocked.map_or("", |task| task.status().error.as_str()), "ps")
             }
-            UpdateState::RollbackCompleted => {
+            Rollout::Paused if is_rollback => paused(&self.error_since(status.started_at()), "history"),
+            Rollout::Paused if of_tasks.is_some() => paused("", "rollback"),
+            Rollout::Paused => paused(&self.error_since(status.started_at()), "rollback"),
+            Rollout::Done => {
                 let is_recent = self.now.since(UnixTime::from_ns(status.completed_ns)) < RECENT;
                 // A rollback that a user has requested needs no mention.
                 if self.service.failed_revision == 0 || !is_recent {
@@ -233,7 +237,7 @@ impl ExaminedService<'_> {
             return None;
         }
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let task = tasks.find(|task| serves(self.state, task) && crate::progress::serves_with_error(task))?;
+        let task = tasks.find(|task| serves(self.state, task) && proof::has_closed_ports(task))?;
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
         let predicate = explained(&format!("may lose requests in task {name} on {node}"), &task.status().error);
         Some(self.finding(ConditionKind::AtRisk, &predicate).hint(self.command("logs")))

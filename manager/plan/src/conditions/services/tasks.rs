@@ -15,6 +15,7 @@ use crate::constraint::Class;
 use crate::nodes::{is_lost, node_problem};
 use crate::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
 use crate::progress::shown_state;
+use crate::rollout::Rollout;
 use crate::round::slot_key::SlotKey;
 use crate::volumes::utc;
 
@@ -23,7 +24,7 @@ const LOOP_ENDS: usize = 2;
 /// A task that has run for longer did not end as part of a loop.
 const LOOP_RUN: Duration = Duration::from_secs(600);
 /// A loop is over when a task has run twice as long as those before it, and at least for this time.
-const MIN_PROOF: Duration = Duration::from_secs(10);
+const MIN_RECOVERY: Duration = Duration::from_secs(10);
 /// How long a task may wait for a node while nothing is missing: a successor waits for the end of its predecessor.
 const PLACEMENT_GRACE: Duration = Duration::from_secs(10);
 /// How long the task of an update or a job may take to start. It may have to fetch a large image.
@@ -38,19 +39,38 @@ struct SlotHistory<'a> {
     live: Option<&'a Task>,
     /// The tasks directly before it that have ended by themselves, the newest first.
     ended: Vec<&'a Task>,
+    /// The held successor of the live task, with the withdrawn ones before it.
+    attempts: Option<Box<Self>>,
 }
 
 impl<'a> SlotHistory<'a> {
     fn new(mut tasks: Vec<&'a Task>) -> Self {
         tasks.sort_by_key(|&task| Reverse((task.meta().created_ns, &task.id)));
-        let is_live = |task: &&Task| task.in_service() && !task.observed().is_terminal();
+        let live: Vec<&Task> = tasks.iter().copied().filter(|task| is_live(task)).collect();
+        let held = match live[..] {
+            [successor, _, ..] if !successor.is_held() => return Self::of_sorted(&tasks),
+            [successor, _, ..] => Some(&successor.id),
+            _ => None,
+        };
+        let (attempts, own): (Vec<&Task>, Vec<&Task>) =
+            tasks.into_iter().partition(|task| task.withdrawn || held == Some(&task.id));
+        Self { attempts: held.map(|_| Box::new(Self::of_sorted(&attempts))), ..Self::of_sorted(&own) }
+    }
+
+    /// `tasks`: the newest first.
+    fn of_sorted(tasks: &[&'a Task]) -> Self {
         let version = tasks.first().map(|task| task.spec_version);
         let has_ended = |task: &&Task| {
             let by_itself = task.observed() == TaskState::Complete || task.has_failed();
             by_itself && task.drain_version == 0 && Some(task.spec_version) == version
         };
-        let ended = tasks.iter().copied().skip_while(is_live).take_while(has_ended).collect();
-        Self { newest: tasks.first().copied(), live: tasks.iter().copied().find(is_live), ended }
+        let ended = tasks.iter().copied().skip_while(|task| is_live(task)).take_while(has_ended).collect();
+        Self {
+            newest: tasks.first().copied(),
+            live: tasks.iter().copied().find(|task| is_live(task)),
+            ended,
+            attempts: None,
+        }
     }
 
     /// The live task, and the number of consecutive ends before it, unless it has run long enough to end the loop.
@@ -61,8 +81,8 @@ impl<'a> SlotHistory<'a> {
         // The cluster may keep no ended tasks, but each task counts the short runs before it.
         let ends = kept.min(usize::try_from(history.restarts).unwrap_or(usize::MAX)).max(history.short_runs as usize);
         let longest = self.ended.iter().take(LOOP_ENDS).map(|task| run_time(task)).max();
-        let proof = longest.map_or(SHORT_RUN, |longest| (longest * 2).max(MIN_PROOF));
-        let is_over = live.counts_as_running() && now.since(live.meta().updated_at()) >= proof;
+        let recovery = longest.map_or(SHORT_RUN, |longest| (longest * 2).max(MIN_RECOVERY));
+        let is_over = live.counts_as_running() && now.since(live.meta().updated_at()) >= recovery;
         (ends >= LOOP_ENDS && !is_over).then_some((live, ends))
     }
 }
@@ -86,6 +106,7 @@ pub(super) fn derive(examined: &ExaminedService<'_>) -> Option<Finding> {
         .or_else(|| in_any_slot(&|slot| examined.crash_loop(slot)))
         .or_else(|| in_any_slot(&|slot| examined.unhealthy(slot)))
         .or_else(|| examined.missing(&slots))
+        .or_else(|| in_any_slot(&|slot| examined.stuck_successor(slot)))
         .or_else(|| examined.without_nodes(&slots))
 }
 
@@ -151,7 +172,7 @@ impl ExaminedService<'_> {
         {
             return None;
         }
-        let first = self.state.tasks_of_service(id).find(|task| is_unplaced(task))?;
+        let first = self.state.tasks_of_service(id).find(|task| is_unplaced(task) && !task.is_held())?;
         self.unplaced(&SlotHistory::new(self.state.tasks_of_slot(id, first.slot).map(AsRef::as_ref).collect()))
     }
 
@@ -168,6 +189,12 @@ impl ExaminedService<'_> {
         });
         let found = self.finding(ConditionKind::Unplaced, &predicate).critical_if(self.is_out());
         Some(found.since(task.meta().created_at()).hint(self.command("ps")).caused_by(cause))
+    }
+
+    /// A successor that can't take over. If it blocks a rollout, the condition of the rollout gives the reason.
+    fn stuck_successor(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
+        let attempts = slot.attempts.as_deref()?;
+        self.unplaced(attempts).filter(|_| !Rollout::of(self.service).is_active()).or_else(|| self.crash_loop(attempts))
     }
 
     /// Why the first node that satisfies the constraints gets no tasks, if none of these nodes does.
@@ -270,8 +297,12 @@ fn long_delay(task: &Task, now: UnixTime) -> Option<String> {
     is_long.then(|| format!(" (its restart delay ends at {})", utc(task.not_before_ns)))
 }
 
+fn is_live(task: &Task) -> bool {
+    task.in_service() && !task.observed().is_terminal()
+}
+
 fn is_unplaced(task: &Task) -> bool {
-    task.observed() < TaskState::Assigned && !task.status().error.is_empty()
+    is_live(task) && task.is_blocked()
 }
 
 /// When a task was allowed to start.
