@@ -115,7 +115,7 @@ fn answer_image_requests(machine: &mut NodeMachine, now: UnixTime) -> Vec<ImageA
     let answers = machine.assignment.image_requests.iter().filter_map(|request| {
         let Poll::Ready(result) = machine.disk.fetch(&request.images.first()?.image, now) else { return None };
         let error = result.err().map(|error| error.to_string()).unwrap_or_default();
-        Some(ImageAnswer { request_id: request.id.clone(), error, disk_full: result == Err(Error::Full) })
+        Some(ImageAnswer { request_id: request.id.clone(), error })
     });
     answers.collect()
 }
