@@ -43,7 +43,6 @@ pub use views::{find, view};
 
 use crate::defaults;
 use crate::nodes::node_state;
-use crate::retire::drain::stop;
 use crate::round::draft::Draft;
 use crate::volumes::{self, Mounters};
 use machine::{MoveSituation, Party, Transition};
@@ -137,7 +136,9 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
             draft.put_record(moved);
         }
         match next.phase() {
-            MovePhase::Stopping => users.iter().for_each(|task| stop(draft, task, "its volume moves to another node")),
+            MovePhase::Stopping => {
+                users.iter().for_each(|task| draft.dismiss(task, "its volume moves to another node"))
+            }
             MovePhase::Done if !next.drain_id.is_empty() => complete_drain(draft, &next),
             _ => {}
         }

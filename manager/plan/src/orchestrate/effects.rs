@@ -3,6 +3,7 @@
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Replacement, ReplacementCause, Service, Task, TaskChange, TaskState};
+use skep_state::State;
 
 use super::intent::Intent;
 use super::restart;
@@ -103,6 +104,13 @@ pub(super) fn stop<'a>(draft: &mut Draft<'_>, slot: &mut Slot<'a>, task: &'a Tas
     slot.successor.take_if(|it| it.id == task.id);
     if slot.current.is_some_and(|it| it.id == task.id) {
         slot.current = slot.successor.take();
+    }
+}
+
+/// Stops all tasks of a service.
+pub(super) fn stop_all(draft: &mut Draft<'_>, view: &State, service: &Service, reason: &'static str) {
+    for task in view.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal()) {
+        drain::stop(draft, task, reason);
     }
 }
 

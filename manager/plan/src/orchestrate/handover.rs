@@ -8,22 +8,19 @@ use skep_proto::v1::{ContainerSpec, Service};
 use skep_state::State;
 
 use crate::nodes::is_lost;
-use crate::retire::drain::stop;
 use crate::round::draft::Draft;
 
-/// Stops the tasks of a service that yields. Lets it run again if the deployment has ended early, and the other does
-/// not have its data.
-pub(super) fn run(draft: &mut Draft<'_>, view: &State, service: &Service) {
+/// Returns whether a service that yields has to stay without tasks. Lets it run again if the deployment has ended
+/// early, and the other does not have its data.
+pub(super) fn run(draft: &mut Draft<'_>, view: &State, service: &Service) -> bool {
     debug_assert!(service.is_yielding() && !service.is_job(), "only services that would restart their tasks yield");
     if !is_in_progress(view, service) && !is_taken(view, service) {
         draft.put_service(Service { yields_to: String::new(), ..service.clone() });
-        return;
-    }
-    for task in view.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal()) {
-        stop(draft, task, "another service gets its data");
+        return false;
     }
     // The stack and the other service decide when this ends.
     draft.look_again();
+    true
 }
 
 /// Whether a deployment of the service's stack is running.

@@ -4,7 +4,7 @@
 //!
 //! Each round reads the slots of a changed service from its tasks, and takes these steps:
 //!
-//! 1. `manager/plan/src/orchestrate/settle.rs` takes in the tasks that have ended or are lost.
+//! 1. `manager/plan/src/orchestrate/settle.rs` takes in the tasks that have ended, are lost, or were dismissed.
 //! 2. `manager/plan/src/orchestrate/scale.rs` decides which slots the service has.
 //! 3. `manager/plan/src/orchestrate/verdict.rs` starts a rollout if tasks differ from the specification. It ends,
 //!    pauses or rolls back by the proofs of the new tasks (`manager/plan/src/proof.rs`).
@@ -40,7 +40,6 @@ use skep_proto::v1::{Service, service_spec::Mode};
 use skep_state::State;
 
 use crate::facts::hindrance;
-use crate::retire::drain::stop;
 use crate::rollout::Rollout;
 use crate::round::dirty::{Dirty, DirtyServices};
 use crate::round::draft::{Draft, PROVISIONAL, StepResult};
@@ -70,6 +69,8 @@ pub(crate) fn run(draft: &mut Draft<'_>, memory: &mut Orchestrator, ids: &mut Id
     let mut due = memory.services.take(&view, |_| true);
     due.retain(|id, part| *part != Dirty::NOTHING || !memory.steady.contains(id));
     due.extend(memory.timers.expired(draft.now).map(|id| (id, Dirty::Service)));
+    let dismissed = draft.dismissed.keys().filter_map(|id| view.task(id));
+    due.extend(dismissed.map(|task| (task.service_id().to_owned(), Dirty::Service)));
     for id in due.into_keys() {
         memory.timers.set(&id, None);
         memory.steady.remove(&id);
@@ -89,11 +90,11 @@ pub(crate) fn run(draft: &mut Draft<'_>, memory: &mut Orchestrator, ids: &mut Id
 /// Returns whether the service is steady.
 fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>, ids: &mut Ids<'_>) -> bool {
     if service.removing {
-        for task in view.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal()) {
-            stop(draft, task, "its service is removed");
-        }
+        effects::stop_all(draft, view, service, "its service is removed");
     } else if service.is_yielding() {
-        handover::run(draft, view, service);
+        if handover::run(draft, view, service) {
+            effects::stop_all(draft, view, service, "another service gets its data");
+        }
     } else if let Some(schedule) = &view.settings(service).schedule {
         runs::reconcile(draft, view, service, schedule, ids);
     } else if service.runs.is_some() {

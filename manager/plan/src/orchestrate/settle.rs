@@ -49,6 +49,7 @@ fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'
     // A predecessor that has just ended is still in service.
     let has_predecessor = slot.tasks.iter().any(|old| old.id == task.replaces().task_id && old.in_service());
     let is_attempt = task.is_held() || has_predecessor;
+    let dismissal = draft.dismissed.get(task.id()).copied();
     if !is_live(task) {
         let desired_state = Some(TaskState::Shutdown.into());
         draft.change_task(TaskChange { id: task.id.clone(), desired_state, ..TaskChange::default() });
@@ -57,7 +58,7 @@ fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'
         }
     } else if [slot.current, slot.successor].into_iter().flatten().all(|it| it.id != task.id) {
         withdraw(draft, slot, task, "its slot has a newer task");
-    } else if let Some(reason) = obstacle(target, task, is_attempt, draft.now) {
+    } else if let Some(reason) = dismissal.or_else(|| obstacle(target, task, is_attempt, draft.now)) {
         (if is_attempt { withdraw } else { stop })(draft, slot, task, reason);
     }
 }

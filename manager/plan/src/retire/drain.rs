@@ -1,5 +1,5 @@
 //! Stops tasks without losing requests: the task is told to stop after the balancers of all nodes have removed it, or
-//! after a timeout, and after routers have completed its open requests. All other modules stop tasks with [`stop`].
+//! after a timeout, and after routers have completed its open requests. Only the orchestrator calls [`stop`].
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -57,6 +57,8 @@ pub(crate) struct Draft<'a> {
     /// This round places no task. It has stopped one that may have held capacity, and the next round creates the
     /// successor.
     pub(crate) postpones_placement: bool,
+    /// The tasks that the orchestrator has to stop in this round, with the reasons.
+    pub(crate) dismissed: BTreeMap<OwnedTaskId, &'static str>,
     changes_cluster: bool,
     networks: BTreeSet<OwnedNetworkId>,
     services: BTreeSet<OwnedServiceId>,
@@ -113,6 +115,7 @@ impl<'a> Draft<'a> {
             now,
             inputs: Inputs::default(),
             postpones_placement: false,
+            dismissed: BTreeMap::new(),
             changes_cluster: false,
             networks: BTreeSet::new(),
             services: BTreeSet::new(),
@@ -149,6 +152,14 @@ impl<'a> Draft<'a> {
     /// Lets the current step look at its object again in the next round, whatever causes that round.
     pub(crate) fn look_again(&mut self) {
         self.decisions += 1;
+    }
+
+    /// Asks the orchestrator to stop a task without waiting for a successor. Only for the steps before it.
+    pub(crate) fn dismiss(&mut self, task: &Task, reason: &'static str) {
+        if task.in_service() {
+            self.dismissed.entry(task.id().to_owned()).or_insert(reason);
+            self.look_again();
+        }
     }
 
     /// Requests another round at this time.

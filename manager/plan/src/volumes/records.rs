@@ -1,4 +1,4 @@
-//! The planner's step for volumes: stores the nodes of data, and stops tasks that run apart from theirs.
+//! The planner's step for volumes: stores the nodes of data, and dismisses tasks that run apart from theirs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use skep_state::{Difference, State};
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::mounters::{Mounters, name_prefixes, numbers};
 use super::{copy_on, is_held, mismatch, upkeep};
-use crate::retire::drain::stop;
 use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot, changed_in, nodes_of_tasks, versions};
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
@@ -56,7 +55,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyVolumes) {
         let is_whole = Consumer::of(&service).is_single() || !service.volume_nodes.is_empty();
         let (part, before) = (if is_whole { Dirty::Service } else { part }, draft.activity());
         adopt(draft, &mounters, &view, &service, &part);
-        stop_strays(draft, &view, &service, &part);
+        dismiss_strays(draft, &view, &service, &part);
         if draft.activity() != before {
             dirty.services.keep(id, part);
         }
@@ -253,8 +252,8 @@ fn forget_oldest(draft: &mut Draft<'_>, node_id: &NodeId) {
     }
 }
 
-/// Stops tasks whose data is on another node: the user has chosen another copy, or the service has one replica now.
-fn stop_strays(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Dirty) {
+/// Dismisses tasks whose data is on another node: the user has chosen another copy, or the service has one replica now.
+fn dismiss_strays(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Dirty) {
     let consumer = Consumer::of(service);
     for task in placed_tasks(view, service, part) {
         let is_elsewhere = |used: &DataUse| {
@@ -274,7 +273,7 @@ fn stop_strays(draft: &mut Draft<'_>, view: &State, service: &Service, part: &Di
             })
         };
         if uses_of_task(view, consumer, task).iter().any(is_elsewhere) {
-            stop(draft, task, "its data is on another node");
+            draft.dismiss(task, "its data is on another node");
         }
     }
 }
