@@ -79,7 +79,7 @@ struct DrainPlan<'a> {
 impl<'a> DrainPlan<'a> {
     fn of(state: &'a State, node: &'a Node, others: &'a [OwnedNodeId], now: UnixTime) -> Self {
         let (forecast, moves, decided) = Default::default();
-        let mut plan = Self { state, node, others, vacancies: Vacancies::of(state), forecast, moves, decided };
+        let mut plan = Self { state, node, others, vacancies: Vacancies::of(state, &[]), forecast, moves, decided };
         let mounters = Mounters::new(state);
         // Volumes first, because their tasks have the least choice.
         for volume in state.volumes_of_node(node.id()).filter(|volume| volume.kind() == VolumeKind::Named) {

@@ -45,6 +45,7 @@ use crate::defaults;
 use crate::nodes::node_state;
 use crate::round::draft::Draft;
 use crate::volumes::{self, Mounters};
+use group::VolumeGroup;
 use machine::{MoveSituation, Party, Transition};
 
 /// The most moves from and to one node at a time. It limits the node's threads and reports.
@@ -78,6 +79,21 @@ impl ActiveMove<'_> {
         let users = self.volumes.iter().flat_map(|volume| volumes::users(state, volume));
         users.map(|task| (task.id(), task)).collect::<BTreeMap<_, _>>().into_values().collect()
     }
+}
+
+/// The newest task of each slot whose volumes are being copied, with the node on which the slot will need room.
+pub(crate) fn arrivals(state: &State) -> Vec<(Arc<Task>, &NodeId)> {
+    let (mounters, mut arrivals) = (Mounters::new(state), Vec::new());
+    let records = active(state).into_values().map(|active| active.record);
+    for record in records.filter(|record| !record.adopt && record.phase() < MovePhase::Switched) {
+        let group = VolumeGroup::exactly(state, &mounters, &record.volumes);
+        for (service, slot) in group.slots() {
+            let tasks = state.tasks_of_slot(service.id(), slot).filter(|task| !task.observed().is_terminal());
+            let newest = tasks.max_by_key(|task| task.meta().created_ns);
+            arrivals.extend(newest.map(|task| (Arc::clone(task), NodeId::new(&record.target_node_id))));
+        }
+    }
+    arrivals
 }
 
 /// What a node says about a move.

@@ -308,7 +308,7 @@ fn require_place(state: &State, group: &VolumeGroup, target_id: &str) -> Result<
     let runs_there =
         |id, slot| state.tasks_of_slot(id, slot).any(|task| task.node_id == target_id && task.occupies_node());
     slots.retain(|(service, slot)| !runs_there(service.id(), *slot));
-    match Vacancies::of(state).take(&slots, |node| node.id == target_id) {
+    match Vacancies::of(state, &group.slots()).take(&slots, |node| node.id == target_id) {
         Ok(_) => Ok(()),
         Err(NoVacancy { service, reason }) => {
             Err(MoveError::NoPlace { service, node: node_name(state, target_id), reason })

@@ -8,8 +8,9 @@ use skep_state::State;
 
 use super::explain;
 use super::group::{Group, group_of, next_task};
-use super::table::NodeTable;
+use super::table::{Hold, Holds, NodeTable, fits_without};
 use crate::allocate::{networks_of, shortage};
+use crate::moves;
 
 /// The room that nodes have left, after the tasks that were given a node so far.
 pub(crate) struct Vacancies<'v> {
@@ -27,8 +28,11 @@ pub(crate) struct NoVacancy {
 }
 
 impl<'v> Vacancies<'v> {
-    pub(crate) fn of(view: &'v State) -> Self {
-        Self { view, table: NodeTable::of(view) }
+    /// The room that moves hold counts as taken, unless it is for one of the slots `own`.
+    pub(crate) fn of(view: &'v State, own: &[(&Service, u64)]) -> Self {
+        let mut table = NodeTable::of(view);
+        table.set_holds(view, &holds_of_moves(view, own));
+        Self { view, table }
     }
 
     /// Takes room for the next tasks of these slots on one node: the allowed one with the fewest tasks.
@@ -68,6 +72,22 @@ impl<'v> Vacancies<'v> {
         groups.iter().for_each(|group| self.table.occupy(at, group));
         Ok(Arc::clone(self.table.node(at)))
     }
+}
+
+/// The room that the targets of moves keep free, except for some slots. A task that does not fit holds nothing, because
+/// it would keep the target's own tasks from restarting.
+pub(super) fn holds_of_moves(view: &State, except: &[(&Service, u64)]) -> Holds {
+    let mut holds = Holds::new();
+    for (task, target) in moves::arrivals(view) {
+        if !except.iter().any(|(service, slot)| service.id == task.service_id && *slot == task.slot)
+            && let Some(group) = group_of(view, &task)
+            && let Some(hold) = Hold::of(&group)
+            && view.node(target).is_some_and(|node| fits_without(view, &node, &group, &[], Task::is_held))
+        {
+            holds.insert((target.to_owned(), task.id().to_owned()), hold);
+        }
+    }
+    holds
 }
 
 /// The networks of a service that have no address for a further node.

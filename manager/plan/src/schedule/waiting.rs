@@ -12,6 +12,7 @@ use super::candidates::MAX_INDEXES;
 use super::group::{Group, group_of, groups};
 use super::parked::{ParkedTasks, Parking, Queue, Trigger};
 use super::table::Hold;
+use super::vacancies::holds_of_moves;
 use super::{Candidates, data, explain};
 use crate::allocate::Pools;
 use crate::round::draft::Draft;
@@ -36,7 +37,9 @@ impl Triage<'_, '_> {
             group.tasks().for_each(|task| self.park_if_delayed(draft, &group, task));
         }
         self.nodes.table.refresh(view);
-        for node_id in self.nodes.table.set_holds(view, self.parked.holds()) {
+        let mut holds = self.parked.holds().clone();
+        holds.extend(holds_of_moves(view, &[]));
+        for node_id in self.nodes.table.set_holds(view, &holds) {
             self.parked.wake(view, &Trigger::Node(node_id));
         }
         self.wake_polled();

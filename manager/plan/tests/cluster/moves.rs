@@ -274,6 +274,30 @@ fn a_waiting_task_does_not_take_the_memory_of_a_task_that_moves_or_restarts() {
 }
 
 #[test]
+fn a_move_holds_room_on_its_target_while_it_copies() {
+    for is_cancelled in [false, true] {
+        let mut w = world();
+        let all = Some(*w.state.node(NodeId::new("node1")).unwrap().description().resources());
+        let reserve_all = |spec: &mut ServiceSpec| task(spec).resources.get_or_insert_default().reservations = all;
+        w.update("db", reserve_all);
+        assert_on(&mut w, "node0", "updated");
+        start(&mut w, "node1", MoveMode::Copy).unwrap();
+        let mut rival = spec("another", 1);
+        reserve_all(&mut rival);
+        constrain(&mut rival, "node.id==node1");
+        w.create("another", rival).unwrap();
+        w.settle();
+        assert!(w.tasks("another")[0].is_blocked());
+        if is_cancelled {
+            w.must(moves::cancel(&w.state, "data").unwrap().0);
+            w.settle();
+        }
+        assert_on(&mut w, if is_cancelled { "node0" } else { "node1" }, "with a rival");
+        assert_eq!(w.ready("another").len(), usize::from(is_cancelled));
+    }
+}
+
+#[test]
 fn on_a_full_network_a_volume_moves_only_to_a_node_with_an_address() {
     let mut w = world();
     w.create_network("net-id", "net", "10.9.0.0/28");
