@@ -32,7 +32,7 @@ const BACKOFF_MINUTES: [u64; 6] = [1, 5, 15, 45, 120, 360];
 const STACK_BURST: u32 = 60;
 /// The time between its further orders. So it has at most 78 of the 300 that the CA allows an account in three hours.
 const STACK_INTERVAL: Duration = Duration::from_mins(10);
-/// The new names of a domain that one stack of tokens gets at once, and the time between further ones.
+/// The new names of a shared domain that one stack of tokens gets at once, and the time between further ones.
 const DOMAIN_OF_STACK: (u32, Duration) = (20, Duration::from_hours(12));
 /// The same for all stacks of tokens. The CA allows 50, and then one in 202 minutes.
 const DOMAIN_OF_TOKENS: (u32, Duration) = (35, Duration::from_hours(5));
@@ -76,7 +76,7 @@ pub fn plan(state: &State, now: UnixTime) -> CertificateWork {
         let record = record(state, host);
         let Some(at) = next_order(&record, signer, &routing) else { continue };
         let stack = table.ordering_stack(host);
-        let at = at.max(shares_allow_from(state, &routing, stack, &record));
+        let at = at.max(shares_allow_from(state, &table, host));
         let ask_ns = record.signed.as_ref().map_or(0, |signed| signed.ask_ns);
         match is_due(at) {
             true if *signer == Signer::LocalCa => work.local.push(host.clone()),
@@ -120,15 +120,18 @@ impl CaShare {
         Self { key: stack.to_owned(), burst: STACK_BURST, interval: STACK_INTERVAL }
     }
 
-    /// Renewals count for no domain. The last two labels stand for the registered domain, which has at least these.
-    fn of_domain(routing: &Routing, stack: &str, record: &HostCertificate) -> Vec<Self> {
-        if record.signed.as_ref().is_some_and(|signed| signed.directory == settings::directory(routing)) {
-            return Vec::new();
-        }
-        let start = record.id.rmatch_indices('.').nth(1).map_or(0, |(dot, _)| dot + 1);
-        let domain = &record.id[start..];
+    fn of_domain(stack: &str, domain: &str) -> Vec<Self> {
         let shares = [(stack, DOMAIN_OF_STACK), ("*", DOMAIN_OF_TOKENS)];
         shares.map(|(owner, (burst, interval))| Self { key: format!("{owner} {domain}"), burst, interval }).into()
+    }
+
+    /// What the next certificate of a name uses: nothing for a renewal, or in a domain that its stack has alone.
+    fn of_certificate(state: &State, table: &RouteTable, stack: &str, host: &HostName) -> Vec<Self> {
+        let (record, routing) = (record(state, host), settings::stored(state));
+        if record.signed.as_ref().is_some_and(|signed| signed.directory == settings::directory(&routing)) {
+            return Vec::new();
+        }
+        table.shared_domain(host).map(|domain| Self::of_domain(stack, domain)).unwrap_or_default()
     }
 
     fn allowed_from(&self, routing: &Routing) -> UnixTime {
@@ -138,15 +141,12 @@ impl CaShare {
 }
 
 /// From when the shares of a stack allow an order for a name.
-pub(super) fn shares_allow_from(
-    state: &State,
-    routing: &Routing,
-    stack: Option<&str>,
-    record: &HostCertificate,
-) -> UnixTime {
-    let Some(stack) = stack.filter(|stack| has_deploy_tokens(state, stack)) else { return UnixTime::EPOCH };
-    let shares = CaShare::of_domain(routing, stack, record).into_iter().chain([CaShare::of_account(stack)]);
-    shares.map(|share| share.allowed_from(routing)).max().unwrap_or_default()
+pub(super) fn shares_allow_from(state: &State, table: &RouteTable, host: &HostName) -> UnixTime {
+    let stack = table.ordering_stack(host).filter(|stack| has_deploy_tokens(state, stack));
+    let Some(stack) = stack else { return UnixTime::EPOCH };
+    let routing = settings::stored(state);
+    let shares = CaShare::of_certificate(state, table, stack, host).into_iter().chain([CaShare::of_account(stack)]);
+    shares.map(|share| share.allowed_from(&routing)).max().unwrap_or_default()
 }
 
 /// The record with one more use of each share.
@@ -163,14 +163,14 @@ pub fn with_use(routing: &Routing, shares: &[CaShare], now: UnixTime) -> Routing
 /// The action that counts an order before the CA is asked, and the shares that it uses only if the CA signs. `None`:
 /// the name is gone, or its stack has to wait.
 pub fn count_order(state: &State, host: &HostName, now: UnixTime) -> Option<(Option<Action>, Vec<CaShare>)> {
-    let (table, routing, record) = (RouteTable::of(state), settings::stored(state), record(state, host));
+    let (table, routing) = (RouteTable::of(state), settings::stored(state));
     let stack = table.ordering_stack(host).filter(|stack| has_isolation(state) && has_deploy_tokens(state, stack));
-    if table.hosts.get(host) != Some(&Signer::Acme) || shares_allow_from(state, &routing, stack, &record) > now {
+    if table.hosts.get(host) != Some(&Signer::Acme) || shares_allow_from(state, &table, host) > now {
         return None;
     }
     let Some(stack) = stack else { return Some((None, Vec::new())) };
     let counted = with_use(&routing, &[CaShare::of_account(stack)], now);
-    Some((Some(Action::put(counted)), CaShare::of_domain(&routing, stack, &record)))
+    Some((Some(Action::put(counted)), CaShare::of_certificate(state, &table, stack, host)))
 }
 
 /// Whether a change of the state may change the result of [`plan`].
@@ -385,7 +385,7 @@ pub fn request_renewal(state: &State, name: &str, now: UnixTime) -> Result<Actio
     let found = HostName::parse(name).ok().and_then(|host| table.hosts.remove_entry(&host));
     let (host, signer) = found.ok_or_else(|| RenewalError::Unknown(text::line(name, MAX_ERROR)))?;
     let requested = HostCertificate { renewal_requested: true, ..Arc::unwrap_or_clone(record(state, &host)) };
-    let of_stack = shares_allow_from(state, &routing, table.ordering_stack(&host), &requested);
+    let of_stack = shares_allow_from(state, &table, &host);
     match next_order(&requested, &signer, &routing).map(|at| at.max(of_stack)) {
         None => Err(RenewalError::NotManaged(host)),
         Some(at) if at > now => Err(RenewalError::TooSoon { host, minutes: at.since(now).as_secs().div_ceil(60) }),
@@ -430,19 +430,14 @@ mod tests {
     #[test]
     fn tokens_leave_certificates_of_a_domain_for_others() {
         let mut routing = Routing::default();
-        for (stack, name, at, expected) in [
-            ("busy", "a.example.com", 0, 20),
-            ("busy", "b.c.example.com", 0, 0),
+        for (stack, domain, at, expected) in [
+            ("busy", "example.com", 0, 20),
             ("busy", "example.org", 0, 20),
             ("shop", "example.com", 0, 15),
-            ("busy", "d.example.com", 300, 0),
-            ("wiki", "e.example.com", 300, 1),
+            ("busy", "example.com", 300, 0),
+            ("wiki", "example.com", 300, 1),
         ] {
-            let (mut record, now) = (HostCertificate { id: name.to_owned(), ..HostCertificate::default() }, minute(at));
-            let shares = CaShare::of_domain(&routing, stack, &record);
-            assert_eq!(exhaust(&mut routing, &shares, now), expected, "{name}");
-            record_success(&mut record, NewCertificate { pem: String::new(), expires: now }, Some(&routing), now);
-            assert!(CaShare::of_domain(&routing, stack, &record).is_empty());
+            assert_eq!(exhaust(&mut routing, &CaShare::of_domain(stack, domain), minute(at)), expected, "{stack}");
         }
     }
 

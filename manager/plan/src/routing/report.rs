@@ -237,8 +237,7 @@ impl<'a> RouteReport<'a> {
         let record = certificates::record(self.state, host);
         let mut history = certificates::history(&record, &self.routing);
         let next_order = certificates::next_order(&record, signer, &self.routing);
-        let of_stack =
-            certificates::shares_allow_from(self.state, &self.routing, self.table.ordering_stack(host), &record);
+        let of_stack = certificates::shares_allow_from(self.state, &self.table, host);
         if history.error.is_empty() && of_stack > self.now && next_order.is_some_and(|at| at <= self.now) {
             history.error.push_str("tokens have ordered too many certificates for its stack or domain, so it waits");
         }

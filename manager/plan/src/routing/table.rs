@@ -81,6 +81,13 @@ impl RouteTable {
         self.ordered_by.get(host)?.spec().annotations().stack()
     }
 
+    /// The registered domain of a name, if more than its own stack orders certificates in it.
+    pub(super) fn shared_domain<'a>(&self, host: &'a HostName) -> Option<&'a str> {
+        let (domain, stack) = (registered_domain(host), self.ordering_stack(host));
+        let is_rival = |other: &HostName| registered_domain(other) == domain && self.ordering_stack(other) != stack;
+        self.ordered_by.keys().any(is_rival).then_some(domain)
+    }
+
     /// Whether no service has a host name, so that no router runs.
     pub(crate) fn is_empty(&self) -> bool {
         self.owners.is_empty()
@@ -90,6 +97,14 @@ impl RouteTable {
     pub(super) fn rival(&self, address: &HttpAddress, own: &Service) -> Option<&Service> {
         self.owners.get(address).map(|owner| &*owner.service).filter(|owner| owner.id != own.id)
     }
+}
+
+/// The last two labels of a name, or three for `co.uk` and the like. It stands in for the list of public suffixes.
+fn registered_domain(host: &HostName) -> &str {
+    let name = host.as_str();
+    let mut labels = name.rsplit('.');
+    let is_long = matches!((labels.next().map(str::len), labels.next()), (Some(2), Some("co" | "com" | "net" | "org")));
+    name.rmatch_indices('.').nth(1 + usize::from(is_long)).map_or(name, |(dot, _)| &name[dot + 1..])
 }
 
 /// Whether a node runs a router while there are routes.
@@ -140,4 +155,32 @@ pub fn acknowledgements<'a>(state: &'a State, inputs: &Inputs) -> impl Iterator<
 
 fn acknowledged(node: &Node, inputs: &Inputs) -> u64 {
     inputs.heartbeats.get(node.id()).map_or(0, |heartbeat| heartbeat.acknowledged)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use skep_common::labels::Value as _;
+
+    use super::*;
+
+    #[test]
+    fn a_domain_is_shared_only_with_another_stack() {
+        let cases = [
+            ("shop", "example.com", Some("example.com")),
+            ("wiki", "a.b.example.com", Some("example.com")),
+            ("shop", "a.shop.co.uk", None),
+            ("shop", "b.shop.co.uk", None),
+            ("wiki", "wiki.co.uk", None),
+        ];
+        let mut table = RouteTable::default();
+        for (stack, name, _) in cases {
+            let mut service = Service::default();
+            service.spec.get_or_insert_default().annotations.get_or_insert_default().set_stack(stack);
+            table.ordered_by.insert(HostName::parse(name).unwrap(), Arc::new(service));
+        }
+        for (_, name, expected) in cases {
+            assert_eq!(table.shared_domain(&HostName::parse(name).unwrap()), expected, "{name}");
+        }
+    }
 }
