@@ -272,6 +272,9 @@ impl Changes<'_> {
                 self.nodes.insert(node_id.to_owned());
             }
         }
+        if old.into_iter().chain(new).any(|task| task.is_held()) {
+            self.nodes.insert(node_id.to_owned());
+        }
         let has_files = || {
             let spec = self.new.spec_of(task).or_else(|| self.old.spec_of(task));
             spec.is_some_and(|spec| !spec.container().secrets.is_empty() || !spec.container().configs.is_empty())

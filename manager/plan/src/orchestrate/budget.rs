@@ -4,18 +4,24 @@
 //! new task is *accepted*. The first task with a new specification is accepted when it is proven, so that a bad version
 //! reaches no further slot. The others are accepted as soon as they serve.
 
+use std::time::Duration;
+
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ReplacementOrder, Task};
 
 use super::restart;
 use super::slots::{Slot, SlotState, Slots};
 use super::target::Target;
-use crate::nodes::is_lost;
+use crate::nodes::{is_lost, is_silent};
 use crate::proof::{self, Proof};
 use crate::rollout::{self, Rollout};
 
 /// After so many failed starts in a row, other slots no longer wait for this one.
 const CRASH_LOOP: u64 = 3;
+/// How long other slots wait for a task that is neither on trial nor ready. A drain must not wait for ever.
+const DOWN_TIMEOUT: Duration = Duration::from_mins(5);
+/// How long a rollout waits for the reports of a node. A node can stay slow for ever.
+const SILENCE_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// What a slot takes from the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,6 +81,12 @@ impl Budget {
         if let Some(Proof::Starting(Some(deadline))) = slot.successor.or(slot.current).map(|it| proof::of(it, now)) {
             self.changes_at(deadline);
         }
+        if let Some(until) = slot.successor.or(slot.current).and_then(|task| silence_deadline(target, task)) {
+            if until <= now {
+                return Share::None;
+            }
+            self.changes_at(until);
+        }
         match (slot.current, slot.successor) {
             (_, Some(new)) if new.is_blocked() => Share::Blocked,
             (Some(old), Some(new)) if new.is_held() && is_available(target, old) => Share::Preparing,
@@ -85,20 +97,28 @@ impl Budget {
             }
             (Some(task), None) if is_new(task) => Share::Trial,
             (Some(task), None) if task.is_ready() || is_in_crash_loop(task) => Share::None,
+            (Some(task), None) => self.until(task.meta().created_at() + DOWN_TIMEOUT, Share::Down, now),
             (None, None) if slot.state == SlotState::Done => Share::None,
             (None, None) if slot.last().map_or(rollout.is_active(), is_new) => Share::Trial,
-            _ => Share::Down,
+            (None, None) => Share::Down,
         }
     }
 
     /// The share of a slot whose trial has ended at `since`.
     fn after_delay(&mut self, target: &Target<'_>, since: UnixTime, now: UnixTime) -> Share {
-        let until = since + rollout::config(target.service).delay();
-        if until <= now || since < target.service.update_status().started_at() {
+        match since < target.service.update_status().started_at() {
+            true => Share::None,
+            false => self.until(since + rollout::config(target.service).delay(), Share::Trial, now),
+        }
+    }
+
+    /// A share that is returned at a known time.
+    fn until(&mut self, end: UnixTime, share: Share, now: UnixTime) -> Share {
+        if end <= now {
             return Share::None;
         }
-        self.changes_at(until);
-        Share::Trial
+        self.changes_at(end);
+        share
     }
 
     fn changes_at(&mut self, at: UnixTime) {
@@ -124,10 +144,15 @@ impl Budget {
             ReplacementOrder::StartFirst => self.trial < self.limit,
             ReplacementOrder::StopFirst => self.trial + self.down < self.limit,
             // The user has asked that no replica is missing.
-            ReplacementOrder::Either => self.trial + self.down == 0,
+            ReplacementOrder::Either => self.is_calm(),
         };
         self.trial += u64::from(is_free);
         is_free
+    }
+
+    /// Whether each slot serves that is expected to.
+    pub(super) fn is_calm(&self) -> bool {
+        self.trial + self.down == 0
     }
 
     /// Whether no replacement is under way that could leave room behind.
@@ -146,6 +171,12 @@ pub(super) fn failure<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -
     let is_new = |task: &&Task| task.spec_version == target.service.spec_version && !target.is_outdated(task);
     let newest = slot.tasks.iter().copied().rfind(is_new)?;
     Some((newest, restart::failed_at(target.service, newest, now)?))
+}
+
+/// When a rollout stops waiting for the proof of a task whose node is silent.
+pub(super) fn silence_deadline(target: &Target<'_>, task: &Task) -> Option<UnixTime> {
+    let is_awaited = !proof::is_proven(task) && target.state.node_of(task).is_some_and(|node| is_silent(&node));
+    is_awaited.then(|| task.meta().updated_at() + rollout::config(target.service).monitor() + SILENCE_TIMEOUT)
 }
 
 fn is_in_crash_loop(task: &Task) -> bool {

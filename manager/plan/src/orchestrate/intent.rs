@@ -18,7 +18,8 @@ pub(super) struct Intent {
 impl Intent {
     /// `None`: the task stays.
     pub(super) fn of(target: &Target<'_>, task: &Task) -> Option<Self> {
-        let (rollout, is_outdated) = (Rollout::of(target.service), target.is_outdated(task));
+        let (rollout, is_outdated) =
+            (Rollout::of(target.service), target.is_outdated(task) && target.state.has_successors());
         let cause = match rollout {
             // The successor of an update leaves a drained node, too.
             Rollout::Running if is_outdated => ReplacementCause::Update,

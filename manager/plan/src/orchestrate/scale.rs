@@ -8,10 +8,13 @@ use skep_state::State;
 use super::effects;
 use super::intent::is_unsuitable;
 use super::slots::{Slot, SlotState, Slots};
+use super::step::keeps_spec;
+use super::target::Target;
 use crate::constraint::{Class, spread_value};
 use crate::nodes::{is_tied, node_state};
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
+use crate::volumes::has_numbered_volumes;
 
 /// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service
 /// does not delay the others.
@@ -24,7 +27,8 @@ const MIN_ROUND_TASKS: usize = 20_000;
 const FEW_TASKS: u64 = 20;
 
 /// Leaves `replicas` slots in `slots`, and stops the tasks of the others.
-pub(super) fn to_replicas(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Slots<'_>) {
+pub(super) fn to_replicas(draft: &mut Draft<'_>, target: &Target<'_>, replicas: u64, slots: &mut Slots<'_>) {
+    let service = target.service;
     let mut vacant: Slots<'_> = slots.extract_if(.., |_, slot| !slot.is_filled()).collect();
     for key in to_remove(&draft.state, service, slots, (slots.len() as u64).saturating_sub(replicas)) {
         slots
@@ -36,7 +40,12 @@ pub(super) fn to_replicas(draft: &mut Draft<'_>, service: &Service, replicas: u6
     if missing > FEW_TASKS && !has_room_for_many(draft) {
         return draft.look_again();
     }
-    let free = (1..).map(SlotKey::Number).filter(|key| !slots.contains_key(key));
+    // Another number would get the specification that the rollout has not brought to these slots.
+    let is_kept =
+        |slot: &Slot<'_>| slot.last().is_some_and(|last| keeps_spec(target, last)) && !has_numbered_volumes(service);
+    let kept = vacant.values().filter(|slot| is_kept(slot)).map(|slot| slot.key);
+    let is_free = |key: &SlotKey<'_>| !slots.contains_key(key) && !vacant.get(key).is_some_and(is_kept);
+    let free = kept.chain((1..).map(SlotKey::Number).filter(is_free));
     let free: Vec<_> = (0..missing).zip(free).map(|(_, key)| key).collect();
     slots.extend(free.into_iter().map(|key| (key, vacant.remove(&key).unwrap_or_else(|| Slot::empty(key)))));
 }
@@ -73,7 +82,7 @@ fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u
     if surplus == 0 {
         return Vec::new();
     }
-    let only_by_number = crate::volumes::has_numbered_volumes(service);
+    let only_by_number = has_numbered_volumes(service);
     let (mut removed, mut disconnected, mut running) = (Vec::new(), Vec::new(), Vec::new());
     for (key, slot) in slots.iter().rev().filter(|(_, s)| s.is_filled()) {
         match slot.current.filter(|task| !only_by_number && task.counts_as_running()) {

@@ -15,8 +15,10 @@ use super::slots::{self, Slot, SlotState, Slots, is_live};
 use super::target::Target;
 use crate::defaults;
 use crate::facts::is_stuck;
+use crate::images::requests::is_prepared;
 use crate::nodes::{is_lost, is_tied};
 use crate::retire::drain;
+use crate::rollout::Rollout;
 use crate::round::draft::Draft;
 
 /// How long after the stop grace period of its specification a stopping task keeps its slot.
@@ -96,22 +98,23 @@ fn obstacle(target: &Target<'_>, task: &Task, is_attempt: bool, now: UnixTime) -
 
 /// Releases a held task when its predecessor has ended.
 fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>, task: &'a Task) {
+    let is_update = task.replaces().cause() == ReplacementCause::Update;
     if !task.occupies_node() {
         // The slot needs a task that can run, and that gets the room and the addresses which have become free.
         withdraw(draft, slot, task, "its predecessor has ended before it had a node");
-    } else if task.replaces().cause() == ReplacementCause::Update && target.is_outdated(task) {
+    } else if is_update && target.is_outdated(task) {
         withdraw(draft, slot, task, OUTDATED);
-    } else if task.observed() >= TaskState::Ready || !slot.stopping.is_empty() || is_old_node(target.state, task) {
+    } else if is_update && !is_prepared(target.state, task) {
+        // The old version starts sooner, unless it does not work.
+        if task.replaces().worked || !Rollout::of(target.service).is_active() {
+            withdraw(draft, slot, task, "its predecessor has ended before it had its image");
+        }
+    } else {
         let shares_node = slot.stopping.iter().any(|old| old.node_id == task.node_id);
         if !awaits_end(draft, target.state, target.service, &slot.stopping) && (shares_node || !release(draft, task)) {
             stop(draft, slot, task, "its predecessor has not made way");
         }
     }
-}
-
-/// Whether the node of a held task never reports it as prepared while its predecessor has its ports or volumes.
-pub(super) fn is_old_node(state: &State, task: &Task) -> bool {
-    state.node_of(task).is_some_and(|node| node.description().wire_version < skep_proto::formats::SUCCESSORS)
 }
 
 /// Whether the successors of these tasks have to wait. They start after the last one has ended, or after a timeout.

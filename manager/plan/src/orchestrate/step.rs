@@ -2,20 +2,20 @@
 //! only when its successor has a node, its addresses and the image.
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::service_spec::Mode;
-use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, ServiceSpec, Task, TaskState};
+use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, ServiceSpec, Task, UpdateOrder};
 
 use super::budget::{Budget, failure, is_available};
 use super::effects::NewTask;
 use super::intent::Intent;
 use super::restart;
-use super::settle::{EVICTED, OUTDATED, is_old_node};
+use super::settle::{EVICTED, OUTDATED};
 use super::slots::{Slot, SlotState};
 use super::target::Target;
 use crate::access::revoked;
 use crate::allocate::host_ports;
+use crate::images::requests::is_prepared;
 use crate::nodes::{is_silent, node_state};
-use crate::rollout::Rollout;
+use crate::rollout::{self, Rollout};
 use crate::{proof, schedule};
 
 /// What happens to a slot in this round.
@@ -111,9 +111,6 @@ fn begin<'a>(
 ) -> Step<'a> {
     let (service, is_update) = (target.service, intent.cause == ReplacementCause::Update);
     let (policy, mut new) = (service.spec().task().restart(), successor(target, old, intent));
-    if is_update && !target.state.has_successors() {
-        return Step::Wait;
-    }
     if let Some((failed, _)) = failure(target, slot, now).filter(|_| is_update) {
         // The slot has had its turn, and the rollout tolerates the failure.
         let delay = restart::delay_if_allowed(policy, failed);
@@ -145,7 +142,10 @@ fn begin<'a>(
 fn without_room<'a>(target: &Target<'_>, old: &'a Task, new: &Task, intent: Intent, budget: &mut Budget) -> Step<'a> {
     let starts_first = new.replaces().order() == ReplacementOrder::StartFirst;
     match intent.cause {
-        ReplacementCause::Update if awaits_other_order(target.service, new) && budget.is_idle() => {
+        _ if starts_first && intent.order == ReplacementOrder::StopFirst => {
+            Step::Create(successor(target, old, intent))
+        }
+        ReplacementCause::Update if awaits_other_order(target, new) && budget.is_idle() => {
             match schedule::opens_soon(target.state, new) {
                 true => Step::Poll,
                 false => Step::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
@@ -160,29 +160,38 @@ fn without_room<'a>(target: &Target<'_>, old: &'a Task, new: &Task, intent: Inte
 }
 
 fn asks_to_start_first(service: &Service) -> bool {
-    crate::rollout::config(service).order() == skep_proto::v1::UpdateOrder::StartFirst
+    rollout::config(service).order() == UpdateOrder::StartFirst
 }
 
-/// Whether the blocked successor of a start-first update may give up that order: other replicas serve meanwhile, or no
-/// free resources would ever let two tasks run on one node.
-pub(super) fn awaits_other_order(service: &Service, new: &Task) -> bool {
-    let may_stop_first = matches!(service.spec().mode, Some(Mode::Replicated(it)) if it.replicas > 1)
+/// Whether the blocked successor of a start-first update is about to give up that order.
+pub(super) fn awaits_other_order(target: &Target<'_>, new: &Task) -> bool {
+    new.is_blocked()
+        && new.is_held()
+        && new.replaces().order() == ReplacementOrder::StartFirst
+        && may_stop_first(target)
+}
+
+/// Whether other replicas serve meanwhile, or no free resources would ever let two tasks run on one node.
+fn may_stop_first(target: &Target<'_>) -> bool {
+    let Target { state, service, .. } = *target;
+    state.task_totals(service.id()).ready > 1
         || host_ports::in_spec(service).next().is_some()
-        || service.spec().task().placement().max_replicas != 0;
-    may_stop_first && new.is_held() && new.replaces().order() == ReplacementOrder::StartFirst
+        || service.spec().task().placement().max_replicas != 0
 }
 
 /// Lets a held successor take over, once it is prepared and the budget allows that.
 fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut Budget) -> Step<'a> {
     let shares = new.node_id == old.node_id || new.inherits_address();
-    let prepared = if shares && is_old_node(target.state, new) { TaskState::Preparing } else { TaskState::Ready };
     let answers = target.state.node_of(new).is_some_and(|it| node_state(&it) == NodeState::Ready && !is_silent(&it));
     let order = match new.replaces().order() {
         ReplacementOrder::Either if !shares => ReplacementOrder::StartFirst,
+        ReplacementOrder::Either if budget.is_calm() && is_available(target, old) && !may_stop_first(target) => {
+            return Step::Withdraw(new, "no other replica would serve meanwhile");
+        }
         order => order,
     };
     // A slot that does not serve has taken its share with its successor.
-    if new.observed() < prepared || !answers || (is_available(target, old) && !budget.try_out(order)) {
+    if !is_prepared(target.state, new) || !answers || (is_available(target, old) && !budget.try_out(order)) {
         return Step::Wait;
     }
     match (order, new.replaces().cause()) {

@@ -6,8 +6,9 @@ use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, ReplacementCause, Service, Task, UpdateState, UpdateStatus};
 
-use super::budget::failure;
+use super::budget::{failure, silence_deadline};
 use super::slots::{Slot, SlotState, Slots};
+use super::step::awaits_other_order;
 use super::target::Target;
 use crate::access::revoked;
 use crate::nodes::is_lost;
@@ -26,9 +27,11 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
     let (service, now) = (target.service, draft.now);
     let is_open = |slot: &Slot<'_>| is_outdated(target, slot) && failure(target, slot, now).is_none();
     let has_open_slot = slots.values().any(is_open);
-    let blocked = || slots.values().filter_map(|slot| blocked_task(target, slot));
+    let blocked = || slots.values().filter_map(|slot| blocked_task(target, slot, now));
     // If no new task has a node, nothing has shown that the specification works.
     let is_unfinished = || has_open_slot || (!slots.is_empty() && blocked().count() == slots.len());
+    let continues =
+        |slot: &Slot<'_>| has_placed_update(slot) && is_open(slot) && blocked_task(target, slot, now).is_none();
     let enter = |state: Rollout, details: &str| {
         Some(Service { update_status: Some(state.status(service, details, now)), ..service.clone() })
     };
@@ -41,7 +44,7 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
         Rollout::Done if !service.former_placements.is_empty() && !slots.values().any(|it| is_outdated(target, it)) => {
             Some(Service { former_placements: Vec::new(), ..service.clone() })
         }
-        Rollout::Blocked if !is_unfinished() || slots.values().any(has_placed_update) => enter(Rollout::Running, ""),
+        Rollout::Blocked if !is_unfinished() || slots.values().any(continues) => enter(Rollout::Running, ""),
         Rollout::Running if slots.values().all(|slot| has_result(draft, target, slot)) => {
             if blocked().take(MAX_FORECASTS).any(|task| schedule::opens_soon(target.state, task)) {
                 poll(draft);
@@ -72,9 +75,10 @@ fn is_outdated(target: &Target<'_>, slot: &Slot<'_>) -> bool {
     slot.current.or_else(last).is_some_and(|task| target.is_outdated(task))
 }
 
-/// The newest task of a slot, if it has no node, or is tied to one that is down.
-pub(super) fn blocked_task<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
-    slot.successor.or(slot.current).filter(|task| task.is_blocked() || is_lost(target.state, task))
+/// The newest task of a slot, if it has no node, or one that is down or silent for good.
+fn blocked_task<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -> Option<&'a Task> {
+    let is_given_up = |task: &Task| silence_deadline(target, task).is_some_and(|at| at <= now);
+    slot.successor.or(slot.current).filter(|task| task.is_blocked() || is_lost(target.state, task) || is_given_up(task))
 }
 
 fn has_placed_update(slot: &Slot<'_>) -> bool {
@@ -86,8 +90,8 @@ fn has_result(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> bo
     if failure(target, slot, draft.now).is_some() {
         return true;
     }
-    if let Some(task) = blocked_task(target, slot) {
-        return !target.is_outdated(task) && !super::step::awaits_other_order(target.service, task);
+    if let Some(task) = blocked_task(target, slot, draft.now) {
+        return !target.is_outdated(task) && !awaits_other_order(target, task);
     }
     // Clients expect the old version to be gone. But one long request must not delay the result.
     let stopped = slot.stopping.iter().filter(|old| !is_lost(target.state, old)).map(|old| old.drained_at()).max();

@@ -129,8 +129,11 @@ impl DirtyServices {
             view.tasks_of_node(id).for_each(|task| add(&mut dirty, task));
             view.global_services().for_each(|service| add_slot(&mut dirty, service.id(), SlotKey::Node(id)));
         }
-        for facts in
-            difference.node_facts.iter().filter_map(|(_, new)| new.as_deref()).filter(|new| prevents_starts(new))
+        for facts in difference
+            .node_facts
+            .iter()
+            .filter_map(|(_, new)| new.as_deref())
+            .filter(|new| prevents_starts(new) || !new.images.is_empty())
         {
             view.tasks_of_node(NodeId::new(&facts.id)).for_each(|task| add(&mut dirty, task));
         }
@@ -224,6 +227,8 @@ pub(crate) fn add_slot(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, service_id: 
 /// Whether tasks may have to move because of a node's change. A change of its addresses on networks does not affect
 /// them.
 pub(crate) fn affects_tasks(old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) -> bool {
-    let relevant = |node: &Arc<Node>| (node.spec.clone(), node.description.clone(), crate::nodes::node_state(node));
+    let relevant = |node: &Arc<Node>| {
+        (node.spec.clone(), node.description.clone(), node.status().state, node.status().machine_answers)
+    };
     old.map(relevant) != new.map(relevant)
 }
