@@ -7,14 +7,6 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ManagerInfo, Node, NodeChange, Role};
 use skep_state::State;
 
-/// The new cluster's generations are at least this much higher than those of the former cluster. No log reaches this
-/// length.
-const GENERATION_OFFSET: u64 = 1 << 40;
-/// The base generation grows by 2 to this power for each second of the clock, which is faster than any log grows. So if
-/// a state becomes a new cluster twice, for example because a backup was restored on two machines, the nodes follow the
-/// later cluster and never return to the earlier one.
-const GENERATIONS_PER_SECOND: u32 = 30;
-
 /// The actions that make this node the only manager. Empty if the state is correct.
 pub(crate) fn sole_manager(state: &State, node_id: &NodeId, raft_id: u64, address: &str, now: UnixTime) -> Vec<Action> {
     // This node first, because the state refuses to remove the last manager.
@@ -28,9 +20,7 @@ pub(crate) fn sole_manager(state: &State, node_id: &NodeId, raft_id: u64, addres
 fn raise_generations(state: &State, node_id: &NodeId, raft_id: u64, now: UnixTime) -> Option<Action> {
     let is_done = state.node(node_id).is_some_and(|n| n.raft_id() == Some(raft_id));
     let mut cluster = state.cluster().filter(|_| !is_done)?.as_ref().clone();
-    let seconds = now.since(UnixTime::EPOCH).as_secs();
-    let higher = cluster.generation_base.saturating_add(GENERATION_OFFSET);
-    cluster.generation_base = higher.max(seconds << GENERATIONS_PER_SECOND);
+    cluster.raise_generations(now);
     cluster.restored = false;
     Some(Action::put(cluster))
 }
@@ -65,6 +55,7 @@ fn set_role(node: &Node, role: Role) -> Vec<Action> {
 
 #[cfg(test)]
 mod tests {
+    use skep_proto::generations::GENERATION_OFFSET;
     use skep_proto::v1::{Cluster, Command, NodeSpec};
 
     use super::*;

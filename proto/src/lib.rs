@@ -7,6 +7,7 @@ mod attachment;
 mod certificate;
 mod codec;
 pub mod formats;
+pub mod generations;
 mod getters;
 pub mod id;
 pub mod image;

@@ -22,7 +22,12 @@ pub(crate) fn mismatch(state: &State, volume: &Volume) -> Option<Mismatch> {
     let (expected, own) = (expected(volume)?, reported(state, &volume.node_id, volume.name()));
     if volume.kind() == VolumeKind::Named {
         let newest = followed(volume, own)?;
-        let is_later = |id: &str| reported(state, id, volume.name()).is_some_and(|other| other.supersedes(newest));
+        // Otherwise a node that once had the volume could block it for good, by naming a later choice.
+        let complete_ns = state.cluster()?.complete_since().as_ns().unsigned_abs();
+        let is_later = |id: &str| {
+            reported(state, id, volume.name())
+                .is_some_and(|other| other.supersedes(newest) && other.epoch < complete_ns)
+        };
         if let Some(node) = state.nodes_with_volume(volume.name()).find(|node| is_later(&node.id)) {
             return Some(Mismatch::Superseded(node.id().to_owned()));
         }

@@ -104,7 +104,9 @@ impl Managers {
         self.log.state = self.backup.clone().ok_or("there is no backup")?;
         self.elect(now);
         let cluster = self.log.state.cluster().ok_or("there is no cluster")?;
-        self.write(vec![Action::put(Cluster { restored: true, ..Cluster::clone(&cluster) })], now)
+        let mut cluster = Cluster { restored: true, ..Cluster::clone(&cluster) };
+        cluster.raise_generations(now);
+        self.write(vec![Action::put(cluster)], now)
     }
 
     /// What the dispatcher reports when a node opens a session.
