@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, Node, NodeState, ReplacementCause, Task, TaskChange, TaskState, TaskStatus};
+use skep_proto::v1::{FailureAction, Node, NodeState, Task, TaskChange, TaskState, TaskStatus};
 use skep_state::State;
 
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_silent, node_state};
@@ -74,10 +74,9 @@ pub fn is_proven(task: &Task) -> bool {
     task.proven || (task.counts_as_running() && task.serving_ns == 0)
 }
 
-/// Whether a task does its work now. Closed ports are evidence only if the task that it updates had open ones.
+/// Whether a task does its work now.
 pub(crate) fn serves(task: &Task) -> bool {
-    let must_answer = || !task.proven && task.replaces().worked && task.replaces().cause() == ReplacementCause::Update;
-    task.is_ready() && !(has_closed_ports(task) && must_answer())
+    task.is_ready() && !(has_closed_ports(task) && task.replaces().needs_ports && !task.proven)
 }
 
 /// Whether a task runs, and its node reports that it has opened no port within the readiness timeout.

@@ -77,13 +77,17 @@ pub(super) fn create(
 }
 
 fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
-    let task_id = old.id.clone();
-    let Some(Intent { cause, order }) = intent else {
-        return Replacement { task_id, worked: proof::is_proven(old), ..Replacement::default() };
-    };
-    let is_compared = rollout::config(service).failure_action() != FailureAction::Continue;
-    let worked = is_compared && old.is_ready() && !proof::has_closed_ports(old);
-    Replacement { task_id, cause: cause.into(), order: order.into(), worked }
+    let cause = intent.map_or(ReplacementCause::Restart, |intent| intent.cause);
+    let is_compared = cause == ReplacementCause::Update && !proof::has_closed_ports(old);
+    Replacement {
+        task_id: old.id.clone(),
+        cause: cause.into(),
+        order: intent.map(|intent| intent.order).unwrap_or_default().into(),
+        worked: proof::is_proven(old) || proof::serves(old),
+        needs_ports: (is_compared || (old.replaces().needs_ports && !old.proven))
+            && (!rollout::is_rollback(service) || proof::serves(old))
+            && rollout::config(service).failure_action() != FailureAction::Continue,
+    }
 }
 
 /// Lets a held task start. Returns whether the state allows that: its addresses and volumes have no other owner.
