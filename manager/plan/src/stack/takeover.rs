@@ -12,6 +12,7 @@ use skep_state::State;
 
 use super::content;
 use crate::orchestrate::handover::{has_writing_task, written};
+use crate::orchestrate::replaces_tasks;
 use crate::progress;
 
 /// A service of the stack whose tasks may write to data that another service is about to get.
@@ -52,7 +53,11 @@ pub(super) fn former_writers(
 /// The data to which a service does not write yet, but will with this specification.
 fn added_data<'a>(state: &State, wanted: &'a ServiceSpec) -> Vec<&'a str> {
     let present = content::service(state, &wanted.annotations().name).unwrap_or_default();
-    written(wanted.task().container()).filter(|data| writes(wanted, data) && !is_writer(&present, data)).collect()
+    // Another service may have got the data since the last run of a job.
+    let starts_again = present.is_job() && replaces_tasks(present.spec(), wanted);
+    written(wanted.task().container())
+        .filter(|data| writes(wanted, data) && (starts_again || !is_writer(&present, data)))
+        .collect()
 }
 
 /// Whether the tasks of a service have to stop before its own step.

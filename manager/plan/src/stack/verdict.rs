@@ -157,7 +157,10 @@ impl Judge<'_> {
             Some((at, _)) => !task.counts_as_running() && task.meta().created_at() >= at,
             None => !task.counts_as_running() || !proof::is_proven(task),
         };
-        let looping = self.live().filter(|task| is_in_doubt(task) && self.failures_before(task) >= limit).count();
+        // A slot restarts with its former specification until the rollout reaches it.
+        let is_new = |task: &&Task| self.watch.applied.is_none() || task.spec_version == self.service.spec_version;
+        let looping =
+            self.live().filter(is_new).filter(|task| is_in_doubt(task) && self.failures_before(task) >= limit).count();
         if looping == 0 {
             return None;
         }
