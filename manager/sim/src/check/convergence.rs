@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateState};
+use skep_proto::v1::{DeploymentResult, RestartCondition, Service, Task, TaskState, UpdateOrder, UpdateState};
 
 use super::view::{has_flawless_program, has_host_port, volume_of};
 use super::{ClusterView, Violation, Violations};
@@ -134,7 +134,11 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     let Some(service) = view.service_of(process) else { return true };
     let node = process.node();
     let is_allowed = [service.spec().task(), &process.workload.spec].iter().any(|spec| view.allows(spec, node));
-    view.is_drained(node) || !(is_allowed || service.is_job())
+    // A service that asks for start-first keeps its task until another node has room.
+    let starts_first = service.spec().update.is_some_and(|it| it.order() == UpdateOrder::StartFirst);
+    let mut slot = view.state.tasks_of_slot(service.id(), process.task().slot);
+    let awaits_room = starts_first && slot.any(|task| task.observed() <= TaskState::Pending);
+    (view.is_drained(node) || !(is_allowed || service.is_job())) && !awaits_room
 }
 
 /// Whether another task fits beside those that the node has got, and beside all that wait for their restart.

@@ -14,7 +14,6 @@ use skep_proto::v1::{
 };
 
 use super::container::TaskRunner;
-use super::disk::Error;
 use super::{NodeMachine, TaskProcess, Workload, moves};
 use crate::managers::{Managers, Proposer};
 
