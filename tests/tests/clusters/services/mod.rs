@@ -9,4 +9,5 @@ mod logs_and_events;
 mod long_lists;
 pub(crate) mod other_nodes;
 pub(crate) mod revisions;
+mod scripts;
 mod stacks;
