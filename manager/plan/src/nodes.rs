@@ -19,7 +19,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{DownCause, Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState};
 use skep_state::State;
 
-use crate::cluster::wire_version::has_isolation;
+use crate::cluster::features::has_isolation;
 use crate::defaults;
 use crate::round::draft::Draft;
 use crate::round::inputs::{Inputs, LeaderTime};
@@ -393,12 +393,6 @@ pub(crate) fn has_left(node: &Node) -> bool {
 /// Whether the node's containers can't be reached: the node is down, and its host does not answer.
 pub(crate) fn is_unreachable(node: &Node) -> bool {
     node_state(node) == NodeState::Down && !machine_answers(node)
-}
-
-/// Whether the successor of a task can only run on the same node. Such a task is not replaced while its node is down:
-/// its successor could not start either.
-pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
-    task.slot == 0 || crate::volumes::is_tied(state, task)
 }
 
 /// A message for users about a task whose node sends no heartbeats.

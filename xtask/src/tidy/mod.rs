@@ -3,6 +3,7 @@
 mod architecture;
 mod arrows;
 mod commands;
+mod cycles;
 mod docs;
 mod layers;
 mod places;
@@ -29,6 +30,7 @@ pub(crate) fn check(world: &World) -> Findings {
     let mut errors = Vec::new();
     errors.extend(arrows::check(world));
     errors.extend(commands::check(world));
+    errors.extend(cycles::check(world));
     errors.extend(layers::check(world));
     errors.extend(purity::check(world));
     errors.extend(unsafety::check(world));

@@ -10,9 +10,9 @@ use skep_proto::v1::{
 
 use super::claims::{may_be_equal, volume_names};
 use super::denial::{Denial, Right};
-use super::grants::missing;
 use super::owners::{Owners, has_prefix, possible_specs, possible_tasks};
 use super::permit::{Permit, socket_rights};
+use super::records::missing;
 use super::{fields, images};
 
 /// The most mounts of a service. Each is compared with those of other services.

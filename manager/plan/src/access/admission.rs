@@ -6,15 +6,15 @@
 use std::collections::BTreeSet;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{AccessRole, Action, Object, Rights, Service, StackGrants, action, object};
+use skep_proto::v1::{Action, Object, Rights, Service, StackGrants, action, object};
 use skep_state::State;
 
 use super::denial::Denial;
-use super::owners::Owners;
+use super::owners::{Owners, controlled_stacks, named_stacks};
 use super::permit::Permit;
 use super::tokens::check_name;
-use super::{grants, quotas};
-use crate::cluster::wire_version::has_isolation;
+use super::{quotas, records};
+use crate::cluster::features::has_isolation;
 use crate::round::draft::{Draft, PROVISIONAL};
 
 /// Checks a command just before it is proposed, and completes it. `rights`: those of a caller with limits.
@@ -22,7 +22,7 @@ pub fn admit(state: &State, rights: Option<&Rights>, actions: &mut Vec<Action>) 
     rights.map_or(Ok(()), |rights| Permit::new(state, rights).check_actions(actions))?;
     let by_token = rights.is_some();
     let mut stacks: BTreeSet<String> = objects(actions).filter_map(|it| changed_stack(it)).map(str::to_owned).collect();
-    stacks.retain(|stack| by_token || grants::record(state, stack).meta.is_some());
+    stacks.retain(|stack| by_token || records::record(state, stack).meta.is_some());
     if !stacks.is_empty() {
         let mut after = state.clone();
         // The log reports a refusal.
@@ -86,18 +86,9 @@ fn changed_stack(object: &object::Kind) -> Option<&str> {
     }
 }
 
-fn controlled_stacks(rights: &Rights) -> impl Iterator<Item = &str> {
-    rights.stacks.iter().map(String::as_str).filter(|_| rights.role() >= AccessRole::Deploy || rights.exec)
-}
-
-/// The stacks that tokens name and can run code in.
-pub(super) fn named_stacks(state: &State) -> impl Iterator<Item = &str> {
-    state.access_tokens().flat_map(|token| controlled_stacks(token.rights()))
-}
-
 /// The record of a stack with the mark. `None`: it has the mark already.
 fn marked(state: &State, stack: &str) -> Option<StackGrants> {
-    let record = grants::record(state, stack);
+    let record = records::record(state, stack);
     (!record.of_tokens).then(|| StackGrants { of_tokens: true, ..record.as_ref().clone() })
 }
 
@@ -115,6 +106,6 @@ fn unused_marks(state: &State, changed: &BTreeSet<String>) -> Vec<Action> {
     let unused = state.all_stack_grants().filter(|it| it.of_tokens && !used.contains(it.id.as_str()));
     unused
         .take(MAX_REMOVED)
-        .filter_map(|it| grants::store(StackGrants { of_tokens: false, ..it.as_ref().clone() }))
+        .filter_map(|it| records::store(StackGrants { of_tokens: false, ..it.as_ref().clone() }))
         .collect()
 }

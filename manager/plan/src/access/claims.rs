@@ -11,9 +11,9 @@ use skep_state::State;
 
 use super::denial::Denial;
 use super::fields;
-use super::grants::missing;
 use super::owners::{Owners, is_granted};
 use super::permit::socket_rights;
+use super::records::missing;
 
 impl Owners<'_> {
     /// Checks the objects whose content a task can read.

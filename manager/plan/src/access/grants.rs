@@ -1,22 +1,20 @@
 //! Changes what administrators have granted to a stack.
 
 use std::num::NonZeroU16;
-use std::sync::Arc;
 
-use skep_common::Hinted;
 use skep_common::labels::{HostName, Value as _};
 use skep_common::reach::Destination;
-use skep_proto::id::StackGrantsId;
 use skep_proto::image::tagged_name;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ChangeGrantsRequest, Grant, GrantKind, ServiceSpec, StackGrants};
 use skep_state::State;
 
-use super::denial::Denial;
 use super::owners::{has_deploy_tokens, is_granted, possible_specs};
+pub use super::records::missing;
+use super::records::{record, store, word};
 use super::revoked;
 use super::tokens::{AccessError, check_name, invalid};
-use crate::cluster::wire_version::has_isolation;
+use crate::cluster::features::has_isolation;
 
 /// With these limits, the grants of a stack fit into a log entry.
 const MAX_GRANTS: usize = 500;
@@ -78,21 +76,6 @@ fn revoke(state: &State, next: &mut StackGrants) -> Result<(), AccessError> {
     Ok(())
 }
 
-/// The record of a stack, or an empty one.
-pub(super) fn record(state: &State, stack: &str) -> Arc<StackGrants> {
-    let stored = state.stack_grants(StackGrantsId::new(stack));
-    stored.unwrap_or_else(|| Arc::new(StackGrants { id: stack.to_owned(), ..StackGrants::default() }))
-}
-
-/// The action that stores a record, or removes one that has become empty.
-pub(super) fn store(next: StackGrants) -> Option<Action> {
-    if next == (StackGrants { id: next.id.clone(), meta: next.meta, ..StackGrants::default() }) {
-        next.meta.map(|meta| Action::remove(next.id(), meta.version))
-    } else {
-        Some(Action::put(next))
-    }
-}
-
 /// Refuses to grant a host name or port that the tokens of another stack use without a grant.
 fn check_present_users(state: &State, stack: &str, grant: &Grant) -> Result<(), AccessError> {
     let (kind, value) = (grant.kind(), grant.value.as_str());
@@ -137,31 +120,4 @@ fn normalised(grant: &Grant) -> Result<Grant, AccessError> {
         kind: grant.kind,
         value: value.ok_or_else(|| invalid(format!("invalid {} {text:?}", word(grant.kind())), hint))?,
     })
-}
-
-/// The refusal of something that needs a grant.
-pub fn missing(stack: &str, kind: GrantKind, value: &str) -> Denial {
-    let alternative = match kind {
-        GrantKind::Network | GrantKind::Volume => format!("use a free name that begins with {stack}_"),
-        GrantKind::Image => format!("name your builds {stack}-NAME"),
-        GrantKind::Port => "use a host name with the label skep.http".to_owned(),
-        GrantKind::Host => "use a free host name".to_owned(),
-        GrantKind::Reach => "use another server".to_owned(),
-    };
-    let kind = word(kind);
-    Denial::Forbidden(Hinted::new(
-        format!("stack {stack} needs a grant for {kind} {value}"),
-        format!("{alternative}, or ask an administrator for: skep grant add {stack} --{kind} {value}"),
-    ))
-}
-
-pub(super) fn word(kind: GrantKind) -> &'static str {
-    match kind {
-        GrantKind::Network => "network",
-        GrantKind::Port => "port",
-        GrantKind::Host => "host",
-        GrantKind::Image => "image",
-        GrantKind::Volume => "volume",
-        GrantKind::Reach => "reach",
-    }
 }

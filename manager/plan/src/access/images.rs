@@ -11,9 +11,9 @@ use skep_proto::v1::{ContainerSpec, GrantKind, ImageTrust, NamedImage, ServiceSp
 use skep_state::State;
 
 use super::denial::{Denial, Right};
-use super::grants::missing;
 use super::owners::{Owners, has_deploy_tokens, has_prefix, is_granted};
 use super::permit::Permit;
+use super::records::missing;
 
 /// What follows the name of a stack in the names of its images. Not `/`: `grafana/loki` is not the image of a stack
 /// `grafana`.

@@ -16,6 +16,7 @@ mod lookup;
 mod owners;
 mod permit;
 pub mod quotas;
+mod records;
 pub(crate) mod revoked;
 pub(crate) mod squatting;
 pub mod tokens;

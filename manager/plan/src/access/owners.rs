@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 
 use skep_proto::id::StackGrantsId;
-use skep_proto::v1::{AccessRole, FailureAction, GrantKind, Service, ServiceSpec, TaskSpec, UpdateState};
+use skep_proto::v1::{AccessRole, FailureAction, GrantKind, Rights, Service, ServiceSpec, TaskSpec, UpdateState};
 use skep_state::State;
 
+use super::records;
 use crate::orchestrate::replaces_tasks;
 
 /// One stack's view of the others.
@@ -109,7 +110,7 @@ pub(super) fn is_granted(state: &State, stack: &str, kind: GrantKind, matches: i
 
 /// Whether a token with limited rights can deploy a stack, or could before its revocation.
 pub(crate) fn has_deploy_tokens(state: &State, stack: &str) -> bool {
-    super::grants::record(state, stack).of_tokens
+    records::record(state, stack).of_tokens
         || state.access_tokens().map(|token| token.rights()).any(|rights| {
             rights.role() >= AccessRole::Deploy
                 && !super::is_unlimited(rights)
@@ -122,4 +123,13 @@ pub(super) fn has_prefix(name: &str, stack: &str, separators: &str) -> bool {
     name.split_at_checked(stack.len()).is_some_and(|(start, rest)| {
         start.eq_ignore_ascii_case(stack) && rest.starts_with(|next| separators.contains(next))
     })
+}
+
+pub(super) fn controlled_stacks(rights: &Rights) -> impl Iterator<Item = &str> {
+    rights.stacks.iter().map(String::as_str).filter(|_| rights.role() >= AccessRole::Deploy || rights.exec)
+}
+
+/// The stacks that tokens name and can run code in.
+pub(super) fn named_stacks(state: &State) -> impl Iterator<Item = &str> {
+    state.access_tokens().flat_map(|token| controlled_stacks(token.rights()))
 }

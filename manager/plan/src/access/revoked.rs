@@ -9,9 +9,9 @@ use skep_proto::v1::{EndpointSpec, Grant, GrantKind, Service, ServiceSpec};
 use skep_state::State;
 
 use super::claims::volume_names;
-use super::grants::{record, word};
 use super::images::{images, matches, repository};
 use super::owners::{Owners, possible_tasks};
+use super::records::{record, word};
 
 /// Refuses a specification that needs a grant which its stack has lost.
 pub(crate) fn check(state: &State, spec: &ServiceSpec) -> Result<(), Hinted> {

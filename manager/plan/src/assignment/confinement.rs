@@ -13,8 +13,9 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
-use crate::cluster::wire_version::ISOLATION;
-use crate::routing;
+use super::tasks;
+use crate::cluster::features::ISOLATION;
+use crate::routing::{self, record};
 
 fn grants(state: &State, task: &Task) -> Option<Arc<StackGrants>> {
     let Some(service) = state.service(task.service_id()) else {
@@ -47,7 +48,7 @@ pub(super) fn is_in_use(state: &State) -> bool {
 
 /// Whether a node receives the [`machine`] of each node.
 pub(super) fn needs_machines(state: &State, node_id: &NodeId) -> bool {
-    let has_task = || is_in_use(state) && super::assigned_tasks(state, node_id).any(|task| is_confined(state, task));
+    let has_task = || is_in_use(state) && tasks::assigned_tasks(state, node_id).any(|task| is_confined(state, task));
     state
         .node(node_id)
         .is_some_and(|node| node.description().wire_version >= ISOLATION && (node.manager.is_some() || has_task()))
@@ -91,7 +92,7 @@ pub(super) fn machine(state: &State, node: &Node) -> Assignment {
 /// Whether there are routers, and none gives the addresses of a node more than it gives a stranger.
 pub(super) fn is_stranger_to_routers(state: &State, node: &Node) -> bool {
     let routed: Vec<_> = state.services().filter(|it| !it.removing).filter_map(|it| it.spec().http()).collect();
-    let settings = routing::settings::stored(state);
+    let settings = record::stored(state);
     let proxies = settings.settings().router().trusted_proxies.iter().filter_map(|range| range.parse::<IpNet>().ok());
     let mut trusted = routed.iter().flat_map(|http| &http.allow_from).flatten().copied().chain(proxies);
     let own = addresses(node);

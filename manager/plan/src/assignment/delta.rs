@@ -6,14 +6,16 @@ use std::sync::Arc;
 
 use prost::bytes::Bytes;
 use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId, OwnedTaskId, ServiceId};
-use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, Task, assignment::Kind};
+use skep_proto::v1::assignment::Kind;
+use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, Task};
 use skep_state::{Difference, State};
 
 use super::network::{self, Scope};
-use super::{AssignmentSet, all_routes, confinement, is_assigned, is_small, labels_for_nodes};
+use super::tasks::is_assigned;
+use super::{AssignmentSet, all_routes, confinement, is_small, labels_for_nodes};
 use crate::images::{copies, requests};
 use crate::nodes::is_unreachable;
-use crate::routing;
+use crate::routing::{self, record};
 
 /// The changes of assignments between two states.
 #[derive(Debug, Default)]
@@ -74,7 +76,7 @@ impl Delta {
                 || difference.has_replaced_files()
                 || difference.networks.iter().any(|(_, new)| new.is_none())
                 || is_small(old) != is_small(new)
-                || routing::settings::stored(old) != routing::settings::stored(new),
+                || record::stored(old) != record::stored(new),
             machines,
             audience: None,
             is_awaited: difference.affects_placement() || difference.routing,
@@ -237,7 +239,7 @@ impl Changes<'_> {
         ids.extend(difference.nodes.iter().flat_map(|(old, new)| old.iter().chain(new)).map(|node| node.id()));
         let facts = difference.node_facts.iter().flat_map(|(old, new)| old.iter().chain(new));
         ids.extend(facts.map(|facts| NodeId::new(&facts.id)));
-        if routing::settings::stored(self.old) != routing::settings::stored(self.new) {
+        if record::stored(self.old) != record::stored(self.new) {
             ids.extend(self.new.nodes().map(|node| node.id()));
         }
         let changed = |id: &NodeId| {

@@ -12,26 +12,29 @@ mod confinement;
 mod delta;
 mod network;
 mod node;
+mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_common::labels::ports;
 use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId};
+use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
     Assignment, AssignmentKey, AssignmentKind, Node, NodeAssignment, PortConfig, Service, Task, TaskAssignment,
-    TaskSpec, TaskState, assignment::Kind,
+    TaskSpec,
 };
 use skep_state::State;
 
 use crate::cluster::rotation;
+use crate::defaults;
 use crate::images::{copies, requests};
-use crate::{defaults, routing};
-
+use crate::routing::{self, record};
 pub(crate) use confinement::addresses;
 pub use delta::Delta;
 pub use network::{Scope, encoded as encoded_network, items as network_items};
 pub use node::NodeAssignments;
+use tasks::assigned_tasks;
 
 /// Assignments that only one node receives, by kind and id.
 pub type AssignmentSet = BTreeMap<(AssignmentKind, String), Arc<Assignment>>;
@@ -80,7 +83,7 @@ fn own(
         renew_certificate: outdated.map_or(0, |cluster| cluster.ca_version),
         image_requests: requests::of_node(state, node.id()),
         image_copies,
-        router: has_routes.then(|| routing::settings::stored(state).settings().router().clone()),
+        router: has_routes.then(|| record::stored(state).settings().router().clone()),
         stranger_to_routers: confinement::needs_machines(state, node.id())
             && confinement::is_stranger_to_routers(state, node),
     };
@@ -132,15 +135,6 @@ fn diff(held: &AssignmentSet, next: &AssignmentSet) -> (Vec<Arc<Assignment>>, Ve
 
 fn put(set: &mut AssignmentSet, kind: AssignmentKind, id: &str, assignment: Kind) {
     set.insert((kind, id.to_owned()), Arc::new(Assignment { kind: Some(assignment) }));
-}
-
-/// Whether the node receives the task. It also receives ended tasks until they are reaped, because it keeps their logs.
-fn is_assigned(task: &Task) -> bool {
-    task.observed() >= TaskState::Assigned
-}
-
-fn assigned_tasks<'a>(state: &'a State, node_id: &NodeId) -> impl Iterator<Item = &'a Arc<Task>> {
-    state.tasks_of_node(node_id).filter(|task| is_assigned(task))
 }
 
 fn task_assignment(state: &State, task: &Task) -> Assignment {

@@ -10,7 +10,8 @@ use skep_proto::v1::{Assignment, AssignmentChange, AssignmentKey, AssignmentKind
 use skep_state::State;
 
 use super::network::{self, Scope};
-use super::{AssignmentSet, Delta, assigned_tasks, confinement, diff, for_router, own, task_assignment};
+use super::tasks::assigned_tasks;
+use super::{AssignmentSet, Delta, confinement, diff, for_router, own, task_assignment};
 use crate::images::copies;
 
 /// The assignments that a node has when it has processed all messages of its session. Its tasks are not kept: they

@@ -6,8 +6,8 @@
 
 use skep_proto::formats;
 use skep_proto::v1::{Cluster, Service};
-use skep_state::State;
 
+pub use super::features::{ISOLATION, has_isolation};
 use crate::rollout::Rollout;
 use crate::round::draft::Draft;
 
@@ -46,14 +46,6 @@ fn store_former_placements(draft: &mut Draft<'_>) {
             draft.put_service(Service { former_placements, ..service.as_ref().clone() });
         }
     }
-}
-
-/// The version that adds quotas, and the confinement of the stacks of tokens.
-pub const ISOLATION: u32 = 6;
-
-/// Whether all managers know the fields of [`ISOLATION`].
-pub fn has_isolation(state: &State) -> bool {
-    state.cluster().is_some_and(|cluster| cluster.wire_version >= ISOLATION)
 }
 
 /// Why a node whose program has this version can't be in a cluster. `None`: it can.

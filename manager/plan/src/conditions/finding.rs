@@ -1,6 +1,7 @@
 //! Conditions while they are derived, and their order in a report.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use skep_common::{shortened, text};
 use skep_proto::time::UnixTime;
@@ -144,4 +145,22 @@ impl Findings {
         let omitted = (all.len() - conditions.len()) as u64;
         (conditions, omitted)
     }
+}
+
+/// Names for a sentence: `n1, n2, n3 and 4 more`.
+pub(super) fn names<T: AsRef<str>>(all: impl IntoIterator<Item = T>) -> String {
+    const SHOWN: usize = 3;
+    let all: Vec<T> = all.into_iter().collect();
+    let sorted: BTreeSet<&str> = all.iter().map(AsRef::as_ref).collect();
+    let shown = sorted.iter().copied().take(SHOWN).collect::<Vec<_>>().join(", ");
+    match sorted.len().saturating_sub(SHOWN) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+/// `summary: details`, or only the summary if there are no details. The errors of tasks lose their first word.
+pub(super) fn explained(summary: &str, details: &str) -> String {
+    let details = details.strip_prefix("task: ").unwrap_or(details);
+    if details.is_empty() { summary.to_owned() } else { format!("{summary}: {details}") }
 }

@@ -21,6 +21,7 @@
 pub mod failures;
 mod finding;
 mod nodes;
+mod observations;
 mod routes;
 mod select;
 mod services;
@@ -29,55 +30,16 @@ pub(crate) mod subjects;
 mod swarm;
 mod volumes;
 
-pub(crate) use finding::MAX_MESSAGE_CHARS;
-pub use services::{TaskCounts, count_tasks};
-
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
-
-use skep_common::Hinted;
-use skep_proto::id::OwnedNodeId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ConditionKind, HealthReport, Node, Role, Service, Severity, SwarmTotals};
+use skep_proto::v1::{ConditionKind, HealthReport, Role, Severity, SwarmTotals};
 use skep_state::{FindError, State};
 
 use finding::Findings;
-
-/// For how long something that is over is still mentioned: a user who looks once a day sees it.
-const RECENT: Duration = Duration::from_hours(24);
-
-/// What the manager that answers knows in addition to the replicated state.
-#[derive(Debug, Clone, Default)]
-pub struct Observations {
-    /// The time of the swarm.
-    pub now: UnixTime,
-    /// Whether the state is current.
-    pub consensus: Consensus,
-    /// The nodes as the leader lists them, with the reachability of managers and its messages. Empty without a leader.
-    pub listed_nodes: BTreeMap<OwnedNodeId, Node>,
-    /// The Raft ids of the managers that have a vote.
-    pub voters: BTreeSet<u64>,
-    /// The voters whose port refuses connections of this manager, or does not answer.
-    pub silent_voters: BTreeSet<u64>,
-    /// Another swarm claims the same nodes.
-    pub conflict: Option<Hinted>,
-}
-
-/// Whether the managers agree on the state.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Consensus {
-    /// A leader has confirmed the state, and changes are stored.
-    #[default]
-    Working,
-    /// No leader has confirmed the state, for this reason.
-    Unconfirmed(String),
-    /// There is a leader, but changes wait in the log.
-    Stalled {
-        /// The disk of the manager that answers is the reason.
-        is_disk_full: bool,
-    },
-}
+pub(crate) use finding::MAX_MESSAGE_CHARS;
+use observations::RECENT;
+pub use observations::{Consensus, Observations};
+pub use services::{TaskCounts, count_tasks};
+pub(crate) use subjects::listed_services;
 
 /// The conditions of the whole swarm.
 ///
@@ -157,27 +119,4 @@ fn report(state: &State, observed: &Observations, findings: Findings) -> HealthR
         spare_managers: swarm::spare_managers(state, observed),
         ..HealthReport::default()
     }
-}
-
-/// The services that users see.
-pub(crate) fn listed_services(state: &State) -> impl Iterator<Item = &Arc<Service>> {
-    state.services().filter(|service| !service.removing && service.attached_container().is_none())
-}
-
-/// Names for a sentence: `n1, n2, n3 and 4 more`.
-fn names<T: AsRef<str>>(all: impl IntoIterator<Item = T>) -> String {
-    const SHOWN: usize = 3;
-    let all: Vec<T> = all.into_iter().collect();
-    let sorted: BTreeSet<&str> = all.iter().map(AsRef::as_ref).collect();
-    let shown = sorted.iter().copied().take(SHOWN).collect::<Vec<_>>().join(", ");
-    match sorted.len().saturating_sub(SHOWN) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
-    }
-}
-
-/// `summary: details`, or only the summary if there are no details. The errors of tasks lose their first word.
-fn explained(summary: &str, details: &str) -> String {
-    let details = details.strip_prefix("task: ").unwrap_or(details);
-    if details.is_empty() { summary.to_owned() } else { format!("{summary}: {details}") }
 }

@@ -19,8 +19,9 @@ use skep_proto::v1::{
 use skep_state::State;
 use skep_state::subnet::{parse_subnet, subnets_of};
 
-use super::finding::{Finding, FindingId, Findings};
-use super::{Observations, explained, names, subjects};
+use super::finding::{Finding, FindingId, Findings, explained, names};
+use super::observations::Observations;
+use super::subjects;
 use crate::allocate::uses_ingress;
 use crate::defaults;
 use crate::facts::{NodeReport, hindrance_of, report};

@@ -7,7 +7,8 @@ use skep_proto::v1::{ConditionKind, ConditionSubject, ObjectState, SubjectKind};
 use skep_state::{FindError, State};
 
 use super::finding::{Finding, Findings};
-use super::{TaskCounts, count_tasks, listed_services, subjects};
+use super::subjects::{self, listed_services};
+use super::{TaskCounts, count_tasks};
 
 /// A shorter reference is only a name: `n1` would often be the start of an id by chance.
 const MIN_PREFIX: usize = 4;

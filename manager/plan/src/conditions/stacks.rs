@@ -7,8 +7,8 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, Severity, SubjectKind};
 use skep_state::State;
 
-use super::finding::{Finding, FindingId, Findings};
-use super::{explained, subjects};
+use super::finding::{Finding, FindingId, Findings, explained};
+use super::subjects;
 use crate::stack::{StackState, missing_services, state_of};
 
 /// A deployment that takes longer leaves the stack half deployed for too long, even if it makes progress.

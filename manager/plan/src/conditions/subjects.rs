@@ -6,8 +6,6 @@ use skep_proto::id::VolumeId;
 use skep_proto::v1::{ConditionSubject, Node, Service, SubjectKind, Task};
 use skep_state::State;
 
-use super::listed_services;
-
 pub(super) fn node(node: &Node) -> ConditionSubject {
     ConditionSubject {
         kind: SubjectKind::Node.into(),
@@ -59,4 +57,9 @@ pub(super) fn task_name(state: &State, service: &Service, task: &Task) -> String
 
 pub(super) fn node_name(state: &State, task: &Task) -> String {
     state.node_of(task).map_or_else(|| task.node_id.clone(), |node| node.name().to_owned())
+}
+
+/// The services that users see.
+pub(crate) fn listed_services(state: &State) -> impl Iterator<Item = &Arc<Service>> {
+    state.services().filter(|service| !service.removing && service.attached_container().is_none())
 }

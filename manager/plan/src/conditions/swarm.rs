@@ -9,9 +9,9 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, ConditionSubject, Node, NodeState, NotificationTarget};
 use skep_state::State;
 
-use super::finding::{Finding, Findings};
+use super::finding::{Finding, Findings, names};
 use super::nodes::NodeCauses;
-use super::{Consensus, Observations, names};
+use super::observations::{Consensus, Observations};
 use crate::cluster::rotation::is_outdated;
 use crate::notifications::outbox;
 

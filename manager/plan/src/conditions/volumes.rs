@@ -8,9 +8,9 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, MovePhase, NodeState, Service, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
-use super::finding::{Finding, FindingId, Findings};
+use super::finding::{Finding, FindingId, Findings, explained};
 use super::nodes::{Danger, NodeCauses};
-use super::{explained, subjects};
+use super::subjects;
 use crate::volumes::{VolumeProblem, divided, left_behind, problems};
 
 /// A move that has switched can only go forward, and the users of the volume wait. Its target confirms within a second.

@@ -12,6 +12,7 @@ use skep_proto::id::NodeId;
 use skep_proto::v1::{Node, NodeState};
 use skep_state::{Difference, State};
 
+use super::usage;
 use crate::facts::{Hindrance, hindrance};
 use crate::nodes::{has_registered, node_state};
 
@@ -24,7 +25,7 @@ pub(crate) fn of_node(state: &State, node_id: &NodeId) -> Vec<String> {
     if !keepers.contains(&node_id) {
         return Vec::new();
     }
-    let used = super::used(state);
+    let used = usage::used(state);
     let (mut seen, mut copies) = (BTreeSet::new(), Vec::new());
     for name in state.image_names() {
         for image in name.images().filter(|image| !image.in_registry && used.contains(&image.digest)) {

@@ -3,29 +3,22 @@
 pub(crate) mod copies;
 pub mod names;
 pub(crate) mod requests;
+mod usage;
 
 use std::collections::BTreeSet;
 
 use skep_proto::id::{ImageNameId, NodeId};
 use skep_proto::image;
-use skep_proto::v1::{ContainerSpec, NamedImage, NodeState, ServiceSpec};
+use skep_proto::v1::{ContainerSpec, NamedImage, NodeState};
 use skep_state::State;
 
 use crate::nodes::node_state;
 use crate::rollout::Rollout;
+pub use usage::{references, used};
 
 /// The digits of an id or a digest that lists show.
 const SHORT_DIGITS: usize = 12;
 const ALGORITHM: &str = "sha256:";
-
-/// The images of services, of their previous specifications, and of the kept revisions of stacks. Each is given by its
-/// digest, or by its name if the specification has no digest.
-pub fn used(state: &State) -> BTreeSet<String> {
-    let of_services = state.services().flat_map(|service| service.spec.iter().chain(&service.previous_spec));
-    let of_stacks = state.stack_revisions().flat_map(|revision| &revision.services).flat_map(|service| &service.spec);
-    let containers = of_services.chain(of_stacks).filter_map(|spec: &ServiceSpec| spec.task().container.as_ref());
-    containers.flat_map(references).collect()
-}
 
 /// The images that no prune may remove: the [`used`] ones, and those of slots that a rollout has not reached. Their
 /// restarts and held successors may have any earlier specification.
@@ -34,13 +27,6 @@ pub fn protected(state: &State) -> BTreeSet<String> {
     let tasks = unfinished.flat_map(|service| state.tasks_of_service(service.id())).filter(|task| task.in_service());
     let specs = tasks.filter_map(|task| state.spec_of(task));
     specs.flat_map(|spec| references(spec.container())).chain(used(state)).collect()
-}
-
-/// The digest of each image of a container, or else its name.
-pub fn references(container: &ContainerSpec) -> impl Iterator<Item = String> + use<> {
-    let reference =
-        |spec: ContainerSpec| image::digest(&spec).map_or_else(|| image::tagged_name(&spec.image), str::to_owned);
-    image::all(container).into_iter().map(reference)
 }
 
 /// Whether a node may get an image from other nodes. Managers may get all images. A worker gets those of its tasks,

@@ -11,6 +11,7 @@ use skep_proto::image::tagged_name;
 use skep_proto::v1::{Action, ImageName, ImageNameChange, ImageNaming, NamedImage};
 use skep_state::State;
 
+use super::usage;
 use crate::access::repository;
 
 /// The most names in the state. A pipeline that tags each commit adds names for ever.
@@ -23,7 +24,7 @@ const MAX_EARLIER: usize = 100;
 
 /// The actions that store these changes. There are none if nothing changes.
 pub fn change(state: &State, changes: &[ImageNameChange]) -> Vec<Action> {
-    let used = super::used(state);
+    let used = usage::used(state);
     let mut changed: BTreeMap<String, ImageName> = BTreeMap::new();
     for change in changes {
         let id = tagged_name(&change.name);

@@ -7,16 +7,17 @@ use std::sync::Arc;
 
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId};
 use skep_proto::time::UnixTime;
+use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{
     Action, DrainForecast, MovePhase, Node, PlannedMove, Service, StrandedTask, Task, Volume, VolumeKind, VolumeMove,
-    service_spec::Mode,
 };
 use skep_state::State;
 
+use super::MoveError;
 use super::group::VolumeGroup;
+use super::records::{MAX_MOVES, node_name};
 use super::request::{for_group, is_being_emptied, new_record, put, require_usable, running_move};
 use super::views::shortfall;
-use super::{MAX_MOVES, MoveError, node_name};
 use crate::facts::hindrance;
 use crate::schedule::Vacancies;
 use crate::volumes::{self, Mounters, Site};

@@ -8,7 +8,8 @@ use skep_proto::id::{OwnedServiceId, ServiceId, VolumeId};
 use skep_proto::v1::{Service, Volume, VolumeKind};
 use skep_state::State;
 
-use super::{MAX_VOLUMES, MoveError, node_name};
+use super::MoveError;
+use super::records::{MAX_VOLUMES, node_name};
 use crate::volumes::{self, Mounters, Reach};
 
 /// Volumes of one node, and the slots that mount them.

@@ -21,110 +21,36 @@
 //! 5. One log entry changes the volume's node. The target installs its copy, the tasks start there, and the source
 //!    retires its own. After a failure before that entry, the source thaws its copy instead.
 
+mod arrivals;
 mod drain;
+mod error;
 mod group;
 mod machine;
 mod orders;
+mod records;
 mod request;
 mod views;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_proto::id::{NodeFactsId, NodeId};
-use skep_proto::v1::{MovePhase, MoveReport, NodeChange, NodeState, Task, Volume, VolumeMove};
+use skep_proto::id::NodeId;
+use skep_proto::v1::{MovePhase, NodeChange, Task, Volume, VolumeMove};
 use skep_state::State;
-
-pub use drain::{forecast, start_drain};
-pub use orders::orders;
-pub(crate) use orders::{affected_nodes, needs_image};
-pub use request::{MoveError, MoveMode, cancel, start};
-pub use views::{find, view};
 
 use crate::defaults;
 use crate::nodes::node_state;
 use crate::round::draft::Draft;
 use crate::volumes::{self, Mounters};
-use group::VolumeGroup;
+pub(crate) use arrivals::arrivals;
+pub use drain::{forecast, start_drain};
+pub use error::MoveError;
 use machine::{MoveSituation, Party, Transition};
-
-/// The most moves from and to one node at a time. It limits the node's threads and reports.
-pub(crate) const MAX_MOVES: usize = 32;
-/// The most volumes in one move.
-pub(crate) const MAX_VOLUMES: usize = 32;
-
-/// A move that has not ended, and the volumes that take part in it.
-struct ActiveMove<'a> {
-    /// The most advanced of their records. They differ if the log has refused a part of a round.
-    record: &'a VolumeMove,
-    volumes: Vec<&'a Arc<Volume>>,
-}
-
-/// All moves that have not ended, by id.
-fn active(state: &State) -> BTreeMap<&str, ActiveMove<'_>> {
-    let mut moves: BTreeMap<&str, ActiveMove<'_>> = BTreeMap::new();
-    for (volume, record) in state.moving_volumes().filter_map(|volume| Some((volume, volume.moving.as_ref()?))) {
-        let active = moves.entry(&record.id).or_insert(ActiveMove { record, volumes: Vec::new() });
-        if (record.phase, record.pass) > (active.record.phase, active.record.pass) {
-            active.record = record;
-        }
-        active.volumes.push(volume);
-    }
-    moves
-}
-
-impl ActiveMove<'_> {
-    /// The tasks that mount the volumes and have not ended.
-    fn users<'s>(&self, state: &'s State) -> Vec<&'s Arc<Task>> {
-        let users = self.volumes.iter().flat_map(|volume| volumes::users(state, volume));
-        users.map(|task| (task.id(), task)).collect::<BTreeMap<_, _>>().into_values().collect()
-    }
-}
-
-/// The newest task of each slot whose volumes are being copied, with the node on which the slot will need room.
-pub(crate) fn arrivals(state: &State) -> Vec<(Arc<Task>, &NodeId)> {
-    let (mounters, mut arrivals) = (Mounters::new(state), Vec::new());
-    let records = active(state).into_values().map(|active| active.record);
-    for record in records.filter(|record| !record.adopt && record.phase() < MovePhase::Switched) {
-        let group = VolumeGroup::exactly(state, &mounters, &record.volumes);
-        for (service, slot) in group.slots() {
-            let tasks = state.tasks_of_slot(service.id(), slot).filter(|task| !task.observed().is_terminal());
-            let newest = tasks.max_by_key(|task| task.meta().created_ns);
-            arrivals.extend(newest.map(|task| (Arc::clone(task), NodeId::new(&record.target_node_id))));
-        }
-    }
-    arrivals
-}
-
-/// What a node says about a move.
-fn report(state: &State, node_id: &str, move_id: &str) -> MoveReport {
-    let facts = state.node_facts(NodeFactsId::new(node_id));
-    let reports = facts.iter().filter_map(|facts| facts.moves.as_ref()).flat_map(|moves| &moves.reports);
-    reports.into_iter().find(|report| report.id == move_id).cloned().unwrap_or_default()
-}
-
-fn node_name(state: &State, node_id: &str) -> String {
-    state.node(NodeId::new(node_id)).map_or_else(|| node_id.to_owned(), |node| node.name().to_owned())
-}
-
-/// A volume with another record of its move. From the switch on it belongs to the target, unless the move has failed
-/// after all.
-fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
-    let owner = match record.phase() {
-        MovePhase::Switched | MovePhase::Done => &record.target_node_id,
-        _ if record.source_node_id.is_empty() => &volume.node_id,
-        _ => &record.source_node_id,
-    };
-    let (moving, last_move) = match record.phase() {
-        MovePhase::Done | MovePhase::Failed | MovePhase::Cancelled => (None, Some(record.clone())),
-        _ => (Some(record.clone()), None),
-    };
-    // The backups were those of other content.
-    let moved_backup_ns = if record.adopt { 0 } else { volume.moved_backup_ns };
-    let is_done = record.phase() == MovePhase::Done;
-    let stamp = volume.stamp.map(|stamp| if is_done { stamp.chosen_at(record.started_ns) } else { stamp });
-    Volume { node_id: owner.clone(), moving, last_move, moved_backup_ns, stamp, ..volume.clone() }
-}
+pub use orders::orders;
+pub(crate) use orders::{affected_nodes, needs_image};
+use records::{ActiveMove, active, node_name, report, with_record};
+pub(crate) use records::{MAX_MOVES, MAX_VOLUMES};
+pub use request::{MoveMode, cancel, start};
+pub use views::{find, view};
 
 /// Advances all moves by one step. There are few, so no changes are tracked.
 pub(crate) fn run(draft: &mut Draft<'_>) {
@@ -191,15 +117,5 @@ fn complete_drain(draft: &mut Draft<'_>, done: &VolumeMove) {
     if !records.into_iter().any(is_open) && !has_new_data {
         let (id, drain_start_first) = (done.source_node_id.clone(), done.drain_start_first);
         draft.change_node(NodeChange { id, drain: true, drain_start_first, ..NodeChange::default() });
-    }
-}
-
-/// Why a node can't take part in a move now: the end of a sentence about it. `None`: it can.
-fn absence(state: Option<NodeState>) -> Option<&'static str> {
-    match state {
-        Some(NodeState::Ready) => None,
-        Some(NodeState::Disconnected) => Some("is disconnected"),
-        Some(NodeState::Down | NodeState::Unknown) => Some("is down"),
-        None => Some("was removed"),
     }
 }

@@ -6,7 +6,7 @@ use skep_proto::id::{NodeFactsId, NodeId, OwnedNodeId, VolumeId};
 use skep_proto::v1::{ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolume, NodeFacts, Volume, VolumeMove};
 use skep_state::{Difference, State};
 
-use super::{ActiveMove, active};
+use super::records::{ActiveMove, active};
 use crate::nodes::is_lost;
 use crate::volumes;
 

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::id::{NodeId, VolumeId};
-use skep_proto::v1::{MovePhase, Service, Shortfall, Task, VolumeMove, VolumeMoveView, service_spec::Mode};
+use skep_proto::v1::service_spec::Mode;
+use skep_proto::v1::{MovePhase, Service, Shortfall, Task, VolumeMove, VolumeMoveView};
 use skep_state::State;
 
 use super::group::VolumeGroup;
+use super::records::{absence, node_name, report};
 use super::request::running_move;
-use super::{absence, node_name, report};
 use crate::nodes::{is_lost, node_state};
 use crate::orchestrate::restart;
 use crate::proof;

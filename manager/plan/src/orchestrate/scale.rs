@@ -7,11 +7,11 @@ use skep_state::State;
 
 use super::effects;
 use super::intent::is_unsuitable;
-use super::slots::{Slot, SlotState, Slots};
+use super::slots::{Slot, SlotState, Slots, is_tied};
 use super::step::keeps_spec;
 use super::target::Target;
 use crate::constraint::{Class, spread_value};
-use crate::nodes::{is_tied, node_state};
+use crate::nodes::node_state;
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 use crate::volumes::has_numbered_volumes;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::Task;
+use skep_state::State;
 
 use crate::round::slot_key::SlotKey;
 
@@ -83,4 +84,10 @@ pub(crate) fn group<'a>(tasks: &[&'a Arc<Task>]) -> Slots<'a> {
         (slot.key, slot)
     };
     sorted.chunk_by(|a, b| SlotKey::of(a) == SlotKey::of(b)).map(read).collect()
+}
+
+/// Whether the successor of a task can only run on the same node. Such a task is not replaced while its node is down:
+/// its successor could not start either.
+pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
+    task.slot == 0 || crate::volumes::is_tied(state, task)
 }

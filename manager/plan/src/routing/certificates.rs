@@ -17,9 +17,9 @@ use skep_proto::v1::{Action, HostCertificate, OrderHistory, Routing, SignedCerti
 use skep_state::{Difference, State};
 
 use super::table::{RouteTable, Signer, routers};
-use super::{assignments, settings};
+use super::{assignments, record, settings};
 use crate::access::has_deploy_tokens;
-use crate::cluster::wire_version::has_isolation;
+use crate::cluster::features::has_isolation;
 
 /// How many failures in [`FAILURE_WINDOW`], and how many certificates in [`SIGNING_WINDOW`], a name may have.
 const MAX_IN_WINDOW: usize = 5;
@@ -63,7 +63,7 @@ pub struct CertificateWork {
 
 /// Plans the work on the certificates of all routes.
 pub fn plan(state: &State, now: UnixTime) -> CertificateWork {
-    let (table, routing) = (RouteTable::of(state), settings::stored(state));
+    let (table, routing) = (RouteTable::of(state), record::stored(state));
     let mut work = CertificateWork { removals: removals(state, &table, now), ..CertificateWork::default() };
     let mut is_due = |at: UnixTime| {
         work.next = work.next.into_iter().chain((at > now).then_some(at)).min();
@@ -127,7 +127,7 @@ impl CaShare {
 
     /// What the next certificate of a name uses: nothing for a renewal, or in a domain that its stack has alone.
     fn of_certificate(state: &State, table: &RouteTable, stack: &str, host: &HostName) -> Vec<Self> {
-        let (record, routing) = (record(state, host), settings::stored(state));
+        let (record, routing) = (record(state, host), record::stored(state));
         if record.signed.as_ref().is_some_and(|signed| signed.directory == settings::directory(&routing)) {
             return Vec::new();
         }
@@ -144,7 +144,7 @@ impl CaShare {
 pub(super) fn shares_allow_from(state: &State, table: &RouteTable, host: &HostName) -> UnixTime {
     let stack = table.ordering_stack(host).filter(|stack| has_deploy_tokens(state, stack));
     let Some(stack) = stack else { return UnixTime::EPOCH };
-    let routing = settings::stored(state);
+    let routing = record::stored(state);
     let shares = CaShare::of_certificate(state, table, stack, host).into_iter().chain([CaShare::of_account(stack)]);
     shares.map(|share| share.allowed_from(&routing)).max().unwrap_or_default()
 }
@@ -163,7 +163,7 @@ pub fn with_use(routing: &Routing, shares: &[CaShare], now: UnixTime) -> Routing
 /// The action that counts an order before the CA is asked, and the shares that it uses only if the CA signs. `None`:
 /// the name is gone, or its stack has to wait.
 pub fn count_order(state: &State, host: &HostName, now: UnixTime) -> Option<(Option<Action>, Vec<CaShare>)> {
-    let (table, routing) = (RouteTable::of(state), settings::stored(state));
+    let (table, routing) = (RouteTable::of(state), record::stored(state));
     let stack = table.ordering_stack(host).filter(|stack| has_isolation(state) && has_deploy_tokens(state, stack));
     if table.hosts.get(host) != Some(&Signer::Acme) || shares_allow_from(state, &table, host) > now {
         return None;
@@ -381,7 +381,7 @@ pub enum RenewalError {
 /// # Errors
 /// The managers get no certificates for the name, or not yet.
 pub fn request_renewal(state: &State, name: &str, now: UnixTime) -> Result<Action, RenewalError> {
-    let (mut table, routing) = (RouteTable::of(state), settings::stored(state));
+    let (mut table, routing) = (RouteTable::of(state), record::stored(state));
     let found = HostName::parse(name).ok().and_then(|host| table.hosts.remove_entry(&host));
     let (host, signer) = found.ok_or_else(|| RenewalError::Unknown(text::line(name, MAX_ERROR)))?;
     let requested = HostCertificate { renewal_requested: true, ..Arc::unwrap_or_clone(record(state, &host)) };

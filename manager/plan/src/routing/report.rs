@@ -15,7 +15,7 @@ use skep_state::State;
 
 use super::secrets::{self, OwnCertificate};
 use super::table::{AppliedRoutes, RouteTable, RoutedService, Signer, routers, runs_router, unattended_routers};
-use super::{certificates, claims, settings};
+use super::{certificates, claims, record};
 use crate::nodes::{has_left, is_lost, is_unreachable, node_state};
 use crate::proof::has_closed_ports;
 use crate::round::inputs::Inputs;
@@ -76,7 +76,7 @@ impl<'a> RouteReport<'a> {
             })
         };
         let broken_router = routers(state).find_map(fault_of);
-        Self { state, now, table: RouteTable::of(state), routing: settings::stored(state), broken_router }
+        Self { state, now, table: RouteTable::of(state), routing: record::stored(state), broken_router }
     }
 
     /// The problems of a service, the worst first.

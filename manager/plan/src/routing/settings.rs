@@ -5,15 +5,13 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use skep_common::Hinted;
 use skep_common::labels::ROUTER;
-use skep_proto::id::RoutingId;
 use skep_proto::v1::{AcmeSettings, Node, Routing, RoutingView, UpdateRoutingRequest};
 use skep_state::State;
 
+pub use super::record::stored;
 use super::secrets;
 use super::table::RouteTable;
 
-/// The key of the only record.
-const KEY: &str = "default";
 /// The directory of Let's Encrypt.
 const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 /// Routers compare each connection with all trusted subnets. Large CDNs publish up to 200.
@@ -41,11 +39,6 @@ pub enum SettingsError {
         )
     )]
     NoRouter,
-}
-
-/// The stored record, or one that a put creates.
-pub fn stored(state: &State) -> Arc<Routing> {
-    state.routing(RoutingId::new(KEY)).unwrap_or_else(|| Arc::new(Routing { id: KEY.to_owned(), ..Routing::default() }))
 }
 
 /// The URL of the CA's directory.

@@ -7,7 +7,7 @@ use skep_common::labels::{HostName, HttpAddress, HttpSettings};
 use skep_proto::v1::{Node, NodeState, Service};
 use skep_state::State;
 
-use super::settings;
+use super::record;
 use crate::nodes::{has_registered, machine_answers, node_state};
 use crate::round::inputs::Inputs;
 
@@ -110,7 +110,7 @@ fn registered_domain(host: &HostName) -> &str {
 /// Whether a node runs a router while there are routes.
 pub(crate) fn runs_router(state: &State, node: &Node) -> bool {
     has_registered(node)
-        && node.spec().wants_router().unwrap_or_else(|| !settings::stored(state).settings().labelled_nodes_only)
+        && node.spec().wants_router().unwrap_or_else(|| !record::stored(state).settings().labelled_nodes_only)
 }
 
 /// The ready nodes that run a router while there are routes.

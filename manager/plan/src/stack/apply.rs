@@ -6,20 +6,20 @@ use prost::Message;
 use skep_proto::HOST_NETWORK;
 use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::network::is_encrypted;
-use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
     Annotations, MountType, Network, NetworkSpec, PortConfig, Rights, Service, ServiceSpec, StackFile, StackObject,
-    StackRevision,
+    StackObjectKind as Kind, StackRevision,
 };
 use skep_state::State;
 
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::content::{self, FileVersion};
+use super::error::Error;
+use super::routes;
 use super::takeover::{self, FormerWriter, writes};
-use super::{Error, routes};
 use crate::access::{Denial, Permit};
 use crate::allocate::is_mesh;
-use crate::cluster::wire_version::has_isolation;
+use crate::cluster::features::has_isolation;
 use crate::orchestrate::{replaces_tasks, same_meaning};
 use crate::rollout::Rollout;
 use crate::{progress, validate, volumes};

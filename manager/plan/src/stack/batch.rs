@@ -5,7 +5,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Meta, StackObject, object};
 use skep_state::State;
 
-use super::Error;
+use super::error::Error;
 use crate::round::draft::PROVISIONAL;
 use crate::validate;
 

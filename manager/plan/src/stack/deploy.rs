@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use skep_proto::id::ServiceId;
 use skep_proto::time::{UnixTime, duration};
-use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
     DependencyCondition, DeploymentResult, HandoverPreparation, ImageRequest, Node, Service, ServiceSpec, Stack,
-    StackDeployment, StackObject, StackService, StackStep, StackWork,
+    StackDeployment, StackObject, StackObjectKind as Kind, StackService, StackStep, StackWork,
 };
 use skep_state::State;
 
@@ -16,8 +15,9 @@ use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
 use super::routes::{self, RouteVerdict};
 use super::takeover::FormerWriter;
+use super::times::RoundTimes;
 use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, STALL_TIMEOUT, Verdict, Watch};
-use super::{RoundTimes, content, history, jobs};
+use super::{content, history, jobs};
 use crate::defaults;
 use crate::images::requests;
 use crate::orchestrate::replaces_tasks;

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use skep_proto::id::VolumeId;
-use skep_proto::v1::StackObjectKind as Kind;
+use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{
-    Config, DependencyCondition, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork, StackRevision,
-    StackService, service_spec::Mode,
+    Config, DependencyCondition, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork,
+    StackObjectKind as Kind, StackRevision, StackService,
 };
 use skep_state::State;
 
-use super::Error;
 use super::apply::{invalid, runs_once};
 use super::content::{self, FileVersion};
+use super::error::Error;
 use crate::constraint::Class;
 use crate::validate;
 

@@ -11,9 +11,9 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::apply::Goal;
-use super::content::FileVersion;
+use super::content::{self, FileVersion};
+use super::error::Error;
 use super::preview::{self, Preview};
-use super::{Error, content};
 use crate::access::quotas::{self, Occasion};
 
 /// The number of revisions that a stack keeps.

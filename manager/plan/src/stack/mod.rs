@@ -33,6 +33,7 @@ mod batch;
 mod content;
 mod deploy;
 mod document;
+mod error;
 mod history;
 mod jobs;
 mod preview;
@@ -40,83 +41,28 @@ mod removal;
 mod request;
 mod routes;
 mod takeover;
+mod times;
 mod verdict;
 mod view;
 
 use std::time::Duration;
 
-use skep_common::Hinted;
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, DeploymentResult, Stack, StackObject, StackRevision};
+use skep_proto::v1::{Action, DeploymentResult, Stack, StackRevision};
 use skep_state::State;
 
+use batch::StepBatch;
 pub(crate) use content::{keeps_version, missing_services};
+pub use error::Error;
 pub use removal::remove;
 pub use request::{Prepared, prepare};
+pub use times::RoundTimes;
 pub use view::{list, view};
-
-use crate::validate;
-use batch::StepBatch;
 
 /// How long the parts of a large request are kept although no revision refers to them. They are stored before the
 /// revision, and a request has 30 s.
 pub(crate) const STAGING_TIME: Duration = Duration::from_secs(120);
-
-/// Why a request for a stack is refused.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// One object of the stack is not valid.
-    #[error("{object}: {why}")]
-    Object {
-        /// The object.
-        object: StackObject,
-        /// What is wrong with it.
-        why: validate::Error,
-    },
-    /// The request can't be carried out.
-    #[error("{0}")]
-    Refused(Hinted),
-    /// The author of the deployment lacks a right.
-    #[error(transparent)]
-    Denied(#[from] crate::access::Denial),
-    /// No object has the label of the stack.
-    #[error("{}", Hinted::new(format!("there is no stack {_0}"), "\"skep stack ls\" lists the stacks"))]
-    NotFound(String),
-    /// The removal of the stack has just begun. The request can be repeated in a moment.
-    #[error("{}", Hinted::new(format!("stack {_0} is being removed"), "try again in a moment"))]
-    Removing(String),
-}
-
-impl Error {
-    fn refused(message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self::Refused(Hinted::new(message, hint))
-    }
-
-    /// Whether the request only has to wait for objects that are being removed.
-    pub fn is_temporary(&self) -> bool {
-        matches!(self, Self::Removing(_) | Self::Object { why: validate::Error::Draining(_), .. })
-    }
-
-    /// The message without its hint, which is for the user who has sent a request.
-    fn cause(&self) -> String {
-        self.to_string().lines().next().unwrap_or_default().to_owned()
-    }
-}
-
-/// The times of a round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RoundTimes {
-    /// The current time.
-    pub now: UnixTime,
-    /// When this leader was elected. The time before does not count against a service: nodes may have had nobody to
-    /// report to.
-    pub elected_at: UnixTime,
-    /// See [`crate::nodes::reported_until`]. Only the time before counts in favour of a changed port.
-    pub reported_until: UnixTime,
-    /// How far the routers have followed the log.
-    pub applied_by_routers: crate::routing::AppliedRoutes,
-}
 
 /// The next steps of all stacks.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -3,15 +3,18 @@
 use std::collections::BTreeSet;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::StackObjectKind as Kind;
-use skep_proto::v1::{NetworkSpec, Service, ServiceSpec, StackAction, StackChange, StackFile, StackObject, TaskState};
+use skep_proto::v1::{
+    NetworkSpec, Service, ServiceSpec, StackAction, StackChange, StackFile, StackObject, StackObjectKind as Kind,
+    TaskState,
+};
 use skep_state::State;
 
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
 use super::content::{self, FileVersion};
 use super::document::MAX_OBJECTS;
-use super::{Error, jobs, routes};
+use super::error::Error;
+use super::{jobs, routes};
 use crate::allocate::is_mesh;
 use crate::orchestrate::{canonical, replaces_tasks, tasks_to_replace};
 use crate::validate;

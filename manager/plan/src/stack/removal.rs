@@ -8,7 +8,8 @@ use skep_proto::v1::{Action, DeploymentResult, RemoveStackResponse, Service, Sta
 use skep_state::State;
 
 use super::batch::{StepBatch, Stop};
-use super::{Error, apply, content, history, preview, routes};
+use super::error::Error;
+use super::{apply, content, history, preview, routes};
 
 /// The action that starts the removal of a stack, also of one that has only labels, and what the leader will remove.
 ///

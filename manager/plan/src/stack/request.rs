@@ -3,18 +3,18 @@
 use prost::Message;
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
     Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, Service, ServiceProgress,
-    ServiceSpec, Stack, StackDeployment, StackDocument, StackObject, StackRevision,
+    ServiceSpec, Stack, StackDeployment, StackDocument, StackObject, StackObjectKind as Kind, StackRevision,
 };
 use skep_state::State;
 
 use super::apply::Goal;
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
+use super::error::Error;
 use super::preview::{self, Preview};
 use super::verdict::{self, Verdict, Watch};
-use super::{Error, content, document, history, takeover};
+use super::{content, document, history, takeover};
 use crate::access::{Permit, Right, quotas};
 
 /// Maximum length of the name of a stack, which is a part of the names of its services.

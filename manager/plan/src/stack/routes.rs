@@ -7,7 +7,8 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Service, ServiceSpec, StackObject, StackObjectKind};
 use skep_state::State;
 
-use super::{RoundTimes, content};
+use super::content;
+use super::times::RoundTimes;
 use crate::routing::report::{self, RouteReport};
 
 /// How often a deployment looks again. Acknowledgements and certificates wake it earlier.

@@ -10,7 +10,7 @@ use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{Protocol, ReplacementCause, Service, ServiceProgress, ServiceSpec, StackStep, Task, TaskState};
 use skep_state::State;
 
-use super::RoundTimes;
+use super::times::RoundTimes;
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, is_silent};
 use crate::round::slot_key::SlotKey;
 use crate::{defaults, progress, proof};

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use skep_proto::id::{ServiceFailuresId, StackId};
-use skep_proto::v1::StackObjectKind as Kind;
-use skep_proto::v1::{Stack, StackDependencies, StackDeployment, StackFailureLog, StackProgress, StackStep, StackView};
+use skep_proto::v1::{
+    Stack, StackDependencies, StackDeployment, StackFailureLog, StackObjectKind as Kind, StackProgress, StackStep,
+    StackView,
+};
 use skep_state::State;
 
-use super::{Error, content, jobs};
+use super::error::Error;
+use super::{content, jobs};
 use crate::{progress, routing};
 
 /// All stacks by name, each with its newest revision.

@@ -12,7 +12,7 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
-use super::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, at_most, optional_id};
+use super::checked::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, at_most, optional_id};
 
 /// Size limit in bytes for a node's answer to a call of `ManagerAddress`. It has space for the ids of 10,000 nodes.
 pub const MAX_ANSWER_BYTES: usize = 300 << 10;

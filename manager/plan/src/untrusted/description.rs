@@ -11,7 +11,7 @@ use skep_common::reach::MAX_NODE_ADDRESSES;
 use skep_common::text;
 use skep_proto::v1::{Node, NodeDescription, NodeState, Platform, Resources, Role, SessionRequest};
 
-use super::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Reporter, Untrusted, at_most, optional_id};
+use super::checked::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Reporter, Untrusted, at_most, optional_id};
 
 /// Size limit of a description in bytes.
 const MAX_BYTES: usize = 64 << 10;

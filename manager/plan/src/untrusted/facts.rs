@@ -8,8 +8,8 @@ use skep_proto::v1::{
     MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault, OverlayFault, RouterFault,
 };
 
-use super::{MAX_NAME_CHARS, Reporter};
-use crate::cluster::wire_version::has_isolation;
+use super::checked::{MAX_NAME_CHARS, Reporter};
+use crate::cluster::features::has_isolation;
 use crate::facts::subject;
 use crate::moves::{MAX_MOVES, MAX_VOLUMES};
 

@@ -6,6 +6,7 @@
 //! The answers of a node's Engine API are validated in `skep-api`, in `forward/answer.rs`.
 
 mod answers;
+mod checked;
 mod description;
 mod facts;
 #[cfg(test)]
@@ -14,34 +15,30 @@ mod volumes;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::ops::Deref;
 
 use prost::Message;
 use skep_common::{labels, text};
-use skep_proto::id;
-use skep_proto::id::{NodeId, OwnedNodeId, TaskId};
+use skep_proto::id::{self, NodeId, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, GetImageTrustRequest,
     ImageReferences, IssueCertificateRequest, LocateImageRequest, ReportImageRequest, ReportRequest, Task, TaskState,
     TaskStatus, TaskStatusReport,
 };
-use skep_state::{FindError, State};
+use skep_state::FindError;
 
 pub use answers::{
     AnnouncementAnswer, MAX_ANSWER_BYTES, PortFacts, WorkerFacts, announcement_answer, clock, log_batch, port_facts,
     worker_facts,
 };
+pub use checked::{Checked, Error, Reporter, Untrusted};
+use checked::{MAX_ERROR_CHARS, MAX_NAME_CHARS, at_most, checked_digest, checked_id};
 pub use description::{Registration, hostname, require_small};
 
 /// Size limit of a node's message in bytes. A decoded message can take 80 times as much memory.
 pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
 /// The most task statuses in one report.
 const MAX_STATUSES: usize = 10_000;
-/// The most characters of a task's message, and of a name.
-const MAX_NAME_CHARS: usize = 255;
-/// The most characters of an error.
-const MAX_ERROR_CHARS: usize = 2048;
 /// Limits for the output of a failed task. Each failure of a service writes the output of ten failures to the managers'
 /// log.
 const MAX_OUTPUT_LINES: usize = 10;
@@ -59,94 +56,6 @@ const MAX_IMAGE_REFERENCES: usize = 2000;
 const MAX_NEW_SUBNETS: usize = 32;
 /// The length of ids in lists.
 const SHORT_ID: usize = 12;
-
-/// Why a node's message is refused.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// A field has a value that no node sends.
-    #[error("the node sent an invalid {0}")]
-    Invalid(&'static str),
-    /// A field exceeds its limit.
-    #[error("the node sent more than {limit} {what}")]
-    TooMany {
-        /// The unit and the field.
-        what: &'static str,
-        /// The largest allowed number.
-        limit: usize,
-    },
-    /// Another node has the address.
-    #[error(
-        "the data path address {address} belongs to node {owner}: give this node another one, or remove that node if it is gone"
-    )]
-    AddressInUse {
-        /// The address that the node reported.
-        address: IpAddr,
-        /// The id of the other node.
-        owner: OwnedNodeId,
-    },
-}
-
-/// A validated message. Only this module creates one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Checked<T>(T);
-
-impl<T> Checked<T> {
-    /// Gives up the proof of validation, to take the message apart.
-    pub fn into_inner(self) -> T {
-        self.0
-    }
-}
-
-impl<T> Deref for Checked<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.0
-    }
-}
-
-/// What a manager knows about the sender of a message, without believing the message.
-#[derive(Debug, Clone, Copy)]
-pub struct Reporter<'a> {
-    /// The manager's state.
-    pub state: &'a State,
-    /// The id in the sender's certificate.
-    pub node_id: &'a NodeId,
-    /// The source address of the connection.
-    pub address: Option<IpAddr>,
-    /// The manager's clock.
-    pub now: UnixTime,
-}
-
-/// A message of a node.
-pub trait Untrusted {
-    /// The validated content.
-    type Content;
-
-    /// Validates the message.
-    ///
-    /// # Errors
-    /// The message can't be used.
-    fn check(self, source: &Reporter<'_>) -> Result<Checked<Self::Content>, Error>;
-}
-
-fn at_most(count: usize, limit: usize, what: &'static str) -> Result<(), Error> {
-    if count > limit { Err(Error::TooMany { what, limit }) } else { Ok(()) }
-}
-
-fn checked_id(text: String, field: &'static str) -> Result<String, Error> {
-    let is_valid = (1..=id::LENGTH).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    if is_valid { Ok(text) } else { Err(Error::Invalid(field)) }
-}
-
-fn optional_id(text: String) -> Result<Option<String>, Error> {
-    (!text.is_empty()).then(|| checked_id(text, "instance id")).transpose()
-}
-
-fn checked_digest(digest: String) -> Result<String, Error> {
-    let is_valid = digest.strip_prefix("sha256:").is_some_and(id::is_container_id);
-    if is_valid { Ok(digest) } else { Err(Error::Invalid("digest: it is sha256: and 64 hexadecimal digits")) }
-}
 
 impl Untrusted for ReportRequest {
     type Content = Self;

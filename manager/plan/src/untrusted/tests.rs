@@ -5,6 +5,7 @@ use skep_proto::v1::{
     Action, Command, LogBatch, LogFailure, LogLine, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
     PublishLogsRequest, SessionRequest,
 };
+use skep_state::State;
 
 use super::*;
 

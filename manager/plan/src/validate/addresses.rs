@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::id::NetworkId;
-use skep_proto::v1::{ResolutionMode, Service, ServiceSpec, Task, service_spec::Mode};
+use skep_proto::v1::service_spec::Mode;
+use skep_proto::v1::{ResolutionMode, Service, ServiceSpec, Task};
 use skep_state::State;
 
-use super::{Error, invalid};
+use super::error::{Error, invalid};
 use crate::allocate::shortage;
 use crate::constraint::Class;
 use crate::rollout::Rollout;

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use skep_common::container as rules;
-use skep_common::template;
+use skep_common::{container as rules, template};
 use skep_proto::NamespaceMode;
 use skep_proto::v1::{ContainerSpec, HealthConfig};
 use skep_state::State;
 
-use super::{Error, files, host, invalid, is_duration};
+use super::error::{Error, invalid};
+use super::fields::is_duration;
+use super::{files, host};
 
 /// Maximum size of an argument or environment variable in the kernel, including the terminating NUL.
 const ARGUMENT: usize = 128 << 10;

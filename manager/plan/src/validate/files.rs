@@ -8,7 +8,7 @@ use skep_common::container::{MAX_FILES, is_mount_target, is_subpath, normalize};
 use skep_proto::v1::{ConfigReference, ContainerSpec, FileTarget, Mount, MountType, ObjectKind, SecretReference};
 use skep_state::State;
 
-use super::{Error, invalid};
+use super::error::{Error, invalid};
 
 const MOUNTS: &str = "TaskTemplate.ContainerSpec.Mounts";
 /// Base directories for relative targets of secrets and configs.

@@ -6,7 +6,7 @@ use skep_common::container::MAX_HOSTNAME;
 use skep_common::template;
 use skep_proto::v1::{ContainerSpec, DnsConfig};
 
-use super::{Error, invalid};
+use super::error::{Error, invalid};
 
 /// Longest label of a name, and longest name.
 const LABEL: usize = 63;

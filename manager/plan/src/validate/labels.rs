@@ -3,9 +3,10 @@
 
 use skep_common::Hinted;
 use skep_common::labels::{self, Callers, Labels, Object, REBALANCE, Rebalance, SCHEDULE, ServiceSettings};
-use skep_proto::v1::{Service, ServiceSpec, service_spec::Mode};
+use skep_proto::v1::service_spec::Mode;
+use skep_proto::v1::{Service, ServiceSpec};
 
-use super::{Error, invalid};
+use super::error::{Error, invalid};
 
 /// Checks the labels of an object. `stored`: the labels that it has, and had in earlier revisions.
 pub(super) fn check(object: Object, labels: &Labels, stored: &[&Labels]) -> Result<(), Error> {

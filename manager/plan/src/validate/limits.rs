@@ -3,7 +3,7 @@
 use skep_common::container::{MIN_MEMORY, NANO_CPUS};
 use skep_proto::v1::{ResourceRequirements, Resources};
 
-use super::{Error, invalid};
+use super::error::{Error, invalid};
 
 const MIB: i64 = 1 << 20;
 /// Minimum memory reservation in bytes.

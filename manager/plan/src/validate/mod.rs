@@ -6,6 +6,8 @@
 
 mod addresses;
 mod container;
+mod error;
+mod fields;
 mod files;
 mod host;
 mod labels;
@@ -17,34 +19,37 @@ mod routes;
 mod scaling;
 mod service;
 mod socket;
+mod usage;
 mod valid;
 mod warnings;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use skep_common::labels::Object;
 use skep_common::{Hinted, Subnet};
-use skep_proto::id::{Id, NodeId};
+use skep_proto::id::Id;
 use skep_proto::time::duration;
 use skep_proto::v1::{
-    Annotations, Availability, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Refusal,
-    RefusalReason, Role, Secret, SecretSpec, Service, TaskSpec, TaskState,
+    Annotations, Availability, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Role, Secret,
+    SecretSpec, Service, TaskSpec, TaskState,
 };
 use skep_state::State;
 use skep_state::subnet::parse_subnet;
 
 use crate::access::squatting;
-
 pub(crate) use addresses::check_added_networks;
+pub use error::Error;
+use error::invalid;
+use fields::{MAX_DURATION, MAX_NAME, annotations, check_name};
 pub use network::{default_ingress, free_address, joining, network, network_removal, only_overlay};
 pub use notifications::notification_target;
 pub use ports::manager_address;
 pub use routes::warnings as route_warnings;
 pub use scaling::warning as scaling_warning;
 pub use service::service;
+use usage::{check_unused, users};
 pub use valid::Valid;
 pub(crate) use valid::history;
 pub use warnings::{network_warnings, replica_limit_warning, warnings};
@@ -53,107 +58,12 @@ pub use warnings::{network_warnings, replica_limit_warning, warnings};
 const SECRET_BYTES: usize = 500 * 1024;
 /// Maximum size of a config in bytes.
 const CONFIG_BYTES: usize = 1000 * 1024;
-/// Maximum length of a service name, because it is a DNS label.
-const MAX_SERVICE_NAME: usize = 63;
-/// Maximum length of other names.
-const MAX_NAME: usize = 64;
 /// Maximum prefix length of subnets from a pool.
 const MAX_PREFIX_LENGTH: u32 = 29;
-/// Maximum duration in a specification: a year, so that adding it to the current time can't overflow.
-const MAX_DURATION: Duration = Duration::from_hours(366 * 24);
 /// Minimum period of heartbeats.
 const MIN_HEARTBEAT: Duration = Duration::from_millis(100);
 /// Minimum lifetime of a certificate.
 const MIN_CERTIFICATE_EXPIRY: Duration = Duration::from_hours(1);
-
-/// Why a request is refused.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    /// The value of a field is not valid.
-    #[error("{field}: {why}")]
-    Invalid {
-        /// The field, as in the Engine API.
-        field: String,
-        /// The reason, and what to do.
-        why: String,
-    },
-    /// The request refers to an object that does not exist.
-    #[error("{}", Hinted::new(format!("{field}: {what} not found"), "create it first, or correct the name"))]
-    NotFound {
-        /// The field with the reference.
-        field: String,
-        /// The kind and the name of the missing object.
-        what: String,
-    },
-    /// Another object has this name.
-    #[error("{}", Hinted::new(format!("name conflicts with an existing object: {kind} {name} already exists"), "choose another name"))]
-    NameInUse {
-        /// The kind of the other object.
-        kind: &'static str,
-        /// The name.
-        name: String,
-    },
-    /// Another object uses the object.
-    #[error("{0}")]
-    InUse(String),
-    /// Only tasks of removed services use the object, and they will end soon.
-    #[error("{}", Hinted::new(_0, "it is being removed; try again when its tasks have ended"))]
-    Draining(String),
-}
-
-impl Error {
-    /// The reason, which determines the status code for clients.
-    pub fn reason(&self) -> RefusalReason {
-        match self {
-            Self::Invalid { .. } => RefusalReason::Invalid,
-            Self::NotFound { .. } => RefusalReason::NotFound,
-            Self::NameInUse { .. } => RefusalReason::NameInUse,
-            Self::InUse(_) | Self::Draining(_) => RefusalReason::InUse,
-        }
-    }
-}
-
-impl From<Error> for Refusal {
-    fn from(error: Error) -> Self {
-        Self { reason: error.reason().into(), message: error.to_string(), ..Self::default() }
-    }
-}
-
-fn invalid(field: impl Into<String>, why: impl Into<String>) -> Error {
-    Error::Invalid { field: field.into(), why: why.into() }
-}
-
-/// Whether the value of a field is a duration that a specification may have.
-fn is_duration(ns: i64) -> bool {
-    ns >= 0 && duration(ns) <= MAX_DURATION
-}
-
-/// Checks a name: letters, digits, and between them the characters in `inner`.
-fn check_name(field: &str, name: &str, max_length: usize, inner: &str) -> Result<(), Error> {
-    let ends = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    if name.is_empty() {
-        return Err(invalid(field, "a name is required"));
-    }
-    if name.len() > max_length {
-        return Err(invalid(field, format!("{name} has {} characters; {max_length} are allowed", name.len())));
-    }
-    let legal = name.chars().all(|c| c.is_ascii_alphanumeric() || inner.contains(c));
-    if legal && ends(name.chars().next()) && ends(name.chars().last()) {
-        return Ok(());
-    }
-    if legal {
-        return Err(invalid(field, format!("invalid name \"{name}\": it must begin and end with a letter or a digit")));
-    }
-    let allowed: Vec<String> = inner.chars().map(String::from).collect();
-    let (last, others) = allowed.split_last().map_or(("", &[][..]), |(last, others)| (last.as_str(), others));
-    let others: String = others.iter().map(|other| format!(", {other}")).collect();
-    Err(invalid(field, format!("invalid name \"{name}\": use letters, digits{others} and {last}")))
-}
-
-fn annotations(spec: Option<&Annotations>) -> Result<&Annotations, Error> {
-    crate::interrupt::checkpoint();
-    spec.ok_or_else(|| invalid("Name", "a name is required"))
-}
 
 /// Validates a change of a node's specification. The last manager can't be demoted.
 pub fn node(state: &State, node: &Node, mut spec: NodeSpec) -> Result<NodeSpec, Error> {
@@ -336,81 +246,4 @@ secrets_and_configs! {
     Config, ConfigSpec, "config", CONFIG_BYTES, find_config;
     config, config_update, config_removal, is_config_used,
     |spec, id| spec.container.iter().flat_map(|c| &c.configs).any(|c| c.config_id() == id);
-}
-
-/// A service or a user's container that uses an object.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct User {
-    /// `service` or `container`.
-    kind: &'static str,
-    name: String,
-    /// The service is being removed, and its tasks will end soon.
-    removing: bool,
-}
-
-impl User {
-    fn of(state: &State, service: &Service) -> Self {
-        let removing = service.removing;
-        let Some(id) = service.attached_container() else {
-            return Self { kind: "service", name: service.name().to_owned(), removing };
-        };
-        // The first alias is the container's name.
-        let alias = service.spec().task().networks.iter().flat_map(|network| &network.aliases).next();
-        let name = alias.map_or(id, String::as_str);
-        let node_id = service.attached_node();
-        let node = node_id.and_then(|id| state.node(id));
-        let node = node.as_ref().map_or(node_id.map_or("", NodeId::as_str), |node| &node.description().hostname);
-        Self { kind: "container", name: format!("{name} ({id:.12}) on node {node}"), removing }
-    }
-
-    /// The kind and the name: `service web`.
-    fn described(&self) -> String {
-        format!("{} {}", self.kind, self.name)
-    }
-}
-
-/// Fails if there are users. `text` creates the message from the list of their names, which `name` creates.
-fn check_unused(users: &[User], name: fn(&User) -> String, text: impl FnOnce(String) -> String) -> Result<(), Error> {
-    // Names users that are being removed only if there are no others.
-    let ending = users.iter().all(|user| user.removing);
-    let named = users.iter().filter(|user| ending || !user.removing);
-    let names = named.map(name).collect::<Vec<_>>().join(", ");
-    match users {
-        [] => Ok(()),
-        _ if ending => Err(Error::Draining(text(names))),
-        _ => Err(Error::InUse(Hinted::new(text(names), "remove or change what uses it first").into())),
-    }
-}
-
-/// The services whose specification or running tasks use an object. Tasks of a service that is being removed use it
-/// until they reach the state `until`.
-fn users(state: &State, until: TaskState, uses: impl Fn(&TaskSpec) -> bool) -> Vec<User> {
-    // Only the tasks of these services are read.
-    let with_tasks: BTreeSet<_> = state.specs_of_tasks().filter(|(_, spec)| uses(spec)).map(|(id, _)| id).collect();
-    let mut users = Vec::new();
-    for service in state.services() {
-        let current = !service.removing && uses(service.spec().task());
-        let running = || {
-            state
-                .tasks_of_service(service.id())
-                .filter(|t| !t.observed().is_terminal() && (!service.removing || t.observed() < until))
-                .any(|t| state.spec_of(t).is_some_and(|s| uses(&s)))
-        };
-        if current || (with_tasks.contains(service.id()) && running()) {
-            users.push(User::of(state, service));
-        }
-    }
-    // A service is removed before its tasks on nodes that are down.
-    let removed = with_tasks.into_iter().filter(|id| state.service(id).is_none());
-    for task in removed.flat_map(|id| state.tasks_of_service(id)).filter(|task| task.observed() < until) {
-        if state.spec_of(task).is_some_and(|spec| uses(&spec)) {
-            let name = task.name.split('.').next().unwrap_or_default();
-            users.push(User {
-                kind: "service",
-                name: format!("{name}, which was removed while node {} was down", task.node_id),
-                removing: true,
-            });
-        }
-    }
-    users
 }

@@ -11,7 +11,10 @@ use skep_proto::v1::{Annotations, Driver, IpamConfig, Ipv6, Network, NetworkSpec
 use skep_state::subnet::{parse_address, parse_subnet, subnets_of};
 use skep_state::{Owner, State};
 
-use super::{Error, MAX_NAME, User, annotations, check_name, check_unused, invalid, labels, users};
+use super::error::{Error, invalid};
+use super::fields::{MAX_NAME, annotations, check_name};
+use super::labels;
+use super::usage::{User, check_unused, users};
 use crate::allocate;
 
 /// Names of networks that exist on each node.

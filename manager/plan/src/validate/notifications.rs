@@ -3,7 +3,8 @@
 use skep_proto::v1::{NotificationTarget, Severity};
 use skep_state::State;
 
-use super::{Error, check_name, invalid};
+use super::error::{Error, invalid};
+use super::fields::check_name;
 use crate::notifications::failed_deployments;
 
 /// The most targets. Each has its own copy of each message.

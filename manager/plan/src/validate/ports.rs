@@ -9,7 +9,7 @@ use skep_proto::id::ServiceId;
 use skep_proto::v1::{EndpointSpec, PortConfig, Protocol, ResolutionMode, Service};
 use skep_state::State;
 
-use super::{Error, invalid};
+use super::error::{Error, invalid};
 use crate::allocate::is_mesh;
 use crate::allocate::reserved::{self, Reserved};
 

@@ -5,7 +5,7 @@ use skep_common::labels::{ALLOW_FROM, ALLOW_ON, HTTP, HTTP_PORT};
 use skep_proto::v1::{Service, ServiceSpec};
 use skep_state::State;
 
-use super::{Error, invalid};
+use super::error::{Error, invalid};
 use crate::routing::claims::{self, ClaimError};
 use crate::routing::{RouteTable, report};
 

@@ -4,7 +4,7 @@ use skep_common::Hinted;
 use skep_common::labels::{HTTP, REPLICAS, SCALE_ON};
 use skep_proto::v1::{Service, ServiceSpec};
 
-use super::{Error, invalid};
+use super::error::{Error, invalid};
 use crate::autoscaling::{MAX_PERCENT_OF_LIMIT, cpu_limit};
 
 /// Replaces the requested number of replicas, so that no deployment or rollback takes tasks from a service under load.

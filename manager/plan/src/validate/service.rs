@@ -4,16 +4,16 @@ use prost::Message;
 use skep_common::{log_driver, template, units};
 use skep_proto::HOST_NETWORK;
 use skep_proto::id::NetworkId;
+use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{
     Driver, EndpointSpec, FailureAction, Placement, PublishMode, Replicated, RestartCondition, Service, ServiceSpec,
-    TaskSpec, UpdateConfig, service_spec::Mode,
+    TaskSpec, UpdateConfig,
 };
 use skep_state::State;
 
-use super::{
-    Error, MAX_SERVICE_NAME, Valid, annotations, check_added_networks, check_name, container, invalid, is_duration,
-    labels, limits, network, ports, routes, scaling, socket,
-};
+use super::error::{Error, invalid};
+use super::fields::{MAX_SERVICE_NAME, annotations, check_name, is_duration};
+use super::{Valid, check_added_networks, container, labels, limits, network, ports, routes, scaling, socket};
 use crate::access::{revoked, squatting};
 use crate::constraint::Constraint;
 use crate::defaults::TASKS_PER_NODE;

@@ -4,7 +4,7 @@ use skep_common::Hinted;
 use skep_common::labels::{SOCKET, SOCKET_PATH, SOCKET_STACKS};
 use skep_proto::v1::{Service, ServiceSpec};
 
-use super::{Error, invalid};
+use super::error::{Error, invalid};
 
 const NAMES: [&str; 2] = [SOCKET.name, SOCKET_STACKS.name];
 

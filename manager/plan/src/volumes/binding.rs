@@ -7,9 +7,11 @@ use std::sync::Arc;
 use skep_common::labels::VOLUME_SHARED;
 use skep_common::template::{self, Field};
 use skep_proto::id::VolumeId;
-use skep_proto::v1::{ContainerSpec, Mount, MountType, Service, ServiceSpec, Volume, service_spec::Mode};
+use skep_proto::v1::service_spec::Mode;
+use skep_proto::v1::{ContainerSpec, Mount, MountType, Service, ServiceSpec, Volume};
 use skep_state::State;
 
+use super::reports;
 use crate::constraint::Class;
 
 /// Each node has these directories, so a task that only reads in them can run anywhere.
@@ -149,7 +151,7 @@ impl<'a> Consumer<'a> {
         let own = || state.volume(VolumeId::new(&own_id(self.name(), &binding.source)));
         let of_slot = || {
             let volume = state.volume(VolumeId::new(&slot_id(self.name(), slot, &binding.source)));
-            volume.filter(|volume| volume.has_data || !super::is_lost(state, volume))
+            volume.filter(|volume| volume.has_data || !reports::is_lost(state, volume))
         };
         match binding.reach {
             // The service may have had several replicas before.

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use skep_common::Hinted;
 use skep_common::labels::{BACKUP_CONTAINER, BackupPlan};
 use skep_proto::id::{ServiceId, VolumeId};
-use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind, service_spec::Mode};
+use skep_proto::v1::service_spec::Mode;
+use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind};
 use skep_state::State;
 
 use super::binding::{Binding, Consumer, Reach, own_id, reads_node_files};
 use super::explain::{self, described};
 use super::mounters::{Mounter, Mounters};
+use super::reports;
 use super::site::{self, Site};
 
 /// The most slots of a service that are checked.
@@ -232,7 +234,7 @@ fn departures(state: &State, consumer: Consumer<'_>) -> Vec<String> {
 /// Whether the cluster knows the volume or directory of a mount.
 fn exists(state: &State, consumer: Consumer<'_>, mount: &Mount) -> bool {
     consumer.binding(mount, 1).is_some_and(|binding| {
-        consumer.volume(state, &binding, 1).is_some() || !super::copies(state, &binding.source).is_empty()
+        consumer.volume(state, &binding, 1).is_some() || !reports::copies(state, &binding.source).is_empty()
     })
 }
 

@@ -10,7 +10,8 @@ use skep_state::{Difference, State};
 
 use super::mounters::{Mounters, name_prefixes};
 use super::records::{changed_reports, changed_specs};
-use super::{is_lost, read_report, stamps};
+use super::reports::{is_lost, read_report};
+use super::stamps;
 use crate::nodes::node_state;
 
 /// The claims for a node, by name. That for a directory has its path as the name.

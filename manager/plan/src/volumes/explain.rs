@@ -7,6 +7,7 @@ use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
 
+use super::reports;
 use super::stamps::{Mismatch, mismatch};
 
 /// The most nodes or services that a message names.
@@ -37,7 +38,7 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         return Hinted::new(format!("directory {name} is missing: {why}"), hint);
     }
     let adopt = format!("skep volume move --adopt {name} NODE");
-    let kept = super::keepers(state, name).map(|(node, at_ns)| (at_ns, node.name().to_owned()));
+    let kept = reports::keepers(state, name).map(|(node, at_ns)| (at_ns, node.name().to_owned()));
     let why = match kept.max() {
         Some((at_ns, node)) => {
             format!("{why}; node {node} keeps the content of {}, from before a move", utc(at_ns))

@@ -29,6 +29,7 @@ mod claims;
 mod explain;
 mod mounters;
 mod records;
+mod reports;
 mod site;
 mod site_inputs;
 mod stamps;
@@ -39,8 +40,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::template;
-use skep_proto::id::NodeId;
-use skep_proto::v1::{MountType, Node, NodeVolumes, Task, TaskState, Volume, VolumeFacts, VolumeKind, VolumeState};
+use skep_proto::v1::{MountType, Task, TaskState, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
 pub(crate) use binding::{Reach, follows_data, has_numbered_volumes, reads_node_files};
@@ -49,6 +49,9 @@ pub(crate) use claims::{affected_nodes, claims};
 pub(crate) use explain::{utc, way_out};
 pub(crate) use mounters::Mounters;
 pub(crate) use records::{DirtyVolumes, record_task, run};
+pub use reports::copies;
+use reports::is_lost;
+pub(crate) use reports::{copy_on, is_absent, keepers, kept_on};
 pub(crate) use site::{FirstPlacement, Site, awaits_reports, is_tied};
 pub(crate) use site_inputs::{SiteInput, changed_inputs};
 pub(crate) use stamps::mismatch;
@@ -90,43 +93,6 @@ fn tasks_with<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
             && spec.container().mounts.iter().any(|mount| mount.r#type() == kind && is_source(&mount.source))
     };
     state.tasks_of_node(volume.node_id()).filter(mounts).collect()
-}
-
-/// The nodes that report a volume with this name, by id.
-pub fn copies<'a>(state: &'a State, name: &str) -> Vec<(&'a Arc<Node>, VolumeFacts)> {
-    state.nodes_with_volume(name).filter_map(|node| Some((node, copy_on(state, &node.id, name)?))).collect()
-}
-
-/// What a node reports about its volume with this name.
-pub(crate) fn copy_on(state: &State, node_id: &str, name: &str) -> Option<VolumeFacts> {
-    read_report(state, node_id, |report| report.present.get(name).cloned())?
-}
-
-/// The time of the content that a node keeps from before a move of the volume, in Unix nanoseconds.
-pub(crate) fn kept_on(state: &State, node_id: &str, name: &str) -> Option<i64> {
-    read_report(state, node_id, |report| report.kept.get(name).copied())?
-}
-
-/// The nodes for which [`kept_on`] has a time, by id.
-pub(crate) fn keepers(state: &State, name: &str) -> impl Iterator<Item = (Arc<Node>, i64)> {
-    let node_ids = state.facts_with_kept_volumes().map(|facts| NodeId::new(&facts.id));
-    node_ids.filter_map(move |id| state.node(id).zip(kept_on(state, id.as_str(), name)))
-}
-
-/// Reads the volumes that a node has reported. `None`: it has reported none yet, or is too old to do that.
-fn read_report<T>(state: &State, node_id: &str, read: impl FnOnce(&NodeVolumes) -> T) -> Option<T> {
-    state.node_facts(skep_proto::id::NodeFactsId::new(node_id))?.volumes.as_ref().map(read)
-}
-
-/// Whether the node of a volume reports that it does not have it.
-pub(crate) fn is_absent(state: &State, volume: &Volume) -> bool {
-    let lacks = |report: &NodeVolumes| !report.partial && !report.present.contains_key(volume.name());
-    volume.kind() != VolumeKind::Directory && read_report(state, &volume.node_id, lacks) == Some(true)
-}
-
-/// Whether the data of a volume is gone, or its node is.
-fn is_lost(state: &State, volume: &Volume) -> bool {
-    state.node(volume.node_id()).is_none() || volume.has_data && is_absent(state, volume)
 }
 
 /// Whether a volume is ready, moving or missing.

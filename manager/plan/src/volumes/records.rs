@@ -9,7 +9,8 @@ use skep_state::{Difference, State};
 
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::mounters::{Mounters, name_prefixes, numbers};
-use super::{copy_on, is_held, mismatch, upkeep};
+use super::reports::copy_on;
+use super::{is_held, mismatch, upkeep};
 use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot, changed_in, nodes_of_tasks, versions};
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;

@@ -11,7 +11,8 @@ use skep_state::State;
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::{SiteInput, copies, is_absent, is_lost, keepers, mismatch};
+use super::reports::{copies, is_absent, is_lost, keepers};
+use super::{SiteInput, mismatch};
 use crate::constraint::Class;
 use crate::nodes::{has_left, node_state};
 

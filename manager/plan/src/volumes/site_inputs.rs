@@ -11,7 +11,7 @@ use skep_state::{Difference, State};
 
 use super::mounters::name_prefixes;
 use super::records::changed_reports;
-use super::{is_absent, read_report};
+use super::reports::{is_absent, read_report};
 use crate::round::dirty::{changed_in, nodes_of_tasks, versions};
 
 /// A part of the state. The task and its own service are always inputs, too.

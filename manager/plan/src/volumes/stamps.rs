@@ -4,7 +4,7 @@ use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{MovePhase, Volume, VolumeKind, VolumeStamp};
 use skep_state::State;
 
-use super::read_report;
+use super::reports::read_report;
 
 /// Why the copy on the node of a volume is not the data that its tasks have last used.
 #[derive(Debug, Clone, PartialEq, Eq)]

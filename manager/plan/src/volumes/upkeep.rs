@@ -7,7 +7,8 @@ use skep_proto::v1::{NodeVolumes, Task, TaskState, Volume, VolumeFacts, VolumeKi
 use skep_state::State;
 
 use super::mounters::{Mounter, Mounters};
-use super::{copy_on, is_absent, is_lost, kept_on, read_report, stamps, tasks_with};
+use super::reports::{copy_on, is_absent, is_lost, kept_on, read_report};
+use super::{stamps, tasks_with};
 
 /// The volume as it should be stored. `None`: it has ended.
 pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume) -> Option<Volume> {

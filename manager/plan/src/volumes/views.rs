@@ -11,7 +11,8 @@ use skep_state::State;
 use super::binding::{Reach, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::{Site, copy_on, is_absent, is_held, read_report, site, state_of, users};
+use super::reports::{self, copy_on, is_absent, read_report};
+use super::{Site, is_held, site, state_of, users};
 
 /// A volume about which the user has to decide.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -166,7 +167,7 @@ fn overlooked(state: &State, mounters: &Mounters<'_>, volume: &Volume) -> Option
     let name = &volume.id;
     let own =
         copy_on(state, &volume.node_id, name).filter(|_| volume.moving.is_none() && volume.last_move.is_none())?;
-    let (node, _) = super::copies(state, name).into_iter().find(|(node, copy)| {
+    let (node, _) = reports::copies(state, name).into_iter().find(|(node, copy)| {
         (1..own.created_ns).contains(&copy.created_ns)
             && copy.size_bytes > Some(0)
             && state.volumes_of_node(node.id()).all(|other| other.name() != name)

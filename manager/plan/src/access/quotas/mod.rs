@@ -13,12 +13,12 @@ use skep_proto::id::StackGrantsId;
 use skep_proto::v1::{Action, ChangeQuotasRequest, Quota, QuotaKind, QuotaView, Resources};
 use skep_state::State;
 
-use super::admission::named_stacks;
 use super::denial::Denial;
-use super::grants;
+use super::owners::named_stacks;
+use super::records;
 use super::tokens::{AccessError, check_name, invalid};
-use crate::cluster::wire_version::has_isolation;
-use usage::Share;
+use crate::cluster::features::has_isolation;
+use usage::{Share, explicit_quota};
 
 /// The limit of a resource that has none.
 pub const UNLIMITED: u64 = u64::MAX;
@@ -54,10 +54,6 @@ fn defaults(state: &State, kind: QuotaKind) -> (u64, u64) {
     }
 }
 
-fn explicit_quota(state: &State, stack: &str, kind: QuotaKind) -> Option<u64> {
-    state.stack_grants(StackGrantsId::new(stack))?.quota(kind)
-}
-
 /// What leads to a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Occasion {
@@ -88,7 +84,7 @@ fn check_kind(
     occasion: Occasion,
     kind: QuotaKind,
 ) -> Result<(), Denial> {
-    let is_of_tokens = |name: &str| by_token && name == stack || grants::record(before, name).of_tokens;
+    let is_of_tokens = |name: &str| by_token && name == stack || records::record(before, name).of_tokens;
     let (limit, common_limit) = match explicit_quota(before, stack, kind) {
         Some(limit) => (limit, UNLIMITED),
         None if is_of_tokens(stack) => defaults(before, kind),
@@ -187,11 +183,11 @@ pub fn change(state: &State, request: &ChangeQuotasRequest) -> Result<Vec<Action
     }
     check_name("stack", &request.stack)?;
     request.set.iter().try_for_each(check_limit)?;
-    let mut next = grants::record(state, &request.stack).as_ref().clone();
+    let mut next = records::record(state, &request.stack).as_ref().clone();
     next.quotas.retain(|old| !request.reset.contains(&old.kind) && request.set.iter().all(|new| new.kind != old.kind));
     next.quotas.extend(&request.set);
     next.quotas.sort_by_key(|quota| quota.kind);
-    Ok(grants::store(next).into_iter().collect())
+    Ok(records::store(next).into_iter().collect())
 }
 
 /// Nodes enforce some quotas on running tasks, so a missing unit, or 0 for "no limit", would stop the stack.

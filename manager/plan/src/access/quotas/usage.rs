@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use skep_common::labels::{Overlap, ServiceSettings};
-use skep_proto::id::{StackId, TaskId};
+use skep_proto::id::{StackGrantsId, StackId, TaskId};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Annotations, FailureAction, ObjectKind, QuotaKind, Service, ServiceSpec, TaskSpec};
 use skep_state::State;
 
-use super::explicit_quota;
 use crate::access::claims::volume_names;
 use crate::access::owners::possible_specs;
 use crate::defaults;
@@ -181,4 +180,8 @@ fn most_tasks(state: &State, spec: &ServiceSpec) -> (u64, u64) {
 
 fn blocks(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
+}
+
+pub(super) fn explicit_quota(state: &State, stack: &str, kind: QuotaKind) -> Option<u64> {
+    state.stack_grants(StackGrantsId::new(stack))?.quota(kind)
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, RestartCondition, Task, TaskState};
 
-use super::{ExaminedService, serves};
-use crate::conditions::explained;
-use crate::conditions::finding::{Finding, FindingId};
+use super::counts::serves;
+use super::examined::ExaminedService;
+use crate::conditions::finding::{Finding, FindingId, explained};
 use crate::conditions::subjects::{node_name, task_name};
 use crate::constraint::Class;
 use crate::nodes::{is_lost, node_problem};

@@ -1,0 +1,187 @@
+//! The conditions of a service as a whole.
+
+use std::collections::BTreeMap;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{ConditionKind, ConditionSubject, JobRunState, Service, Task, service_spec};
+use skep_state::State;
+
+use super::counts::{TaskCounts, serves};
+use crate::conditions::failures;
+use crate::conditions::finding::{Finding, FindingId, explained};
+use crate::conditions::nodes::{Danger, NodeCauses};
+use crate::conditions::observations::RECENT;
+use crate::conditions::subjects::{node_name, task_name};
+use crate::conditions::volumes::VolumeCauses;
+use crate::orchestrate::handover;
+use crate::proof;
+use crate::rollout::{self, Rollout};
+
+/// A service, with all that its conditions depend on.
+pub(super) struct ExaminedService<'a> {
+    pub(super) state: &'a State,
+    pub(super) now: UnixTime,
+    pub(super) nodes: &'a NodeCauses,
+    pub(super) volumes: &'a VolumeCauses,
+    pub(super) service: &'a Service,
+    pub(super) subject: ConditionSubject,
+    pub(super) counts: TaskCounts,
+}
+
+impl ExaminedService<'_> {
+    /// A warning. `predicate` follows the name of the service.
+    pub(super) fn finding(&self, kind: ConditionKind, predicate: &str) -> Finding {
+        Finding::new(&self.subject, kind, format!("service {} {predicate}", self.subject.name))
+    }
+
+    /// `skep service VERB NAME`.
+    pub(super) fn command(&self, verb: &str) -> String {
+        format!("skep service {verb} {}", self.subject.name)
+    }
+
+    pub(super) fn count(&self) -> String {
+        format!("{} of {} tasks run", self.counts.running, self.counts.desired)
+    }
+
+    /// Whether the totals show that each slot has one task, and that nothing is wrong with it. Then no task has to be
+    /// read.
+    pub(super) fn is_flawless(&self) -> bool {
+        let totals = self.state.task_totals(self.service.id());
+        // Other services have no number of slots, so a slot whose task has ended for good would not show.
+        matches!(self.service.spec().mode, Some(service_spec::Mode::Replicated(_)))
+            && self.state.crowded_slots(self.service.id()).next().is_none()
+            && [totals.in_service, self.counts.desired] == [totals.flawless; 2]
+    }
+
+    pub(super) fn is_updating(&self) -> bool {
+        Rollout::of(self.service) == Rollout::Running
+    }
+
+    pub(super) fn yielding(&self) -> Option<Finding> {
+        let service = Some(self.service).filter(|service| service.is_yielding())?;
+        let predicate = crate::progress::yielding(service);
+        let found = if handover::is_in_progress(self.state, service) {
+            self.finding(ConditionKind::Updating, &predicate).notice()
+        } else {
+            let hint = format!("deploy stack {} with this service in its file, or with --prune", self.subject.stack);
+            self.finding(ConditionKind::UpdatePaused, &predicate).critical().hint(hint)
+        };
+        Some(found.since(service.meta().updated_at()))
+    }
+
+    /// `of_tasks`: what is wrong with the tasks, which is why an update does not go on.
+    pub(super) fn update(&self, of_tasks: Option<FindingId>) -> Option<Finding> {
+        let status = self.service.update_status();
+        let paused = |error: &str, verb: &str| {
+            let predicate = explained(&explained("is half updated", &status.message), error);
+            self.finding(ConditionKind::UpdatePaused, &predicate).hint(self.command(verb))
+        };
+        let is_rollback = rollout::is_rollback(self.service);
+        let found = match Rollout::of(self.service) {
+            Rollout::Running if is_rollback => {
+                self.finding(ConditionKind::Updating, &explained("is being rolled back", &status.message)).notice()
+            }
+            Rollout::Running => self.finding(ConditionKind::Updating, "is being updated").notice(),
+            Rollout::Blocked => {
+                let mut tasks = self.state.tasks_of_service(self.service.id());
+                let blocked = tasks.find(|task| task.in_service() && task.is_held() && task.is_blocked());
+                paused(blocked.map_or("", |task| task.status().error.as_str()), "ps")
+            }
+            Rollout::Paused if is_rollback => paused(&self.error_since(status.started_at()), "history"),
+            Rollout::Paused if of_tasks.is_some() => paused("", "rollback"),
+            Rollout::Paused => paused(&self.error_since(status.started_at()), "rollback"),
+            Rollout::Done => {
+                let is_recent = self.now.since(UnixTime::from_ns(status.completed_ns)) < RECENT;
+                // A rollback that a user has requested needs no mention.
+                if self.service.failed_revision == 0 || !is_recent {
+                    return None;
+                }
+                let found = self.finding(ConditionKind::RolledBack, "was rolled back, because its update failed");
+                return Some(found.notice().since(status.started_at()).hint(self.command("history")));
+            }
+        };
+        Some(found.since(status.started_at()).caused_by(of_tasks))
+    }
+
+    /// The error of the newest task that has failed after a moment; empty if there is none.
+    pub(super) fn error_since(&self, since: UnixTime) -> String {
+        let kept =
+            self.state.failed_tasks(self.service.id()).map(|task| (task.status().at_ns, task.status().error.clone()));
+        let recorded = failures::newest(self.state, std::iter::once(self.service.name()));
+        let errors = kept.chain(recorded.map(|failure| (failure.at_ns, failure.error)));
+        errors.filter(|(at_ns, _)| *at_ns >= since.as_ns()).max().map(|(_, error)| error).unwrap_or_default()
+    }
+
+    /// Of a job with a schedule. A failure stays until a later run succeeds.
+    pub(super) fn last_run(&self) -> Option<Finding> {
+        let runs = &self.service.runs().runs;
+        let ended = runs.iter().find(|run| matches!(run.state(), JobRunState::Succeeded | JobRunState::Failed));
+        let found = match ended.filter(|run| run.state() == JobRunState::Failed) {
+            Some(run) => {
+                let predicate = explained("has failed in its last run", &run.message);
+                self.finding(ConditionKind::JobFailed, &predicate).since(UnixTime::from_ns(run.ended_ns))
+            }
+            None => {
+                let run =
+                    runs.first().filter(|run| matches!(run.state(), JobRunState::Missed | JobRunState::Skipped))?;
+                let predicate = explained("has not run when it was due", &run.message);
+                self.finding(ConditionKind::RunMissed, &predicate).notice().since(UnixTime::from_ns(run.started_ns))
+            }
+        };
+        Some(found.hint(self.command("runs")))
+    }
+
+    /// A task that gets traffic although its published ports are closed, or a user has paused its container.
+    pub(super) fn serving_with_error(&self) -> Option<Finding> {
+        let totals = self.state.task_totals(self.service.id());
+        if totals.flawless == totals.ready {
+            return None;
+        }
+        let mut tasks = self.state.tasks_of_service(self.service.id());
+        let task = tasks.find(|task| serves(self.state, task) && proof::has_closed_ports(task))?;
+        let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
+        let predicate = explained(&format!("may lose requests in task {name} on {node}"), &task.status().error);
+        Some(self.finding(ConditionKind::AtRisk, &predicate).hint(self.command("logs")))
+    }
+
+    /// A task that still runs although its volume is gone.
+    pub(super) fn without_data(&self) -> Option<Finding> {
+        let (cause, node) = self.volumes.loss(self.service)?;
+        let mut tasks = self.state.tasks_of_service(self.service.id());
+        let task = tasks.find(|task| serves(self.state, task) && task.node_id == node.as_str())?;
+        let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
+        let found = self.finding(ConditionKind::AtRisk, &format!("has lost its data: task {name} runs on {node}"));
+        Some(found.critical().caused_by(Some(*cause)))
+    }
+
+    /// One finding for each kind of danger to tasks which still count as running.
+    pub(super) fn dangers(&self) -> Vec<Finding> {
+        let mut found: BTreeMap<&Danger, Finding> = BTreeMap::new();
+        for task in self.state.tasks_of_service(self.service.id()).filter(|task| serves(self.state, task)) {
+            for (cause, danger) in task.node_id().into_iter().flat_map(|node| self.nodes.dangers(node)) {
+                if !found.contains_key(danger) {
+                    found.extend(self.danger(task, danger).map(|finding| (danger, finding.caused_by(Some(*cause)))));
+                }
+            }
+        }
+        found.into_values().collect()
+    }
+
+    pub(super) fn danger(&self, task: &Task, danger: &Danger) -> Option<Finding> {
+        let spec = self.state.spec_of(task)?;
+        let place =
+            format!("task {} runs on {}", task_name(self.state, self.service, task), node_name(self.state, task));
+        let mut written = spec.container().volumes_of_node().filter(|mount| !mount.read_only);
+        let (effect, is_critical) = match danger {
+            Danger::Volume(name) if written.any(|mount| mount.source == *name) => ("can't write its data", true),
+            Danger::Volume(_) => return None,
+            Danger::Disk if written.next().is_some() => ("can't write its data", true),
+            Danger::Disk => ("may fail to write files and logs", false),
+            Danger::Network if task.networks.is_empty() => return None,
+            Danger::Network => ("may lose requests", false),
+            Danger::Memory => ("may be slow, or be killed", false),
+            Danger::Silence => ("is not monitored", false),
+        };
+        Some(self.finding(ConditionKind::AtRisk, &format!("{effect}: {place}")).critical_if(is_critical))
+    }
+}

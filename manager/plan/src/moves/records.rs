@@ -1,0 +1,84 @@
+//! Reads and changes the records of moves, and reads the state of their nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_proto::id::{NodeFactsId, NodeId};
+use skep_proto::v1::{MovePhase, MoveReport, NodeState, Task, Volume, VolumeMove};
+use skep_state::State;
+
+use crate::volumes;
+
+/// The most moves from and to one node at a time. It limits the node's threads and reports.
+pub(crate) const MAX_MOVES: usize = 32;
+
+/// The most volumes in one move.
+pub(crate) const MAX_VOLUMES: usize = 32;
+
+/// A move that has not ended, and the volumes that take part in it.
+pub(super) struct ActiveMove<'a> {
+    /// The most advanced of their records. They differ if the log has refused a part of a round.
+    pub(super) record: &'a VolumeMove,
+    pub(super) volumes: Vec<&'a Arc<Volume>>,
+}
+
+/// All moves that have not ended, by id.
+pub(super) fn active(state: &State) -> BTreeMap<&str, ActiveMove<'_>> {
+    let mut moves: BTreeMap<&str, ActiveMove<'_>> = BTreeMap::new();
+    for (volume, record) in state.moving_volumes().filter_map(|volume| Some((volume, volume.moving.as_ref()?))) {
+        let active = moves.entry(&record.id).or_insert(ActiveMove { record, volumes: Vec::new() });
+        if (record.phase, record.pass) > (active.record.phase, active.record.pass) {
+            active.record = record;
+        }
+        active.volumes.push(volume);
+    }
+    moves
+}
+
+impl ActiveMove<'_> {
+    /// The tasks that mount the volumes and have not ended.
+    pub(super) fn users<'s>(&self, state: &'s State) -> Vec<&'s Arc<Task>> {
+        let users = self.volumes.iter().flat_map(|volume| volumes::users(state, volume));
+        users.map(|task| (task.id(), task)).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+}
+
+/// What a node says about a move.
+pub(super) fn report(state: &State, node_id: &str, move_id: &str) -> MoveReport {
+    let facts = state.node_facts(NodeFactsId::new(node_id));
+    let reports = facts.iter().filter_map(|facts| facts.moves.as_ref()).flat_map(|moves| &moves.reports);
+    reports.into_iter().find(|report| report.id == move_id).cloned().unwrap_or_default()
+}
+
+pub(super) fn node_name(state: &State, node_id: &str) -> String {
+    state.node(NodeId::new(node_id)).map_or_else(|| node_id.to_owned(), |node| node.name().to_owned())
+}
+
+/// A volume with another record of its move. From the switch on it belongs to the target, unless the move has failed
+/// after all.
+pub(super) fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
+    let owner = match record.phase() {
+        MovePhase::Switched | MovePhase::Done => &record.target_node_id,
+        _ if record.source_node_id.is_empty() => &volume.node_id,
+        _ => &record.source_node_id,
+    };
+    let (moving, last_move) = match record.phase() {
+        MovePhase::Done | MovePhase::Failed | MovePhase::Cancelled => (None, Some(record.clone())),
+        _ => (Some(record.clone()), None),
+    };
+    // The backups were those of other content.
+    let moved_backup_ns = if record.adopt { 0 } else { volume.moved_backup_ns };
+    let is_done = record.phase() == MovePhase::Done;
+    let stamp = volume.stamp.map(|stamp| if is_done { stamp.chosen_at(record.started_ns) } else { stamp });
+    Volume { node_id: owner.clone(), moving, last_move, moved_backup_ns, stamp, ..volume.clone() }
+}
+
+/// Why a node can't take part in a move now: the end of a sentence about it. `None`: it can.
+pub(super) fn absence(state: Option<NodeState>) -> Option<&'static str> {
+    match state {
+        Some(NodeState::Ready) => None,
+        Some(NodeState::Disconnected) => Some("is disconnected"),
+        Some(NodeState::Down | NodeState::Unknown) => Some("is down"),
+        None => Some("was removed"),
+    }
+}

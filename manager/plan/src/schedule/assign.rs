@@ -1,0 +1,98 @@
+//! Assigns the tasks of a group to nodes, or stores why they wait.
+
+use std::sync::Arc;
+
+use skep_proto::id::{NetworkId, NodeId};
+use skep_proto::v1::{Task, TaskState, Wait};
+use skep_state::State;
+
+use super::candidates::Candidates;
+use super::explain;
+use super::group::Group;
+use crate::round::draft::Draft;
+
+impl Candidates {
+    /// The index of a node in the table, if a task of the group can start there now.
+    pub(super) fn index_if_suitable(
+        &self,
+        view: &State,
+        group: &Group<'_>,
+        full: &[&NetworkId],
+        task: &Task,
+        node_id: &NodeId,
+    ) -> Option<usize> {
+        let fits =
+            |at: usize| self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok();
+        self.table.index_of(node_id).filter(|at| fits(*at) && predecessor(view, task, node_id).is_none())
+    }
+
+    /// The message for users if [`Self::index_if_suitable`] refuses a node.
+    pub(super) fn why_unsuitable(
+        &self,
+        view: &State,
+        group: &Group<'_>,
+        full: &[&NetworkId],
+        task: &Task,
+        node_id: &NodeId,
+    ) -> String {
+        explain::bound(&self.table, self.table.index_of(node_id), group, full, task, predecessor(view, task, node_id))
+    }
+
+    pub(super) fn place_group(&mut self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&NetworkId]) {
+        for (task, bound_to) in &group.bound {
+            match self.index_if_suitable(view, group, full, task, bound_to) {
+                Some(node) => {
+                    self.table.occupy(node, group);
+                    draft.assign(task, bound_to, &draft.status(TaskState::Assigned, ASSIGNED));
+                }
+                None => {
+                    explain::block(draft, task, Wait::Node, &self.why_unsuitable(view, group, full, task, bound_to))
+                }
+            }
+        }
+        if group.unbound.is_empty() {
+            return;
+        }
+        let mut failing = self.table.failing(view, group.service_id, draft.now);
+        let chosen = self.choose_nodes(group, full, &failing);
+        failing.retain(|at| !chosen.contains(at) && self.table.refusal(*at, group, full).is_none());
+        failing.sort_by_key(|at| self.table.position(*at));
+        let message = match explain::avoided(&self.table, &failing) {
+            Some(avoided) => format!("{ASSIGNED}; {avoided}"),
+            None => ASSIGNED.to_owned(),
+        };
+        let status = Arc::new(draft.status(TaskState::Assigned, &message));
+        for (task, node) in group.unbound.iter().zip(&chosen) {
+            let node = self.table.id(*node);
+            match group.has_data || group.max_replicas != 0 || task.is_held() {
+                true => draft.assign(task, node, &status),
+                false => draft.assign_last(task, node, &status),
+            }
+        }
+        if chosen.len() < group.unbound.len() {
+            let why = self.refusals(group, full).message(explain::counts_nodes(view, group.service_id, chosen.len()));
+            group.unbound[chosen.len()..].iter().for_each(|task| explain::block(draft, task, Wait::Node, &why));
+        }
+    }
+}
+
+/// An earlier task of the same slot that may still run on the node. The new task has to wait for its end, because two
+/// tasks must not write to one volume. A held task is placed beside the one that it replaces.
+fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
+    let in_same_slot = |other: &&Arc<Task>| {
+        other.id != task.id
+            && other.slot == task.slot
+            && other.service_id == task.service_id
+            && other.occupies_node()
+            && !(task.is_held() && other.id == task.replaces().task_id)
+    };
+    match task.slot {
+        0 => view.tasks_of_node(node_id).find(in_same_slot),
+        slot => {
+            view.tasks_of_slot(task.service_id(), slot).filter(|it| it.node_id() == Some(node_id)).find(in_same_slot)
+        }
+    }
+}
+
+/// Message in the status of an assigned task.
+const ASSIGNED: &str = "scheduler assigned task to node";
