@@ -48,7 +48,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Service};
 use skep_state::State;
 
-use retire::{drain, reap};
+use retire::{deregistration, reap};
 use round::{dirty, draft};
 
 /// Plans the next round. The cost of a round depends on the changes since the last one.
@@ -73,7 +73,7 @@ pub struct Planner {
     scheduler: schedule::Scheduler,
     node_attachments: dirty::DirtyObjects<Node>,
     task_history: reap::DirtyHistory,
-    balancers: drain::Balancers,
+    balancers: deregistration::Balancers,
     outdated_certificate: dirty::Straggler,
     volumes: volumes::DirtyVolumes,
     spread: rebalance::DirtySpread,
@@ -101,7 +101,7 @@ impl Planner {
         volumes::run(&mut draft, &mut self.volumes);
         rebalance::run(&mut draft, &mut self.spread);
         orchestrate::run(&mut draft, &mut self.services, ids);
-        drain::advance(&mut draft, &mut self.balancers, inputs);
+        deregistration::advance(&mut draft, &mut self.balancers, inputs);
         allocate::changed_tasks(&mut draft, &mut self.new_tasks, &mut pools);
         self.scheduler.run(&mut draft, &mut pools);
         allocate::nodes(&mut draft, &mut self.node_attachments, &mut pools);

@@ -87,7 +87,7 @@ pub(crate) fn has_closed_ports(task: &Task) -> bool {
 /// Whether a new task stays out of the balancers although its node reports that its readiness timeout has ended: it has
 /// opened no port, and other tasks of its service work. Otherwise it would get requests, and take the place of a task
 /// that answers them.
-pub fn is_held_back(state: &State, task: &Task, reported: &TaskStatus) -> bool {
+pub fn stays_unready(state: &State, task: &Task, reported: &TaskStatus) -> bool {
     if task.is_ready() || reported.state() != TaskState::Running || reported.error.is_empty() {
         return false;
     }

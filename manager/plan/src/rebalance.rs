@@ -4,7 +4,7 @@
 //! A request for all services also evens out the numbers of tasks on the nodes.
 //!
 //! Some tasks at a time get a successor on another node, and end when it runs. The next ones follow when all have
-//! moved.
+//! relocated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,16 +23,16 @@ use crate::round::dirty::{DirtyObjects, affects_tasks};
 use crate::round::draft::{Draft, PROVISIONAL};
 use crate::{proof, schedule};
 
-/// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A
-/// node that comes and goes then gets no tasks.
+/// Without a request, tasks relocate only after this time without new tasks of the service and without changes of
+/// nodes. A node that comes and goes then gets no tasks.
 const NODE_STABLE_TIME: Duration = Duration::from_secs(60);
 
 /// Maximum size in bytes of the services that one request changes. They have to fit into one entry of the log.
 const MAX_CHANGED_BYTES: usize = 1 << 20;
-/// Maximum number of tasks in `Service.moving`. Further tasks are chosen when these have moved.
-const MAX_MOVING: usize = 1000;
+/// Maximum number of tasks in `Service.moving`. Further tasks are chosen when these have relocated.
+const MAX_RELOCATING: usize = 1000;
 
-/// Why no task of a service can move now.
+/// Why no task of a service can relocate now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     /// The service is global, or a job.
@@ -61,16 +61,16 @@ pub enum Obstacle {
     TooManyServices,
 }
 
-/// The tasks that should move, and where to.
+/// The tasks that should relocate, and where to.
 ///
 /// # Errors
-/// No task of the service can move now.
-pub fn moves(state: &State, service: &Service, now: UnixTime) -> Result<Vec<TaskMove>, Obstacle> {
-    Ok(schedule::moves(state, &movable_tasks(state, service)?, now))
+/// No task of the service can relocate now.
+pub fn relocations(state: &State, service: &Service, now: UnixTime) -> Result<Vec<TaskMove>, Obstacle> {
+    Ok(schedule::relocations(state, &relocatable_tasks(state, service)?, now))
 }
 
-/// The actions that spread all services again and even out the numbers of tasks on the nodes, and the moves of each
-/// service.
+/// The actions that spread all services again and even out the numbers of tasks on the nodes, and the relocations of
+/// each service.
 ///
 /// The tasks are chosen together and stored. If each service chose its own, all would fill the same empty node.
 pub fn all(state: &State, now: UnixTime) -> (Vec<Action>, Vec<ServiceMoves>) {
@@ -79,33 +79,38 @@ pub fn all(state: &State, now: UnixTime) -> (Vec<Action>, Vec<ServiceMoves>) {
     services.sort_by(|a, b| a.name().cmp(b.name()));
     let (tasks, obstacles): (Vec<_>, Vec<_>) = services
         .iter()
-        .map(|service| match movable_tasks(state, service) {
+        .map(|service| match relocatable_tasks(state, service) {
             Ok(tasks) => (tasks, None),
             Err(obstacle) => (Vec::new(), Some(obstacle)),
         })
         .unzip();
-    let planned = services.into_iter().zip(schedule::moves_of_all(state, &tasks, now)).zip(obstacles);
+    let planned = services.into_iter().zip(schedule::relocations_of_all(state, &tasks, now)).zip(obstacles);
     let (mut actions, mut results, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for ((service, mut moves), mut obstacle) in planned {
-        if !moves.is_empty() {
-            moves.truncate(MAX_MOVING);
-            let moving = moves.iter().map(|task| task.task_id.clone()).collect();
+    for ((service, mut relocations), mut obstacle) in planned {
+        if !relocations.is_empty() {
+            relocations.truncate(MAX_RELOCATING);
+            let moving = relocations.iter().map(|task| task.task_id.clone()).collect();
             let next = Service { rebalancing: true, moving, ..service.as_ref().clone() };
-            bytes += next.encoded_len() + moves.iter().map(Message::encoded_len).sum::<usize>();
+            bytes += next.encoded_len() + relocations.iter().map(Message::encoded_len).sum::<usize>();
             if actions.is_empty() || bytes <= MAX_CHANGED_BYTES {
                 actions.push(Action::put(next));
             } else {
-                (moves, obstacle) = (Vec::new(), Some(Obstacle::TooManyServices));
+                (relocations, obstacle) = (Vec::new(), Some(Obstacle::TooManyServices));
             }
         }
         let reason = obstacle.map(|obstacle| obstacle.to_string()).unwrap_or_default();
-        results.push(ServiceMoves { service_id: service.id.clone(), name: service.name().to_owned(), moves, reason });
+        results.push(ServiceMoves {
+            service_id: service.id.clone(),
+            name: service.name().to_owned(),
+            moves: relocations,
+            reason,
+        });
     }
     (actions, results)
 }
 
-/// The tasks of a service, one for each slot, if they can move now.
-fn movable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a Arc<Task>>, Obstacle> {
+/// The tasks of a service, one for each slot, if they can relocate now.
+fn relocatable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a Arc<Task>>, Obstacle> {
     let replicas = match service.spec().mode {
         Some(Mode::Replicated(replicated)) => replicated.replicas,
         _ => return Err(Obstacle::NotReplicated),
@@ -143,11 +148,11 @@ fn movable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a Arc<
 #[derive(Debug, Default)]
 pub(crate) struct DirtySpread {
     services: DirtyObjects<Service>,
-    /// When the tasks of a service may move without a request, unless something changes before.
+    /// When the tasks of a service may relocate without a request, unless something changes before.
     waits: BTreeMap<OwnedServiceId, UnixTime>,
 }
 
-/// Continues the moves of all services that may need some.
+/// Continues the relocations of all services that may need some.
 pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySpread) {
     let view = draft.state.clone();
     let all = || view.spreading_services().map(|service| service.id().to_owned()).collect();
@@ -176,7 +181,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySpread) {
     dirty.waits.values().for_each(|until| draft.wake_at(*until));
 }
 
-/// Returns when tasks may move, if they have to wait. Choosing them reads all nodes, so that waits, too.
+/// Returns when tasks may relocate, if they have to wait. Choosing them reads all nodes, so that waits, too.
 fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<UnixTime> {
     if service.spec_version == PROVISIONAL {
         return None;
@@ -189,14 +194,14 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
     let is_next_step = next.moving.is_empty() && is_complete(view, service);
     let until = (is_next_step && !service.rebalancing).then(|| wait_until(view, service, draft.now)).flatten();
     if is_next_step && until.is_none() {
-        match moves(view, service, draft.now) {
-            Ok(moves) if moves.is_empty() => next.rebalancing = false,
-            Ok(moves) => {
+        match relocations(view, service, draft.now) {
+            Ok(relocations) if relocations.is_empty() => next.rebalancing = false,
+            Ok(relocations) => {
                 let parallelism = match defaults::update(service.spec().update.as_ref()).parallelism {
                     0 => usize::MAX,
                     limit => usize::try_from(limit).unwrap_or(usize::MAX),
                 };
-                next.moving = moves.into_iter().take(parallelism).map(|task| task.task_id).collect();
+                next.moving = relocations.into_iter().take(parallelism).map(|task| task.task_id).collect();
             }
             // A change of the service or its tasks triggers another check.
             Err(_) => {}
@@ -214,7 +219,7 @@ fn is_complete(view: &State, service: &Service) -> bool {
         && Rollout::of(service) != Rollout::Running
 }
 
-/// A later time before which tasks may not move without a request.
+/// A later time before which tasks may not relocate without a request.
 fn wait_until(view: &State, service: &Service, now: UnixTime) -> Option<UnixTime> {
     let after = |change: Option<UnixTime>| Some(change? + NODE_STABLE_TIME).filter(|until| *until > now);
     let tasks = view.tasks_of_service(service.id()).filter(|task| task.observed() >= TaskState::Assigned);

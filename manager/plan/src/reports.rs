@@ -21,7 +21,7 @@ pub fn changes(
         // that after a restart of its daemon.
         new.unhealthy = new.unhealthy
             && (crate::progress::shown_state(&task) == TaskState::Running || became_ready.contains(task.id()));
-        new.unready |= crate::proof::is_held_back(state, &task, new);
+        new.unready |= crate::proof::stays_unready(state, &task, new);
         if new.state() == TaskState::Running && !new.unready {
             became_ready.insert(task.id().to_owned());
         }

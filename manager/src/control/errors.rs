@@ -97,7 +97,7 @@ pub(super) const MAX_REFUSAL: usize = 1000;
 /// Converts an error of validation.
 pub(crate) fn invalid(error: validate::Error) -> Status {
     let mut status = Status::new(code(error.reason()), skep_common::shortened(&error.to_string(), MAX_REFUSAL));
-    if matches!(error, validate::Error::Draining(_)) {
+    if matches!(error, validate::Error::UsersStopping(_)) {
         status.metadata_mut().insert(skep_proto::DRAINING, tonic::metadata::MetadataValue::from_static("1"));
     }
     status

@@ -57,7 +57,7 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
                 let version = network.meta().version;
                 Ok((vec![Action::remove(network.id(), version)], Empty {}))
             }
-            Err(validate::Error::Draining(_)) => {
+            Err(validate::Error::UsersStopping(_)) => {
                 let removing = Network { removing: true, ..network.as_ref().clone() };
                 Ok((vec![Action::put(removing)], Empty {}))
             }

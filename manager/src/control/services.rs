@@ -138,7 +138,7 @@ pub(super) async fn rebalance(
 ) -> Result<RebalanceServiceResponse, Status> {
     let plan = |state: &State| {
         let service = find(state, &request.reference)?;
-        let (moves, reason) = match skep_plan::rebalance::moves(state, &service, super::now()) {
+        let (moves, reason) = match skep_plan::rebalance::relocations(state, &service, super::now()) {
             Ok(moves) => (moves, String::new()),
             Err(reason) => (Vec::new(), reason.to_string()),
         };

@@ -487,7 +487,7 @@ impl State {
     }
 
     /// The tasks that have to stop when the balancers have removed them, by id.
-    pub fn draining_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
+    pub fn deregistered_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.index.workload.draining.values()
     }
 

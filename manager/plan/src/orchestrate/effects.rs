@@ -9,7 +9,7 @@ use super::intent::Intent;
 use super::restart;
 use super::slots::{Slot, SlotState};
 use crate::allocate::{self, host_ports};
-use crate::retire::drain;
+use crate::retire::deregistration;
 use crate::round::draft::{Draft, PROVISIONAL, Reason};
 use crate::round::slot_key::SlotKey;
 use crate::{proof, rollout};
@@ -103,7 +103,7 @@ pub(super) fn release(draft: &mut Draft<'_>, task: &Task) -> bool {
 
 /// Stops a task of a slot. Its successor takes its place.
 pub(super) fn stop<'a>(draft: &mut Draft<'_>, slot: &mut Slot<'a>, task: &'a Task, reason: &'static str) {
-    drain::stop(draft, task, reason);
+    deregistration::stop(draft, task, reason);
     slot.stopping.extend(task.occupies_node().then_some(task));
     slot.successor.take_if(|it| it.id == task.id);
     if slot.current.is_some_and(|it| it.id == task.id) {
@@ -114,7 +114,7 @@ pub(super) fn stop<'a>(draft: &mut Draft<'_>, slot: &mut Slot<'a>, task: &'a Tas
 /// Stops all tasks of a service.
 pub(super) fn stop_all(draft: &mut Draft<'_>, view: &State, service: &Service, reason: &'static str) {
     for task in view.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal()) {
-        drain::stop(draft, task, reason);
+        deregistration::stop(draft, task, reason);
     }
 }
 

@@ -10,7 +10,7 @@ use super::scale;
 use super::settle::{awaits_end, read_slots};
 use super::slots::{Slot, SlotState, Slots};
 use super::target::Target;
-use crate::retire::drain::stop;
+use crate::retire::deregistration::stop;
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 

@@ -21,7 +21,7 @@ use crate::orchestrate::scale::is_suitable;
 use crate::orchestrate::settle::read_slots;
 use crate::orchestrate::slots::{Slot, SlotState, Slots};
 use crate::orchestrate::target::Target;
-use crate::retire::drain::stop;
+use crate::retire::deregistration::stop;
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
 

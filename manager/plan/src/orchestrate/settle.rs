@@ -17,7 +17,7 @@ use crate::defaults;
 use crate::facts::is_stuck;
 use crate::images::requests::is_prepared;
 use crate::nodes::is_lost;
-use crate::retire::drain;
+use crate::retire::deregistration;
 use crate::rollout::Rollout;
 use crate::round::draft::Draft;
 
@@ -119,9 +119,9 @@ fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>
 
 /// Whether the successors of these tasks have to wait. They start after the last one has ended, or after a timeout.
 pub(super) fn awaits_end(draft: &mut Draft<'_>, view: &State, service: &Service, stopping: &[&Task]) -> bool {
-    let timeout = || STOP_TIMEOUT + defaults::stop_grace(service) + drain::requests_timeout(view, service);
+    let timeout = || STOP_TIMEOUT + defaults::stop_grace(service) + deregistration::requests_timeout(view, service);
     let awaited = stopping.iter().filter(|task| !is_lost(view, task) && !is_stuck(view, service, task));
-    let since = awaited.map(|task| if task.drain_version == 0 { draft.now } else { task.drained_at() }).max();
+    let since = awaited.map(|task| if task.drain_version == 0 { draft.now } else { task.deregistered_at() }).max();
     let until = since.map(|since| since + timeout()).filter(|until| draft.now < *until);
     until.inspect(|until| draft.wake_at(*until)).is_some()
 }

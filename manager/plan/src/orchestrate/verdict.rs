@@ -94,7 +94,7 @@ fn has_result(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> bo
         return !target.is_outdated(task) && !awaits_other_order(target, task);
     }
     // Clients expect the old version to be gone. But one long request must not delay the result.
-    let stopped = slot.stopping.iter().filter(|old| !is_lost(target.state, old)).map(|old| old.drained_at()).max();
+    let stopped = slot.stopping.iter().filter(|old| !is_lost(target.state, old)).map(|old| old.deregistered_at()).max();
     let until = stopped.map(|at| at + crate::defaults::MONITOR).filter(|until| draft.now < *until);
     let works = slot.current.map_or(slot.state == SlotState::Done, |task| task.is_ready() && proof::is_proven(task));
     works && slot.successor.is_none() && !is_outdated(target, slot) && until.inspect(|at| draft.wake_at(*at)).is_none()

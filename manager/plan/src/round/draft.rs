@@ -287,7 +287,7 @@ impl<'a> Draft<'a> {
         let action = Action::new(change);
         let (true, Some(action::Kind::Task(change))) = (self.apply(&action), action.kind) else { return };
         debug_assert!(
-            self.state.task(change.id()).is_some_and(|task| is_drained_before_stop(&task, &change)),
+            self.state.task(change.id()).is_some_and(|task| is_deregistered_before_stop(&task, &change)),
             "task {} is told to stop, but was not taken out of the balancers",
             change.id
         );
@@ -423,6 +423,6 @@ fn new_tasks(
 }
 
 /// Whether a change that tells a task to stop comes after its removal from the balancers, or after its end.
-fn is_drained_before_stop(task: &Task, change: &TaskChange) -> bool {
+fn is_deregistered_before_stop(task: &Task, change: &TaskChange) -> bool {
     change.desired_state() <= TaskState::Running || task.drain_version != 0 || task.observed().is_terminal()
 }

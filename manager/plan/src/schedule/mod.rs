@@ -35,7 +35,7 @@ use candidates::Candidates;
 pub(crate) use forecast::{opens_soon, why_no_node};
 use group::groups;
 use parked::{ParkedTasks, Trigger};
-pub(crate) use rebalance::{moves, moves_of_all};
+pub(crate) use rebalance::{relocations, relocations_of_all};
 pub(crate) use vacancies::{NoVacancy, Vacancies};
 use waiting::Triage;
 

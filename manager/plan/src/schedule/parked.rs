@@ -19,7 +19,7 @@ use skep_state::{Difference, State};
 
 use super::explain::MAX_TASKS_WITH_COUNTS;
 use super::group::Needs;
-use super::table::{Hold, Holds};
+use super::table::{Booking, Bookings};
 use crate::round::dirty::{changed_nodes, versions};
 use crate::volumes::{SiteInput, changed_inputs};
 
@@ -30,7 +30,7 @@ pub(super) struct ParkedTasks {
     due: BTreeSet<OwnedServiceId>,
     services: BTreeMap<OwnedServiceId, PendingTasks>,
     by_trigger: BTreeMap<Trigger, BTreeSet<TaskRef>>,
-    holds: Holds,
+    bookings: Bookings,
 }
 
 /// The pending tasks of a service that has at least one parked task.
@@ -45,7 +45,7 @@ struct PendingTasks {
 pub(super) struct Parking {
     pub(super) triggers: Vec<Trigger>,
     /// The capacity that other tasks must leave free for it.
-    pub(super) holds: Vec<(OwnedNodeId, Hold)>,
+    pub(super) bookings: Vec<(OwnedNodeId, Booking)>,
 }
 
 /// A change that may let a task start, or give it another message. A change of the task or of its service always
@@ -64,7 +64,7 @@ pub(super) enum Trigger {
     Time(UnixTime),
     /// This network becomes full.
     FullNetwork(OwnedNetworkId),
-    /// This node changes, or its facts, tasks or holds.
+    /// This node changes, or its facts, tasks or bookings.
     Node(OwnedNodeId),
     Site(SiteInput),
 }
@@ -102,8 +102,8 @@ impl ParkedTasks {
         found
     }
 
-    pub(super) fn holds(&self) -> &Holds {
-        &self.holds
+    pub(super) fn bookings(&self) -> &Bookings {
+        &self.bookings
     }
 
     /// The triggers that no difference shows, each with its first task and the number of its tasks.
@@ -135,8 +135,8 @@ impl ParkedTasks {
         for trigger in &wait.triggers {
             self.by_trigger.entry(trigger.clone()).or_default().insert(TaskRef(Arc::clone(task)));
         }
-        for (node_id, hold) in &wait.holds {
-            self.holds.insert((node_id.clone(), task.id().to_owned()), hold.clone());
+        for (node_id, booking) in &wait.bookings {
+            self.bookings.insert((node_id.clone(), task.id().to_owned()), booking.clone());
         }
         // Most tasks of a service have equal triggers, so sharing them saves memory.
         let equal = tasks.parked.values().next_back().filter(|other| ***other == wait).cloned();
@@ -210,8 +210,8 @@ impl ParkedTasks {
                 self.by_trigger.remove(trigger);
             }
         }
-        for (node_id, _) in &wait.holds {
-            self.holds.remove(&(node_id.clone(), task.0.id().to_owned()));
+        for (node_id, _) in &wait.bookings {
+            self.bookings.remove(&(node_id.clone(), task.0.id().to_owned()));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Chooses tasks that should move, so that services are spread as if all their tasks were placed now.
+//! Chooses tasks that should relocate, so that services are spread as if all their tasks were placed now.
 //!
 //! The scheduler places the successors of these tasks. The nodes that are chosen here predict its choice, with the same
 //! order of criteria.
@@ -15,10 +15,11 @@ use super::group::{Group, group_of};
 use super::table::NodeTable;
 use crate::constraint::spread_value;
 
-/// Maximum number of tasks that one request moves because of the load of nodes. The search for each looks at all nodes.
-const MAX_MOVES_FOR_LOAD: usize = 1000;
+/// Maximum number of tasks that one request relocates because of the load of nodes. The search for each looks at all
+/// nodes.
+const MAX_RELOCATIONS_FOR_LOAD: usize = 1000;
 
-/// The load of all nodes after the moves so far.
+/// The load of all nodes after the relocations so far.
 struct NodeLoads<'v> {
     view: &'v State,
     table: NodeTable,
@@ -26,7 +27,7 @@ struct NodeLoads<'v> {
     leaving: Vec<u32>,
 }
 
-/// The tasks of one service after the moves so far.
+/// The tasks of one service after the relocations so far.
 struct ServiceSpread<'v> {
     group: Group<'v>,
     /// The nodes that satisfy its constraints.
@@ -35,45 +36,49 @@ struct ServiceSpread<'v> {
     failing: Vec<usize>,
     /// The number of its tasks on each node.
     counts: BTreeMap<usize, usize>,
-    /// The tasks on each node that do not move yet, by slot.
+    /// The tasks on each node that do not relocate yet, by slot.
     staying: BTreeMap<usize, Vec<&'v Arc<Task>>>,
-    moves: Vec<TaskMove>,
+    relocations: Vec<TaskMove>,
 }
 
-/// The moves after which the numbers of a service's tasks differ by one at most: between the values of the first
+/// The relocations after which the numbers of a service's tasks differ by one at most: between the values of the first
 /// placement preference, then between those of the next one, and at last between nodes. `tasks`: its tasks, one for
 /// each slot.
-pub(crate) fn moves<'v>(view: &'v State, tasks: &[&'v Arc<Task>], now: UnixTime) -> Vec<TaskMove> {
-    NodeLoads::of(view).spread(tasks, now).map(|service| service.moves).unwrap_or_default()
+pub(crate) fn relocations<'v>(view: &'v State, tasks: &[&'v Arc<Task>], now: UnixTime) -> Vec<TaskMove> {
+    NodeLoads::of(view).spread(tasks, now).map(|service| service.relocations).unwrap_or_default()
 }
 
-/// The [`moves`] of each service, and further ones that even out the numbers of all tasks on the nodes.
-pub(crate) fn moves_of_all<'v>(view: &'v State, services: &[Vec<&'v Arc<Task>>], now: UnixTime) -> Vec<Vec<TaskMove>> {
+/// The [`relocations`] of each service, and further ones that even out the numbers of all tasks on the nodes.
+pub(crate) fn relocations_of_all<'v>(
+    view: &'v State,
+    services: &[Vec<&'v Arc<Task>>],
+    now: UnixTime,
+) -> Vec<Vec<TaskMove>> {
     let mut loads = NodeLoads::of(view);
     let mut services: Vec<Option<ServiceSpread<'v>>> = services.iter().map(|tasks| loads.spread(tasks, now)).collect();
     // For each node, the services of which a task may still leave it.
-    let mut movable: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    let mut relocatable: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for (index, service) in services.iter().enumerate().rev() {
         for at in service.iter().flat_map(|service| service.staying.keys()) {
-            movable.entry(*at).or_default().push(index);
+            relocatable.entry(*at).or_default().push(index);
         }
     }
-    let mut moved = 0;
-    while moved < MAX_MOVES_FOR_LOAD
-        && let Some(from) = movable.keys().copied().max_by_key(|at| (loads.load(*at), Reverse(*at)))
-        && let Some(candidates) = movable.get_mut(&from)
+    let mut relocated = 0;
+    while relocated < MAX_RELOCATIONS_FOR_LOAD
+        && let Some(from) = relocatable.keys().copied().max_by_key(|at| (loads.load(*at), Reverse(*at)))
+        && let Some(candidates) = relocatable.get_mut(&from)
     {
         let Some(service) = candidates.last().and_then(|index| services[*index].as_mut()) else {
-            movable.remove(&from);
+            relocatable.remove(&from);
             continue;
         };
         if loads.relieve(service, from) {
-            moved += 1;
+            relocated += 1;
         } else {
             candidates.pop();
         }
     }
-    services.into_iter().map(|service| service.map(|service| service.moves).unwrap_or_default()).collect()
+    services.into_iter().map(|service| service.map(|service| service.relocations).unwrap_or_default()).collect()
 }
 
 impl<'v> NodeLoads<'v> {
@@ -102,19 +107,19 @@ impl<'v> NodeLoads<'v> {
             failing: self.table.failing(self.view, group.service_id, now).into_iter().collect(),
             counts: staying.iter().map(|(at, tasks)| (*at, tasks.len())).collect(),
             staying,
-            moves: Vec::new(),
+            relocations: Vec::new(),
             group,
         };
-        while let Some((from, to)) = self.next_move(&service, &service.nodes, &service.group.spread) {
-            if !self.move_task(&mut service, from, to) {
+        while let Some((from, to)) = self.next_relocation(&service, &service.nodes, &service.group.spread) {
+            if !self.relocate(&mut service, from, to) {
                 break;
             }
         }
         Some(service)
     }
 
-    /// The nodes between which the next task moves, if the numbers of the service's tasks differ by more than one.
-    fn next_move(
+    /// The nodes between which the next task relocates, if the numbers of the service's tasks differ by more than one.
+    fn next_relocation(
         &self,
         service: &ServiceSpread<'_>,
         nodes: &[usize],
@@ -129,18 +134,18 @@ impl<'v> NodeLoads<'v> {
             return Some((from, to));
         }
         let (_, rest) = preferences.split_first()?;
-        branches.iter().find_map(|nodes| self.next_move(service, nodes, rest))
+        branches.iter().find_map(|nodes| self.next_relocation(service, nodes, rest))
     }
 
-    /// Moves a task of the service away from a node, if the scheduler would place its successor on a node with at least
-    /// two tasks less. The service stays spread, because that is the scheduler's first criterion.
+    /// Relocates a task of the service away from a node, if the scheduler would place its successor on a node with at
+    /// least two tasks less. The service stays spread, because that is the scheduler's first criterion.
     fn relieve(&mut self, service: &mut ServiceSpread<'v>, from: usize) -> bool {
         let count = service.count(from);
         self.table.select_service(self.view, service.group.service_id);
         service.counts.insert(from, count.saturating_sub(1));
         let to = self.destination(service, &service.nodes, &service.group.spread);
         service.counts.insert(from, count);
-        to.is_some_and(|to| self.load(from) > self.load(to) + 1 && self.move_task(service, from, to))
+        to.is_some_and(|to| self.load(from) > self.load(to) + 1 && self.relocate(service, from, to))
     }
 
     /// The one of these nodes on which the scheduler would place another task of the service.
@@ -164,14 +169,14 @@ impl<'v> NodeLoads<'v> {
         branches.into_values().collect()
     }
 
-    /// Returns false if all tasks of the service on the node move already.
-    fn move_task(&mut self, service: &mut ServiceSpread<'v>, from: usize, to: usize) -> bool {
+    /// Returns false if all tasks of the service on the node relocate already.
+    fn relocate(&mut self, service: &mut ServiceSpread<'v>, from: usize, to: usize) -> bool {
         let Some(task) = service.staying.get_mut(&from).and_then(Vec::pop) else { return false };
         self.table.occupy(to, &service.group);
         self.leaving[from] += 1;
         *service.counts.entry(from).or_insert(1) -= 1;
         *service.counts.entry(to).or_default() += 1;
-        service.moves.push(TaskMove {
+        service.relocations.push(TaskMove {
             task_id: task.id.clone(),
             slot: task.slot,
             from_node_id: task.node_id.clone(),

@@ -56,13 +56,13 @@ struct Row {
 
 /// The resources and ports that a node keeps free for a task which can't start yet.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Hold {
+pub(super) struct Booking {
     reserved: Resources,
     host_ports: Vec<PublishedPort>,
 }
 
-/// All holds, by node and task.
-pub(super) type Holds = OrdMap<(OwnedNodeId, OwnedTaskId), Hold>;
+/// All bookings, by node and task.
+pub(super) type Bookings = OrdMap<(OwnedNodeId, OwnedTaskId), Booking>;
 
 /// The index of a node. Positions are ordered by the first bytes of the ids, so that a choice does not depend on the
 /// order of joins.
@@ -87,7 +87,7 @@ pub(super) struct Rank {
 pub(super) struct NodeTable {
     /// The nodes that the rows were read from.
     shown: NodeBaseline,
-    holds: Holds,
+    bookings: Bookings,
     rows: Vec<Row>,
     indexes: BTreeMap<OwnedNodeId, usize>,
     /// Nodes that can start tasks, and have a hindrance.
@@ -150,10 +150,10 @@ impl NodeTable {
         );
     }
 
-    /// Replaces the holds of a table that shows `view`. Returns the nodes whose holds differ.
-    pub(super) fn set_holds(&mut self, view: &State, holds: &Holds) -> BTreeSet<OwnedNodeId> {
-        let old = std::mem::replace(&mut self.holds, holds.clone());
-        let changed: BTreeSet<_> = changed_keys(&old, holds).map(|(node_id, _)| node_id.clone()).collect();
+    /// Replaces the bookings of a table that shows `view`. Returns the nodes whose bookings differ.
+    pub(super) fn set_bookings(&mut self, view: &State, bookings: &Bookings) -> BTreeSet<OwnedNodeId> {
+        let old = std::mem::replace(&mut self.bookings, bookings.clone());
+        let changed: BTreeSet<_> = changed_keys(&old, bookings).map(|(node_id, _)| node_id.clone()).collect();
         for node in changed.iter().filter_map(|id| view.node(id)) {
             self.set_row(node.id().to_owned(), Some(self.read_row(view, &node)));
         }
@@ -162,10 +162,10 @@ impl NodeTable {
 
     fn read_row(&self, view: &State, node: &Arc<Node>) -> Row {
         let mut row = Row::of(view, node);
-        let holds = self.holds.range((row.id.clone(), OwnedTaskId::default())..);
-        for (_, hold) in holds.take_while(|((id, _), _)| *id == node.id()) {
-            row.reserve(hold.reserved);
-            row.host_ports.extend(&hold.host_ports);
+        let bookings = self.bookings.range((row.id.clone(), OwnedTaskId::default())..);
+        for (_, booking) in bookings.take_while(|((id, _), _)| *id == node.id()) {
+            row.reserve(booking.reserved);
+            row.host_ports.extend(&booking.host_ports);
         }
         row
     }
@@ -413,11 +413,11 @@ fn prefix(id: &NodeId) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-impl Hold {
+impl Booking {
     /// `None`: a task of the group needs nothing that other tasks could take.
     pub(super) fn of(group: &Group<'_>) -> Option<Self> {
-        let hold = Self { reserved: group.reserved, host_ports: ports(group.host_ports).collect() };
-        (hold.reserved != Resources::default() || !hold.host_ports.is_empty()).then_some(hold)
+        let booking = Self { reserved: group.reserved, host_ports: ports(group.host_ports).collect() };
+        (booking.reserved != Resources::default() || !booking.host_ports.is_empty()).then_some(booking)
     }
 }
 

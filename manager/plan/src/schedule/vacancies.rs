@@ -8,7 +8,7 @@ use skep_state::State;
 
 use super::explain;
 use super::group::{Group, group_of, next_task};
-use super::table::{Hold, Holds, NodeTable, fits_without};
+use super::table::{Booking, Bookings, NodeTable, fits_without};
 use crate::allocate::{networks_of, shortage};
 use crate::moves;
 
@@ -28,10 +28,10 @@ pub(crate) struct NoVacancy {
 }
 
 impl<'v> Vacancies<'v> {
-    /// The room that moves hold counts as taken, unless it is for one of the slots `own`.
+    /// The room that moves keep counts as taken, unless it is for one of the slots `own`.
     pub(crate) fn of(view: &'v State, own: &[(&Service, u64)]) -> Self {
         let mut table = NodeTable::of(view);
-        table.set_holds(view, &holds_of_moves(view, own));
+        table.set_bookings(view, &bookings_of_moves(view, own));
         Self { view, table }
     }
 
@@ -74,20 +74,20 @@ impl<'v> Vacancies<'v> {
     }
 }
 
-/// The room that the targets of moves keep free, except for some slots. A task that does not fit holds nothing, because
+/// The room that the targets of moves keep free, except for some slots. A task that does not fit keeps nothing, because
 /// it would keep the target's own tasks from restarting.
-pub(super) fn holds_of_moves(view: &State, except: &[(&Service, u64)]) -> Holds {
-    let mut holds = Holds::new();
+pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Bookings {
+    let mut bookings = Bookings::new();
     for (task, target) in moves::arrivals(view) {
         if !except.iter().any(|(service, slot)| service.id == task.service_id && *slot == task.slot)
             && let Some(group) = group_of(view, &task)
-            && let Some(hold) = Hold::of(&group)
+            && let Some(booking) = Booking::of(&group)
             && view.node(target).is_some_and(|node| fits_without(view, &node, &group, &[], Task::is_held))
         {
-            holds.insert((target.to_owned(), task.id().to_owned()), hold);
+            bookings.insert((target.to_owned(), task.id().to_owned()), booking);
         }
     }
-    holds
+    bookings
 }
 
 /// The networks of a service that have no address for a further node.

@@ -11,8 +11,8 @@ use skep_state::State;
 use super::candidates::MAX_INDEXES;
 use super::group::{Group, group_of, groups};
 use super::parked::{ParkedTasks, Parking, Queue, Trigger};
-use super::table::Hold;
-use super::vacancies::holds_of_moves;
+use super::table::Booking;
+use super::vacancies::bookings_of_moves;
 use super::{Candidates, data, explain};
 use crate::allocate::Pools;
 use crate::round::draft::Draft;
@@ -37,9 +37,9 @@ impl Triage<'_, '_> {
             group.tasks().for_each(|task| self.park_if_delayed(draft, &group, task));
         }
         self.nodes.table.refresh(view);
-        let mut holds = self.parked.holds().clone();
-        holds.extend(holds_of_moves(view, &[]));
-        for node_id in self.nodes.table.set_holds(view, &holds) {
+        let mut bookings = self.parked.bookings().clone();
+        bookings.extend(bookings_of_moves(view, &[]));
+        for node_id in self.nodes.table.set_bookings(view, &bookings) {
             self.parked.wake(view, &Trigger::Node(node_id));
         }
         self.wake_polled();
@@ -49,10 +49,10 @@ impl Triage<'_, '_> {
         self.serve_queues();
     }
 
-    /// Parks a task that waits for its restart delay, or holds capacity during a move.
+    /// Parks a task that waits for its restart delay, or keeps capacity during a move.
     fn park_if_delayed(&mut self, draft: &mut Draft<'_>, group: &Group<'_>, task: &Arc<Task>) {
-        let (hold, mut inputs) = (Hold::of(group).filter(|_| !task.is_held()), BTreeSet::new());
-        let site = match hold {
+        let (booking, mut inputs) = (Booking::of(group).filter(|_| !task.is_held()), BTreeSet::new());
+        let site = match booking {
             Some(_) => data::traced_site(self.view, self.mounters, group, task, &mut inputs),
             None => Site::Anywhere,
         };
@@ -65,9 +65,9 @@ impl Triage<'_, '_> {
         } else {
             return;
         }
-        let holds =
-            nodes_to_hold(self.view, task, site).into_iter().filter_map(|id| Some((id, hold.clone()?))).collect();
-        self.parked.park(self.view, task, Parking { triggers, holds });
+        let bookings =
+            nodes_to_book(self.view, task, site).into_iter().filter_map(|id| Some((id, booking.clone()?))).collect();
+        self.parked.park(self.view, task, Parking { triggers, bookings });
     }
 
     fn wake_polled(&mut self) {
@@ -122,7 +122,7 @@ impl Triage<'_, '_> {
                 true => Trigger::FreeAddress(id.to_owned()),
                 false => Trigger::FullNetwork(id.to_owned()),
             }));
-            self.parked.park(view, task, Parking { triggers, holds: Vec::new() });
+            self.parked.park(view, task, Parking { triggers, bookings: Vec::new() });
         }
     }
 
@@ -195,7 +195,7 @@ fn queue_of(view: &State, group: &Group<'_>, full: &[&NetworkId], task: &Task) -
 
 /// A task keeps its capacity where it has run, or else a waiting task of another stack could take it for good. A move
 /// may fail, so it needs both nodes.
-fn nodes_to_hold(view: &State, task: &Task, site: Site) -> Vec<OwnedNodeId> {
+fn nodes_to_book(view: &State, task: &Task, site: Site) -> Vec<OwnedNodeId> {
     match site {
         Site::Node(node_id, _) => vec![node_id],
         Site::Moving(name) => {

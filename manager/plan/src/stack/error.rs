@@ -37,7 +37,7 @@ impl Error {
 
     /// Whether the request only has to wait for objects that are being removed.
     pub fn is_temporary(&self) -> bool {
-        matches!(self, Self::Removing(_) | Self::Object { why: validate::Error::Draining(_), .. })
+        matches!(self, Self::Removing(_) | Self::Object { why: validate::Error::UsersStopping(_), .. })
     }
 
     /// The message without its hint, which is for the user who has sent a request.

@@ -257,7 +257,7 @@ impl Judge<'_> {
         let last_event = |task: &Task| {
             let ended = if task.observed().is_terminal() { task.meta().updated_at() } else { UnixTime::EPOCH };
             let start = task.meta().created_at().max(task.not_before());
-            start.max(task.serving_since().min(start + STALL_TIMEOUT)).max(task.drained_at()).max(ended)
+            start.max(task.serving_since().min(start + STALL_TIMEOUT)).max(task.deregistered_at()).max(ended)
         };
         let start = self.watch.since().max(self.watch.times.elected_at).max(self.service.meta().created_at());
         let timeout = self.stall_timeout();

@@ -23,7 +23,7 @@ const MAX_IMAGE_ANSWERS: usize = 1000;
 const MAX_REQUEST_ID: usize = 100;
 /// The most images in a fault, as honest nodes report.
 const MAX_DAMAGED_IMAGES: usize = 32;
-/// The most draining tasks for which a router waits.
+/// The most deregistered tasks for which a router waits.
 const MAX_BUSY_TASKS: usize = 1000;
 /// The most nodes in each list of a fault of the overlay network.
 const MAX_SILENT_NODES: usize = 32;

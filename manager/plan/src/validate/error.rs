@@ -35,7 +35,7 @@ pub enum Error {
     InUse(String),
     /// Only tasks of removed services use the object, and they will end soon.
     #[error("{}", Hinted::new(_0, "it is being removed; try again when its tasks have ended"))]
-    Draining(String),
+    UsersStopping(String),
 }
 
 impl Error {
@@ -45,7 +45,7 @@ impl Error {
             Self::Invalid { .. } => RefusalReason::Invalid,
             Self::NotFound { .. } => RefusalReason::NotFound,
             Self::NameInUse { .. } => RefusalReason::NameInUse,
-            Self::InUse(_) | Self::Draining(_) => RefusalReason::InUse,
+            Self::InUse(_) | Self::UsersStopping(_) => RefusalReason::InUse,
         }
     }
 }

@@ -93,7 +93,7 @@ pub fn network(state: &State, mut spec: NetworkSpec, id: &NetworkId) -> Result<N
     skep_proto::network::mtu(&spec.driver().options).map_err(|why| invalid("Options", why.to_string()))?;
     let (config, more, ipv6_config) = ipam(&spec)?;
     let plan = allocate::plan_network(state, &config, &more).map_err(|error| match error {
-        allocate::NetworkError::Overlap { removing: true, .. } => Error::Draining(error.to_string()),
+        allocate::NetworkError::Overlap { removing: true, .. } => Error::UsersStopping(error.to_string()),
         error => invalid("IPAM.Config", error.with_hint()),
     })?;
     check_inside(&config, plan.subnet)?;

@@ -52,7 +52,7 @@ pub(super) fn check_unused(
     let names = named.map(name).collect::<Vec<_>>().join(", ");
     match users {
         [] => Ok(()),
-        _ if ending => Err(Error::Draining(text(names))),
+        _ if ending => Err(Error::UsersStopping(text(names))),
         _ => Err(Error::InUse(Hinted::new(text(names), "remove or change what uses it first").into())),
     }
 }

@@ -50,7 +50,7 @@ fn only_tasks_that_can_move_and_even_out_a_difference_are_chosen() {
     ];
     for (what, change, expected) in table {
         let w = uneven(change);
-        let found = rebalance::moves(&w.state, &w.service("web"), UnixTime::from_ns(w.now));
+        let found = rebalance::relocations(&w.state, &w.service("web"), UnixTime::from_ns(w.now));
         match (&found, expected) {
             (Ok(moves), Ok(count)) => assert_eq!(moves.len(), count, "{what}: {moves:?}"),
             (Err(why), Err(part)) => assert!(why.to_string().contains(part), "{what}: {why}"),
@@ -69,7 +69,7 @@ fn preferences_count_before_nodes() {
         w.node(node, |s| s.annotations = labelled(&[("zone", zone)]));
     }
     w.rest(2);
-    let moves = rebalance::moves(&w.state, &w.service("web"), UnixTime::from_ns(w.now)).unwrap();
+    let moves = rebalance::relocations(&w.state, &w.service("web"), UnixTime::from_ns(w.now)).unwrap();
     let to: Vec<&str> = moves.iter().map(|task| task.to_node_id.as_str()).collect();
     assert_eq!(to, ["node2", "node3", "node2", "node3"]);
 }

@@ -262,7 +262,7 @@ fn secrets_and_configs() {
     w.settle();
     w.remove("web");
     let error = validate::secret_removal(&w.state, &stored).unwrap_err();
-    assert!(matches!(error, validate::Error::Draining(_)), "{error}");
+    assert!(matches!(error, validate::Error::UsersStopping(_)), "{error}");
 }
 
 #[test]
@@ -382,7 +382,7 @@ fn a_network_waits_for_tasks_of_removed_services_on_nodes_that_are_down() {
     w.rest(20);
     assert!(w.state.service(ServiceId::new("web")).is_none() && !w.tasks("web").is_empty());
     let error = validate::network_removal(&w.state, &w.state.network(NetworkId::new("net")).unwrap()).unwrap_err();
-    assert!(matches!(error, validate::Error::Draining(_)), "{error}");
+    assert!(matches!(error, validate::Error::UsersStopping(_)), "{error}");
     assert!(error.to_string().contains("service web, which was removed while node node1 was down"), "{error}");
 }
 
@@ -398,7 +398,7 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
         let network = w.state.network(NetworkId::new("old")).unwrap();
         assert!(matches!(validate::network_removal(&w.state, &network), Err(validate::Error::InUse(_))));
         w.remove("web");
-        assert!(matches!(validate::network_removal(&w.state, &network), Err(validate::Error::Draining(_))));
+        assert!(matches!(validate::network_removal(&w.state, &network), Err(validate::Error::UsersStopping(_))));
         // The API does the same.
         let network = w.state.network(NetworkId::new("old")).unwrap();
         w.must(vec![Action::put(Network { removing: true, ..network.as_ref().clone() })]);
@@ -406,7 +406,7 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
         // The subnet is still in use, and another one is not.
         let again = net("net", ipam("10.7.0.0/24", "", ""));
         let error = validate::network(&w.state, again.clone(), NetworkId::new("x")).unwrap_err();
-        assert!(matches!(error, validate::Error::Draining(_)), "{error}");
+        assert!(matches!(error, validate::Error::UsersStopping(_)), "{error}");
         w.create_network("new", "net", "");
         w.create("web-2", user).unwrap();
         w.settle();

@@ -35,7 +35,7 @@ impl Managers {
             UserRequest::Remove(name) => vec![Action::put(Service { removing: true, ..service(state, name)? })],
             UserRequest::Rebalance(name) => {
                 let old = service(state, name)?;
-                let moves = rebalance::moves(state, &old, now).map_err(|reason| reason.to_string())?;
+                let moves = rebalance::relocations(state, &old, now).map_err(|reason| reason.to_string())?;
                 Vec::from_iter((!moves.is_empty()).then(|| Action::put(Service { rebalancing: true, ..old })))
             }
             UserRequest::Deploy(services) => {

@@ -19,7 +19,7 @@ use crate::nodes::is_lost;
 pub use counts::{TaskCounts, count_tasks};
 use examined::ExaminedService;
 
-/// A drain and the default grace period take less.
+/// Deregistration and the default grace period take less.
 const USUAL_STOP: Duration = Duration::from_secs(20);
 
 pub(super) fn derive(
@@ -60,9 +60,10 @@ pub(super) fn derive(
 fn slow_removal(state: &State, now: UnixTime, service: &Service) -> Option<Finding> {
     let mut tasks =
         state.tasks_of_service(service.id()).filter(|it| !it.observed().is_terminal() && !is_lost(state, it));
-    let task = tasks.find(|task| task.drain_version != 0 && now.since(task.drained_at()) > USUAL_STOP)?;
+    let task = tasks.find(|task| task.drain_version != 0 && now.since(task.deregistered_at()) > USUAL_STOP)?;
     let message =
         format!("service {} was removed, but a task still runs on {}", service.name(), node_name(state, task));
-    let found = Finding::new(&subjects::service(service), ConditionKind::Removing, message).since(task.drained_at());
+    let found =
+        Finding::new(&subjects::service(service), ConditionKind::Removing, message).since(task.deregistered_at());
     Some(found.hint(format!("wait for the end of its grace period, or as an administrator: skep kill {}", task.name)))
 }

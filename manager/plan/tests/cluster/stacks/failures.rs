@@ -15,7 +15,7 @@ const CLOSED: &str = "it accepts no connections";
 /// The node says that a task may get traffic, and has this error. The leader stores that.
 fn report_error(shop: &mut Shop, task: &Task, error: &str) {
     let mut status = TaskStatus { error: error.to_owned(), unready: false, ..task.status().clone() };
-    status.unready = skep_plan::proof::is_held_back(&shop.w.state, task, &status);
+    status.unready = skep_plan::proof::stays_unready(&shop.w.state, task, &status);
     let (id, reporter_node_id, status) = (task.id.clone(), task.node_id.clone(), Some(status));
     shop.commit(vec![Action::new(TaskChange { id, status, reporter_node_id, ..TaskChange::default() })]);
 }

@@ -360,7 +360,7 @@ fn add_database(swarm: &mut Swarm, number: u64) -> Result<()> {
 fn acknowledge(swarm: &mut Swarm, number: u64) -> Result<()> {
     swarm.inputs.heartbeats.insert(id(number).into(), Heartbeat { acknowledged: swarm.index, ..Heartbeat::default() });
     swarm.plan();
-    swarm.state.draining_tasks().next().map(drop).context("no task waits")
+    swarm.state.deregistered_tasks().next().map(drop).context("no task waits")
 }
 
 fn fail(swarm: &mut Swarm, _: u64) -> Result<()> {

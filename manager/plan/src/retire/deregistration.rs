@@ -19,13 +19,13 @@ use crate::volumes::follows_data;
 /// How long to wait for acknowledgements of the balancers.
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What draining tasks have waited for in the last round, so that an acknowledgement does not make the next one read
-/// all nodes.
+/// What deregistered tasks have waited for in the last round, so that an acknowledgement does not make the next one
+/// read all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Balancers {
     /// By network and generation.
     stragglers: BTreeMap<(OwnedNetworkId, u64), Straggler>,
-    /// The nodes of `known` whose routers report open requests to draining tasks.
+    /// The nodes of `known` whose routers report open requests to deregistered tasks.
     busy_routers: BTreeSet<OwnedNodeId>,
     known: NodeBaseline,
 }
@@ -52,15 +52,15 @@ pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
     draft.change_task(change);
 }
 
-/// Tells draining tasks to stop once no balancer sends them new connections.
+/// Tells deregistered tasks to stop once no balancer sends them new connections.
 pub(crate) fn advance(draft: &mut Draft<'_>, balancers: &mut Balancers, inputs: &Inputs) {
     let view = draft.state.clone();
     let mut acknowledged: BTreeMap<(&NetworkId, u64), bool> = BTreeMap::new();
     let (busy, mut earlier) = (OnceCell::new(), std::mem::take(&mut balancers.stragglers));
-    for task in view.draining_tasks() {
-        let deadline = task.drained_at() + ACKNOWLEDGE_TIMEOUT;
+    for task in view.deregistered_tasks() {
+        let deadline = task.deregistered_at() + ACKNOWLEDGE_TIMEOUT;
         let idle = task.observed() != TaskState::Running || is_lost(&view, task);
-        let drained = idle || draft.now >= deadline || {
+        let is_removed = idle || draft.now >= deadline || {
             task.networks.iter().all(|network| {
                 let (id, generation) = (network.network_id(), task.drain_version);
                 *acknowledged.entry((id, generation)).or_insert_with(|| {
@@ -73,12 +73,12 @@ pub(crate) fn advance(draft: &mut Draft<'_>, balancers: &mut Balancers, inputs: 
         let busy_until = || {
             let busy = busy.get_or_init(|| busy_tasks(&view, balancers));
             let service = view.service(task.service_id()).filter(|_| busy.contains(&task.id))?;
-            Some(task.drained_at() + requests_timeout(&view, &service))
+            Some(task.deregistered_at() + requests_timeout(&view, &service))
         };
         let is_routed = !idle && task.http_port.is_some();
         if let Some(until) = is_routed.then(busy_until).flatten().filter(|until| draft.now < *until) {
             draft.wake_at(until);
-        } else if drained {
+        } else if is_removed {
             let change = TaskChange {
                 id: task.id.clone(),
                 desired_state: Some(TaskState::Shutdown.into()),
@@ -117,7 +117,8 @@ pub(crate) fn requests_timeout(state: &State, service: &Service) -> Duration {
     state.settings(service).http.as_ref().map(|http| http.drain_timeout).unwrap_or_default()
 }
 
-/// The ids of the draining tasks that still answer a request. A node has these stored before it acknowledges the drain.
+/// The ids of the deregistered tasks that still answer a request. A node has these stored before it acknowledges
+/// the deregistration.
 fn busy_tasks(state: &State, balancers: &mut Balancers) -> BTreeSet<String> {
     let facts = |id: &OwnedNodeId| state.node_facts(NodeFactsId::new(id.as_str()));
     balancers.busy_routers.extend(balancers.known.advance(state));
