@@ -64,6 +64,21 @@ pub(crate) fn is_rollback(service: &Service) -> bool {
     matches!(service.update_status().state(), UpdateState::RollbackStarted | UpdateState::RollbackPaused)
 }
 
+/// Whether a rollout of the present specification has begun. It may have ended.
+pub(crate) fn has_begun(service: &Service) -> bool {
+    service.update_status().state() != UpdateState::Unknown
+}
+
+/// Whether a rollout has ended, and was no rollback.
+pub(crate) fn is_completed_update(status: &UpdateStatus) -> bool {
+    status.state() == UpdateState::Completed
+}
+
+/// The status of a rollback that begins now.
+pub(crate) fn new_rollback(message: String, now: UnixTime) -> UpdateStatus {
+    UpdateStatus { state: UpdateState::RollbackStarted.into(), started_ns: now.as_ns(), completed_ns: 0, message }
+}
+
 /// Whether new tasks have failed in the rollout of a revision, so that it was paused or rolled back.
 pub fn has_failed(service: &Service, revision: &ServiceRevision) -> bool {
     revision.result.as_ref().is_some_and(|status| match status.state() {

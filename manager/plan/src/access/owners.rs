@@ -6,11 +6,12 @@
 use std::collections::BTreeSet;
 
 use skep_proto::id::StackGrantsId;
-use skep_proto::v1::{AccessRole, FailureAction, GrantKind, Rights, Service, ServiceSpec, TaskSpec, UpdateState};
+use skep_proto::v1::{AccessRole, FailureAction, GrantKind, Rights, Service, ServiceSpec, TaskSpec};
 use skep_state::State;
 
 use super::records;
 use crate::orchestrate::replaces_tasks;
+use crate::rollout::{self, Rollout};
 
 /// One stack's view of the others.
 pub(super) struct Owners<'a> {
@@ -80,13 +81,12 @@ impl<'a> Owners<'a> {
 /// The specification of a service, and the one to which the managers return if its present update fails.
 pub(super) fn possible_specs(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
     crate::interrupt::checkpoint();
-    let may_return = |previous: &&ServiceSpec| match service.update_status().state() {
-        // The update has not begun yet.
-        UpdateState::Unknown => {
+    let may_return = |previous: &&ServiceSpec| match rollout::has_begun(service) {
+        false => {
             service.spec().update.is_some_and(|update| update.failure_action() == FailureAction::Rollback)
                 && replaces_tasks(previous, service.spec())
         }
-        state => matches!(state, UpdateState::Updating | UpdateState::Paused),
+        true => Rollout::of(service) != Rollout::Done && !rollout::is_rollback(service),
     };
     service.spec.iter().chain(service.previous_spec.as_ref().filter(may_return))
 }

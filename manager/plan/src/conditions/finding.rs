@@ -26,6 +26,7 @@ pub(super) struct Finding {
     message: String,
     hint: String,
     cause: Option<FindingId>,
+    provisional: bool,
 }
 
 impl Finding {
@@ -39,6 +40,7 @@ impl Finding {
             message: message.into(),
             hint: String::new(),
             cause: None,
+            provisional: false,
         }
     }
 
@@ -52,6 +54,10 @@ impl Finding {
 
     pub(super) fn critical_if(self, is_critical: bool) -> Self {
         if is_critical { self.critical() } else { self }
+    }
+
+    pub(super) fn provisional_if(self, provisional: bool) -> Self {
+        Self { provisional, ..self }
     }
 
     pub(super) fn since(self, since: UnixTime) -> Self {
@@ -77,6 +83,7 @@ impl Finding {
             message: shortened(&text::line(&message, usize::MAX), MAX_MESSAGE_CHARS),
             hint: text::line(&self.hint, MAX_MESSAGE_CHARS),
             cause,
+            provisional: self.provisional,
         }
     }
 }

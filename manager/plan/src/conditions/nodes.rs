@@ -204,7 +204,7 @@ fn remark(node: &Node, observed: &Observations) -> Option<Finding> {
         NodeRemark::ClockDiffers => (ConditionKind::ClockDiffers, on(node, "timedatectl set-ntp true")),
         NodeRemark::Conflict | NodeRemark::Unspecified => (ConditionKind::Misconfigured, on(node, "skep info")),
     };
-    Some(finding(node, kind, &format!(": {message}")).hint(hint))
+    Some(finding(node, kind, &format!(": {message}")).hint(hint).provisional_if(kind == ConditionKind::NotReported))
 }
 
 /// Finds that a node has joined while the ingress network was full.

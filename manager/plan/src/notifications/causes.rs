@@ -8,8 +8,6 @@ use skep_proto::v1::ConditionKind as Kind;
 use skep_proto::v1::{Condition, ConditionSubject, HealthReport, Severity, SubjectKind};
 use skep_state::State;
 
-use crate::nodes::NO_HEARTBEAT_YET;
-
 /// The most effects in a message, and the most characters of each. Chats refuse messages above 2,000 characters.
 const MAX_EFFECTS: usize = 5;
 const MAX_EFFECT_CHARS: usize = 200;
@@ -151,9 +149,7 @@ fn cause(root: &Condition, effects: &[&Condition]) -> Cause {
 
 /// Tasks that start, and nodes that a new leader has not heard yet, become other conditions if they take too long.
 fn is_problem(condition: &Condition) -> bool {
-    condition.severity() > Severity::Notice
-        && condition.kind() != Kind::Starting
-        && !condition.message.ends_with(NO_HEARTBEAT_YET)
+    condition.severity() > Severity::Notice && condition.kind() != Kind::Starting && !condition.provisional
 }
 
 /// The position of the problem that explains a condition. A report names no cause if there may be several.

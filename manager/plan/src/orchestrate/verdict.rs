@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, ReplacementCause, Service, Task, UpdateState, UpdateStatus};
+use skep_proto::v1::{FailureAction, ReplacementCause, Service, Task};
 
 use super::budget::{failure, silence_deadline};
 use super::slots::{Slot, SlotState, Slots};
@@ -133,12 +133,7 @@ fn rolled_back(target: &Target<'_>, cause: &str, now: UnixTime) -> Option<Servic
     let previous = service.previous_spec.as_ref().filter(|spec| {
         is_wanted && revoked::check(state, spec).is_ok() && state.check_references(service.id(), spec.task()).is_ok()
     })?;
-    let status = UpdateStatus {
-        state: UpdateState::RollbackStarted.into(),
-        started_ns: now.as_ns(),
-        completed_ns: 0,
-        message: format!("update rolled back {cause}"),
-    };
+    let status = rollout::new_rollback(format!("update rolled back {cause}"), now);
     let mut history = validate::history(service);
     history.first_mut()?.result = Some(status.clone());
     Some(Service {

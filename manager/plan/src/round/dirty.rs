@@ -13,10 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::id::{NodeId, OwnedId, OwnedNodeId, OwnedServiceId, ServiceId};
-use skep_proto::v1::{Node, Service, Task, TaskState, UpdateState};
+use skep_proto::v1::{Node, Service, Task, TaskState};
 use skep_state::{Baseline, Difference, Pair, State};
 
 use crate::facts::prevents_starts;
+use crate::rollout;
 use crate::round::slot_key::{OwnedSlotKey, SlotKey, tasks_in};
 
 /// Tracks objects of one kind.
@@ -166,7 +167,7 @@ fn all_services(view: &State) -> BTreeMap<OwnedServiceId, Dirty> {
 
 /// Whether the start of a task may cause a decision, although its slot has no other task.
 fn watches_starts(service: &Service) -> bool {
-    let has_update = service.update_status.as_ref().is_some_and(|it| it.state() != UpdateState::Completed);
+    let has_update = service.update_status.as_ref().is_some_and(|it| !rollout::is_completed_update(it));
     has_update || service.is_job() || service.is_global()
 }
 

@@ -7,11 +7,12 @@ use skep_common::Hinted;
 use skep_common::labels::{
     HTTP, HTTP_CERTIFICATE, HTTP_DRAIN_TIMEOUT, HTTP_REDIRECT, HTTP_TLS, HostName, HttpAddress, HttpSettings,
 };
-use skep_proto::v1::{Protocol, Service, ServiceSpec, UpdateState};
+use skep_proto::v1::{Protocol, Service, ServiceSpec};
 use skep_state::State;
 
 use super::secrets::{self, OwnCertificate, Unusable};
 use super::table::{RouteTable, RoutedService, Signer};
+use crate::rollout::{self, Rollout};
 
 /// The ports on which routers listen.
 const PORTS: [u32; 2] = [80, 443];
@@ -78,7 +79,7 @@ pub(crate) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>) ->
 /// end.
 fn claimed(state: &State, service: &Service, claimant: &ServiceSpec) -> Vec<HttpAddress> {
     let is_foreign = service.spec().annotations().stack() != claimant.annotations().stack();
-    let may_return = is_foreign && service.update_status().state() == UpdateState::Updating;
+    let may_return = is_foreign && Rollout::of(service) == Rollout::Running && !rollout::is_rollback(service);
     let previous = service.previous_spec.as_ref().filter(|_| may_return).and_then(ServiceSpec::http);
     state.settings(service).http.as_deref().into_iter().chain(&previous).flat_map(HttpSettings::addresses).collect()
 }

@@ -7,7 +7,7 @@ use std::ops::Deref;
 
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, ServiceRevision, ServiceSpec, UpdateState, UpdateStatus};
+use skep_proto::v1::{Service, ServiceRevision, ServiceSpec};
 
 use crate::orchestrate::canonical::{is_same_task, replaces_tasks, same_meaning};
 use crate::rollout::{self, Rollout};
@@ -119,7 +119,7 @@ impl Valid<ServiceSpec> {
             update_status: service
                 .update_status
                 .clone()
-                .filter(|status| keeps_rollout || (is_same && status.state() == UpdateState::Completed)),
+                .filter(|status| keeps_rollout || (is_same && rollout::is_completed_update(status))),
             failed_revision: 0,
             changed_by: if is_same { &service.changed_by } else { changed_by }.to_owned(),
             ..service.clone()
@@ -128,12 +128,7 @@ impl Valid<ServiceSpec> {
 
     /// Like [`Self::update`], for a user who asked for the previous specification.
     pub fn roll_back(self, service: &Service, changed_by: &str, now: UnixTime) -> Service {
-        let status = UpdateStatus {
-            state: UpdateState::RollbackStarted.into(),
-            started_ns: now.as_ns(),
-            completed_ns: 0,
-            message: "manually requested rollback".to_owned(),
-        };
+        let status = rollout::new_rollback("manually requested rollback".to_owned(), now);
         Service { update_status: Some(status), ..self.update(service, changed_by) }
     }
 }
