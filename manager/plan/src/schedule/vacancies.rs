@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use skep_proto::id::{NetworkId, ServiceId};
+use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::{NetworkAttachmentConfig, Node, Resources, Service, Task};
 use skep_state::State;
 
-use super::explain;
 use super::group::{Group, group_of, next_task};
 use super::table::{Booking, Bookings, NodeTable, fits_without};
+use super::{data, explain};
 use crate::allocate::{networks_of, shortage};
 use crate::moves;
+use crate::volumes::{Mounters, Site};
 
 /// The room that nodes have left, after the tasks that were given a node so far.
 pub(crate) struct Vacancies<'v> {
@@ -28,10 +29,12 @@ pub(crate) struct NoVacancy {
 }
 
 impl<'v> Vacancies<'v> {
-    /// The room that moves keep counts as taken, unless it is for one of the slots `own`.
+    /// The room that moves and restarts keep counts as taken, unless it is for one of the slots `own`.
     pub(crate) fn of(view: &'v State, own: &[(&Service, u64)]) -> Self {
         let mut table = NodeTable::of(view);
-        table.set_bookings(view, &bookings_of_moves(view, own));
+        let mut bookings = bookings_of_moves(view, own);
+        bookings.extend(bookings_of_restarts(view, own));
+        table.set_bookings(view, &bookings);
         Self { view, table }
     }
 
@@ -79,7 +82,7 @@ impl<'v> Vacancies<'v> {
 pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Bookings {
     let mut bookings = Bookings::new();
     for (task, target) in moves::arrivals(view) {
-        if !except.iter().any(|(service, slot)| service.id == task.service_id && *slot == task.slot)
+        if !is_in_slots(&task, except)
             && let Some(group) = group_of(view, &task)
             && let Some(booking) = Booking::of(&group)
             && view.node(target).is_some_and(|node| fits_without(view, &node, &group, &[], Task::is_held))
@@ -88,6 +91,27 @@ pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Boo
         }
     }
     bookings
+}
+
+/// The room that tasks keep during their restart delay, except for some slots.
+fn bookings_of_restarts(view: &State, except: &[(&Service, u64)]) -> Bookings {
+    let (mounters, mut bookings) = (Mounters::new(view), Bookings::new());
+    // After its delay, a task is assigned or blocked.
+    for task in view.pending_tasks().filter(|task| task.not_before_ns != 0 && !task.is_blocked() && !task.is_held()) {
+        if !is_in_slots(task, except)
+            && let Some(group) = group_of(view, task)
+            && let Some(booking) = Booking::of(&group)
+        {
+            for node_id in nodes_to_book(view, task, data::site(view, &mounters, &group, task)) {
+                bookings.insert((node_id, task.id().to_owned()), booking.clone());
+            }
+        }
+    }
+    bookings
+}
+
+fn is_in_slots(task: &Task, slots: &[(&Service, u64)]) -> bool {
+    slots.iter().any(|(service, slot)| service.id == task.service_id && *slot == task.slot)
 }
 
 /// The networks of a service that have no address for a further node.
@@ -101,4 +125,30 @@ fn group_for<'a>(view: &State, next: &'a Task) -> Option<Group<'a>> {
     let group = group_of(view, next)?;
     let has_task = view.tasks_of_slot(next.service_id(), next.slot).any(|task| !task.observed().is_terminal());
     Some(if has_task { group } else { Group { reserved: Resources::default(), host_ports: &[], ..group } })
+}
+
+/// A task keeps its capacity where it has run, or else a waiting task of another stack could take it for good. A move
+/// may fail, so it needs both nodes.
+pub(super) fn nodes_to_book(view: &State, task: &Task, site: Site) -> Vec<OwnedNodeId> {
+    match site {
+        Site::Node(node_id, _) => vec![node_id],
+        Site::Moving(name) => {
+            let record = view.volume(VolumeId::new(&name)).and_then(|volume| volume.moving.clone());
+            record.into_iter().flat_map(|it| [it.source_node_id.into(), it.target_node_id.into()]).collect()
+        }
+        Site::Anywhere => {
+            let earlier: Vec<_> = match task.node_id() {
+                Some(node) => view.tasks_of_node(node).filter(|it| it.service_id == task.service_id).collect(),
+                None => view.tasks_of_slot(task.service_id(), task.slot).collect(),
+            };
+            let last = earlier
+                .into_iter()
+                .filter(|it| it.id != task.id && !it.withdrawn)
+                .max_by_key(|it| it.meta().created_ns);
+            // Another specification may need more than the node has.
+            let node = last.filter(|it| it.spec_version == task.spec_version).and_then(|it| it.node_id());
+            node.map(ToOwned::to_owned).into_iter().collect()
+        }
+        Site::First(_) | Site::Blocked(_) => Vec::new(),
+    }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::id::{NetworkId, OwnedNodeId, VolumeId};
+use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::Task;
 use skep_state::State;
 
@@ -12,7 +12,7 @@ use super::candidates::MAX_INDEXES;
 use super::group::{Group, group_of, groups};
 use super::parked::{ParkedTasks, Parking, Queue, Trigger};
 use super::table::Booking;
-use super::vacancies::bookings_of_moves;
+use super::vacancies::{bookings_of_moves, nodes_to_book};
 use super::{Candidates, data, explain};
 use crate::allocate::Pools;
 use crate::round::draft::Draft;
@@ -191,32 +191,6 @@ impl Triage<'_, '_> {
 fn queue_of(view: &State, group: &Group<'_>, full: &[&NetworkId], task: &Task) -> Queue {
     let counts_nodes = explain::counts_nodes(view, group.service_id, 0);
     Queue { needs: group.needs(full), message: task.status().message.clone(), counts_nodes }
-}
-
-/// A task keeps its capacity where it has run, or else a waiting task of another stack could take it for good. A move
-/// may fail, so it needs both nodes.
-fn nodes_to_book(view: &State, task: &Task, site: Site) -> Vec<OwnedNodeId> {
-    match site {
-        Site::Node(node_id, _) => vec![node_id],
-        Site::Moving(name) => {
-            let record = view.volume(VolumeId::new(&name)).and_then(|volume| volume.moving.clone());
-            record.into_iter().flat_map(|it| [it.source_node_id.into(), it.target_node_id.into()]).collect()
-        }
-        Site::Anywhere => {
-            let earlier: Vec<_> = match task.node_id() {
-                Some(node) => view.tasks_of_node(node).filter(|it| it.service_id == task.service_id).collect(),
-                None => view.tasks_of_slot(task.service_id(), task.slot).collect(),
-            };
-            let last = earlier
-                .into_iter()
-                .filter(|it| it.id != task.id && !it.withdrawn)
-                .max_by_key(|it| it.meta().created_ns);
-            // Another specification may need more than the node has.
-            let node = last.filter(|it| it.spec_version == task.spec_version).and_then(|it| it.node_id());
-            node.map(ToOwned::to_owned).into_iter().collect()
-        }
-        Site::First(_) | Site::Blocked(_) => Vec::new(),
-    }
 }
 
 fn shows(task: &Task, why: &str) -> bool {

@@ -5,7 +5,7 @@ use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 
-use crate::world::{World, attach, constrain, container, scale, spec, task, volume};
+use crate::world::{SECOND, World, attach, constrain, container, scale, spec, task, volume};
 
 fn mounting(name: &str, volumes: &[&str]) -> ServiceSpec {
     let mut spec = spec(name, 1);
@@ -295,6 +295,24 @@ fn a_move_holds_room_on_its_target_while_it_copies() {
         assert_on(&mut w, if is_cancelled { "node0" } else { "node1" }, "with a rival");
         assert_eq!(w.ready("another").len(), usize::from(is_cancelled));
     }
+}
+
+#[test]
+fn a_move_leaves_the_room_of_a_task_in_its_restart_delay() {
+    let mut w = world();
+    let all = Some(*w.state.node(NodeId::new("node1")).unwrap().description().resources());
+    let reserve_all = |spec: &mut ServiceSpec| task(spec).resources.get_or_insert_default().reservations = all;
+    w.update("db", reserve_all);
+    assert_on(&mut w, "node0", "updated");
+    let mut rival = spec("another", 1);
+    reserve_all(&mut rival);
+    constrain(&mut rival, "node.id==node1");
+    task(&mut rival).restart.get_or_insert_default().delay_ns = Some(3600 * SECOND);
+    w.start("another", rival);
+    let id = w.tasks("another")[0].id.clone();
+    w.fail(&id);
+    w.settle();
+    assert!(matches!(start(&mut w, "node1", MoveMode::Copy), Err(MoveError::NoPlace { .. })));
 }
 
 #[test]
