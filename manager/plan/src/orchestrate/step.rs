@@ -84,9 +84,8 @@ fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut Budget) -> Step<'
 /// Whether the task after this one gets its specification, because the rollout has not reached the slot.
 pub(super) fn keeps_spec(target: &Target<'_>, task: &Task) -> bool {
     let Target { state, service, .. } = *target;
-    let left_ns = if task.drain_version == 0 { task.meta().updated_ns } else { task.drain_ns };
     Rollout::of(service) != Rollout::Done
-        && (task.in_service() || left_ns > service.spec_ns)
+        && (task.in_service() || task.meta().updated_ns > service.spec_ns)
         && (target.is_outdated(task) || target.is_displaced(task))
         && state.spec_of(task).is_some_and(|own| {
             let spec = ServiceSpec { task: Some(own.as_ref().clone()), ..service.spec().clone() };

@@ -69,8 +69,8 @@ pub(super) fn poll(draft: &mut Draft<'_>) {
 }
 
 fn is_outdated(target: &Target<'_>, slot: &Slot<'_>) -> bool {
-    // A task that is lost in this round still counts, and so does one whose restart is to come.
-    let is_open = Rollout::of(target.service) != Rollout::Done;
+    // A slot between two tasks counts too, unless a rollout of this specification has ended without it.
+    let is_open = Rollout::of(target.service) != Rollout::Done || target.service.update_status.is_none();
     let last = || slot.last().filter(|last| slot.is_filled() || last.in_service() || is_open);
     slot.current.or_else(last).is_some_and(|task| target.is_outdated(task))
 }

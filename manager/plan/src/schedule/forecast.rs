@@ -10,6 +10,7 @@ use skep_state::State;
 
 use super::group::{group_of, next_task};
 use super::table::{NodeTable, fits_without};
+use super::vacancies::{bookings_of_moves, bookings_of_restarts};
 use super::{data, explain};
 use crate::allocate::Pools;
 use crate::volumes::{Mounters, Site};
@@ -23,8 +24,11 @@ pub(crate) fn opens_soon(view: &State, task: &Task) -> bool {
     }
     let Some(group) = group_of(view, task).filter(|_| task.is_blocked()) else { return false };
     let (full, yielding) = (group.full_networks(view, &mut Pools::default()), view.yielding_predecessor(task));
+    let bookings = bookings_of_restarts(view, &[]).union(bookings_of_moves(view, &[]));
     let leaves = |other: &Task| !other.in_service() || yielding.as_ref().is_some_and(|old| old.id == other.id);
-    let opens = |node: &Arc<Node>| group.class.check(node).is_ok() && fits_without(view, node, &group, &full, leaves);
+    let opens = |node: &Arc<Node>| {
+        group.class.check(node).is_ok() && fits_without(view, node, &group, &full, &bookings, leaves)
+    };
     let opens_at = |id: &NodeId| view.node(id).is_some_and(|node| opens(&node));
     match (data::site(view, &Mounters::new(view), &group, task), task.node_id()) {
         (Site::Moving(_), _) => true,

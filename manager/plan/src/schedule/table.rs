@@ -162,11 +162,7 @@ impl NodeTable {
 
     fn read_row(&self, view: &State, node: &Arc<Node>) -> Row {
         let mut row = Row::of(view, node);
-        let bookings = self.bookings.range((row.id.clone(), OwnedTaskId::default())..);
-        for (_, booking) in bookings.take_while(|((id, _), _)| *id == node.id()) {
-            row.reserve(booking.reserved);
-            row.host_ports.extend(&booking.host_ports);
-        }
+        row.book(&self.bookings);
         row
     }
 
@@ -388,11 +384,13 @@ pub(super) fn fits_without(
     node: &Arc<Node>,
     group: &Group<'_>,
     full: &[&NetworkId],
+    bookings: &Bookings,
     leaves: impl Fn(&Task) -> bool,
 ) -> bool {
     // A node that does not answer within its timeout is down.
     let available = node.spec().availability() == Availability::Active && node_state(node) != NodeState::Down;
     let mut row = Row { available, ..Row::empty(view, node) };
+    row.book(bookings);
     for task in view.tasks_of_node(node.id()).filter(|task| task.occupies_node() && !leaves(task)) {
         row.reserve(reserved_by(view, task));
         row.host_ports.extend(ports(&task.host_ports));
@@ -467,6 +465,14 @@ impl Row {
         self.free.nano_cpus = self.free.nano_cpus.saturating_add(reserved.nano_cpus.max(0));
         self.free.memory_bytes = self.free.memory_bytes.saturating_add(reserved.memory_bytes.max(0));
         self.tasks = self.tasks.saturating_sub(1);
+    }
+
+    fn book(&mut self, bookings: &Bookings) {
+        let id = self.id.clone();
+        for (_, booking) in bookings.range((id.clone(), OwnedTaskId::default())..).take_while(|(key, _)| key.0 == id) {
+            self.reserve(booking.reserved);
+            self.host_ports.extend(&booking.host_ports);
+        }
     }
 
     fn is_impaired(&self) -> bool {

@@ -85,7 +85,9 @@ pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Boo
         if !is_in_slots(&task, except)
             && let Some(group) = group_of(view, &task)
             && let Some(booking) = Booking::of(&group)
-            && view.node(target).is_some_and(|node| fits_without(view, &node, &group, &[], Task::is_held))
+            && view
+                .node(target)
+                .is_some_and(|node| fits_without(view, &node, &group, &[], &Bookings::new(), Task::is_held))
         {
             bookings.insert((target.to_owned(), task.id().to_owned()), booking);
         }
@@ -94,7 +96,7 @@ pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Boo
 }
 
 /// The room that tasks keep during their restart delay, except for some slots.
-fn bookings_of_restarts(view: &State, except: &[(&Service, u64)]) -> Bookings {
+pub(super) fn bookings_of_restarts(view: &State, except: &[(&Service, u64)]) -> Bookings {
     let (mounters, mut bookings) = (Mounters::new(view), Bookings::new());
     // After its delay, a task is assigned or blocked.
     for task in view.pending_tasks().filter(|task| task.not_before_ns != 0 && !task.is_blocked() && !task.is_held()) {
