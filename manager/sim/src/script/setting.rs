@@ -77,10 +77,12 @@ impl Definition {
         self.applied_to(spec)
     }
 
-    /// Rollbacks get the same configuration as updates.
+    /// Rollbacks get the same configuration as updates, but pause after a failure.
     pub(crate) fn applied_to(&self, mut spec: ServiceSpec) -> ServiceSpec {
         self.settings.iter().cloned().for_each(|setting| setting.apply(&mut spec));
-        ServiceSpec { rollback: spec.update, ..spec }
+        let mut rollback = spec.update;
+        rollback.iter_mut().for_each(|config| config.set_failure_action(FailureAction::Pause));
+        ServiceSpec { rollback, ..spec }
     }
 
     pub(crate) fn in_stack(&self) -> StackService {
