@@ -1,8 +1,8 @@
 //! The requests by which a deployment makes a node get the images of a service that takes over data, before the service
 //! exists. The node finds a request in its assignments, and answers in its facts.
 //!
-//! A node with wire version 5 gets them for its held tasks too, because it does not report such a task as prepared while
-//! the predecessor has its ports or volumes.
+//! A node with wire version 5 gets them for its held tasks too, because it does not report such a task as prepared
+//! while the predecessor has its ports or volumes.
 
 use skep_proto::formats::SUCCESSORS;
 use skep_proto::id::{NodeFactsId, NodeId};

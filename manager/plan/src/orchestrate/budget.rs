@@ -39,7 +39,7 @@ enum Share {
 
 /// The shares of all slots of a service.
 #[derive(Debug, Default)]
-pub(super) struct Budget {
+pub(super) struct SlotBudget {
     limit: u64,
     blocked: u64,
     preparing: u64,
@@ -51,7 +51,7 @@ pub(super) struct Budget {
     pub(super) next_change: Option<UnixTime>,
 }
 
-impl Budget {
+impl SlotBudget {
     pub(super) fn of(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Self {
         let mut tasks = slots.values().flat_map(|slot| [slot.current, slot.successor]).flatten();
         let mut budget = Self {

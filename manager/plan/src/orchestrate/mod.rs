@@ -44,13 +44,13 @@ use crate::rollout::Rollout;
 use crate::round::dirty::{Dirty, DirtyServices};
 use crate::round::draft::{Draft, PROVISIONAL, StepResult};
 use crate::round::timers::ServiceTimers;
-use budget::{Budget, is_available};
+use budget::{SlotBudget, is_available};
 pub use canonical::{canonical, replaces_tasks, same_meaning};
 use effects::Ids;
 use intent::Intent;
 pub(crate) use runs::MAX_RUNNING;
 use slots::{Slot, Slots};
-use step::Step;
+use step::SlotStep;
 use target::Target;
 pub use target::{is_current, tasks_to_replace};
 
@@ -130,7 +130,7 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
         slot.successor.is_some() || slot.current.or(slot.last()).is_some_and(|task| Intent::of(target, task).is_some())
     };
     let is_steady = Rollout::of(target.service) == Rollout::Done && !slots.values().any(is_replaced);
-    let mut budget = if is_steady { Budget::default() } else { Budget::of(target, slots, draft.now) };
+    let mut budget = if is_steady { SlotBudget::default() } else { SlotBudget::of(target, slots, draft.now) };
     budget.next_change.into_iter().for_each(|at| draft.wake_at(at));
     let mut slots: Vec<_> = slots.values_mut().filter(|slot| !is_steady || slot.current.is_none()).collect();
     // Slots that do not serve have nothing to lose. A node with a fault may fail the rollout, so its slots are last.
@@ -140,19 +140,19 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
     });
     for slot in slots {
         match step::step(target, slot, &mut budget, draft.now) {
-            Step::Wait => {}
-            Step::Poll => verdict::poll(draft),
-            Step::Create(new) => {
+            SlotStep::Wait => {}
+            SlotStep::Poll => verdict::poll(draft),
+            SlotStep::Create(new) => {
                 slot.successor.into_iter().for_each(|task| effects::withdraw(draft, slot, task, "it has no room"));
                 effects::create(draft, target.service, slot, new, ids);
             }
-            Step::Exchange(old, new) => {
+            SlotStep::Exchange(old, new) => {
                 effects::stop(draft, slot, old, settle::OUTDATED);
                 effects::create(draft, target.service, slot, new, ids);
             }
-            Step::Release(task) => _ = effects::release(draft, task),
-            Step::Stop(task, reason) => effects::stop(draft, slot, task, reason),
-            Step::Withdraw(task, reason) => effects::withdraw(draft, slot, task, reason),
+            SlotStep::Release(task) => _ = effects::release(draft, task),
+            SlotStep::Stop(task, reason) => effects::stop(draft, slot, task, reason),
+            SlotStep::Withdraw(task, reason) => effects::withdraw(draft, slot, task, reason),
         }
     }
     is_steady

@@ -4,7 +4,7 @@
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, ServiceSpec, Task, UpdateOrder};
 
-use super::budget::{Budget, failure, is_available};
+use super::budget::{SlotBudget, failure, is_available};
 use super::effects::NewTask;
 use super::intent::Intent;
 use super::restart;
@@ -20,7 +20,7 @@ use crate::{proof, schedule};
 
 /// What happens to a slot in this round.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Step<'a> {
+pub(super) enum SlotStep<'a> {
     /// Nothing, until a task or node of the service changes.
     Wait,
     /// Nothing, but other services are about to leave room.
@@ -36,48 +36,48 @@ pub(super) enum Step<'a> {
 }
 
 /// Decides the next step of a slot.
-pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut Budget, now: UnixTime) -> Step<'a> {
+pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget, now: UnixTime) -> SlotStep<'a> {
     let Some(old) = slot.current else { return fill(target, slot, budget) };
     match (slot.successor, Intent::of(target, old)) {
         (Some(new), _) if new.replaces().cause() == ReplacementCause::Update && target.is_outdated(new) => {
-            Step::Withdraw(new, OUTDATED)
+            SlotStep::Withdraw(new, OUTDATED)
         }
         (Some(new), _) if !new.is_held() => {
             let is_known = new.replaces().cause() != ReplacementCause::Update;
             match budget.accepts(new) || (is_known && proof::serves(new)) {
-                true => Step::Stop(old, "its successor is ready"),
-                false => Step::Wait,
+                true => SlotStep::Stop(old, "its successor is ready"),
+                false => SlotStep::Wait,
             }
         }
         (Some(new), intent) => match intent.filter(|intent| intent.cause == new.replaces().cause()) {
-            None => Step::Withdraw(new, "its predecessor stays"),
+            None => SlotStep::Withdraw(new, "its predecessor stays"),
             Some(intent) if new.is_blocked() => without_room(target, old, new, intent, budget),
             Some(_) => hand_over(target, old, new, budget),
         },
         (None, Some(intent)) if !old.is_held() => begin(target, slot, old, intent, budget, now),
-        (None, _) => Step::Wait,
+        (None, _) => SlotStep::Wait,
     }
 }
 
 /// The step of a slot without a task in service.
-fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut Budget) -> Step<'a> {
+fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> SlotStep<'a> {
     let last = slot.last();
     let like = last.filter(|last| keeps_spec(target, last));
     match slot.state {
-        SlotState::Empty => Step::Create(NewTask { like, ..NewTask::default() }),
+        SlotState::Empty => SlotStep::Create(NewTask { like, ..NewTask::default() }),
         SlotState::Restart { not_before } => {
             let is_same = like.is_some() || !last.is_some_and(|last| target.is_outdated(last));
-            Step::Create(NewTask { like, not_before: is_same.then_some(not_before), intent: None })
+            SlotStep::Create(NewTask { like, not_before: is_same.then_some(not_before), intent: None })
         }
         SlotState::Done => match last.and_then(|last| Intent::of(target, last)) {
             intent @ Some(Intent { cause: ReplacementCause::Update, .. })
                 if budget.try_out(ReplacementOrder::StartFirst) =>
             {
-                Step::Create(NewTask { intent, ..NewTask::default() })
+                SlotStep::Create(NewTask { intent, ..NewTask::default() })
             }
-            _ => Step::Wait,
+            _ => SlotStep::Wait,
         },
-        SlotState::Live | SlotState::Stopping => Step::Wait,
+        SlotState::Live | SlotState::Stopping => SlotStep::Wait,
     }
 }
 
@@ -105,15 +105,16 @@ fn begin<'a>(
     slot: &Slot<'a>,
     old: &'a Task,
     intent: Intent,
-    budget: &mut Budget,
+    budget: &mut SlotBudget,
     now: UnixTime,
-) -> Step<'a> {
+) -> SlotStep<'a> {
     let (service, is_update) = (target.service, intent.cause == ReplacementCause::Update);
     let (policy, mut new) = (service.spec().task().restart(), successor(target, old, intent));
     if let Some((failed, _)) = failure(target, slot, now).filter(|_| is_update) {
         // The slot has had its turn, and the rollout tolerates the failure.
         let delay = restart::delay_if_allowed(policy, failed);
-        return delay.map_or(Step::Wait, |delay| Step::Create(NewTask { not_before: Some(now + delay), ..new }));
+        return delay
+            .map_or(SlotStep::Wait, |delay| SlotStep::Create(NewTask { not_before: Some(now + delay), ..new }));
     }
     let failed = slot.tasks.last().filter(|it| !is_update && it.observed().is_terminal() && it.drain_version == 0);
     new.not_before = failed.map(|failed| now + restart::delay_with_back_off(policy, failed));
@@ -123,38 +124,44 @@ fn begin<'a>(
     match old.occupies_node() {
         true if is_available(target, old) => {
             if budget.prepare() {
-                Step::Create(new)
+                SlotStep::Create(new)
             } else {
-                Step::Wait
+                SlotStep::Wait
             }
         }
-        false if is_dispensable && old.is_blocked() => Step::Exchange(old, new),
+        false if is_dispensable && old.is_blocked() => SlotStep::Exchange(old, new),
         // It keeps its room during its restart delay, and gets a successor when it has started.
-        false if !is_dispensable && !old.is_blocked() => Step::Wait,
-        _ if !budget.try_out(ReplacementOrder::StartFirst) => Step::Wait,
-        false if is_dispensable => Step::Exchange(old, new),
-        _ => Step::Create(new),
+        false if !is_dispensable && !old.is_blocked() => SlotStep::Wait,
+        _ if !budget.try_out(ReplacementOrder::StartFirst) => SlotStep::Wait,
+        false if is_dispensable => SlotStep::Exchange(old, new),
+        _ => SlotStep::Create(new),
     }
 }
 
 /// The step of a slot whose successor has no node or no address.
-fn without_room<'a>(target: &Target<'_>, old: &'a Task, new: &Task, intent: Intent, budget: &mut Budget) -> Step<'a> {
+fn without_room<'a>(
+    target: &Target<'_>,
+    old: &'a Task,
+    new: &Task,
+    intent: Intent,
+    budget: &mut SlotBudget,
+) -> SlotStep<'a> {
     let starts_first = new.replaces().order() == ReplacementOrder::StartFirst;
     match intent.cause {
         _ if starts_first && intent.order == ReplacementOrder::StopFirst => {
-            Step::Create(successor(target, old, intent))
+            SlotStep::Create(successor(target, old, intent))
         }
         ReplacementCause::Update if awaits_other_order(target, new) && budget.is_idle() => {
             match schedule::opens_soon(target.state, new) {
-                true => Step::Poll,
-                false => Step::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
+                true => SlotStep::Poll,
+                false => SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
             }
         }
         // As in Docker, a drain empties its node, unless the service itself asks for start-first.
         ReplacementCause::Eviction if !(starts_first && asks_to_start_first(target.service)) => {
-            if budget.try_out(ReplacementOrder::StopFirst) { Step::Stop(old, EVICTED) } else { Step::Wait }
+            if budget.try_out(ReplacementOrder::StopFirst) { SlotStep::Stop(old, EVICTED) } else { SlotStep::Wait }
         }
-        _ => Step::Wait,
+        _ => SlotStep::Wait,
     }
 }
 
@@ -179,23 +186,23 @@ fn may_stop_first(target: &Target<'_>) -> bool {
 }
 
 /// Lets a held successor take over, once it is prepared and the budget allows that.
-fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut Budget) -> Step<'a> {
+fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut SlotBudget) -> SlotStep<'a> {
     let shares = new.node_id == old.node_id || new.inherits_address();
     let answers = target.state.node_of(new).is_some_and(|it| node_state(&it) == NodeState::Ready && !is_silent(&it));
     let order = match new.replaces().order() {
         ReplacementOrder::Either if !shares => ReplacementOrder::StartFirst,
         ReplacementOrder::Either if budget.is_calm() && is_available(target, old) && !may_stop_first(target) => {
-            return Step::Withdraw(new, "no other replica would serve meanwhile");
+            return SlotStep::Withdraw(new, "no other replica would serve meanwhile");
         }
         order => order,
     };
     // A slot that does not serve has taken its share with its successor.
     if !is_prepared(target.state, new) || !answers || (is_available(target, old) && !budget.try_out(order)) {
-        return Step::Wait;
+        return SlotStep::Wait;
     }
     match (order, new.replaces().cause()) {
-        (ReplacementOrder::StartFirst, _) => Step::Release(new),
-        (_, ReplacementCause::Update) => Step::Stop(old, OUTDATED),
-        _ => Step::Stop(old, EVICTED),
+        (ReplacementOrder::StartFirst, _) => SlotStep::Release(new),
+        (_, ReplacementCause::Update) => SlotStep::Stop(old, OUTDATED),
+        _ => SlotStep::Stop(old, EVICTED),
     }
 }

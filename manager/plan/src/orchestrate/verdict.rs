@@ -110,7 +110,7 @@ fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Op
         let error = task.status().error.trim_start_matches("task: ");
         count += 1;
         cause = Some(match proof::of(task, now) {
-            // No policy tolerates this: the old task still serves, and the rollout would end without having replaced it.
+            // No policy tolerates this: the old task still serves, and the rollout would end without replacing it.
             Proof::Failed(ProofFailure::Image, _) => {
                 let node = target.state.node_of(task).map(|node| node.name().to_owned()).unwrap_or_default();
                 let minutes = IMAGE_TIMEOUT.as_secs() / 60;

@@ -145,7 +145,7 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
     })
 }
 
-/// The placement for a task whose slot a rollout has not reached. All other tasks have the current one of their service.
+/// The placement for a task whose slot a rollout has not reached. All others have the current one of their service.
 fn former_placement(view: &State, task: &Task) -> Option<Placement> {
     let service = task.replaces.as_ref().and_then(|_| view.service(task.service_id()))?;
     let keeps_spec = task.spec_version != service.spec_version && task.meta().created_ns > service.spec_ns;
