@@ -52,6 +52,9 @@ setup_test() {
     packages "$@"
     # Since Debian 13, the client is a package of its own.
     has docker || packages docker-cli
+    # Tests compare the output of this version. test.sh puts it first on the PATH.
+    docker_cli=28.3.1 sha256=e1a32bc3cddeab74eb6b1e42432f20f36a2ef68dbe53ce95fe579abd17b15a38
+    docker --version | grep -q 'version 28\.' || client docker "$docker_cli" from_conda docker-cli "$docker_cli" . "$sha256"
     nextest
     [ "$arch" != x86_64 ] || test_kernel
 
@@ -212,14 +215,14 @@ from_npm() {
     npm install --prefix . --ignore-scripts --no-audit "$@"
 }
 
-# $1: a package of conda-forge and its program, $2: its version, $3: the directory for the program.
+# $1: a package of conda-forge and, without "-cli", its program, $2: its version, $3: the directory for the program.
 # $4, if given: the SHA-256 of the package for x86-64.
 from_conda() {
     pinned=
     [ "$arch" != x86_64 ] || pinned=${4:-}
     python3 -m pip install --quiet --only-binary :all: --target library "py-rattler==$rattler" &&
         PYTHONPATH=library python3 "$scripts/conda.py" "$1" "$2" package "$pinned" &&
-        mkdir -p "$3" && cp "package/bin/$1" "$3" && rm -rf library package
+        mkdir -p "$3" && cp "package/bin/${1%-cli}" "$3" && rm -rf library package
 }
 
 from_debian() {

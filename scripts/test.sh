@@ -25,8 +25,8 @@ else
     set -- --filterset "not ($long)"
 fi
 
-# setup.sh puts nextest there if it is not installed.
-PATH=$PATH:$(realpath -m "$out/test-clients/nextest")
+# setup.sh puts these there if the machine lacks them.
+PATH=$(realpath -m "$out/test-clients/docker"):$PATH:$(realpath -m "$out/test-clients/nextest")
 log=$out/nextest/$profile/junit.xml
 rm -f "$log"
 "$cargo" nextest run --workspace --locked --tests --no-fail-fast --profile $profile "$@" &&

@@ -49,7 +49,7 @@ impl PostgresPackages {
     /// Builds the image `postgres` on n1.
     pub fn build(&self, lab: &Lab) -> Result<()> {
         let context = tempfile::tempdir()?;
-        let copied = Command::new("cp").args(["-al"]).args([&self.root, &context.path().join("root")]).status()?;
+        let copied = Command::new("cp").arg("-a").args([&self.root, &context.path().join("root")]).status()?;
         ensure!(copied.success(), "the packages can't be copied");
         fs::write(context.path().join("start"), START)?;
         fs::write(context.path().join("write"), WRITE)?;
