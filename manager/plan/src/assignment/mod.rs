@@ -145,7 +145,16 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
         crate::access::restrict_volumes(state, service, spec);
     }
     let assigned = TaskAssignment {
-        task: Some(Task { host_ports, ..task.clone() }),
+        // These fields are for the managers, and their changes are not sent.
+        task: Some(Task {
+            host_ports,
+            serving_ns: 0,
+            proven: false,
+            unprepared: false,
+            withdrawn: false,
+            replaces: None,
+            ..task.clone()
+        }),
         bound_ports,
         policy: confinement::policy(state, task),
         spec,
