@@ -116,7 +116,9 @@ fn a_manager_can_join_through_a_follower() -> Result<()> {
     let join = ["swarm", "join", "--token", &token];
     for (remote, taken) in [(&follower, &follower), (&follower, &leader), (&leader, &leader)] {
         let (remote, address) = (cluster.lab.address(remote)?, format!("{}:2377", cluster.lab.address(taken)?));
-        let refused = cluster.skep("n4", &[&join[..], &["--advertise-addr", &address, &remote]].concat());
+        let own = cluster.lab.address("n4")?;
+        let refused = cluster
+            .skep("n4", &[&join[..], &["--advertise-addr", &address, "--data-path-addr", &own, &remote]].concat());
         let error = format!("{:#}", refused.unwrap_err());
         ensure!(error.contains(&format!("address {address} belongs to manager {taken}")), "{error}");
         cluster.assert_node_count("n1", 3)?;
