@@ -96,12 +96,13 @@ impl Planner {
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
         proof::run(&mut draft);
-        allocate::services(&mut draft, &mut self.service_endpoints, &mut pools);
         moves::run(&mut draft);
         volumes::run(&mut draft, &mut self.volumes);
         rebalance::run(&mut draft, &mut self.spread);
         orchestrate::run(&mut draft, &mut self.services, ids);
         deregistration::advance(&mut draft, &mut self.balancers, inputs);
+        // After the orchestrator, which passes the addresses of ended tasks to their successors.
+        allocate::services(&mut draft, &mut self.service_endpoints, &mut pools);
         allocate::changed_tasks(&mut draft, &mut self.new_tasks, &mut pools);
         self.scheduler.run(&mut draft, &mut pools);
         allocate::nodes(&mut draft, &mut self.node_attachments, &mut pools);
