@@ -175,7 +175,7 @@ fn a_failed_deployment_returns_to_what_exceeded_the_quota() {
     shop.deploy(web(|it| it.set_replicas(4)));
     shop.set_quota(QuotaKind::Tasks, 2);
     let ended = shop.run(&limited(document([service("shop_web", BROKEN)])));
-    assert_eq!(ended.result(), DeploymentResult::RolledBack, "{:?}", shop.w.state.stacks().next());
+    assert_eq!(ended.result(), DeploymentResult::RolledBack, "{ended:?}");
 }
 
 #[test]

@@ -664,7 +664,7 @@ fn a_replica_whose_volume_is_gone_waits_for_the_user() {
     report(&mut w, &first.node_id, |report| report.present.clear());
     w.fail(&first.id);
     w.rest(20);
-    assert!(reason(&w, "db").ends_with("skep volume rm db.1:data"), "{}", reason(&w, "db"));
+    assert!(reason(&w, "db").ends_with("skep volume rm db.1:data)"), "{}", reason(&w, "db"));
     w.must(vec![volumes::removal(&w.state, "db.1:data").unwrap()]);
     w.rest(20);
     assert_eq!(w.ready("db").len(), 2);
