@@ -45,6 +45,7 @@ setup_test() {
     set -- busybox-static bzip2 curl docker-registry e2fsprogs git iproute2 nftables openssh-client openssl procps strace tcpdump xz-utils
     # Installing Debian's Docker package would remove another installed one.
     has dockerd || set -- "$@" docker.io
+    set -- "$@" btrfs-progs xfsprogs
     has pip3 || set -- "$@" python3-pip
     # Ubuntu has Chromium only as a snap; without one, the tests of the web page say UNTESTED.
     has chromium || ! grep -q '^ID=debian' /etc/os-release || set -- "$@" chromium
@@ -89,7 +90,6 @@ nextest() {
 
 # The servers are only unpacked: their packages would start them.
 setup_long() {
-    packages xfsprogs btrfs-progs
     has java || packages default-jre-headless
     packages libapr1 libaprutil1 python3-packaging python3-pkg-resources
     client tomcat debian from_debian libtomcat10-java
