@@ -60,7 +60,8 @@ pub fn of(state: &State, service: &Service) -> ServiceProgress {
 
 /// Why a service that yields has no tasks. It follows the name of the service.
 pub(crate) fn yielding(service: &Service) -> String {
-    format!("is stopped, because a deployment gives its data to service {}", service.yields_to)
+    let what = if service.is_job() { "place" } else { "data" };
+    format!("is stopped, because a deployment gives its {what} to service {}", service.yields_to)
 }
 
 /// The progress of a job with a schedule: clients wait only for a run that they requested. `newest`: the progress of

@@ -222,7 +222,10 @@ impl Changes<'_> {
         }
         let stacks = difference.stacks.iter().flat_map(|(old, new)| old.iter().chain(new));
         self.nodes.extend(
-            stacks.flat_map(|stack| requests::handovers(stack)).map(|handover| handover.node_id.as_str().into()),
+            stacks
+                .flat_map(|stack| requests::handovers(stack))
+                .flat_map(|it| &it.node_ids)
+                .map(|id| id.as_str().into()),
         );
         self.nodes.extend(crate::volumes::affected_nodes(self.new, difference));
         for (old, new) in &difference.networks {

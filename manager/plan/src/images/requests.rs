@@ -12,7 +12,9 @@ use skep_state::State;
 /// The requests that a node has to answer.
 pub(crate) fn of_node(state: &State, node_id: &NodeId) -> Vec<ImageRequest> {
     let all = state.deploying_stacks().flat_map(|stack| handovers(stack));
-    let of_stacks = all.filter(|handover| handover.node_id == node_id.as_str()).filter_map(|it| it.request.clone());
+    let of_stacks = all
+        .filter(|handover| handover.node_ids.iter().any(|id| id == node_id.as_str()))
+        .filter_map(|it| it.request.clone());
     let is_old = state.node(node_id).is_some_and(|node| node.description().wire_version < SUCCESSORS);
     let held = state.usage(node_id).filter(|_| is_old).into_iter().flat_map(|usage| &usage.held);
     let of_tasks = held.filter_map(|id| {

@@ -1,4 +1,5 @@
-//! Keeps a service without tasks while it gives its data to another service of its stack.
+//! Keeps a service without tasks while it gives its data or its work to another service of its stack. A job with a
+//! schedule ends its run, and starts no other one.
 //!
 //! A deployment sets `Service.yields_to`, and clears it in the step of the service. The specification stays as it is,
 //! so neither a user's change nor a rollback can start a second writer, or keep the service stopped.
@@ -13,7 +14,6 @@ use crate::round::draft::Draft;
 /// Returns whether a service that yields has to stay without tasks. Lets it run again if the deployment has ended
 /// early, and the other does not have its data.
 pub(super) fn run(draft: &mut Draft<'_>, view: &State, service: &Service) -> bool {
-    debug_assert!(service.is_yielding() && !service.is_job(), "only services that would restart their tasks yield");
     if !is_in_progress(view, service) && !is_taken(view, service) {
         draft.put_service(Service { yields_to: String::new(), ..service.clone() });
         return false;

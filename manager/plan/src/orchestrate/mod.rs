@@ -91,12 +91,12 @@ pub(crate) fn run(draft: &mut Draft<'_>, memory: &mut Orchestrator, ids: &mut Id
 fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>, ids: &mut Ids<'_>) -> bool {
     if service.removing {
         effects::stop_all(draft, view, service, "its service is removed");
-    } else if service.is_yielding() {
-        if handover::run(draft, view, service) {
-            effects::stop_all(draft, view, service, "another service gets its data");
-        }
+    } else if service.is_yielding() && !handover::run(draft, view, service) {
+        // It continues in the next round.
     } else if let Some(schedule) = &view.settings(service).schedule {
         runs::reconcile(draft, view, service, schedule, ids);
+    } else if service.is_yielding() {
+        effects::stop_all(draft, view, service, "another service takes its place");
     } else if service.runs.is_some() {
         runs::forget(draft, service);
     } else if service.is_job() {

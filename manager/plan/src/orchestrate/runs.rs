@@ -12,18 +12,18 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{JobRun, JobRunState, JobRuns, Service, Task, TaskState, service_spec::Mode};
 use skep_state::State;
 
-use crate::constraint::Class;
 use crate::nodes::is_lost;
 use crate::orchestrate::cron;
 use crate::orchestrate::effects::Ids;
 use crate::orchestrate::job;
-use crate::orchestrate::scale::is_suitable;
+use crate::orchestrate::scale::is_open;
 use crate::orchestrate::settle::read_slots;
 use crate::orchestrate::slots::{Slot, SlotState, Slots};
 use crate::orchestrate::target::Target;
 use crate::retire::deregistration::stop;
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
+use crate::schedule::why_no_node;
 
 /// Number of runs that are kept after their end.
 const MAX_ENDED: usize = 20;
@@ -77,25 +77,29 @@ pub(crate) fn reconcile(
     tasks.iter().filter(left).for_each(|task| stop(draft, task, "its run was replaced, or has fewer tasks now"));
     // The tasks of a run that was replaced end first.
     let waits = schedule.overlap != Overlap::Allow && tasks.iter().filter(left).any(|task| !is_lost(view, task));
+    let forced = service.spec().task().force_update;
+    let is_next_due = runs.requested != forced || (runs.next_ns != 0 && runs.next_at() <= draft.now);
     // A run that is not in the state yet has no tasks: a change of the service at the same time may prevent it.
     for run in runs.runs.iter_mut().filter(|run| service.runs.is_some() && run.state() == JobRunState::Running) {
         let job = of_run(service, run.number);
         let own: Vec<&Arc<Task>> = tasks.iter().filter(|task| task.run == run.number).copied().collect();
         let target = Target::new(view, &job);
         let slots = read_slots(draft, &target, &own);
-        if !end(view, &job, &target.class, &slots, run, draft.now) && !waits {
+        if !end(&target, &slots, run, is_next_due, draft.now) && !waits {
             job::run(draft, &target, slots, ids);
         }
     }
     let request = RunInput {
         now: draft.now,
         changed_at: service.meta().updated_at().min(draft.now),
-        forced: service.spec().task().force_update,
+        forced,
         revision: service.revision,
         paused: is_paused(service),
     };
-    decide(&mut runs, schedule, request);
-    draft.wake_at(runs.next_at());
+    if !service.is_yielding() {
+        decide(&mut runs, schedule, request);
+        draft.wake_at(runs.next_at());
+    }
     put(draft, service, Some(runs));
 }
 
@@ -145,14 +149,22 @@ fn of_run(service: &Service, number: u64) -> Service {
 }
 
 /// Records the end of a run when all its slots have ended. Returns whether the run has ended.
-fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &mut JobRun, now: UnixTime) -> bool {
-    let is_done = |key: SlotKey<'_>| slots.get(&key).is_some_and(|slot| slot.state == SlotState::Done);
+///
+/// A global job waits for a node only until its next run is due, so that one full node does not stop it on all others.
+fn end(target: &Target<'_>, slots: &Slots<'_>, run: &mut JobRun, is_next_due: bool, now: UnixTime) -> bool {
+    let Target { state: view, service, .. } = *target;
+    let gives_up = is_next_due && service.is_global();
+    let is_over =
+        |slot: &Slot<'_>| slot.state == SlotState::Done || (gives_up && slot.current.is_some_and(Task::is_blocked));
+    let is_done = |key: SlotKey<'_>| slots.get(&key).is_some_and(is_over);
     let ended = match service.spec().mode {
         Some(Mode::ReplicatedJob(job)) => (1..=job.total_completions).all(|slot| is_done(SlotKey::Number(slot))),
         _ => {
-            let is_idle = |state: SlotState| matches!(state, SlotState::Done | SlotState::Empty);
-            slots.values().all(|slot| is_idle(slot.state))
-                && view.nodes().filter(|node| is_suitable(node, class)).all(|node| is_done(SlotKey::Node(node.id())))
+            slots.values().filter(|slot| matches!(slot.state, SlotState::Live | SlotState::Stopping)).all(is_over)
+                && view
+                    .nodes()
+                    .filter(|node| is_open(node, &target.class))
+                    .all(|node| is_done(SlotKey::Node(node.id())))
         }
     };
     if !ended {
@@ -161,7 +173,11 @@ fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &
     let mut last: Vec<&Task> = slots.values().filter_map(Slot::last).collect();
     last.sort_by_key(|task| (task.observed() != TaskState::Complete, task.meta().updated_ns));
     let Some(task) = last.last() else {
-        (run.state, run.ended_ns) = (JobRunState::Succeeded.into(), now.as_ns());
+        (run.state, run.message) = match service.is_global() {
+            true => (JobRunState::Failed.into(), why_no_node(view, service)),
+            false => (JobRunState::Replaced.into(), "the job was scaled to 0".to_owned()),
+        };
+        run.ended_ns = now.as_ns();
         return true;
     };
     let has_failed = task.observed() != TaskState::Complete;
@@ -169,7 +185,7 @@ fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &
     let status = task.status();
     *run = JobRun {
         state: state.into(),
-        ended_ns: if status.at_ns == 0 { now.as_ns() } else { status.at_ns.max(run.started_ns) },
+        ended_ns: if status.at_ns == 0 || task.is_blocked() { now.as_ns() } else { status.at_ns.max(run.started_ns) },
         exit_code: status.container.as_ref().map_or(0, |container| container.exit_code),
         message: status.error.chars().take(MAX_MESSAGE).collect(),
         task_id: task.id.clone(),
@@ -193,7 +209,7 @@ fn decide(runs: &mut JobRuns, schedule: &Schedule, request: RunInput) {
     if runs.next_ns != 0 && runs.next_at() <= now {
         let due = cron::due(schedule, runs.next_at(), now);
         if let Some(at) = due.missed.filter(|_| !request.paused) {
-            leave_out(runs, JobRunState::Missed, Some(at), "there was no leader at that time", request);
+            leave_out(runs, JobRunState::Missed, Some(at), "there was no leader, or the job was stopped", request);
         }
         if let Some(at) = due.run {
             start(runs, schedule.overlap, Some(at), request);

@@ -6,7 +6,6 @@ use skep_proto::v1::{Availability, Node, NodeState, Service};
 use skep_state::State;
 
 use super::effects;
-use super::intent::is_unsuitable;
 use super::slots::{Slot, SlotState, Slots, is_tied};
 use super::step::keeps_spec;
 use super::target::Target;
@@ -52,17 +51,18 @@ pub(super) fn to_replicas(draft: &mut Draft<'_>, target: &Target<'_>, replicas: 
 
 /// Leaves the slots of a global service in `slots` that have a task, or whose node takes one.
 pub(super) fn to_nodes<'a>(view: &'a State, class: &Class, slots: &mut Slots<'a>) {
-    let is_open = |node: &Node| is_suitable(node, class) && node.spec().availability() == Availability::Active;
     let has_task = |slot: &Slot<'_>| matches!(slot.state, SlotState::Live | SlotState::Done);
     let mut vacant: Slots<'_> = slots.extract_if(.., |_, slot| !has_task(slot)).collect();
-    for key in view.nodes().filter(|node| is_open(node)).map(|node| SlotKey::Node(node.id())) {
+    for key in view.nodes().filter(|node| is_open(node, class)).map(|node| SlotKey::Node(node.id())) {
         slots.entry(key).or_insert_with(|| vacant.remove(&key).unwrap_or_else(|| Slot::empty(key)));
     }
 }
 
-/// Whether a global service should have a task on the node.
-pub(super) fn is_suitable(node: &Node, class: &Class) -> bool {
-    node_state(node) == NodeState::Ready && !is_unsuitable(node, class)
+/// Whether the node takes a new task of a global service.
+pub(super) fn is_open(node: &Node, class: &Class) -> bool {
+    node_state(node) == NodeState::Ready
+        && node.spec().availability() == Availability::Active
+        && class.check(node).is_ok()
 }
 
 /// Whether this round may create many more tasks. Nodes that get tasks faster than the managers store their reports

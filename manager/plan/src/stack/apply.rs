@@ -219,31 +219,41 @@ impl Goal<'_> {
     /// Takes the ports of a specification from the services that would give them up later in this deployment.
     fn free_ports(&self, batch: &mut StepBatch, wanted: &ServiceSpec) -> Result<(), Stop> {
         let is_wanted = |port: &PortConfig| wanted.endpoint().ports.iter().any(|own| conflicts(own, port));
-        let has_port = |spec: &ServiceSpec| spec.endpoint().ports.iter().any(is_wanted);
-        let is_holder = |service: &&Arc<Service>| {
-            !service.removing
-                && has_port(service.spec())
-                && service.name() != wanted.annotations().name
-                && content::stack_of(service) == Some(self.stack)
-        };
-        let holders: Vec<Arc<Service>> = batch.state.services().filter(is_holder).cloned().collect();
-        for holder in holders {
+        for holder in self.port_holders(&batch.state, wanted) {
             let mut next = holder.as_ref().clone();
-            if self.removals.contains(&service_object(&holder)) {
+            if self.is_leaving(&holder) {
                 next.removing = true;
-            } else if let Some(later) = self.spec_of(holder.name()).filter(|later| !has_port(later)) {
+            } else if let Some(later) = self.spec_of(holder.name()) {
                 let stays_in_mesh = later.endpoint().ports.iter().any(is_mesh);
                 next.endpoint.iter_mut().for_each(|endpoint| endpoint.ports.retain(|port| !is_wanted(port)));
                 let ports = &mut next.spec.get_or_insert_default().endpoint.get_or_insert_default().ports;
                 // Until its own step it gets any free port instead: without one, its tasks would be replaced.
                 ports.retain(|port| !is_wanted(port) || stays_in_mesh && is_mesh(port));
                 ports.iter_mut().filter(|port| is_wanted(port)).for_each(|port| port.published_port = 0);
-            } else {
-                continue;
             }
             put(batch, next)?;
         }
         Ok(())
+    }
+
+    /// The services whose ports a specification takes over.
+    fn port_holders(&self, state: &State, wanted: &ServiceSpec) -> Vec<Arc<Service>> {
+        let is_wanted = |port: &PortConfig| wanted.endpoint().ports.iter().any(|own| conflicts(own, port));
+        let has_port = |spec: &ServiceSpec| spec.endpoint().ports.iter().any(is_wanted);
+        let is_holder = |service: &&Arc<Service>| {
+            !service.removing
+                && has_port(service.spec())
+                && service.name() != wanted.annotations().name
+                && content::stack_of(service) == Some(self.stack)
+                && (self.is_leaving(service) || self.spec_of(service.name()).is_some_and(|later| !has_port(later)))
+        };
+        state.services().filter(is_holder).cloned().collect()
+    }
+
+    /// The services that lose their data or a port in the step of a specification.
+    pub(super) fn displaced(&self, state: &State, wanted: &ServiceSpec) -> Vec<Arc<Service>> {
+        let writers = self.former_writers(state, wanted).into_iter().map(|writer| writer.service);
+        writers.chain(self.port_holders(state, wanted)).collect()
     }
 
     /// Stops the services whose data a specification takes over. Returns one whose tasks have not stopped yet.
@@ -354,7 +364,7 @@ pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
     spec.is_job() && skep_common::labels::ServiceSettings::read(&spec.annotations().labels).schedule.is_none()
 }
 
-fn put(batch: &mut StepBatch, mut service: Service) -> Result<(), Stop> {
+pub(super) fn put(batch: &mut StepBatch, mut service: Service) -> Result<(), Stop> {
     // The allocator would release the ports one round later, and another service may need them in this command.
     let wanted = service.spec().endpoint().ports.clone();
     let is_wanted = |held: &PortConfig| {

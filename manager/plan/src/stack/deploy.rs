@@ -1,12 +1,12 @@
 //! Takes the next steps of a deployment, and ends it with its result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::id::ServiceId;
+use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{
-    DependencyCondition, DeploymentResult, HandoverPreparation, ImageRequest, Node, Service, ServiceSpec, Stack,
+    DependencyCondition, DeploymentResult, HandoverPreparation, ImageRequest, Service, ServiceSpec, Stack,
     StackDeployment, StackObject, StackObjectKind as Kind, StackService, StackStep, StackWork,
 };
 use skep_state::State;
@@ -18,13 +18,17 @@ use super::takeover::FormerWriter;
 use super::times::RoundTimes;
 use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, STALL_TIMEOUT, Verdict, Watch};
 use super::{content, history, jobs};
+use crate::constraint::Class;
 use crate::defaults;
 use crate::images::requests;
+use crate::nodes::is_lost;
 use crate::orchestrate::replaces_tasks;
 use crate::orchestrate::settle::STOP_TIMEOUT;
 
 /// The author of what the managers do without a request.
 const MANAGERS: &str = "managers";
+/// The most nodes that get the images of a service in advance. The stack stores their ids.
+const MAX_PREPARED_NODES: usize = 100;
 
 /// Why a deployment is not complete after a round.
 enum Halt {
@@ -122,16 +126,13 @@ fn take_steps(
         if !is_due(service, &verdicts, step.is_changed && !is_rollback)? {
             continue;
         }
+        jobs::suspend_former(batch, goal, service.spec())?;
         let job = jobs::before_change(&batch.state, goal, service.spec(), deployment.started_at());
         if let Some(until) = wait_for_job(job.as_deref().filter(|_| step.is_changed), deployment, times)? {
             deadlines.push(until);
             continue;
         }
-        let node =
-            goal.former_writers(&batch.state, service.spec()).iter().find_map(|writer| writer.node(&batch.state));
-        if let Some(node) = node
-            && let Some(until) = wait_for_images(&batch.state, step, service.spec(), &node, timeout, times)?
-        {
+        if let Some(until) = wait_for_images(&batch.state, goal, step, service.spec(), timeout, times)? {
             deadlines.push(until);
             continue;
         }
@@ -213,31 +214,41 @@ fn wait_for_job(
     Ok(None)
 }
 
-/// Asks a node to get the images of a service that takes over data there. Returns until when the former writer goes on
-/// running.
+/// Asks the nodes of the services that a step displaces to get its images. Returns until when those go on serving.
 fn wait_for_images(
     state: &State,
+    goal: Goal<'_>,
     step: &mut StackStep,
     wanted: &ServiceSpec,
-    node: &Node,
     timeout: Option<Duration>,
     times: RoundTimes,
 ) -> Result<Option<UnixTime>, Halt> {
-    let stored = step.preparation.take().filter(|stored| stored.node_id == node.id);
-    let requested_ns = stored.map_or(times.now.as_ns(), |stored| stored.requested_ns);
+    let (displaced, class) = (goal.displaced(state, wanted), Class::of(wanted.task().placement()));
+    let tasks =
+        displaced.iter().filter(|it| !it.removing && !it.is_job()).flat_map(|it| state.tasks_of_service(it.id()));
+    let nodes = tasks.filter(|task| task.is_ready() && !is_lost(state, task)).filter_map(|task| state.node_of(task));
+    let node_ids: BTreeSet<String> =
+        nodes.filter(|node| class.check(node).is_ok()).map(|node| node.id.clone()).collect();
+    if node_ids.is_empty() {
+        return Ok(None);
+    }
+    let requested_ns = step.preparation.as_ref().map_or(times.now.as_ns(), |stored| stored.requested_ns);
     let id = format!("{}/{requested_ns}", step.name);
     let until = UnixTime::from_ns(requested_ns).max(times.elected_at) + timeout.unwrap_or(crate::proof::IMAGE_TIMEOUT);
-    let answer = requests::answer_to(state, &id, node.id());
-    let request = Some(ImageRequest { id, images: skep_proto::image::all(wanted.task().container()) });
-    step.preparation = Some(HandoverPreparation { node_id: node.id.clone(), request, requested_ns });
-    let reason = match answer {
-        Some(answer) if answer.error.is_empty() => return Ok(None),
-        Some(answer) => answer.error,
-        None if until > times.now => return Ok(Some(until)),
-        None => "it did not arrive in time".to_owned(),
-    };
-    let cause = format!("node {} does not get the image of service {}: {reason}", node.name(), step.name);
-    Err(Halt::Failed(DeploymentFailure::because(cause)))
+    let request = Some(ImageRequest { id: id.clone(), images: skep_proto::image::all(wanted.task().container()) });
+    let node_ids = node_ids.into_iter().take(MAX_PREPARED_NODES).collect();
+    let preparation = step.preparation.insert(HandoverPreparation { node_ids, request, requested_ns });
+    for node in preparation.node_ids.iter().filter_map(|node| state.node(NodeId::new(node))) {
+        let reason = match requests::answer_to(state, &id, node.id()) {
+            Some(answer) if answer.error.is_empty() => continue,
+            Some(answer) => answer.error,
+            None if until > times.now => return Ok(Some(until)),
+            None => "it did not arrive in time".to_owned(),
+        };
+        let cause = format!("node {} does not get the image of service {}: {reason}", node.name(), step.name);
+        return Err(Halt::Failed(DeploymentFailure::because(cause)));
+    }
+    Ok(None)
 }
 
 /// Until when a service waits for the tasks of another one, whose data it gets. Fails after that time. `since`: the

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, ServiceSpec, StackObjectKind, StackRevision, TaskState};
+use skep_proto::v1::{Service, ServiceSpec, StackObjectKind, StackRevision, Task, TaskState};
 use skep_state::State;
 
-use super::apply::{Goal, runs_once};
+use super::apply::{self, Goal, runs_once};
+use super::batch::{StepBatch, Stop};
 use super::content;
 use crate::nodes::is_lost;
 
@@ -20,7 +21,11 @@ pub(super) fn before_change(
     started: UnixTime,
 ) -> Option<Arc<Service>> {
     let name = &wanted.annotations().name;
-    let Some(present) = content::service(state, name) else { return former_job(state, goal, wanted) };
+    let displaced = goal.displaced(state, wanted).iter().find_map(|other| running(state, goal.stack, other.name()));
+    if let Some(job) = displaced.or_else(|| former_jobs(state, goal, wanted).pop()) {
+        return Some(job);
+    }
+    let present = content::service(state, name)?;
     // A migration also ends when its database restarts. Files often lack that dependency.
     let has_data = !present.is_job() && present.spec().task().container().exclusive_mounts().next().is_some();
     let needs_it = |job: &Service| has_data || dependencies(state, goal, job.name()).contains(name);
@@ -73,21 +78,40 @@ pub(super) fn running(state: &State, stack: &str, name: &str) -> Option<Arc<Serv
     let has_failed = stack.deployments.iter().any(|it| it.failed_service == name && it.ended_ns >= job.spec_ns);
     let tasks = || state.tasks_of_service(job.id()).filter(|task| job.is_in_run(task));
     // A task that has lost its node has left half of its work to a successor, which may not run yet.
+    let has_begun =
+        |task: &Task| task.node_id().is_some() && matches!(task.observed(), TaskState::Running | TaskState::Shutdown);
     let is_running = !has_failed
         && tasks().any(|task| task.in_service() && !task.observed().is_terminal())
-        && tasks().any(|task| matches!(task.observed(), TaskState::Running | TaskState::Shutdown));
+        && tasks().any(|task| has_begun(task));
     is_running.then_some(job)
 }
 
-/// For a job that the stack does not have yet: a job that the revision lacks, and that still runs. It is usually the
-/// same migration under its former name.
-fn former_job(state: &State, goal: Goal<'_>, wanted: &ServiceSpec) -> Option<Arc<Service>> {
-    if goal.is_rollback || !runs_once(wanted) {
-        return None;
+/// Keeps the former jobs that are between two attempts from starting another one. They may never succeed.
+pub(super) fn suspend_former(batch: &mut StepBatch, goal: Goal<'_>, wanted: &ServiceSpec) -> Result<(), Stop> {
+    for job in former_jobs(&batch.state, goal, wanted) {
+        let state = &batch.state;
+        let is_working = running(state, goal.stack, job.name()).is_some()
+            || state.tasks_of_service(job.id()).any(|task| task.occupies_node() && !is_lost(state, task));
+        if !is_working && !job.is_yielding() {
+            apply::put(batch, Service { yields_to: wanted.annotations().name.clone(), ..job.as_ref().clone() })?;
+        }
+    }
+    Ok(())
+}
+
+/// For a job that the stack does not have yet: the jobs that the revision lacks, and that have not ended. That is
+/// usually the same migration under its former name.
+fn former_jobs(state: &State, goal: Goal<'_>, wanted: &ServiceSpec) -> Vec<Arc<Service>> {
+    if goal.is_rollback || !runs_once(wanted) || content::service(state, &wanted.annotations().name).is_some() {
+        return Vec::new();
     }
     let is_former = |job: &&Arc<Service>| {
-        goal.spec_of(job.name()).is_none()
-            && state.tasks_of_service(job.id()).any(|task| task.occupies_node() && !is_lost(state, task))
+        // A task that has just failed is in service until the planner has decided about the next one.
+        let continues = |task: &Task| match task.observed().is_terminal() {
+            true => task.in_service() && task.has_failed() && job.is_in_run(task) && !job.is_yielding(),
+            false => !is_lost(state, task),
+        };
+        goal.spec_of(job.name()).is_none() && state.tasks_of_service(job.id()).any(|task| continues(task))
     };
-    of_stack(state, goal.stack).find(is_former).cloned()
+    of_stack(state, goal.stack).filter(is_former).cloned().collect()
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::v1::{Node, Service, ServiceSpec, StackRevision};
+use skep_proto::v1::{Service, ServiceSpec, StackRevision};
 use skep_state::State;
 
 use super::content;
@@ -20,14 +20,6 @@ pub(super) struct FormerWriter {
     pub(super) service: Arc<Service>,
     /// The name of the volume, or the path of the bind mount.
     pub(super) data: String,
-}
-
-impl FormerWriter {
-    /// The node of its only replica, if that serves. The next writer runs there, too.
-    pub(super) fn node(&self, state: &State) -> Option<Arc<Node>> {
-        let serves = !self.service.removing && self.service.spec().replicas() == Some(1);
-        state.node_of(state.tasks_of_service(self.service.id()).find(|task| serves && task.is_ready())?)
-    }
 }
 
 /// The services of a stack that write to data which `wanted` adds to its service. `gives_up`: the revision takes that
@@ -63,9 +55,12 @@ fn added_data<'a>(state: &State, wanted: &'a ServiceSpec) -> Vec<&'a str> {
 /// Whether the tasks of a service have to stop before its own step.
 ///
 /// One replica is stopped in any case: its update would do the same. Several tasks go on serving through their update,
-/// unless that may in turn wait for the data. A job ends by itself.
+/// unless that may in turn wait for the data. A job ends by itself, but its schedule would start it again.
 pub(super) fn has_to_yield(state: &State, revision: &StackRevision, service: &Service) -> bool {
-    !service.is_job() && (service.spec().replicas() == Some(1) || may_wait_for_data(state, revision, service.name()))
+    if service.is_job() {
+        return state.settings(service).schedule.is_some();
+    }
+    service.spec().replicas() == Some(1) || may_wait_for_data(state, revision, service.name())
 }
 
 /// Whether a service of the revision, or one that it depends on, gets data to which another service still writes.
@@ -94,9 +89,12 @@ pub(super) fn is_writer(service: &Service, data: &str) -> bool {
 
 /// Whether a service has a task with the data that has not ended, or will get one.
 fn may_write(state: &State, service: &Service, data: &str) -> bool {
-    has_writing_task(state, service, data)
-        || (!service.removing
-            && !service.is_job()
-            && is_writer(service, data)
-            && progress::of(state, service).wanted > 0)
+    let gets_tasks = || match service.is_job() {
+        true => {
+            state.settings(service).schedule.is_some()
+                && (!service.is_yielding() || service.runs().running().next().is_some())
+        }
+        false => !service.is_yielding() && progress::of(state, service).wanted > 0,
+    };
+    has_writing_task(state, service, data) || (!service.removing && writes(service.spec(), data) && gets_tasks())
 }

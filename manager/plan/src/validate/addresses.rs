@@ -13,8 +13,7 @@ use crate::allocate::shortage;
 use crate::constraint::Class;
 use crate::rollout::Rollout;
 
-/// Refuses to add a network that lacks addresses for a running service. The update would stop a task whose successor
-/// can't start.
+/// Refuses to add a network that lacks addresses for a running service. The update would be blocked halfway.
 pub(crate) fn check_added_networks(state: &State, spec: &ServiceSpec, old: &Service) -> Result<(), Error> {
     let added = spec.task().networks.iter().map(|it| it.target()).filter(|id| !is_attached(old.spec(), id));
     for id in added.filter(|id| ready_tasks_outside(state, old, id) > 0) {
