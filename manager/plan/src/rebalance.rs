@@ -6,12 +6,11 @@
 //! Some tasks at a time get a successor on another node, and end when it runs. The next ones follow when all have
 //! relocated.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use skep_proto::id::{OwnedServiceId, TaskId};
+use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Node, Service, ServiceMoves, Task, TaskMove, TaskState, service_spec::Mode};
 use skep_state::State;
@@ -21,6 +20,7 @@ use crate::orchestrate::target::is_current;
 use crate::rollout::Rollout;
 use crate::round::dirty::{DirtyObjects, affects_tasks};
 use crate::round::draft::{Draft, PROVISIONAL};
+use crate::round::timers::ServiceTimers;
 use crate::{proof, schedule};
 
 /// Without a request, tasks relocate only after this time without new tasks of the service and without changes of
@@ -149,7 +149,7 @@ fn relocatable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a 
 pub(crate) struct DirtySpread {
     services: DirtyObjects<Service>,
     /// When the tasks of a service may relocate without a request, unless something changes before.
-    waits: BTreeMap<OwnedServiceId, UnixTime>,
+    timers: ServiceTimers,
 }
 
 /// Continues the relocations of all services that may need some.
@@ -169,16 +169,16 @@ pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtySpread) {
         services.chain(difference.services_of_tasks().map(ToOwned::to_owned)).collect()
     };
     let mut due = dirty.services.take(&view, changed, all);
-    due.extend(dirty.waits.extract_if(.., |id, until| *until <= draft.now || !view.is_spreading(id)).map(|(id, _)| id));
+    dirty.timers.retain(|id| view.is_spreading(id));
+    due.extend(dirty.timers.expired(draft.now));
     for id in due.into_iter().filter(|id| view.is_spreading(id)) {
         let (service, before) = (view.service(&id), draft.activity());
-        dirty.waits.remove(&id);
-        dirty.waits.extend(service.and_then(|it| advance(draft, &view, &it)).map(|until| (id.clone(), until)));
+        dirty.timers.set(&id, service.and_then(|it| advance(draft, &view, &it)));
         if draft.activity() != before {
             dirty.services.keep(id);
         }
     }
-    dirty.waits.values().for_each(|until| draft.wake_at(*until));
+    dirty.timers.earliest().into_iter().for_each(|at| draft.wake_at(at));
 }
 
 /// Returns when tasks may relocate, if they have to wait. Choosing them reads all nodes, so that waits, too.

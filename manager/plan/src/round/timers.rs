@@ -25,6 +25,12 @@ impl ServiceTimers {
         }
     }
 
+    /// Removes the timers of the services that `keep` refuses.
+    pub(crate) fn retain(&mut self, keep: impl Fn(&ServiceId) -> bool) {
+        self.by_service.retain(|id, _| keep(id));
+        self.by_time.retain(|(_, id)| keep(id));
+    }
+
     /// Begins a round. Returns the services whose time has come, or all if the clock was set back.
     pub(crate) fn expired(&mut self, now: UnixTime) -> impl Iterator<Item = OwnedServiceId> {
         let was_set_back = now < std::mem::replace(&mut self.last_round, now);
