@@ -1,4 +1,4 @@
-//! Answers whether a task works. Rollouts, deployments and clients read this answer, and have no timers of their own.
+//! Answers whether a task works. Rollouts, deployments and clients read this answer.
 //!
 //! A task *serves* from the report that it is ready. It is *proven* when it has served for the monitoring period, and
 //! its node has sent a heartbeat after that: a node that has just died reports no failure. The proof is stored, so it
