@@ -4,7 +4,9 @@ use std::path::Path;
 
 use skep_common::labels::{Labels, VOLUME_SHARED};
 
-use crate::v1::{ContainerSpec, LocalVolume, Mount, MountType, MovePhase, Volume, VolumeKind, VolumeStamp};
+use crate::v1::{
+    ContainerSpec, LocalVolume, Mount, MountType, MovePhase, NodeVolumes, Volume, VolumeKind, VolumeStamp,
+};
 
 /// The volume driver that each node has.
 const LOCAL_DRIVER: &str = "local";
@@ -33,6 +35,13 @@ impl Volume {
     /// Whether no task may start on the volume, because a move needs its files to stay unchanged.
     pub fn blocks_tasks(&self) -> bool {
         self.moving.as_ref().is_some_and(|moving| moving.phase() != MovePhase::Copying)
+    }
+}
+
+impl NodeVolumes {
+    /// The names of the copies that moves have left: on their source, or after a failure on their target.
+    pub fn leftovers(&self) -> impl Iterator<Item = &String> {
+        self.kept.keys().chain(&self.incomplete)
     }
 }
 

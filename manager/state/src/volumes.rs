@@ -47,7 +47,7 @@ impl VolumeIndex {
             self.reported.remove(&key(name));
         }
         self.reported.extend(names_only_in(new, old).map(key));
-        match new.filter(|facts| facts.volumes.as_ref().is_some_and(|report| !report.kept.is_empty())) {
+        match new.filter(|facts| facts.volumes.as_ref().is_some_and(|report| report.leftovers().next().is_some())) {
             Some(facts) => self.facts_with_kept_volumes.insert(id.to_owned(), Arc::clone(facts)),
             None => self.facts_with_kept_volumes.remove(id),
         };

@@ -23,7 +23,7 @@ use sizes::Sizes;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Size limit of a report in bytes. It is enough for some thousand volumes.
 const MAX_REPORT_BYTES: usize = 350 << 10;
-/// The most copies from before moves in a report. They take at most a fifth of it.
+/// The most copies from before moves in a report, and the most incomplete ones. Each take at most a fifth of it.
 const MAX_KEPT: usize = 256;
 /// The most anonymous volumes of ended tasks in a report. They take at most a tenth of it.
 const MAX_LEFT: usize = 256;
@@ -139,6 +139,7 @@ fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
     let kept = inventory.kept.iter().take(MAX_KEPT).map(|(name, at)| (name.clone(), at.as_ns())).collect();
     let left = inventory.left.clone().into_iter().take(MAX_LEFT).collect();
     let mut report = NodeVolumes { removed: inventory.removed.clone(), kept, left, ..NodeVolumes::default() };
+    report.incomplete = inventory.incomplete.iter().take(MAX_KEPT).cloned().collect();
     let mut bytes = report.encoded_len();
     for volume in &inventory.present {
         let (record, usage) = (&volume.record, sizes.get(&volume.record.name));

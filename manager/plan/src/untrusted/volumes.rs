@@ -16,7 +16,7 @@ const MAX_SIZE: u64 = 1 << 56;
 /// Leaves out what is invalid or too much. The report is partial then, so that no volume counts as missing because of
 /// that. `has_checks`: all managers know stamps and anonymous volumes.
 pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> NodeVolumes {
-    let NodeVolumes { present, mut removed, mut partial, kept, left } = report;
+    let NodeVolumes { present, mut removed, mut partial, kept, left, mut incomplete } = report;
     let mut bytes = 0;
     let mut fits = |more: usize| {
         bytes += more;
@@ -30,6 +30,8 @@ pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> N
     let left = left.into_iter().take(if has_checks { MAX_VOLUMES } else { 0 });
     let left = left.filter(|(name, service)| is_name(name) && is_name(service) && fits(name.len() + service.len()));
     let left = left.collect();
+    incomplete.truncate(if has_checks { MAX_VOLUMES } else { 0 });
+    incomplete.retain(|name| is_name(name) && fits(name.len()));
     let count = present.len();
     let checked = present.into_iter().take(MAX_VOLUMES).filter_map(|(name, facts)| {
         let VolumeFacts {
@@ -65,7 +67,7 @@ pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> N
     });
     let present: std::collections::BTreeMap<_, _> = checked.collect();
     partial |= present.len() < count;
-    NodeVolumes { present, removed, partial, kept, left }
+    NodeVolumes { present, removed, partial, kept, left, incomplete }
 }
 
 /// A time in the far future becomes unknown. It is not replaced by `now`, which would differ with each report.
@@ -108,13 +110,23 @@ mod tests {
         let kept = ["data", "moved", "a b"].map(|name| (name.to_owned(), i64::MAX)).into();
         let left = [("a".to_owned(), "e\x1b[2J".to_owned())].into();
         let checked = volumes(
-            NodeVolumes { present, removed: vec!["old".into(), "a/b".into()], partial: false, kept, left },
+            NodeVolumes {
+                present,
+                removed: vec!["old".into(), "a/b".into()],
+                kept,
+                left,
+                incomplete: vec!["a/b".into()],
+                ..NodeVolumes::default()
+            },
             true,
             UnixTime::EPOCH,
         );
         let present =
             [("data".to_owned(), VolumeFacts { size_bytes: Some(MAX_SIZE), ..VolumeFacts::default() })].into();
         let kept = [("data".to_owned(), 0), ("moved".to_owned(), 0)].into();
-        assert_eq!(checked, NodeVolumes { present, removed: vec!["old".into()], partial: true, kept, left: [].into() });
+        assert_eq!(
+            checked,
+            NodeVolumes { present, removed: vec!["old".into()], partial: true, kept, ..NodeVolumes::default() }
+        );
     }
 }

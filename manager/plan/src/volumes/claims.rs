@@ -53,7 +53,7 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
                 claims.insert(name.clone(), VolumeClaim { needed, superseded, ..VolumeClaim::default() });
             }
         }
-        for name in report.kept.keys().filter(|name| may_be_lost(state, name)) {
+        for name in report.leftovers().filter(|name| may_be_lost(state, name)) {
             let claim = claims.entry(name.clone()).or_default();
             (claim.needed, claim.may_be_lost) = (true, true);
         }
@@ -61,7 +61,7 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
     claims.into_iter().map(|(name, claim)| VolumeClaim { name, ..claim }).collect()
 }
 
-/// Whether a copy from before a move may be the last data of a volume, which is missing, or on a node that is away.
+/// Whether a copy that a move has left may be the last data of a volume, which is missing, or on a node that is away.
 fn may_be_lost(state: &State, name: &str) -> bool {
     state.volume(VolumeId::new(name)).is_some_and(|volume| {
         is_lost(state, &volume)
@@ -106,7 +106,8 @@ pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet
     let has_other_nodes =
         difference.nodes.iter().any(|(old, new)| old.as_deref().map(node_state) != new.as_deref().map(node_state));
     if has_other_nodes || !difference.volumes.is_empty() || changed_reports(difference).next().is_some() {
-        let keeps = |facts: &&Arc<NodeFacts>| facts.volumes.as_ref().is_some_and(|report| !report.kept.is_empty());
+        let keeps =
+            |facts: &&Arc<NodeFacts>| facts.volumes.as_ref().is_some_and(|report| report.leftovers().next().is_some());
         let keepers = state.facts_with_kept_volumes().chain(changed_reports(difference).filter(keeps));
         nodes.extend(keepers.map(|facts| NodeId::new(&facts.id)));
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_common::Hinted;
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::{Volume, VolumeFacts, VolumeKind};
+use skep_proto::v1::{NodeVolumes, Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
 
 use super::reports;
@@ -43,6 +43,14 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         Some((at_ns, node)) => {
             format!("{why}; node {node} keeps the content of {}, from before a move", utc(at_ns))
         }
+        None => why,
+    };
+    let has_part = |report: &NodeVolumes| report.incomplete.contains(id);
+    let why = match state.facts_with_kept_volumes().find(|facts| facts.volumes.as_ref().is_some_and(has_part)) {
+        Some(facts) => format!(
+            "{why}; until you choose, node {} keeps an incomplete copy in engine/volumes/.incomplete",
+            node_name(state, NodeId::new(&facts.id))
+        ),
         None => why,
     };
     if mismatch.is_some() {

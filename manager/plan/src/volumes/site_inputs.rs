@@ -71,7 +71,7 @@ fn changed_data(view: &State, difference: &Difference) -> BTreeSet<SiteInput> {
     let of_renamed = renamed.iter().filter_map(|id| view.node_facts(NodeFactsId::new(id.as_str())));
     let facts: Vec<Arc<NodeFacts>> = of_renamed.chain(changed_reports(difference).cloned()).collect();
     let reports = facts.iter().filter_map(|facts| facts.volumes.as_ref());
-    let reported = reports.flat_map(|report| report.present.keys().chain(report.kept.keys())).map(String::as_str);
+    let reported = reports.flat_map(|report| report.present.keys().chain(report.leftovers())).map(String::as_str);
     let names = reported.chain(volumes.iter().map(|volume| volume.name()));
     let objects = volumes.iter().map(|volume| SiteInput::Volume(volume.id.clone()));
     objects.chain(names.map(|name| SiteInput::Copies(name.to_owned()))).collect()

@@ -21,6 +21,8 @@ pub(crate) struct Disk {
     pub(super) frozen: BTreeSet<String>,
     /// The copies that moves to this machine have made so far.
     pub(super) incoming: BTreeMap<String, VolumeCopy>,
+    /// The names of those whose moves have failed. Like kept copies, they do not expire in the model.
+    pub(super) incomplete: BTreeSet<String>,
     /// The copies that moves from this machine have left behind.
     pub(super) kept: BTreeMap<String, VolumeCopy>,
     /// When the download of each image ends, or has ended.
@@ -124,6 +126,7 @@ impl Disk {
         NodeVolumes {
             present: self.volumes.iter().map(|(name, volume)| (name.clone(), facts(volume))).collect(),
             kept: self.kept.iter().map(|(name, volume)| (name.clone(), volume.changed.as_ns())).collect(),
+            incomplete: self.incomplete.iter().cloned().collect(),
             ..NodeVolumes::default()
         }
     }

@@ -30,7 +30,9 @@ pub(super) fn apply_orders(machine: &mut NodeMachine) {
             disk.kept.extend(disk.volumes.remove_entry(name));
         }
     }
+    disk.incomplete.extend(disk.incoming.keys().cloned());
     disk.incoming.retain(|name, _| orders.incoming.iter().flat_map(names).any(|ordered| ordered == name));
+    disk.incomplete.retain(|name| !disk.incoming.contains_key(name));
     machine.transfers.retain(|id, _| orders.incoming.iter().any(|order| order.id == *id));
 }
 

@@ -5,6 +5,7 @@
 //!   mounting it. Later it is either thawed, or *retired*: its directory is renamed into `.kept`, and removed after a
 //!   day, unless it may be the last data of the volume.
 //! - On the target, the copy grows in `.incoming`, and is *installed* when the volume belongs to this node.
+//!   After a failed move it stays in `.incomplete` while it may be the last data.
 //!
 //! Names of volumes can't start with a dot, and the copies are on the file system of the volumes, so each step is a
 //! rename.
@@ -27,13 +28,16 @@ use crate::{names, new_id};
 
 /// How long the source keeps its copy.
 const KEEP: Duration = Duration::from_hours(24);
+/// How long the target of a failed move keeps its copy. In this time the managers learn of a loss on the source.
+const KEEP_INCOMPLETE: Duration = Duration::from_secs(60);
 /// How long a task waits for its volume to thaw. After a failed move, the node learns of both at the same time.
 const THAW_TIMEOUT: Duration = Duration::from_secs(30);
 const THAW_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const KEPT: &str = ".kept";
 const INCOMING: &str = ".incoming";
-/// Prefix of the directories in these two that wait for their removal.
+const INCOMPLETE: &str = ".incomplete";
+/// Prefix of the directories in these three that wait for their removal.
 const DISCARDED: &str = ".discarded-";
 const CONTENT: &str = "_data";
 /// An empty file, so that a full disk can take it.
@@ -102,16 +106,9 @@ impl Volumes {
         if !self.is_frozen(name) {
             return Ok(());
         }
-        let (own, kept) = (self.0.dir.join(name), self.0.dir.join(KEPT).join(name));
-        let rename = || {
-            create_private(&self.0.dir.join(KEPT))?;
-            discard(&kept)?;
-            File::open(&own)?.set_modified(SystemTime::now())?;
-            fs::rename(&own, &kept)?;
-            file::sync_parent(&kept)
-        };
+        let own = self.0.dir.join(name);
         if own.exists() {
-            rename().map_err(failed(name, "retired"))?;
+            self.set_aside(&own, KEPT, name).map_err(failed(name, "retired"))?;
         }
         self.0.records.remove(name)?;
         {
@@ -123,6 +120,16 @@ impl Volumes {
         Ok(())
     }
 
+    /// Renames a copy into a directory whose entries expire.
+    fn set_aside(&self, copy: &Path, directory: &str, name: &str) -> io::Result<()> {
+        let kept = self.0.dir.join(directory).join(name);
+        create_private(&self.0.dir.join(directory))?;
+        discard(&kept)?;
+        File::open(copy)?.set_modified(SystemTime::now())?;
+        fs::rename(copy, &kept)?;
+        file::sync_parent(&kept)
+    }
+
     /// Prepares an empty place for a copy. An unused volume with this name and without files is removed.
     ///
     /// # Errors
@@ -130,6 +137,7 @@ impl Volumes {
     pub fn begin_incoming(&self, name: &str) -> Result<IncomingVolume> {
         names::check("volume", name)?;
         let directory = self.incoming(name);
+        discard(&self.0.dir.join(INCOMPLETE).join(name)).map_err(failed(name, "received"))?;
         // First, so that the volume can't be created after the check.
         discard(&directory).and_then(|()| create_private(&directory)).map_err(failed(name, "received"))?;
         if self.delete_if_empty(name) {
@@ -168,15 +176,20 @@ impl Volumes {
         self.install(volume, &self.incoming(name).join(CONTENT))
     }
 
-    /// Discards the copies of all other volumes, which belong to moves that have ended. [`Volumes::sweep`] removes
-    /// them.
+    /// Leaves the copies of all other volumes, whose moves have ended, to [`Volumes::expire_kept`].
     ///
     /// # Errors
     /// A copy can not be removed from the disk.
     pub fn retain_incoming(&self, names: &BTreeSet<&str>) -> Result<()> {
         for (name, path) in entries(&self.0.dir.join(INCOMING)) {
             if !name.starts_with(DISCARDED) && !names.contains(name.as_str()) {
+                if path.join(CONTENT).exists()
+                    && let Err(error) = self.set_aside(&path, INCOMPLETE, &name)
+                {
+                    tracing::warn!(volume = name, %error, "the incomplete copy can't be kept");
+                }
                 discard(&path).map_err(failed(&name, "discarded"))?;
+                self.notify();
             }
         }
         Ok(())
@@ -217,27 +230,36 @@ impl Volumes {
         copies.map(|(name, copy)| (name, frozen_at(copy).map_or(UnixTime::EPOCH, UnixTime::from))).collect()
     }
 
-    /// Discards the kept copies whose day is over. One that may be the last data of its volume gets another day.
+    /// The volumes of which a failed move has left a copy.
+    pub(super) fn incomplete(&self) -> BTreeSet<String> {
+        let all = entries(&self.0.dir.join(INCOMPLETE)).into_iter().map(|(name, _)| name);
+        all.filter(|name| !name.starts_with(DISCARDED)).collect()
+    }
+
+    /// Discards the kept and incomplete copies whose time is over. One that may be the last data gets that time again.
     /// Returns the time until the next one expires.
     pub fn expire_kept(&self, now: SystemTime, may_be_last: impl Fn(&str) -> bool) -> Option<Duration> {
-        let copies = entries(&self.0.dir.join(KEPT)).into_iter().filter(|(name, _)| !name.starts_with(DISCARDED));
-        let time_left = |(name, path): (String, PathBuf)| {
+        let copies = [(KEPT, KEEP), (INCOMPLETE, KEEP_INCOMPLETE)].into_iter().flat_map(|(directory, period)| {
+            entries(&self.0.dir.join(directory)).into_iter().map(move |(name, path)| (name, path, period))
+        });
+        let copies = copies.filter(|(name, ..)| !name.starts_with(DISCARDED));
+        let time_left = |(name, path, period): (String, PathBuf, Duration)| {
             let retired = fs::metadata(&path).and_then(|directory| directory.modified()).ok()?;
-            if let Ok(left) = (retired + KEEP).duration_since(now) {
+            if let Ok(left) = (retired + period).duration_since(now) {
                 return Some(left);
             }
             if may_be_last(&name) {
-                tracing::info!(volume = name, "the copy from before its move stays: there may be no other");
+                tracing::debug!(volume = name, "the copy that a move has left stays: there may be no other");
                 // If this fails, the next call only asks earlier.
                 let _ = File::open(&path).and_then(|directory| directory.set_modified(now));
-                return Some(KEEP);
+                return Some(period);
             }
             match discard(&path) {
                 Ok(()) => {
-                    tracing::info!(volume = name, "removing the copy from before its move");
+                    tracing::info!(volume = name, "removing the copy that a move has left");
                     self.notify();
                 }
-                Err(error) => tracing::warn!(volume = name, %error, "the copy from before its move stays"),
+                Err(error) => tracing::warn!(volume = name, %error, "the copy that a move has left stays"),
             }
             None
         };
@@ -246,7 +268,9 @@ impl Volumes {
 
     /// Removes discarded copies.
     pub fn sweep(&self) {
-        for (name, path) in [KEPT, INCOMING].into_iter().flat_map(|directory| entries(&self.0.dir.join(directory))) {
+        for (name, path) in
+            [KEPT, INCOMING, INCOMPLETE].into_iter().flat_map(|directory| entries(&self.0.dir.join(directory)))
+        {
             if name.starts_with(DISCARDED)
                 && let Err(error) = skep_tree::remove(&path)
             {
@@ -456,6 +480,20 @@ mod tests {
         assert_eq!(restart().expire_kept(late + KEEP * 2, |_| false), None);
         restart().sweep();
         assert!(restart().adopt(&moved()).is_err() && entries(&restart().0.dir.join(KEPT)).is_empty());
+    }
+
+    #[test]
+    fn the_copy_of_a_failed_move_stays_while_it_may_be_the_last_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = open(dir.path()).unwrap();
+        fs::create_dir(volumes.begin_incoming("data").unwrap().content).unwrap();
+        volumes.retain_incoming(&BTreeSet::new()).unwrap();
+        assert!(volumes.adopt(&moved()).is_err());
+        volumes.insert(volume("data")).unwrap();
+        for (days, may_be_last, copies) in [(0, false, 1), (1, true, 1), (2, false, 0)] {
+            volumes.expire_kept(SystemTime::now() + KEEP * days, |_| may_be_last);
+            assert_eq!(volumes.incomplete().len(), copies, "day {days}");
+        }
     }
 
     #[test]

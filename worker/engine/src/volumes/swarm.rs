@@ -53,6 +53,8 @@ pub struct VolumeInventory {
     pub kept: BTreeMap<String, UnixTime>,
     /// The anonymous volumes with data of ended tasks, each with the name of its service.
     pub left: BTreeMap<String, String>,
+    /// The volumes of which a failed move has left a copy.
+    pub incomplete: BTreeSet<String>,
 }
 
 /// The part of [`Volumes`] that is about the swarm. Its lock is never held during a call of the file system.
@@ -180,6 +182,7 @@ impl Volumes {
         records.retain(|record| claims.contains_key(&record.name) || !record.labels.contains_key(ANONYMOUS_LABEL));
         records.retain(|record| self.has_directory(record));
         records.sort_by_key(|record| !claims.contains_key(&record.name));
+        let incomplete = self.incomplete();
         let mut kept = self.kept();
         kept.retain(|name, _| self.find(name).is_err() || !claims.get(name).is_some_and(|claim| claim.named));
         // Read after the directories: a volume that is being removed is already listed here.
@@ -191,7 +194,7 @@ impl Volumes {
             backup: known.backups.get(&record.name).copied().unwrap_or_default(),
             record,
         });
-        VolumeInventory { present: present.collect(), removed, kept, left }
+        VolumeInventory { present: present.collect(), removed, kept, left, incomplete }
     }
 
     /// Removes the record of a volume whose directory is gone. Its schedule would create an empty one, and back that
