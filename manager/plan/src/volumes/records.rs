@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedVolumeId, ServiceId, VolumeId};
-use skep_proto::v1::{Mount, MountType, NodeFacts, Service, Task, Volume, VolumeKind};
+use skep_proto::v1::{Mount, MountType, MovePhase, NodeFacts, Service, Task, Volume, VolumeKind};
 use skep_state::{Difference, State};
 
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
@@ -208,6 +208,9 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
         (Reach::Node, _) => return,
         (Reach::Slot, Some(known)) if used.node_id == known.node_id() => return,
         (Reach::Slot, _) => (VolumeKind::Slot, slot_id(consumer.name(), used.slot, source)),
+        (Reach::Cluster, Some(known)) if known.kind() == VolumeKind::Named && used.node_id == known.node_id() => {
+            return release_slots(draft, consumer, used.slot, &known);
+        }
         (_, Some(known)) if known.kind() != VolumeKind::Slot => return,
         (Reach::Directory, _) => (VolumeKind::Directory, own_id(consumer.name(), source)),
         // Each service keeps its own data until the user chooses one of the copies.
@@ -227,6 +230,21 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
     draft.put_record(volume);
     if kind != VolumeKind::Named {
         forget_oldest(draft, &used.node_id);
+    }
+}
+
+/// An adopted copy belongs to the slot that uses it now. That slot does not return to its former copy, and the slots
+/// that had the adopted one do not return to it.
+fn release_slots(draft: &mut Draft<'_>, consumer: Consumer<'_>, slot: u64, volume: &Volume) {
+    let Some(adoption) = volume.last_move.as_ref().filter(|it| it.adopt && it.phase() == MovePhase::Done) else {
+        return;
+    };
+    let (view, own) = (draft.state.clone(), slot_id(consumer.name(), slot, volume.name()));
+    for other in view.volumes_with_prefix(volume.name()).take_while(|other| other.name() == volume.name()) {
+        let is_earlier = other.service() == Some(consumer.name()) && other.meta().created_ns < adoption.started_ns;
+        if is_earlier && (other.id == own) != (other.node_id == volume.node_id) {
+            draft.remove(other.id());
+        }
     }
 }
 
