@@ -38,7 +38,7 @@ const MINUTE_NS: i64 = 60 * NS_PER_SECOND;
 pub(crate) fn claims(assignments: &Assignments, containers: &[Arc<TaskContainer>]) -> Option<VolumeClaims> {
     let listed = assignments.node()?.volumes.iter();
     let mut claims: VolumeClaims = listed.map(|claim| (claim.name.clone(), claim.clone())).collect();
-    // Managers have no objects for the volumes of global services.
+    // Managers have no objects for the volumes of global jobs, nor for names that depend on the node.
     let mounts = containers.iter().flat_map(|task| &task.container.spec).flat_map(|spec| &spec.mounts);
     for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume && !mount.source.is_empty()) {
         let unlisted = || VolumeClaim { name: mount.source.clone(), ..VolumeClaim::default() };

@@ -11,7 +11,7 @@ use skep_state::State;
 use super::finding::{Finding, FindingId, Findings, explained};
 use super::nodes::{Danger, NodeCauses};
 use super::subjects;
-use crate::volumes::{VolumeProblem, divided, left_behind, problems};
+use crate::volumes::{VolumeProblem, divided, is_of_global, left_behind, problems};
 
 /// A move that has switched can only go forward, and the users of the volume wait. Its target confirms within a second.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +56,7 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
         findings
             .add(Finding::new(&subjects::volume(state, &name), ConditionKind::AtRisk, text.message).hint(text.hint));
     }
-    for volume in state.volumes() {
+    for volume in state.volumes().filter(|volume| !is_of_global(volume)) {
         let Some(node) = state.node(NodeId::new(&volume.node_id)) else { continue };
         let mut obstacle = nodes.obstacle(node.id());
         // Directories and the copies of single services are described by the conditions of their services.

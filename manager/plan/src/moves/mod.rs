@@ -111,7 +111,9 @@ fn complete_drain(draft: &mut Draft<'_>, done: &VolumeMove) {
     let is_open = |record: &VolumeMove| record.drain_id == done.drain_id && record.phase() != MovePhase::Done;
     let has_arrived = |volume: &Arc<Volume>| {
         let moved_ns = volume.moving.as_ref().or(volume.last_move.as_ref()).map_or(0, |record| record.checked_ns);
-        !volume.services.is_empty() && volume.meta().created_ns.max(moved_ns) > done.started_ns
+        !volume.services.is_empty()
+            && !volumes::is_of_global(volume)
+            && volume.meta().created_ns.max(moved_ns) > done.started_ns
     };
     let has_new_data = draft.state.volumes_of_node(NodeId::new(&done.source_node_id)).any(has_arrived);
     if !records.into_iter().any(is_open) && !has_new_data {

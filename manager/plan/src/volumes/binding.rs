@@ -1,14 +1,15 @@
 //! What the mounts of a service mean for the place of its tasks.
 
 use std::cell::Cell;
+use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
 
 use skep_common::labels::VOLUME_SHARED;
 use skep_common::template::{self, Field};
-use skep_proto::id::VolumeId;
+use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::v1::service_spec::Mode;
-use skep_proto::v1::{ContainerSpec, Mount, MountType, Service, ServiceSpec, Volume};
+use skep_proto::v1::{ContainerSpec, Mount, MountType, Service, ServiceSpec, Task, Volume};
 use skep_state::State;
 
 use super::reports;
@@ -146,6 +147,12 @@ impl<'a> Consumer<'a> {
         })
     }
 
+    /// The id of the object for the volume of a global service on a node. `None`: the binding has no such object.
+    pub(super) fn global_id(self, binding: &Binding, node_id: &NodeId) -> Option<String> {
+        let has_object = binding.reach == Reach::Node && !self.spec.is_job() && !binding.source.contains("{{");
+        has_object.then(|| slot_id(self.name(), node_id, &binding.source))
+    }
+
     /// The object that has the node of a binding.
     pub(crate) fn volume(self, state: &State, binding: &Binding, slot: u64) -> Option<Arc<Volume>> {
         let own = || state.volume(VolumeId::new(&own_id(self.name(), &binding.source)));
@@ -181,12 +188,25 @@ pub(crate) fn reads_node_files(spec: &ServiceSpec) -> bool {
     Consumer { id: "", spec }.read_paths().next().is_some()
 }
 
+/// Whether a volume is that of a global service on one node. It keeps no task from another node.
+pub(crate) fn is_of_global(volume: &Volume) -> bool {
+    volume.service().is_some_and(|service| volume.id == slot_id(service, &volume.node_id, volume.name()))
+}
+
+/// Whether a volume is that of the slot of a task. `service`: the name of the task's service.
+pub(super) fn is_of_slot(volume: &Volume, service: &str, task: &Task) -> bool {
+    match task.slot {
+        0 => volume.id == slot_id(service, &task.node_id, volume.name()),
+        slot => volume.id == slot_id(service, slot, volume.name()),
+    }
+}
+
 /// The id of a service's directory, or of its own copy of a volume. No name of a volume has a colon.
 pub(super) fn own_id(service: &str, source: &str) -> String {
     format!("{service}:{source}")
 }
 
-/// The id of the volume of one slot.
-pub(super) fn slot_id(service: &str, slot: u64, source: &str) -> String {
+/// The id of the volume of one slot: a number, or for a global service the id of a node.
+pub(super) fn slot_id(service: &str, slot: impl Display, source: &str) -> String {
     format!("{service}.{slot}:{source}")
 }

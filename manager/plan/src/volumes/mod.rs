@@ -43,7 +43,7 @@ use skep_common::template;
 use skep_proto::v1::{MountType, Task, TaskState, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
-pub(crate) use binding::{Reach, follows_data, has_numbered_volumes, reads_node_files};
+pub(crate) use binding::{Reach, follows_data, has_numbered_volumes, is_of_global, reads_node_files};
 pub use check::{Finding, Findings, check};
 pub(crate) use claims::{affected_nodes, claims};
 pub(crate) use explain::{utc, way_out};
@@ -88,8 +88,7 @@ fn tasks_with<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
         };
         let kind = if volume.kind() == VolumeKind::Directory { MountType::Bind } else { MountType::Volume };
         volume.service().is_none_or(|name| name == service_name)
-            && (volume.kind() != VolumeKind::Slot
-                || volume.id == binding::slot_id(service_name, task.slot, volume.name()))
+            && (volume.kind() != VolumeKind::Slot || binding::is_of_slot(volume, service_name, task))
             && spec.container().mounts.iter().any(|mount| mount.r#type() == kind && is_source(&mount.source))
     };
     state.tasks_of_node(volume.node_id()).filter(mounts).collect()

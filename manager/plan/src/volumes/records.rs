@@ -176,7 +176,9 @@ fn uses(state: &State, service: &Service, part: &Dirty) -> Vec<DataUse> {
     stored.sort_by_key(|used| (!state.tasks_of_slot(service.id(), used.slot).any(|task| task.in_service()), used.slot));
     found.extend(stored);
     let mut seen = BTreeSet::new();
-    found.retain(|used| seen.insert((used.slot, used.binding.source.clone())));
+    found.retain(|used| {
+        seen.insert((used.slot, service.is_global().then(|| used.node_id.clone()), used.binding.source.clone()))
+    });
     found
 }
 
@@ -205,7 +207,10 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
     let (state, source) = (&draft.state, &used.binding.source);
     let known = consumer.volume(state, &used.binding, used.slot);
     let (kind, id) = match (used.binding.reach, known) {
-        (Reach::Node, _) => return,
+        (Reach::Node, _) => match consumer.global_id(&used.binding, &used.node_id) {
+            Some(id) if state.volume(VolumeId::new(&id)).is_none() => (VolumeKind::Slot, id),
+            _ => return,
+        },
         (Reach::Slot, Some(known)) if used.node_id == known.node_id() => return,
         (Reach::Slot, _) => (VolumeKind::Slot, slot_id(consumer.name(), used.slot, source)),
         (Reach::Cluster, Some(known)) if known.kind() == VolumeKind::Named && used.node_id == known.node_id() => {

@@ -54,7 +54,16 @@ impl Site {
         let (Some(service), Some(spec)) = (state.service(task.service_id()), state.spec_of(task)) else {
             return Self::Anywhere;
         };
-        Self::search(state, mounters, Consumer::of(&service), spec.container(), task.slot, inputs)
+        let consumer = Consumer::of(&service);
+        for binding in consumer.bindings(spec.container(), task.slot) {
+            let Some(id) = task.node_id().and_then(|node_id| consumer.global_id(&binding, node_id)) else { continue };
+            let volume = state.volume(VolumeId::new(&id));
+            inputs.extend([SiteInput::Volume(id), SiteInput::Copies(binding.source)]);
+            if let Some(volume) = volume.filter(|it| is_lost(state, it) || mismatch(state, it).is_some()) {
+                return Self::Blocked(explain::missing(state, &volume, &Holders::new()));
+            }
+        }
+        Self::search(state, mounters, consumer, spec.container(), task.slot, inputs)
     }
 
     /// The site of a task in a slot. `container`: that of the task.

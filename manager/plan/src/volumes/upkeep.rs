@@ -6,6 +6,7 @@ use skep_proto::id::{ServiceId, VolumeId};
 use skep_proto::v1::{NodeVolumes, Task, TaskState, Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
 
+use super::binding::is_of_global;
 use super::mounters::{Mounter, Mounters};
 use super::reports::{copy_on, is_absent, is_lost, kept_on, read_report};
 use super::{stamps, tasks_with};
@@ -60,7 +61,7 @@ fn has_ended(state: &State, volume: &Volume, copy: Option<&VolumeFacts>) -> bool
         };
         !tasks.is_empty() && tasks.iter().all(|task| task.observed() == TaskState::Rejected || was_withdrawn(task))
     };
-    if copy.is_some_and(|copy| copy.shared) {
+    if copy.is_some_and(|copy| copy.shared) || is_of_global(volume) && state.node(volume.node_id()).is_none() {
         return true;
     }
     let is_unused = || !volume.has_data && is_absent(state, volume) && was_never_used();

@@ -8,7 +8,7 @@ use skep_proto::id::{OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::{Action, Task, Volume, VolumeFacts, VolumeKind, VolumeState, VolumeView};
 use skep_state::State;
 
-use super::binding::{Reach, slot_id};
+use super::binding::{Reach, is_of_slot};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
 use super::reports::{self, copy_on, is_absent, read_report};
@@ -133,7 +133,7 @@ fn is_surplus(state: &State, volume: &Volume) -> bool {
     let service = volume.service().filter(|_| volume.kind() == VolumeKind::Slot);
     service.and_then(|name| state.service_named(name)).is_some_and(|service| {
         let mut tasks = state.tasks_of_service(service.id()).filter(|task| task.in_service());
-        !tasks.any(|task| slot_id(service.name(), task.slot, volume.name()) == volume.id)
+        !tasks.any(|task| is_of_slot(volume, service.name(), task))
     })
 }
 
