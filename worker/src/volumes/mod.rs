@@ -21,6 +21,8 @@ use sizes::Sizes;
 
 /// Time between two checks whether the directories of claimed volumes are still there.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The same without claims, when only the free space can change unnoticed.
+const SPACE_INTERVAL: Duration = Duration::from_secs(60);
 /// Size limit of a report in bytes. It is enough for some thousand volumes.
 const MAX_REPORT_BYTES: usize = 350 << 10;
 /// The most copies from before moves in a report, and the most incomplete ones. Each take at most a fifth of it.
@@ -101,11 +103,16 @@ async fn follow(
     inventories: &watch::Sender<Arc<VolumeInventory>>,
     mut sizes: watch::Receiver<Sizes>,
 ) {
+    let mut free_bytes: Option<u64> = None;
     let mut changes = volumes.changes();
     loop {
         let change = *changes.borrow_and_update();
         let Ok(inventory) = volumes.inventory().await else { return };
-        let described = describe(&inventory, &sizes.borrow_and_update());
+        // Each new value is a log entry.
+        if free_bytes.zip(inventory.free_bytes).is_none_or(|(reported, now)| reported.abs_diff(now) > reported / 10) {
+            free_bytes = inventory.free_bytes;
+        }
+        let described = NodeVolumes { free_bytes, ..describe(&inventory, &sizes.borrow_and_update()) };
         facts.update(|facts| facts.volumes = Some(described));
         let claims = volumes.claims().unwrap_or_default();
         apply_plans(volumes, &inventory, &claims).await;
@@ -119,7 +126,7 @@ async fn follow(
             () = confirm => {}
             _ = changes.changed() => {}
             _ = sizes.changed() => {}
-            () = tokio::time::sleep(CHECK_INTERVAL), if !claims.is_empty() => {}
+            () = tokio::time::sleep(if claims.is_empty() { SPACE_INTERVAL } else { CHECK_INTERVAL }) => {}
         }
     }
 }

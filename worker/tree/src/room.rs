@@ -16,15 +16,24 @@ pub fn check(file: impl AsFd, bytes: u64) -> io::Result<()> {
     judge(&fstatvfs(file)?, bytes)
 }
 
+/// How many bytes may still be written to the disk of `file`. `None`: the disk fails.
+pub fn spare_bytes(file: impl AsFd) -> Option<u64> {
+    let (free, floor) = free_and_floor(&fstatvfs(file).ok()?);
+    Some(free.saturating_sub(floor))
+}
+
+/// In bytes, without the blocks for root, which most databases can't use.
+fn free_and_floor(disk: &StatVfs) -> (u64, u64) {
+    let unit = disk.f_frsize;
+    (disk.f_bavail.saturating_mul(unit), MIN_FREE_BYTES.min(disk.f_blocks.saturating_mul(unit) / 10))
+}
+
 fn judge(disk: &StatVfs, bytes: u64) -> io::Result<()> {
     if disk.f_ffree < MIN_FREE_INODES.min(disk.f_files / 10) {
         let why = format!("the last {} inodes of the disk are kept for the node and its containers", disk.f_ffree);
         return Err(io::Error::new(io::ErrorKind::StorageFull, why));
     }
-    let unit = disk.f_frsize;
-    let floor = MIN_FREE_BYTES.min(disk.f_blocks.saturating_mul(unit) / 10);
-    // Without the blocks for root, which most databases can't use.
-    let free = disk.f_bavail.saturating_mul(unit);
+    let (free, floor) = free_and_floor(disk);
     if bytes.saturating_add(floor) <= free {
         return Ok(());
     }

@@ -15,7 +15,7 @@ use skep_state::State;
 
 use super::MoveError;
 use super::group::VolumeGroup;
-use super::records::{MAX_MOVES, node_name};
+use super::records::{MAX_MOVES, active, node_name};
 use super::request::{for_group, is_being_emptied, new_record, put, require_usable, running_move};
 use super::views::shortfall;
 use crate::facts::hindrance;
@@ -149,11 +149,18 @@ impl<'a> DrainPlan<'a> {
             return Err(first_line(&MoveError::TooManyMoves(node.name().to_owned())));
         }
         let record = for_group(state, group, new_record("", node, now)).map_err(|error| first_line(&error))?;
-        // A node with a full disk or with other data under a name would refuse. It is the last choice, and then says
-        // why.
+        let mut earlier: Vec<&VolumeMove> = active(state).into_values().map(|running| running.record).collect();
+        earlier.extend(self.moves.iter().map(|(_, planned)| planned).filter(|planned| planned.id.is_empty()));
+        let has_space = |other: &Node| {
+            let arriving = earlier.iter().copied().filter(|it| it.target_node_id == other.id && !it.adopt);
+            let bytes =
+                arriving.map(|it| moved_bytes(state, it)).fold(moved_bytes(state, &record), u64::saturating_add);
+            volumes::free_bytes(state, &other.id).is_none_or(|free| bytes <= free)
+        };
+        // A node without space or with other data under a name would refuse. It is the last choice, and then says why.
         let is_good = |other: &Node| {
             let mut copies = group.volumes.keys().filter_map(|name| volumes::copy_on(state, &other.id, name));
-            hindrance(state, other.id()).is_none() && copies.all(|copy| copy.size_bytes == Some(0))
+            hindrance(state, other.id()).is_none() && has_space(other) && copies.all(|copy| copy.size_bytes == Some(0))
         };
         let can_receive = |other: &Node| {
             stays(other, node, others) && !is_being_emptied(state, other) && require_usable(state, other).is_ok()
@@ -202,6 +209,12 @@ struct Stranded(String);
 
 fn first_line(error: &MoveError) -> Stranded {
     Stranded(error.to_string().lines().next().unwrap_or_default().to_owned())
+}
+
+/// The size of the volumes of a move, as far as their source has measured them.
+fn moved_bytes(state: &State, record: &VolumeMove) -> u64 {
+    let size = |name: &String| volumes::copy_on(state, &record.source_node_id, name)?.size_bytes;
+    record.volumes.iter().filter_map(size).fold(0, u64::saturating_add)
 }
 
 /// Whether another node is not drained.

@@ -51,7 +51,7 @@ pub(crate) use mounters::Mounters;
 pub(crate) use records::{DirtyVolumes, record_task, run};
 pub use reports::copies;
 use reports::is_lost;
-pub(crate) use reports::{copy_on, is_absent, keepers, kept_on};
+pub(crate) use reports::{copy_on, free_bytes, is_absent, keepers, kept_on};
 pub(crate) use site::{FirstPlacement, Site, awaits_reports, is_tied};
 pub(crate) use site_inputs::{SiteInput, changed_inputs};
 pub(crate) use stamps::mismatch;

@@ -27,6 +27,11 @@ pub(crate) fn keepers(state: &State, name: &str) -> impl Iterator<Item = (Arc<No
     node_ids.filter_map(move |id| state.node(id).zip(kept_on(state, id.as_str(), name)))
 }
 
+/// How many bytes moves may still write to a node. `None`: it has not reported that.
+pub(crate) fn free_bytes(state: &State, node_id: &str) -> Option<u64> {
+    read_report(state, node_id, |report| report.free_bytes)?
+}
+
 /// Reads the volumes that a node has reported. `None`: it has reported none yet, or is too old to do that.
 pub(super) fn read_report<T>(state: &State, node_id: &str, read: impl FnOnce(&NodeVolumes) -> T) -> Option<T> {
     state.node_facts(skep_proto::id::NodeFactsId::new(node_id))?.volumes.as_ref().map(read)

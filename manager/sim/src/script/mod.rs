@@ -118,6 +118,8 @@ pub enum MachineEvent {
     Reboot,
     /// It restarts without its volumes.
     LoseVolumes,
+    /// From now on it reports space for only one more volume.
+    ShrinkDisk,
     /// Its disk is saved.
     Snapshot,
     /// It restarts with the last snapshot of its disk.

@@ -16,6 +16,7 @@ pub(crate) type Content = BTreeMap<usize, u32>;
 pub(crate) struct Disk {
     pub(super) serial_number: u64,
     pub(crate) is_full: bool,
+    pub(super) free_bytes: Option<u64>,
     pub(crate) volumes: BTreeMap<String, VolumeCopy>,
     /// The volumes that no container may mount until their move has ended.
     pub(super) frozen: BTreeSet<String>,
@@ -127,6 +128,7 @@ impl Disk {
             present: self.volumes.iter().map(|(name, volume)| (name.clone(), facts(volume))).collect(),
             kept: self.kept.iter().map(|(name, volume)| (name.clone(), volume.changed.as_ns())).collect(),
             incomplete: self.incomplete.iter().cloned().collect(),
+            free_bytes: self.free_bytes,
             ..NodeVolumes::default()
         }
     }

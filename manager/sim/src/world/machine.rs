@@ -71,6 +71,7 @@ impl NodeMachine {
                 self.disk.volumes.clear();
                 self.disk.frozen.clear();
             }
+            MachineEvent::ShrinkDisk => self.disk.free_bytes = Some(1 << 20),
             MachineEvent::Snapshot => self.snapshot = Some(self.disk.clone()),
             MachineEvent::Reset => {
                 let Some(snapshot) = self.snapshot.clone() else { return };

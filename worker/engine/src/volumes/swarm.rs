@@ -2,6 +2,7 @@
 //! the managers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +56,8 @@ pub struct VolumeInventory {
     pub left: BTreeMap<String, String>,
     /// The volumes of which a failed move has left a copy.
     pub incomplete: BTreeSet<String>,
+    /// What a move may still write. `None`: the disk fails.
+    pub free_bytes: Option<u64>,
 }
 
 /// The part of [`Volumes`] that is about the swarm. Its lock is never held during a call of the file system.
@@ -182,6 +185,7 @@ impl Volumes {
         records.retain(|record| claims.contains_key(&record.name) || !record.labels.contains_key(ANONYMOUS_LABEL));
         records.retain(|record| self.has_directory(record));
         records.sort_by_key(|record| !claims.contains_key(&record.name));
+        let free_bytes = File::open(&self.0.dir).ok().and_then(skep_tree::spare_bytes);
         let incomplete = self.incomplete();
         let mut kept = self.kept();
         kept.retain(|name, _| self.find(name).is_err() || !claims.get(name).is_some_and(|claim| claim.named));
@@ -194,7 +198,7 @@ impl Volumes {
             backup: known.backups.get(&record.name).copied().unwrap_or_default(),
             record,
         });
-        VolumeInventory { present: present.collect(), removed, kept, left, incomplete }
+        VolumeInventory { present: present.collect(), removed, kept, left, incomplete, free_bytes }
     }
 
     /// Removes the record of a volume whose directory is gone. Its schedule would create an empty one, and back that

@@ -22,6 +22,8 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             partial: false,
             kept: [(error(), i64::MAX)].into(),
             left: [(error(), error())].into(),
+            incomplete: vec![error()],
+            free_bytes: Some(u64::MAX),
         }),
         ..NodeFacts::default()
     };
