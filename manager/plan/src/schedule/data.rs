@@ -12,6 +12,7 @@ use skep_state::State;
 
 use super::group::Group;
 use super::{Candidates, explain};
+use crate::constraint::spread_value;
 use crate::round::draft::Draft;
 use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
 
@@ -124,11 +125,23 @@ impl Candidates {
         // A node that lacks the source of a bind mount would reject the next task, too.
         let rejected = view.failed_tasks(group.service_id).filter(|task| task.observed() == TaskState::Rejected);
         let rejecting: Vec<usize> = rejected.filter_map(|task| table.index_of_task(task)).collect();
+        // For each preference: the values of a node up to that one.
+        let branches = |at: usize| -> Vec<Vec<&str>> {
+            let values: Vec<&str> = first.spread.iter().map(|label| spread_value(table.node(at), label)).collect();
+            (1..=values.len()).map(|depth| values[..depth].to_vec()).collect()
+        };
+        let mut tasks: BTreeMap<Vec<&str>, u32> = BTreeMap::new();
+        for at in 0..table.len() {
+            for branch in branches(at) {
+                *tasks.entry(branch).or_default() += table.rank(at, false).tasks_of_service;
+            }
+        }
         let suitable = first.nodes.iter().filter_map(|id| table.index_of(id));
         let best = suitable.filter(|at| table.refusal(*at, group, full).is_none()).min_by_key(|at| {
             let is_preferred = first.preferred.as_deref() == Some(table.node(*at).id());
             let has_room = table.refusal(*at, &all, full).is_none();
-            (failing.contains(at), rejecting.contains(at), !is_preferred, !has_room, table.rank(*at, false))
+            let spread: Vec<_> = branches(*at).iter().map(|branch| tasks.get(branch).copied()).collect();
+            (failing.contains(at), rejecting.contains(at), !is_preferred, !has_room, spread, table.rank(*at, false))
         });
         best.map(|at| table.node(at).id().to_owned())
     }

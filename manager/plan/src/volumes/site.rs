@@ -38,6 +38,8 @@ pub(crate) struct FirstPlacement {
     pub(crate) nodes: Vec<OwnedNodeId>,
     /// The node that is most likely to have the files.
     pub(crate) preferred: Option<OwnedNodeId>,
+    /// The placement preferences of all these services, those of the task first.
+    pub(crate) spread: Vec<String>,
     /// What one task of each service reserves.
     pub(crate) reserved: Resources,
 }
@@ -347,7 +349,9 @@ impl<'a> SiteSearch<'a, '_> {
                     reserved.nano_cpus = reserved.nano_cpus.saturating_add(one.nano_cpus);
                     reserved.memory_bytes = reserved.memory_bytes.saturating_add(one.memory_bytes);
                 }
-                Site::First(FirstPlacement { nodes, preferred: self.preferred, reserved })
+                let placements = self.members.iter().map(|(member, ..)| member.spec.task().placement());
+                let spread = placements.flat_map(|placement| placement.spread.iter().cloned()).collect();
+                Site::First(FirstPlacement { nodes, preferred: self.preferred, spread, reserved })
             }
         }
     }

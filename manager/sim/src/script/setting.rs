@@ -42,6 +42,8 @@ pub enum Setting {
     Network,
     /// `on=labelled`, `on=n2`, `on=any`
     Constraint(Option<String>),
+    /// `spread=labelled`: as many tasks on the nodes with that label as on the others
+    SpreadByLabel,
     /// `max-replicas=1`
     MaxReplicas(u64),
     /// `order=start-first`, `order=stop-first`
@@ -116,6 +118,7 @@ impl FromStr for Setting {
             ("on", "any") => Self::Constraint(None),
             ("on", NODE_LABEL) => Self::Constraint(Some(format!("node.labels.{NODE_LABEL}==yes"))),
             ("on", node) => Self::Constraint(Some(format!("node.hostname=={node}"))),
+            ("spread", NODE_LABEL) => Self::SpreadByLabel,
             ("max-replicas", count) => Self::MaxReplicas(parse(count)?),
             ("order", "start-first") => Self::Order(UpdateOrder::StartFirst),
             ("order", "stop-first") => Self::Order(UpdateOrder::StopFirst),
@@ -157,6 +160,9 @@ impl Setting {
                 task.networks = vec![NetworkAttachmentConfig { target: NETWORK.into(), ..Default::default() }];
             }
             Self::Constraint(text) => task.placement.get_or_insert_default().constraints = Vec::from_iter(text),
+            Self::SpreadByLabel => {
+                task.placement.get_or_insert_default().spread = vec![format!("node.labels.{NODE_LABEL}")]
+            }
             Self::MaxReplicas(count) => task.placement.get_or_insert_default().max_replicas = count,
             Self::Order(order) => spec.update.get_or_insert(update).set_order(order),
             Self::Parallelism(count) => spec.update.get_or_insert(update).parallelism = count,
