@@ -34,7 +34,7 @@ pub enum Setting {
     Mode(Mode),
     /// `memory=30`: reserves so many percent of a node.
     Memory(i64),
-    /// `volume=data`, `volume=shard-{{.Task.Slot}}`, or `reads=/site` for a read-only directory
+    /// `volume=data`, `volume=shard-{{.Task.Slot}}`, `volume=` (anonymous), or `reads=/site` (a read-only directory)
     Mount(MountType, String),
     /// `port=ingress`, `port=host`. All services want the same port of a host.
     Port(PublishMode),

@@ -73,6 +73,12 @@ impl TaskRunner {
         if let Some((at, end)) = self.pid.and_then(|pid| host.processes[pid].end) {
             self.lifecycle.exited(exit(at, end));
             self.pid = None;
+            if self.workload.has_anonymous_volume {
+                host.disk.left.insert(
+                    format!("{}-{}", self.workload.service, host.disk.left.len() + 1),
+                    self.workload.service.clone(),
+                );
+            }
             host.disk.advance_stamps(host.claims, self.workload.volume.as_deref(), host.now);
         }
         let command = self.lifecycle.next();

@@ -26,6 +26,8 @@ pub(crate) struct Disk {
     pub(super) incomplete: BTreeSet<String>,
     /// The copies that moves from this machine have left behind.
     pub(super) kept: BTreeMap<String, VolumeCopy>,
+    /// The anonymous volumes of ended processes, each with the name of its service.
+    pub(super) left: BTreeMap<String, String>,
     /// When the download of each image ends, or has ended.
     pub(super) images: BTreeMap<String, UnixTime>,
 }
@@ -129,6 +131,7 @@ impl Disk {
             kept: self.kept.iter().map(|(name, volume)| (name.clone(), volume.changed.as_ns())).collect(),
             incomplete: self.incomplete.iter().cloned().collect(),
             free_bytes: self.free_bytes,
+            left: self.left.clone(),
             ..NodeVolumes::default()
         }
     }

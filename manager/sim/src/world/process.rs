@@ -60,6 +60,7 @@ pub(crate) struct Workload {
     pub(crate) service: String,
     pub(crate) program: Behaviour,
     pub(crate) volume: Option<String>,
+    pub(super) has_anonymous_volume: bool,
 }
 
 #[derive(Debug)]
@@ -102,11 +103,14 @@ impl Workload {
     pub(super) fn new(task: &Task, assignment: &TaskAssignment) -> Self {
         let spec = assignment.spec.clone().unwrap_or_default();
         let volume = spec.container().mounts.iter().find(|mount| mount.r#type() == MountType::Volume);
+        let has_anonymous_volume = volume.is_some_and(|mount| mount.source.is_empty());
+        let volume = volume.filter(|_| !has_anonymous_volume);
         Self {
             task: task.clone(),
             service: assignment.service_name.clone(),
             program: Behaviour::of(&spec.container().image).unwrap_or_default(),
             volume: volume.map(|mount| mount.source.replace("{{.Task.Slot}}", &task.slot.to_string())),
+            has_anonymous_volume,
             spec,
         }
     }
