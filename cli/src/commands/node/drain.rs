@@ -11,6 +11,7 @@ use skep_common::Hinted;
 use skep_model::docker::{Node, NodeSpecAvailabilityEnum as Availability, NodeState, TaskState};
 use skep_model::moves::DrainOutlook;
 use skep_model::swarm::DrainQuery;
+use skep_model::task::Task;
 
 use crate::ui::moves::{named, persistently, wait_for_services, watch};
 use crate::ui::output::{error_text, join_errors, line, note};
@@ -22,6 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a task without another node may go on before it is clear that the managers keep it.
 const KEPT_TIMEOUT: Duration = Duration::from_secs(15);
+/// While no task leaves a node, the reasons are read at this interval.
+const REASONS_INTERVAL: Duration = Duration::from_secs(5);
 /// The states of a task that has a container, or is about to get one.
 const ACTIVE: [TaskState; 6] = [
     TaskState::ASSIGNED,
@@ -149,8 +152,25 @@ fn consent(args: &Args, nodes: &[DrainedNode<'_>]) -> Result<(bool, Vec<String>)
     Ok((move_volumes, left_down))
 }
 
+/// Why a task is still on its drained node. `all` includes the tasks of its service.
+fn reason_to_stay(task: &Task, all: &[Task]) -> String {
+    let name = task.name.rsplit_once('.').map_or(task.name.as_str(), |(slot, _)| slot);
+    let is_wanted = |task: &Task| matches!(task.desired_state, TaskState::READY | TaskState::RUNNING);
+    let in_slot = all.iter().filter(|it| it.service_id == task.service_id && it.slot == task.slot && it.id != task.id);
+    let failed = in_slot.clone().filter(|it| it.created_at > task.created_at && !it.status.err.is_empty());
+    match (in_slot.clone().find(|it| is_wanted(it)), failed.max_by_key(|it| it.created_at.clone())) {
+        _ if !is_wanted(task) || task.slot == 0 => format!("{name} is stopping"),
+        (Some(_), Some(failed)) => format!("{name} waits for its successor: {}", failed.status.err),
+        (Some(next), None) if next.status.state != TaskState::READY => {
+            format!("{name} waits for its successor, which is {}", next.status.state)
+        }
+        _ => format!("{name} waits until other tasks of its service are replaced and ready"),
+    }
+}
+
 async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> Result<()> {
     let (mut shown, mut since, of_node) = (None, Instant::now(), Filters::by("node", node));
+    let (mut reasons, mut explained_at) = (BTreeSet::new(), since);
     loop {
         let current = persistently(|| client.nodes().get(node)).await?;
         let availability = current.availability();
@@ -178,6 +198,17 @@ async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> 
         if current.state() == NodeState::DOWN {
             let message = format!("node {node} is down, so it is not known whether its tasks have ended");
             bail!(Hinted::new(message, "they end when it is back"));
+        }
+        if since.max(explained_at).elapsed() > REASONS_INTERVAL {
+            let services: BTreeSet<&str> = tasks.iter().map(|task| task.service_id.as_str()).collect();
+            let of_services = services.into_iter().fold(Filters::default(), |all, id| all.with("service", id));
+            // A service may have been removed meanwhile.
+            if let Ok(all) = client.tasks().list(&of_services).await {
+                let latest: BTreeSet<String> = tasks.iter().map(|task| reason_to_stay(task, &all)).collect();
+                latest.difference(&reasons).for_each(|reason| note(format!("{node}: {reason}")));
+                reasons = latest;
+            }
+            explained_at = Instant::now();
         }
         let is_stranded =
             |name: &str| name.rsplit_once('.').is_some_and(|(slot, _)| left_down.iter().any(|one| one == slot));

@@ -2,7 +2,7 @@
 //! only when its successor has a node, its addresses and the image.
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, ServiceSpec, Task, UpdateOrder};
+use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, ServiceSpec, Task, UpdateOrder, Wait};
 
 use super::budget::{SlotBudget, failure, is_available};
 use super::effects::NewTask;
@@ -151,15 +151,21 @@ fn without_room<'a>(
         _ if starts_first && intent.order == ReplacementOrder::StopFirst => {
             SlotStep::Create(successor(target, old, intent))
         }
-        ReplacementCause::Update if awaits_other_order(target, new) && budget.is_idle() => {
+        // As in Docker, a drain empties its node, unless the service itself asks for start-first.
+        ReplacementCause::Eviction
+            if intent.order == ReplacementOrder::StopFirst || !asks_to_start_first(target.service) =>
+        {
+            if budget.try_out(ReplacementOrder::StopFirst) { SlotStep::Stop(old, EVICTED) } else { SlotStep::Wait }
+        }
+        // An evicted task can pass on its addresses, but not its node.
+        ReplacementCause::Eviction if new.wait() != Wait::Address => SlotStep::Wait,
+        ReplacementCause::Update | ReplacementCause::Eviction
+            if awaits_other_order(target, new) && budget.is_idle() =>
+        {
             match schedule::opens_soon(target.state, new) {
                 true => SlotStep::Poll,
                 false => SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
             }
-        }
-        // As in Docker, a drain empties its node, unless the service itself asks for start-first.
-        ReplacementCause::Eviction if !(starts_first && asks_to_start_first(target.service)) => {
-            if budget.try_out(ReplacementOrder::StopFirst) { SlotStep::Stop(old, EVICTED) } else { SlotStep::Wait }
         }
         _ => SlotStep::Wait,
     }
@@ -169,7 +175,7 @@ fn asks_to_start_first(service: &Service) -> bool {
     rollout::config(service).order() == UpdateOrder::StartFirst
 }
 
-/// Whether the blocked successor of a start-first update is about to give up that order.
+/// Whether the blocked successor of a start-first task is about to give up that order.
 pub(super) fn awaits_other_order(target: &Target<'_>, new: &Task) -> bool {
     new.is_blocked()
         && new.is_held()
