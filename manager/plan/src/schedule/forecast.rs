@@ -42,7 +42,7 @@ pub(crate) fn opens_soon(view: &State, task: &Task) -> bool {
 
 /// Why no node suits a service, in the words of the scheduler.
 pub(crate) fn why_no_node(view: &State, service: &Service) -> String {
-    let task = next_task(service, 1);
+    let task = next_task(view, service, 1);
     let why = group_of(view, &task).map(|group| explain::unbound(&NodeTable::of(view), &group, &[]));
     explain::no_suitable_node(&why.unwrap_or_default())
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use skep_proto::PublishedPort;
 use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, ServiceId};
-use skep_proto::v1::{Placement, PortConfig, Resources, Service, Task, TaskSpec};
+use skep_proto::v1::{Meta, Placement, PortConfig, Resources, Service, Task, TaskSpec};
 use skep_state::State;
 
 use crate::allocate::{Pools, host_ports};
@@ -154,12 +154,17 @@ fn former_placement(view: &State, task: &Task) -> Option<Placement> {
 
 /// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other
 /// one.
-pub(super) fn next_task(service: &Service, slot: u64) -> Task {
+pub(super) fn next_task(view: &State, service: &Service, slot: u64) -> Task {
+    // A rollout with another placement may wait for the very move that is being checked.
+    let may_await_move = crate::volumes::follows_data(service.spec()) && !service.former_placements.is_empty();
+    let kept = crate::orchestrate::kept_task(view, service, slot).filter(|_| !may_await_move);
     Task {
         service_id: service.id.clone(),
-        spec_version: service.spec_version,
+        meta: Some(Meta { created_ns: i64::MAX, ..Meta::default() }),
+        replaces: kept.map(|_| Box::default()),
+        spec_version: kept.map_or(service.spec_version, |task| task.spec_version),
         slot,
-        host_ports: host_ports::in_spec(service).cloned().collect(),
+        host_ports: kept.map_or_else(|| host_ports::in_spec(service).cloned().collect(), |it| it.host_ports.clone()),
         ..Task::default()
     }
 }

@@ -13,6 +13,7 @@ use skep_state::State;
 
 use super::group::{Group, group_of};
 use super::table::NodeTable;
+use super::vacancies::booked_table;
 use crate::constraint::spread_value;
 
 /// Maximum number of tasks that one request relocates because of the load of nodes. The search for each looks at all
@@ -83,7 +84,7 @@ pub(crate) fn relocations_of_all<'v>(
 
 impl<'v> NodeLoads<'v> {
     fn of(view: &'v State) -> Self {
-        let table = NodeTable::of(view);
+        let table = booked_table(view, &[]);
         Self { view, leaving: vec![0; table.len()], table }
     }
 

@@ -31,11 +31,7 @@ pub(crate) struct NoVacancy {
 impl<'v> Vacancies<'v> {
     /// The room that moves and restarts keep counts as taken, unless it is for one of the slots `own`.
     pub(crate) fn of(view: &'v State, own: &[(&Service, u64)]) -> Self {
-        let mut table = NodeTable::of(view);
-        let mut bookings = bookings_of_moves(view, own);
-        bookings.extend(bookings_of_restarts(view, own));
-        table.set_bookings(view, &bookings);
-        Self { view, table }
+        Self { view, table: booked_table(view, own) }
     }
 
     /// Takes room for the next tasks of these slots on one node: the allowed one with the fewest tasks.
@@ -45,7 +41,7 @@ impl<'v> Vacancies<'v> {
         is_allowed: impl Fn(&Node) -> bool,
     ) -> Result<Arc<Node>, NoVacancy> {
         let view = self.view;
-        let tasks: Vec<Task> = slots.iter().map(|(service, slot)| next_task(service, *slot)).collect();
+        let tasks: Vec<Task> = slots.iter().map(|(service, slot)| next_task(view, service, *slot)).collect();
         let mut groups: Vec<Group<'_>> = tasks.iter().filter_map(|task| group_for(view, task)).collect();
         let mut total = Resources::default();
         for group in &groups {
@@ -75,6 +71,15 @@ impl<'v> Vacancies<'v> {
         groups.iter().for_each(|group| self.table.occupy(at, group));
         Ok(Arc::clone(self.table.node(at)))
     }
+}
+
+/// The nodes as the scheduler sees them, without the bookings of some slots.
+pub(super) fn booked_table(view: &State, except: &[(&Service, u64)]) -> NodeTable {
+    let mut table = NodeTable::of(view);
+    let mut bookings = bookings_of_moves(view, except);
+    bookings.extend(bookings_of_restarts(view, except));
+    table.set_bookings(view, &bookings);
+    table
 }
 
 /// The room that the targets of moves keep free, except for some slots. A task that does not fit keeps nothing, because
