@@ -11,7 +11,8 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::facts::is_stuck;
-use crate::nodes::{is_silent, node_state};
+use crate::nodes::{is_lost, is_silent, node_state};
+use crate::orchestrate::settle::STOP_TIMEOUT;
 use crate::orchestrate::target::Target;
 use crate::orchestrate::unplaced::unplaced_tasks;
 use crate::orchestrate::{restart, runs};
@@ -38,6 +39,21 @@ pub fn of_change(state: &State, service: &Service, now: UnixTime) -> ServiceProg
     let is_recent = now.checked_since(UnixTime::from_ns(service.revision_ns)).is_some_and(|age| age < period);
     if is_recent && progress.converged && progress.running > progress.completed {
         (progress.converged, progress.monitoring) = (false, true);
+    }
+    // Unlike a deployment, the client also waits for surplus tasks on silent nodes.
+    let is_awaited = |task: &&Task| task.drain_ns >= service.revision_ns && !is_lost(state, task);
+    if progress.converged
+        && let Some(task) = surplus(state, service).find(is_awaited)
+        && let Some(node) = state.node_of(task)
+    {
+        let error = format!("node {} does not report whether task {} has stopped", node.name(), task.name);
+        progress.converged = false;
+        if now.since(task.deregistered_at()) > STOP_TIMEOUT + defaults::stop_grace(service) {
+            progress.stopped = error;
+        } else {
+            progress.tasks =
+                vec![TaskProgress { slot: task.slot.max(1), state: task.status().state, error, name: String::new() }];
+        }
     }
     progress
 }
@@ -110,7 +126,9 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     if service.is_global() && !service.is_job() && !progress.converged {
         progress.wanted += outdated_nodes(&tasks, &outdated, is_up);
     }
-    progress.converged = progress.converged && !service.rebalancing && !has_surplus(state, service, &tasks);
+    let reports =
+        |task: &Task| state.node_of(task).is_some_and(|it| node_state(&it) == NodeState::Ready && !is_silent(&it));
+    progress.converged = progress.converged && !service.rebalancing && !surplus(state, service).any(reports);
     if !progress.converged && progress.wanted <= MAX_TASKS as u64 {
         add_held(&mut progress.tasks, service, &tasks);
     }
@@ -134,14 +152,14 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     progress
 }
 
-/// Whether a task still runs in a slot that the service has given up, on a node that is expected to report its end.
-fn has_surplus(state: &State, service: &Service, current: &[&Task]) -> bool {
-    let slots: BTreeSet<_> = current.iter().copied().filter(|task| task.in_service()).map(SlotKey::of).collect();
-    let mut placed = state.tasks_of_service(service.id()).filter(|task| !task.job && task.occupies_node());
-    placed.any(|task| {
-        !slots.contains(&SlotKey::of(task))
-            && state.node_of(task).is_some_and(|node| node_state(&node) == NodeState::Ready && !is_silent(&node))
-            && !is_stuck(state, service, task)
+/// The tasks that may still run in slots which the service has given up.
+fn surplus<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+    let target = Target::new(state, service);
+    let tasks: Vec<&Task> = state.tasks_of_service(service.id()).map(AsRef::as_ref).collect();
+    let current = tasks.iter().copied().filter(|task| task.in_service() && !target.is_outdated(task));
+    let slots: BTreeSet<_> = current.map(SlotKey::of).collect();
+    tasks.into_iter().filter(move |&task| {
+        !task.job && task.occupies_node() && !slots.contains(&SlotKey::of(task)) && !is_stuck(state, service, task)
     })
 }
 
