@@ -4,7 +4,7 @@
 //! translates between the two.
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, ServiceRevision, UpdateConfig, UpdateState, UpdateStatus};
+use skep_proto::v1::{Service, ServiceRevision, ServiceSpec, UpdateConfig, UpdateState, UpdateStatus};
 
 use crate::defaults;
 
@@ -86,6 +86,13 @@ pub fn has_failed(service: &Service, revision: &ServiceRevision) -> bool {
         UpdateState::RollbackStarted => revision.revision < service.revision && status.started_ns > revision.at_ns,
         _ => Rollout::read(status) == Rollout::Paused,
     })
+}
+
+/// Whether tasks with an earlier specification have not worked, or their last rollout has not ended.
+pub(crate) fn is_doubtful(service: &Service, spec: &ServiceSpec) -> bool {
+    let is_alike = |other: &ServiceSpec| other.task == spec.task && other.endpoint == spec.endpoint;
+    let last = service.history.iter().find(|revision| revision.spec.as_ref().is_some_and(is_alike));
+    last.is_some_and(|it| it.was_down || it.result.as_ref().is_some_and(|end| Rollout::read(end) != Rollout::Done))
 }
 
 /// The settings with which the tasks of a service are replaced now, for any cause.

@@ -270,6 +270,7 @@ pub fn history_out(service: &v1::Service) -> Vec<Revision> {
         at_ns: service.revision_ns.max(service.spec_ns),
         result: service.update_status.clone(),
         changed_by: service.changed_by.clone(),
+        was_down: false,
     };
     let revisions = std::iter::once(&present).chain(&service.history).map(|revision| Revision {
         // Revisions are shown starting at 1.

@@ -40,7 +40,14 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
         return rolled_back(target, &cause, now).or_else(|| enter(Rollout::Paused, &format!(" {cause}")));
     }
     match rollout {
-        Rollout::Done if has_open_slot => enter(Rollout::Running, ""),
+        Rollout::Done if has_open_slot => {
+            let mut next = enter(Rollout::Running, "")?;
+            if let Some(previous) = next.history.first_mut().filter(|_| target.state.has_successors()) {
+                let mut tasks = slots.values().flat_map(|slot| &slot.tasks);
+                previous.was_down = !tasks.any(|task| proof::is_proven(task) || proof::serves(task));
+            }
+            Some(next)
+        }
         Rollout::Done if !service.former_placements.is_empty() && !slots.values().any(|it| is_outdated(target, it)) => {
             Some(Service { former_placements: Vec::new(), ..service.clone() })
         }
@@ -51,11 +58,13 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
                 return None;
             }
             let count = blocked().count();
-            let lack = format!("no node is suitable for {count} new {}", if count == 1 { "task" } else { "tasks" });
+            let tasks = format!("{count} new {}", if count == 1 { "task" } else { "tasks" });
             match count {
                 0 => enter(Rollout::Done, ""),
-                _ if is_unfinished() => enter(Rollout::Blocked, &format!(": {lack}; it continues when one is")),
-                _ => enter(Rollout::Done, &format!(", but {lack}")),
+                _ if is_unfinished() => {
+                    enter(Rollout::Blocked, &format!(": no node is suitable for {tasks}; it continues when one is"))
+                }
+                _ => enter(Rollout::Done, &format!(", but no node was suitable for {tasks} at that time")),
             }
         }
         _ => None,

@@ -42,6 +42,7 @@ pub(crate) fn history(service: &Service) -> Vec<ServiceRevision> {
         at_ns: service.revision_ns.max(service.spec_ns).max(service.meta().created_ns),
         result: service.update_status.clone(),
         changed_by: service.changed_by.clone(),
+        was_down: false,
     };
     std::iter::once(present).chain(service.history.iter().cloned()).take(MAX_HISTORY).collect()
 }

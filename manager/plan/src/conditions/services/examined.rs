@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ConditionKind, ConditionSubject, JobRunState, Service, Task, service_spec};
+use skep_proto::v1::{ConditionKind, ConditionSubject, JobRunState, Service, ServiceSpec, Task, service_spec};
 use skep_state::State;
 
 use super::counts::{TaskCounts, serves};
@@ -73,23 +73,21 @@ impl ExaminedService<'_> {
     pub(super) fn update(&self, of_tasks: Option<FindingId>) -> Option<Finding> {
         let status = self.service.update_status();
         let paused = |error: &str, verb: &str| {
-            let predicate = explained(&explained("is half updated", &status.message), error);
+            let predicate = explained(&explained("has an unfinished update", &status.message), error);
             self.finding(ConditionKind::UpdatePaused, &predicate).hint(self.command(verb))
         };
         let is_rollback = rollout::is_rollback(self.service);
         let found = match Rollout::of(self.service) {
-            Rollout::Running if is_rollback => {
-                self.finding(ConditionKind::Updating, &explained("is being rolled back", &status.message)).notice()
-            }
-            Rollout::Running => self.finding(ConditionKind::Updating, "is being updated").notice(),
+            Rollout::Running if is_rollback => self.updating(&explained("is being rolled back", &status.message)),
+            Rollout::Running => self.updating("is being updated"),
             Rollout::Blocked => {
                 let mut tasks = self.state.tasks_of_service(self.service.id());
                 let blocked = tasks.find(|task| task.in_service() && task.is_held() && task.is_blocked());
                 paused(blocked.map_or("", |task| task.status().error.as_str()), "ps")
             }
             Rollout::Paused if is_rollback => paused(&self.error_since(status.started_at()), "history"),
-            Rollout::Paused if of_tasks.is_some() => paused("", "rollback"),
-            Rollout::Paused => paused(&self.error_since(status.started_at()), "rollback"),
+            Rollout::Paused if of_tasks.is_some() => paused("", &self.way_back()),
+            Rollout::Paused => paused(&self.error_since(status.started_at()), &self.way_back()),
             Rollout::Done => {
                 let is_recent = self.now.since(UnixTime::from_ns(status.completed_ns)) < RECENT;
                 // A rollback that a user has requested needs no mention.
@@ -101,6 +99,29 @@ impl ExaminedService<'_> {
             }
         };
         Some(found.since(status.started_at()).caused_by(of_tasks))
+    }
+
+    /// A rollout that runs, with a new task that it waits for because its ports are closed.
+    fn updating(&self, predicate: &str) -> Finding {
+        let mut tasks = self.state.tasks_of_service(self.service.id());
+        let Some(task) = tasks.find(|task| task.in_service() && !task.is_ready() && proof::has_closed_ports(task))
+        else {
+            return self.finding(ConditionKind::Updating, predicate).notice();
+        };
+        let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
+        let predicate = explained(&format!("{predicate}; task {name} on {node} is not ready"), &task.status().error);
+        self.finding(ConditionKind::Updating, &predicate).notice().hint(self.command("logs"))
+    }
+
+    /// The subcommand that returns to the last specification that has worked, or else shows the history.
+    fn way_back(&self) -> String {
+        let has_worked = |spec: &ServiceSpec| !rollout::is_doubtful(self.service, spec);
+        if self.service.previous_spec.as_ref().is_some_and(has_worked) {
+            return "rollback".to_owned();
+        }
+        let good = self.service.history.iter().find(|it| it.spec.as_ref().is_some_and(has_worked));
+        // Revisions are shown starting at 1.
+        good.map_or_else(|| "history".to_owned(), |it| format!("rollback --to {}", it.revision + 1))
     }
 
     /// The error of the newest task that has failed after a moment; empty if there is none.
