@@ -50,7 +50,7 @@ pub enum ProofFailure {
 /// The proof of a task.
 pub fn of(task: &Task, now: UnixTime) -> Proof {
     let changed_at = task.meta().updated_at();
-    let within = |timeout, failure| match changed_at + timeout {
+    let within = |since: UnixTime, timeout: Duration, failure| match since + timeout {
         deadline if now < deadline => Proof::Starting(Some(deadline)),
         deadline => Proof::Failed(failure, deadline),
     };
@@ -61,9 +61,10 @@ pub fn of(task: &Task, now: UnixTime) -> Proof {
         state if task.has_failed() || state == TaskState::Complete => Proof::Failed(ProofFailure::Ended, changed_at),
         state if state.is_terminal() => Proof::Lost,
         _ if serves(task) => Proof::Serving,
-        _ if has_closed_ports(task) => within(PORTS_TIMEOUT, ProofFailure::Ports),
+        _ if has_closed_ports(task) => within(changed_at, PORTS_TIMEOUT, ProofFailure::Ports),
         state if task.is_held() && task.occupies_node() && state < TaskState::Ready => {
-            within(IMAGE_TIMEOUT, ProofFailure::Image)
+            let placed_at = UnixTime::from_ns(task.replaces().placed_ns).max(task.meta().created_at());
+            within(placed_at, IMAGE_TIMEOUT, ProofFailure::Image)
         }
         _ => Proof::Starting(None),
     }

@@ -82,6 +82,7 @@ fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replace
     Replacement {
         task_id: old.id.clone(),
         cause: cause.into(),
+        placed_ns: 0,
         order: intent.map(|intent| intent.order).unwrap_or_default().into(),
         worked: proof::is_proven(old) || proof::serves(old),
         needs_ports: (is_compared || (old.replaces().needs_ports && !old.proven))

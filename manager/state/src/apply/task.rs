@@ -82,6 +82,13 @@ fn record_evidence(old: &Task, new: &mut Task, now: CommandStamp) {
     // It has served since before proofs were stored.
     new.proven |= old.counts_as_running() && old.serving_ns == 0;
     new.unprepared = old.is_held() && new.has_failed();
+    if new.is_held()
+        && new.occupies_node()
+        && !old.occupies_node()
+        && let Some(replaces) = &mut new.replaces
+    {
+        replaces.placed_ns = now.at.as_ns();
+    }
     let has_recovered = !old.status().error.is_empty() && new.status().error.is_empty();
     if !new.proven && new.counts_as_running() && (!old.counts_as_running() || has_recovered) {
         new.serving_ns = now.at.as_ns();
