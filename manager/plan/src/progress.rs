@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
@@ -22,6 +23,8 @@ use crate::{defaults, proof};
 
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
 const MAX_TASKS: usize = 20;
+/// The shortest restart delay that a message mentions.
+const LONG_DELAY: Duration = Duration::from_secs(60);
 
 /// The state of a task as clients see it. As in Docker, a task is `Running` only once it has been ready.
 pub fn shown_state(task: &Task) -> TaskState {
@@ -29,6 +32,22 @@ pub fn shown_state(task: &Task) -> TaskState {
         TaskState::Running if task.status().unready && !task.status().unhealthy => TaskState::Starting,
         state => state,
     }
+}
+
+/// A remark about a restart delay that is so long that users would suspect a fault.
+pub(crate) fn long_delay(task: &Task) -> Option<String> {
+    let waits = task.observed() == TaskState::Pending && !task.is_blocked();
+    let is_long = task.not_before().since(task.meta().created_at()) >= LONG_DELAY;
+    (waits && is_long).then(|| format!("its restart delay ends at {}", crate::volumes::utc(task.not_before_ns)))
+}
+
+/// For a task in a long restart delay: the error of its predecessor, and the end of the delay.
+pub fn delayed_restart(state: &State, task: &Task) -> Option<String> {
+    let delay = long_delay(task)?;
+    Some(match state.task(task.replaces().task_id()).filter(|old| old.has_failed()) {
+        Some(old) => format!("{}; {delay}", error_of(&old)),
+        None => delay,
+    })
 }
 
 /// Like [`of`], for a client that waits for a change. Tasks that the change keeps have their proofs already, but their

@@ -59,10 +59,12 @@ fn show_whole(state: &State, task: &Task) -> TaskView {
     show(state, task, state.service(task.service_id()).as_deref(), true)
 }
 
-/// The task with its service name. If its node is down or disconnected, the task's error explains that.
+/// The task with its service name. Its error also explains an absent node, or a long restart delay.
 fn show(state: &State, task: &Task, service: Option<&Service>, with_spec: bool) -> TaskView {
     let mut shown = task.clone();
-    if let (Some(problem), Some(status)) = (skep_plan::nodes::node_problem(state, task), &mut shown.status)
+    let problem =
+        skep_plan::nodes::node_problem(state, task).or_else(|| skep_plan::progress::delayed_restart(state, task));
+    if let (Some(problem), Some(status)) = (problem, &mut shown.status)
         && status.error.is_empty()
     {
         status.error = problem;

@@ -12,8 +12,8 @@ use super::records::{absence, node_name, report};
 use super::request::running_move;
 use crate::nodes::{is_lost, node_state};
 use crate::orchestrate::restart;
-use crate::proof;
 use crate::volumes::Mounters;
+use crate::{progress, proof};
 
 /// The move of a volume that is in progress, or else its last one.
 pub fn find(state: &State, name: &str) -> Option<VolumeMove> {
@@ -90,11 +90,12 @@ fn shortfall_in(state: &State, service: &Service, slots: Option<&BTreeSet<u64>>)
     let stuck = newest.values().find(|task| !served.contains(&task.slot) && (task.is_blocked() || is_final(task)));
     let failed = tasks().filter(|task| task.has_failed() && !served.contains(&task.slot));
     let explaining = stuck.copied().or_else(|| failed.max_by_key(|task| task.status().at_ns).map(|task| &**task));
+    let delayed = newest.values().filter(|_| stuck.is_none()).find_map(|task| progress::delayed_restart(state, task));
     Some(Shortfall {
         service: service.name().to_owned(),
         running,
         wanted,
-        reason: explaining.map(|task| task.status().error.clone()).unwrap_or_default(),
+        reason: delayed.or_else(|| explaining.map(|task| task.status().error.clone())).unwrap_or_default(),
         is_stuck: stuck.is_some(),
     })
 }

@@ -41,9 +41,9 @@ pub(crate) fn delay_with_back_off(policy: &RestartPolicy, ended: &Task) -> Durat
     defaults::restart_delay(policy).max(back_off(short_runs(ended)))
 }
 
-/// The longest result of [`delay_with_back_off`].
-pub(crate) fn max_delay(policy: &RestartPolicy) -> Duration {
-    defaults::restart_delay(policy).max(BACK_OFF_MAX)
+/// The result of [`delay_with_back_off`] for the predecessor of a task that waits.
+pub(crate) fn max_delay(policy: &RestartPolicy, waiting: &Task) -> Duration {
+    defaults::restart_delay(policy).max(back_off(waiting.history().short_runs))
 }
 
 /// The history of the task that replaces `last` in its slot. `None` if that is no restart.

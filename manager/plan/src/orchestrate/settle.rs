@@ -91,7 +91,7 @@ fn obstacle(target: &Target<'_>, task: &Task, is_attempt: bool, now: UnixTime) -
         // Otherwise its run might never end, and no run would get the new specification.
         Some("its job has changed while it had no node")
     } else {
-        let is_late = task.not_before() > now + restart::max_delay(service.spec().task().restart());
+        let is_late = task.not_before() > now + restart::max_delay(service.spec().task().restart(), task);
         is_late.then_some("its restart delay was shortened")
     }
 }

@@ -14,10 +14,9 @@ use crate::conditions::subjects::{node_name, task_name};
 use crate::constraint::Class;
 use crate::nodes::{is_lost, node_problem};
 use crate::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
-use crate::progress::shown_state;
+use crate::progress::{long_delay, shown_state};
 use crate::rollout::Rollout;
 use crate::round::slot_key::SlotKey;
-use crate::volumes::utc;
 
 /// So many consecutive ends in a slot are a crash loop. One end may be an accident.
 const LOOP_ENDS: usize = 2;
@@ -29,8 +28,6 @@ const MIN_RECOVERY: Duration = Duration::from_secs(10);
 const PLACEMENT_GRACE: Duration = Duration::from_secs(10);
 /// How long the task of an update or a job may take to start. It may have to fetch a large image.
 const START_GRACE: Duration = Duration::from_secs(300);
-/// The shortest restart delay that a message mentions.
-const LONG_DELAY: Duration = Duration::from_secs(60);
 
 /// The tasks of a slot that say something about its present.
 struct SlotHistory<'a> {
@@ -250,7 +247,7 @@ impl ExaminedService<'_> {
             return None;
         }
         let Some((slot, task)) = worst else { return Some(self.starting("").hint(self.command("ps"))) };
-        let (name, delay) = (self.name_of(task), long_delay(task, self.now).unwrap_or_default());
+        let (name, delay) = (self.name_of(task), long_delay(task).map(|it| format!(" ({it})")).unwrap_or_default());
         let progress = match task.node_id() {
             Some(_) => format!("task {name} is {} on {}{delay}", shown_state(task).word(), node_name(self.state, task)),
             None => format!("task {name} is {}{delay}", shown_state(task).word()),
@@ -289,12 +286,6 @@ impl ExaminedService<'_> {
         let separator = if progress.is_empty() { "" } else { "; " };
         self.finding(ConditionKind::Starting, &format!("is starting: {}{separator}{progress}", self.count()))
     }
-}
-
-/// A remark about a restart delay that is so long that users would suspect a fault.
-fn long_delay(task: &Task, now: UnixTime) -> Option<String> {
-    let is_long = task.not_before().since(task.meta().created_at()) >= LONG_DELAY && task.not_before() > now;
-    is_long.then(|| format!(" (its restart delay ends at {})", utc(task.not_before_ns)))
 }
 
 fn is_live(task: &Task) -> bool {
