@@ -83,7 +83,7 @@ pub fn copy(from: &Root, source: &Path, into: &Root, to: &str, how: &dyn Rules) 
     let directory = into.make_directory(parent, how.new_directory())?;
     let file = from.open_file(source).map_err(|error| at("read", source, error))?;
     copier.make_way(directory.as_fd(), name, &target)?;
-    copier.file(File::from(file), &stat, directory.as_fd(), name, &target)
+    copier.file(&File::from(file), &stat, directory.as_fd(), name, &target)
 }
 
 /// Writes a new file.
@@ -104,7 +104,7 @@ pub fn write(into: &Root, to: &str, content: &[u8], how: &dyn Rules) -> io::Resu
 }
 
 /// The copy of a large file can end after each piece of this size.
-const COPY_BYTES: u64 = 1 << 20;
+const COPY_BYTES: usize = 1 << 20;
 
 struct Copier<'a> {
     into: &'a Root,
@@ -167,7 +167,7 @@ impl Copier<'_> {
             FileType::RegularFile => {
                 let file = root::open_entry(from, name, OFlags::RDONLY | OFlags::NONBLOCK)?;
                 self.make_way(to, name, target)?;
-                self.file(File::from(file), stat, to, name, target)
+                self.file(&File::from(file), stat, to, name, target)
             }
             FileType::Symlink => {
                 self.make_way(to, name, target)?;
@@ -195,7 +195,7 @@ impl Copier<'_> {
         }
     }
 
-    fn file(&mut self, mut from: File, stat: &Stat, to: BorrowedFd<'_>, name: &OsStr, target: &Path) -> io::Result<()> {
+    fn file(&mut self, from: &File, stat: &Stat, to: BorrowedFd<'_>, name: &OsStr, target: &Path) -> io::Result<()> {
         if stat.st_nlink > 1 {
             if let Some(first) = self.links.get(&(stat.st_dev, stat.st_ino)) {
                 let first = self.into.open(first, OFlags::PATH | OFlags::NOFOLLOW)?;
@@ -203,9 +203,10 @@ impl Copier<'_> {
             }
             self.links.insert((stat.st_dev, stat.st_ino), target.to_owned());
         }
-        let mut copy = create(to, name)?;
+        let copy = create(to, name)?;
         room::check(&copy, u64::try_from(stat.st_size).unwrap_or(0))?;
-        while io::copy(&mut io::Read::take(&mut from, COPY_BYTES), &mut copy)? == COPY_BYTES {
+        // `io::copy` would share blocks between two volumes on XFS. Overwriting them takes space that no file shows.
+        while rustix::fs::sendfile(&copy, from, None, COPY_BYTES)? > 0 {
             skep_budget::check()?;
             room::check(&copy, 0)?;
         }

@@ -128,6 +128,7 @@ impl TaskSteps for NodeSteps {
         if let Some(why) = &task.container.invalid {
             return Err(Error::Invalid(why.clone()));
         }
+        self.0.check_file_systems(&task.container)?;
         let spec = task.container.container.spec.clone().unwrap_or_default();
         for mount in spec.mounts.iter().filter(|mount| mount.r#type() == MountType::Image) {
             let (image, registry_auth, labels) =

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, fstat, open, openat, stat, statat, statfs, syncfs};
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, open, openat, stat, statat, statfs, syncfs};
 use skep_proto::STACK_LABEL;
-use skep_runtime::extents::{CopyOnWrite, btrfs_bytes, unshared_bytes};
+use skep_runtime::extents::{XFS, unshared_bytes};
 use tokio_util::sync::CancellationToken;
 
 use super::rules::{DiskLimit, PerUnit};
@@ -19,7 +19,7 @@ use crate::{Containers, TaskContainer};
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 /// The type of files in memory, in statfs(2).
-const TMPFS: i64 = 0x0102_1994;
+pub(super) const TMPFS: i64 = 0x0102_1994;
 /// The type of files in a writable layer.
 const OVERLAY: i64 = 0x794c_7630;
 /// Milliseconds between attempts to freeze a stack while no descriptor is in a socket. Servers pass connections so.
@@ -33,7 +33,8 @@ pub(super) struct Footprint {
     pub(super) has_hidden_files: bool,
     /// Fractions that are not in `used` yet, with 64 bits after the point.
     fractions: PerUnit<u128>,
-    /// Whether extents are read. Quotas don't need them.
+    /// Whether the extents of writable layers are read: on XFS, their files begin as clones from an image. Quotas don't
+    /// need them. Volumes always count with all blocks, because only an administrator can clone their files.
     reads_extents: bool,
 }
 
@@ -47,16 +48,18 @@ impl Footprint {
         stop: &CancellationToken,
     ) -> Self {
         let (runtime, ids) = (&node.0.runtime, tasks.iter().map(|task| task.container.id.as_str()));
-        let disks = [runtime.state_dir(), node.0.volumes.directory()]
-            .map(|path| open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).ok());
+        let reads_extents = limit.of_tokens && statfs(runtime.state_dir()).is_ok_and(|disk| disk.f_type == XFS);
         let measure = |awaits_sockets: bool| {
-            let (mut found, mut seen) = (Self { reads_extents: limit.of_tokens, ..Self::default() }, BTreeSet::new());
-            for disk in disks.iter().flatten().filter(|disk| freezes && found.file_system(disk).is_some()) {
+            let (mut found, mut seen) = (Self { reads_extents, ..Self::default() }, BTreeSet::new());
+            if freezes
+                && reads_extents
+                && let Ok(disk) = fs::File::open(runtime.state_dir())
+            {
                 // After an error, the data counts when the kernel has written it back.
                 let _ = syncfs(disk);
             }
             for thread in ids.clone().flat_map(|id| runtime.file_holders(id)).take_while(|_| !stop.is_cancelled()) {
-                found.add_thread(thread, &disks, &mut seen);
+                found.add_thread(thread, &mut seen);
             }
             found.has_hidden_files &= freezes;
             if !(found.has_hidden_files && awaits_sockets) {
@@ -93,41 +96,36 @@ impl Footprint {
                 || volume.labels.get(STACK_LABEL).is_some_and(|label| label == stack)
                 || task_container_of(volume).is_some_and(|id| ids.contains(id))
         });
-        let of_containers = ids.iter().map(|id| runtime.state_dir().join(id));
-        for path in own.map(|volume| volumes.mountpoint(&volume.name)).chain(of_containers) {
+        let of_containers = ids.iter().map(|id| (runtime.state_dir().join(id), true));
+        for (path, is_layer) in own.map(|volume| (volumes.mountpoint(&volume.name), false)).chain(of_containers) {
             if let Ok(top) = open(path, DIRECTORY, Mode::empty()) {
-                self.add_tree(&top, 0, stop);
+                self.add_tree(&top, is_layer, 0, stop);
             }
         }
     }
 
-    fn add_tree(&mut self, directory: &OwnedFd, depth: usize, stop: &CancellationToken) {
+    fn add_tree(&mut self, directory: &OwnedFd, is_layer: bool, depth: usize, stop: &CancellationToken) {
         if depth > skep_tree::MAX_DEPTH {
             // Otherwise a deep directory would hide its files.
             self.used = [u64::MAX; 3];
             return;
         }
-        let file_system = self.file_system(directory);
         let entries = Dir::read_from(directory).into_iter().flatten().map_while(Result::ok);
         for entry in entries.filter(|it| ![c".", c".."].contains(&it.file_name())).take_while(|_| !stop.is_cancelled())
         {
             let Ok(file) = statat(directory, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW) else { continue };
             let handle = || openat(directory, entry.file_name(), HANDLE | OFlags::NOFOLLOW, Mode::empty()).ok();
-            let allocated = file_system.and_then(|kind| match kind {
-                CopyOnWrite::Btrfs => btrfs_bytes(directory.as_fd(), file.st_ino),
-                CopyOnWrite::Xfs => unshared_bytes(handle()?.as_fd()),
-            });
-            self.add(&file, allocated);
+            self.add(&file, self.allocated(is_layer, handle));
             if FileType::from_raw_mode(file.st_mode).is_dir()
                 && let Ok(inner) = openat(directory, entry.file_name(), DIRECTORY, Mode::empty())
             {
-                self.add_tree(&inner, depth + 1, stop);
+                self.add_tree(&inner, is_layer, depth + 1, stop);
             }
         }
     }
 
     /// `seen`: the devices and inodes of the removed files that are counted.
-    fn add_thread(&mut self, thread: i32, disks: &[Option<OwnedFd>; 2], seen: &mut BTreeSet<(u64, u64)>) {
+    fn add_thread(&mut self, thread: i32, seen: &mut BTreeSet<(u64, u64)>) {
         let top = PathBuf::from(format!("/proc/{thread}"));
         let lists = ["fd", "map_files"].into_iter().flat_map(|list| fs::read_dir(top.join(list)));
         let listed = lists.flatten().map_while(Result::ok).map(|entry| entry.path());
@@ -138,33 +136,17 @@ impl Footprint {
                 let is_waiting = |line: &str| line.strip_prefix("scm_fds:").is_some_and(|count| count.trim() != "0");
                 self.has_hidden_files |= info.is_ok_and(|info| info.lines().any(is_waiting));
             } else if file.st_nlink == 0
-                && statfs(&link).is_ok_and(|disk| disk.f_type != TMPFS)
+                && let Ok(disk) = statfs(&link)
+                && disk.f_type != TMPFS
                 && seen.insert((file.st_dev, file.st_ino))
             {
-                self.add(&file, self.allocated_by_removed(&link, &file, disks));
+                self.add(&file, self.allocated(disk.f_type == OVERLAY, || open(&link, HANDLE, Mode::empty()).ok()));
             }
         }
     }
 
-    /// `disks`: the directories of containers and of volumes.
-    fn allocated_by_removed(&self, link: &Path, file: &Stat, disks: &[Option<OwnedFd>; 2]) -> Option<u64> {
-        let [containers, volumes] = disks.each_ref().map(Option::as_ref);
-        let disk = if statfs(link).ok()?.f_type == OVERLAY {
-            containers?
-        } else {
-            [containers, volumes]
-                .into_iter()
-                .flatten()
-                .find(|disk| fstat(disk).is_ok_and(|it| it.st_dev == file.st_dev))?
-        };
-        match self.file_system(disk)? {
-            CopyOnWrite::Btrfs => btrfs_bytes(disk.as_fd(), file.st_ino),
-            CopyOnWrite::Xfs => unshared_bytes(open(link, HANDLE, Mode::empty()).ok()?.as_fd()),
-        }
-    }
-
-    fn file_system(&self, directory: &OwnedFd) -> Option<CopyOnWrite> {
-        CopyOnWrite::of(directory.as_fd()).filter(|_| self.reads_extents)
+    fn allocated(&self, is_layer: bool, handle: impl FnOnce() -> Option<OwnedFd>) -> Option<u64> {
+        if is_layer && self.reads_extents { unshared_bytes(handle()?.as_fd()) } else { None }
     }
 
     /// `allocated`: the bytes according to its extents.

@@ -178,6 +178,22 @@ impl StackUsage {
 }
 
 impl Containers {
+    /// Refuses a task of tokens if its disk usage can't be measured on this node.
+    pub(super) fn check_file_systems(&self, task: &TaskContainer) -> Result<(), Error> {
+        let Some(limit) = &task.disk else { return Ok(()) };
+        for path in [self.0.runtime.state_dir(), self.0.volumes.directory()] {
+            // A missing directory will be created in its parent.
+            let disk = path.ancestors().find_map(|it| rustix::fs::statfs(it).ok());
+            if !limit.admits(disk.map_or(0, |disk| disk.f_type)) {
+                let (stack, path) = (&limit.stack, path.display());
+                let why = format!("the disk usage of stack {stack} can't be limited: {path} is not on ext4 or XFS");
+                let hint = format!("use other nodes, or let it fill disks: skep quota set {stack} --disk unlimited");
+                return Err(Error::Invalid(Hinted::new(why, hint).into()));
+            }
+        }
+        Ok(())
+    }
+
     /// Waits until the disk is too full for the pulls and builds of tokens, and returns their error.
     pub async fn disk_shortage(&self) -> Error {
         loop {

@@ -10,9 +10,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_proto::v1::{QuotaKind, StackPolicy};
+use skep_runtime::extents::XFS;
+
+use super::measure::TMPFS;
 
 /// Values for the bytes that `du` shows, for inodes, and for the bytes that files have allocated themselves. The last
-/// also grows when shared or compressed blocks are overwritten, but only after the data was written back.
+/// also grows when shared blocks are overwritten, but only after the data was written back.
 pub(super) type PerUnit<T> = [T; 3];
 /// The indices of [`PerUnit`].
 pub(super) const UNITS: PerUnit<usize> = [0, 1, 2];
@@ -39,6 +42,13 @@ impl DiskLimit {
         let (of_tokens, quota) = (policy.of_tokens, policy.quota(QuotaKind::Disk));
         let is_limited = quota.map_or(of_tokens, |quota| quota != u64::MAX);
         is_limited.then(|| Self { stack: policy.stack.clone(), of_tokens, quota })
+    }
+
+    /// Whether the stack may run on a file system with this type in statfs(2). On btrfs and ZFS, for example, a stack
+    /// can take space that none of its files shows.
+    pub(super) fn admits(&self, file_system: i64) -> bool {
+        const EXT4: i64 = 0xef53;
+        !self.of_tokens || [EXT4, XFS, TMPFS].contains(&file_system)
     }
 }
 
@@ -150,6 +160,16 @@ mod tests {
 
     fn limit(of_tokens: bool, quota: Option<u64>) -> DiskLimit {
         DiskLimit { stack: String::new(), of_tokens, quota }
+    }
+
+    #[test]
+    fn tokens_run_only_on_file_systems_that_show_their_usage() {
+        for (name, kind, expected) in
+            [("ext4", 0xef53, true), ("XFS", XFS, true), ("btrfs", 0x9123_683e, false), ("ZFS", 0x2fc1_2fc1, false)]
+        {
+            assert_eq!(limit(true, Some(1)).admits(kind), expected, "{name}");
+            assert!(limit(false, Some(1)).admits(kind), "{name}, without tokens");
+        }
     }
 
     #[test]
