@@ -351,11 +351,16 @@ mod tests {
     #[allow(clippy::unwrap_used)]
     fn the_unit_raises_limits_of_the_kernel_and_lowers_none() {
         let script = UNIT_TEXT.split_once("ExecStartPre=").unwrap().1.split('\'').nth(1).unwrap();
-        let script = script.replace("$$", "$").replace("/proc/sys", ".");
+        let script = script.replace("$$", "$").replace("/proc/sys", ".").replace("/proc/meminfo", "meminfo");
         let root = tempfile::tempdir().unwrap();
         let limit = root.path().join("fs/aio-max-nr");
         std::fs::create_dir(root.path().join("fs")).unwrap();
-        for (before, after) in [("65536\n", "2147483647\n"), ("3000000000\n", "3000000000\n")] {
+        for (kib, before, after) in [
+            (1 << 20, "65536\n", "2147483647\n"),
+            (1 << 20, "3000000000\n", "3000000000\n"),
+            (1 << 30, "65536\n", "17179869184\n"),
+        ] {
+            std::fs::write(root.path().join("meminfo"), format!("MemTotal: {kib} kB\n")).unwrap();
             std::fs::write(&limit, before).unwrap();
             std::process::Command::new("sh").args(["-c", &script]).current_dir(root.path()).output().unwrap();
             assert_eq!(std::fs::read_to_string(&limit).unwrap(), after);

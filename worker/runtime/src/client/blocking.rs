@@ -260,6 +260,10 @@ impl Inner {
         }
         let parent = parent_of(&spec);
         self.workloads.add(&parent.join(&id), &spec.resources)?;
+        if spec.namespaces.net.is_some() {
+            let admitted = self.workloads.admit(&parent.join(&id));
+            admitted.map_err(|error| Error::Failed { id: id.clone(), reason: error.to_string() })?;
+        }
         let request =
             CreateRequest::new(dirs.run.clone(), dirs.state.clone(), parent, spec, security, self.filters_devices);
         let request = request.to_memfd().map_err(io_error("write the request for", &dirs.run))?;

@@ -32,7 +32,7 @@ pub enum Error {
     Failed {
         /// Id of the container.
         id: String,
-        /// The reason that the shim gave.
+        /// The reason, usually from the shim.
         reason: String,
     },
     /// The shim doesn't answer.

@@ -12,6 +12,7 @@
 //! The kernel enforces all limits, also without a daemon. The client adjusts them (see `ceiling`). All calls block.
 
 mod ceiling;
+mod neighbours;
 mod readings;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -26,6 +27,7 @@ use crate::limits::{self, Setting};
 use crate::spec::{ContainerSpec, Resources};
 pub use ceiling::Resource;
 use ceiling::{Consumer, SharedCapacity};
+use neighbours::SmallNeighbourTable;
 
 // No id of a container begins with an underscore.
 const TOKENS: &str = "_tokens";
@@ -257,6 +259,21 @@ impl Workloads {
             self.set_ceilings(&mut last_free, Some(path));
         }
         Ok(())
+    }
+
+    /// Refuses the container of a token if its share of neighbours does not fit. Call after [`Self::add`], so that
+    /// containers which start together count each other.
+    pub(crate) fn admit(&self, path: &Path) -> Result<(), SmallNeighbourTable> {
+        let tokens = self.root.join(TOKENS);
+        let Some(stack) = stack_of(path).filter(|stack| stack.starts_with(&tokens)) else { return Ok(()) };
+        let count = |above: &Path| {
+            self.paths.lock().values().filter(|it| it.starts_with(above) && self.cgroups.exists(it)).count()
+        };
+        // Each stack has one more share, for the node's own links.
+        let needed = neighbours::needed_entries(count(stack) + 1, count(&tokens) + self.cgroups.below(&tokens).len());
+        let machine = rustix::system::sysinfo();
+        let memory = machine.totalram as usize * machine.mem_unit as usize;
+        neighbours::ensure_room(Path::new("/proc/sys/net"), needed, memory)
     }
 
     /// Call before the limits of a running container change.

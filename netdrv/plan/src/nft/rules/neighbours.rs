@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
+use skep_common::reach::MAX_NEXT_HOPS;
 use skep_nftables::{CmpOp, Data, Expr, Family, Meta, Reg, Rule, Set, Type, Verdict};
 
 /// Name of the set of the addresses for which a balancer has permanent entries.
 pub(crate) const KNOWN: &str = "neighbours";
 
-/// More than a stack has tasks by default.
-const MAX_NEXT_HOPS: u32 = 256;
-/// The kernel asks for a neighbour for 3 s. Then it can evict the entry.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// The kernel can't evict a neighbour that has answered for up to 53 s after its last use.
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// `ARPHRD_ETHER`. Loopback and tunnels ask for no neighbours.
 const ETHERNET: u16 = 1;
 

@@ -287,10 +287,8 @@ pub(crate) fn for_token(program: &[u64]) -> Result<Vec<u64>, Error> {
 fn refuse_scarce_aio(max_events: usize, memory: usize) -> Result<Vec<u64>, Error> {
     /// A ring has at least two slots of 32 bytes for each event.
     const EVENT_BYTES: usize = 64;
-    /// What the systemd unit sets. It suffices on any machine, because some databases do not start without this call.
-    const PLENTY: usize = (1 << 31) - 1;
     let mut program = Vec::new();
-    for (arch, token, ..) in TABLES.iter().filter(|_| max_events < PLENTY.min(memory / EVENT_BYTES)) {
+    for (arch, token, ..) in TABLES.iter().filter(|_| max_events < memory / EVENT_BYTES) {
         let call = ScmpSyscall::from_name_by_arch("io_setup", *arch)?.as_raw_syscall();
         program.extend([
             instruction(LOAD, 0, 0, 4),
@@ -435,7 +433,8 @@ mod tests {
     #[cfg(target_arch = "x86_64")]
     fn a_token_has_asynchronous_io_only_if_it_can_not_take_all() {
         let (native, default) = (0xc000_003e, compile(&caps::DEFAULT).unwrap());
-        assert!(refuse_scarce_aio((1 << 31) - 1, 1 << 40).unwrap().is_empty(), "the unit on a large machine");
+        assert!(!refuse_scarce_aio((1 << 31) - 1, 1 << 40).unwrap().is_empty(), "a large machine");
+        assert!(refuse_scarce_aio(1 << 34, 1 << 40).unwrap().is_empty(), "the unit on a large machine");
         for (max_events, allowed) in [(65_536, false), ((1 << 24) - 1, false), (1 << 24, true)] {
             let program = [refuse_scarce_aio(max_events, 1 << 30).unwrap(), default.clone()].concat();
             for (arch, call) in [(native, 206), (native, 0x4000_0000 + 543), (X86, 245)] {
