@@ -33,7 +33,7 @@ use skep_proto::id::Id;
 use skep_proto::time::duration;
 use skep_proto::v1::{
     Annotations, Availability, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Role, Secret,
-    SecretSpec, Service, TaskSpec, TaskState,
+    SecretSpec, Service, TaskSpec,
 };
 use skep_state::State;
 use skep_state::subnet::parse_subnet;
@@ -49,7 +49,7 @@ pub use ports::manager_address;
 pub use routes::warnings as route_warnings;
 pub use scaling::warning as scaling_warning;
 pub use service::service;
-use usage::{check_unused, users};
+use usage::{UsePeriod, check_unused, users};
 pub use valid::Valid;
 pub(crate) use valid::history;
 pub use warnings::{network_warnings, replica_limit_warning, warnings};
@@ -217,14 +217,13 @@ macro_rules! secrets_and_configs {
                     let last = service.history.first().and_then(|revision| revision.spec.as_ref());
                     service.previous_spec.iter().chain(last).any(|spec| uses(spec.task(), id))
                 };
-                state.services().any(previous) || !users(state, TaskState::Running, |spec| uses(spec, id)).is_empty()
+                state.services().any(previous) || !users(state, UsePeriod::ToStart, |spec| uses(spec, id)).is_empty()
             }
 
             #[doc = concat!("Checks that no service uses the ", $word, ".")]
             pub fn $removal(state: &State, object: &$kind) -> Result<(), Error> {
                 let uses: fn(&TaskSpec, &Id<$kind>) -> bool = $uses;
-                // Running tasks have already received it.
-                let users = users(state, TaskState::Running, |spec| uses(spec, object.id()));
+                let users = users(state, UsePeriod::ToStart, |spec| uses(spec, object.id()));
                 let name = object.name();
                 if ObjectKind::$kind == ObjectKind::Secret {
                     routes::check_secret(state, name, None)?;

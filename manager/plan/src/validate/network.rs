@@ -7,14 +7,14 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use skep_common::labels::Object;
 use skep_common::{Hinted, Ipv6Range, Subnet};
 use skep_proto::id::{NetworkId, ServiceId};
-use skep_proto::v1::{Annotations, Driver, IpamConfig, Ipv6, Network, NetworkSpec, Service, TaskState};
+use skep_proto::v1::{Annotations, Driver, IpamConfig, Ipv6, Network, NetworkSpec, Service};
 use skep_state::subnet::{parse_address, parse_subnet, subnets_of};
 use skep_state::{Owner, State};
 
 use super::error::{Error, invalid};
 use super::fields::{MAX_NAME, annotations, check_name};
 use super::labels;
-use super::usage::{User, check_unused, users};
+use super::usage::{UsePeriod, User, check_unused, users};
 use crate::allocate;
 
 /// Names of networks that exist on each node.
@@ -367,7 +367,7 @@ fn user(state: &State, service_id: &ServiceId) -> String {
 
 /// Checks that the network is not in use.
 pub fn network_removal(state: &State, network: &Network) -> Result<(), Error> {
-    let mut users = users(state, TaskState::Complete, |task| task.networks.iter().any(|n| n.target == network.id));
+    let mut users = users(state, UsePeriod::WhileRunning, |task| task.networks.iter().any(|n| n.target == network.id));
     if network.spec().ingress {
         let publishes = |s: &&Arc<Service>| !s.removing && allocate::uses_ingress(s.spec());
         users.extend(state.services().filter(publishes).map(|s| User::of(state, s)));
