@@ -124,6 +124,8 @@ fn is_same_machine(state: &State, node: &Node, own: &NewManager) -> bool {
 /// The volumes that services have on a node.
 fn volumes_of<'a>(state: &'a State, node: &Node) -> BTreeSet<&'a str> {
     let stored = state.volumes_of_node(node.id()).filter(|volume| volume.kind() != VolumeKind::Directory);
+    // Each machine has those of global services.
+    let stored = stored.filter(|volume| !skep_plan::volumes::is_of_global(volume));
     let mut volumes: BTreeSet<&str> = stored.map(|volume| volume.name()).collect();
     for service in state.services() {
         let keys = service.volume_nodes.iter().filter(|(_, node_id)| **node_id == node.id);

@@ -173,7 +173,8 @@ impl Backup {
     /// # Errors
     /// The state refuses the change.
     pub fn move_volumes(&mut self, from: &NodeId, to: &NodeId) -> Result<(), ChangeError> {
-        let volumes = self.state.volumes_of_node(from);
+        // The id of a global service's volume names its node. It ends with that node, and the new one gets its own.
+        let volumes = self.state.volumes_of_node(from).filter(|volume| !skep_plan::volumes::is_of_global(volume));
         let moved = volumes.map(|volume| Action::put(Volume { node_id: to.to_string(), ..volume.as_ref().clone() }));
         let (from, to) = (from.as_str(), to.as_str());
         let services = self.state.services().filter(|service| service.volume_nodes.values().any(|id| id == from));

@@ -189,7 +189,7 @@ pub(crate) fn reads_node_files(spec: &ServiceSpec) -> bool {
 }
 
 /// Whether a volume is that of a global service on one node. It keeps no task from another node.
-pub(crate) fn is_of_global(volume: &Volume) -> bool {
+pub fn is_of_global(volume: &Volume) -> bool {
     volume.service().is_some_and(|service| volume.id == slot_id(service, &volume.node_id, volume.name()))
 }
 

@@ -43,7 +43,8 @@ use skep_common::template;
 use skep_proto::v1::{MountType, Task, TaskState, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
-pub(crate) use binding::{Reach, follows_data, has_numbered_volumes, is_of_global, reads_node_files};
+pub use binding::is_of_global;
+pub(crate) use binding::{Reach, follows_data, has_numbered_volumes, reads_node_files};
 pub use check::{Finding, Findings, check};
 pub(crate) use claims::{affected_nodes, claims};
 pub(crate) use explain::{utc, way_out};
