@@ -70,7 +70,7 @@ pub fn next_stamp(
         VolumeUse::Idle => false,
         VolumeUse::StartOrEnd => true,
         // A machine that was reset with its memory has an old claim until it reaches a manager.
-        VolumeUse::Continued => claim.stamp.is_none_or(|expected| expected == own),
+        VolumeUse::Continued => !claim.untimed && claim.stamp.is_none_or(|expected| expected == own),
     };
     Some(if advances || own.generation == 0 { after(own) } else { own })
 }
@@ -104,6 +104,8 @@ mod tests {
             let claim = VolumeClaim { has_data: true, stamp: Some(stamp(expected)), ..VolumeClaim::default() };
             assert_eq!(admits(&claim, own.map(stamp)), is_admitted, "{what}");
             assert_eq!(next_stamp(&claim, own.map(stamp), used, 9), Some(stamp(next)), "{what}");
+            let untimed = next_stamp(&VolumeClaim { untimed: true, ..claim }, own.map(stamp), used, 9);
+            assert_eq!(untimed, if used == Continued { own } else { Some(next) }.map(stamp), "{what}");
         }
     }
 }

@@ -23,6 +23,8 @@ use sizes::Sizes;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The same without claims, when only the free space can change unnoticed.
 const SPACE_INTERVAL: Duration = Duration::from_secs(60);
+/// Smaller changes of the free space are not reported, in bytes. On a full disk, each write changes it by a tenth.
+const SPACE_STEP: u64 = 64 << 20;
 /// Size limit of a report in bytes. It is enough for some thousand volumes.
 const MAX_REPORT_BYTES: usize = 350 << 10;
 /// The most copies from before moves in a report, and the most incomplete ones. Each take at most a fifth of it.
@@ -109,7 +111,10 @@ async fn follow(
         let change = *changes.borrow_and_update();
         let Ok(inventory) = volumes.inventory().await else { return };
         // Each new value is a log entry.
-        if free_bytes.zip(inventory.free_bytes).is_none_or(|(reported, now)| reported.abs_diff(now) > reported / 10) {
+        if free_bytes
+            .zip(inventory.free_bytes)
+            .is_none_or(|(reported, now)| reported.abs_diff(now) > SPACE_STEP.max(reported / 10))
+        {
             free_bytes = inventory.free_bytes;
         }
         let described = NodeVolumes { free_bytes, ..describe(&inventory, &sizes.borrow_and_update()) };

@@ -8,18 +8,25 @@ use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
 use skep_proto::v1::{NodeFacts, NodeState, Stack, Volume, VolumeClaim, VolumeKind, VolumeStamp};
 use skep_state::{Difference, State};
 
+use super::binding::is_of_global;
 use super::mounters::{Mounters, name_prefixes};
 use super::records::{changed_reports, changed_specs};
 use super::reports::{is_lost, read_report};
 use super::stamps;
 use crate::nodes::node_state;
 
+/// With more nodes, the stamps of global services do not advance with time. That costs two log entries for each node
+/// and minute.
+const MAX_TIMED_NODES: usize = 100;
+
 /// The claims for a node, by name. That for a directory has its path as the name.
 pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
     let mut claims: BTreeMap<String, VolumeClaim> = BTreeMap::new();
     let is_claimed = |volume: &Volume| volume.kind() != VolumeKind::Directory || must_exist(state, volume);
     for volume in state.volumes_of_node(node_id).filter(|volume| is_claimed(volume)) {
-        let claim = claims.entry(volume.name().to_owned()).or_default();
+        let first = VolumeClaim { untimed: state.node_count() > MAX_TIMED_NODES, ..VolumeClaim::default() };
+        let claim = claims.entry(volume.name().to_owned()).or_insert(first);
+        claim.untimed &= is_of_global(volume);
         claim.has_data |= volume.has_data;
         if !claim.named {
             claim.stamp = claim.stamp.into_iter().chain(volume.stamp).max_by_key(|stamp| stamp.position());
@@ -102,6 +109,11 @@ pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet
         if !lineages(old.as_deref()).eq(lineages(new.as_deref())) {
             nodes.extend(old.iter().chain(new).map(|facts| NodeId::new(&facts.id)));
         }
+    }
+    let added = difference.nodes.iter().filter(|(old, _)| old.is_none()).count();
+    let removed = difference.nodes.iter().filter(|(_, new)| new.is_none()).count();
+    if (state.node_count() > MAX_TIMED_NODES) != (state.node_count() + removed > MAX_TIMED_NODES + added) {
+        nodes.extend(state.volumes().map(|volume| volume.node_id()));
     }
     let has_other_nodes =
         difference.nodes.iter().any(|(old, new)| old.as_deref().map(node_state) != new.as_deref().map(node_state));
