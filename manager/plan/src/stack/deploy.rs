@@ -236,7 +236,9 @@ fn wait_for_images(
     let id = format!("{}/{requested_ns}", step.name);
     let until = UnixTime::from_ns(requested_ns).max(times.elected_at) + timeout.unwrap_or(crate::proof::IMAGE_TIMEOUT);
     let request = Some(ImageRequest { id: id.clone(), images: skep_proto::image::all(wanted.task().container()) });
-    let node_ids = node_ids.into_iter().take(MAX_PREPARED_NODES).collect();
+    // A manager with wire version 5 stores only one id.
+    let limit = if state.has_successors() { MAX_PREPARED_NODES } else { 1 };
+    let node_ids = node_ids.into_iter().take(limit).collect();
     let preparation = step.preparation.insert(HandoverPreparation { node_ids, request, requested_ns });
     for node in preparation.node_ids.iter().filter_map(|node| state.node(NodeId::new(node))) {
         let reason = match requests::answer_to(state, &id, node.id()) {
