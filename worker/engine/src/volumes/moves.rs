@@ -183,7 +183,7 @@ impl Volumes {
     pub fn retain_incoming(&self, names: &BTreeSet<&str>) -> Result<()> {
         for (name, path) in entries(&self.0.dir.join(INCOMING)) {
             if !name.starts_with(DISCARDED) && !names.contains(name.as_str()) {
-                if path.join(CONTENT).exists()
+                if fs::read_dir(path.join(CONTENT)).is_ok_and(|mut files| files.next().is_some())
                     && let Err(error) = self.set_aside(&path, INCOMPLETE, &name)
                 {
                     tracing::warn!(volume = name, %error, "the incomplete copy can't be kept");
@@ -486,7 +486,8 @@ mod tests {
     fn the_copy_of_a_failed_move_stays_while_it_may_be_the_last_data() {
         let dir = tempfile::tempdir().unwrap();
         let volumes = open(dir.path()).unwrap();
-        fs::create_dir(volumes.begin_incoming("data").unwrap().content).unwrap();
+        fs::create_dir_all(volumes.begin_incoming("data").unwrap().content.join("part")).unwrap();
+        fs::create_dir(volumes.begin_incoming("empty").unwrap().content).unwrap();
         volumes.retain_incoming(&BTreeSet::new()).unwrap();
         assert!(volumes.adopt(&moved()).is_err());
         volumes.insert(volume("data")).unwrap();
