@@ -81,4 +81,16 @@ impl Task {
     pub fn is_ready(&self) -> bool {
         self.in_service() && self.counts_as_running()
     }
+
+    /// Whether the task runs, and has opened no port within its readiness timeout, or is paused.
+    pub fn has_closed_ports(&self) -> bool {
+        self.closed_ports.or_else(|| self.status().closed_ports()).unwrap_or_default()
+    }
+}
+
+impl crate::v1::TaskStatus {
+    /// Converts a report to `Task.closed_ports`. Nodes send it as the error of a healthy task.
+    pub fn closed_ports(&self) -> Option<bool> {
+        (self.state() == TaskState::Running).then_some(!self.unhealthy && !self.error.is_empty())
+    }
 }

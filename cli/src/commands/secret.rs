@@ -1,7 +1,7 @@
 //! `skep secret` and `skep config`, which have the same commands.
 
 use std::io::Read;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use base64::Engine as _;
@@ -23,8 +23,6 @@ use crate::ui::{batch, human};
 
 /// Maximum bytes that are read. This is above the node's limits, so that the node reports the exact limit.
 const MAX_BYTES: u64 = 2 << 20;
-/// Longer than the managers wait for a router or a certificate.
-const ROUTER_TIMEOUT: Duration = Duration::from_mins(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The commands of both groups. Their help texts must fit secrets and configs.
@@ -163,15 +161,10 @@ async fn wait_for_routers(client: &Client, secret: &str, detach: bool) -> Result
     let labels = [HTTP_BASIC_AUTH.name, HTTP_CERTIFICATE.name];
     let mut services = client.services().list(&Filters::default()).await?;
     services.retain(|service| labels.iter().any(|label| service.spec.label(label) == Some(secret)));
-    let (started, mut stale_router) = (Instant::now(), String::new());
+    let mut stale_router = String::new();
     for service in services {
         let mut progress = client.services().progress(&service.id).await?;
         while progress.routes_pending && !detach {
-            if started.elapsed() > ROUTER_TIMEOUT {
-                let name = service.spec.name();
-                let message = format!("secret {secret} is stored, but the routers of service {name} are not ready");
-                bail!(Hinted::new(message, "\"skep status\" shows why"));
-            }
             tokio::time::sleep(POLL_INTERVAL).await;
             progress = client.services().progress(&service.id).await?;
         }

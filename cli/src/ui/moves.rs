@@ -15,13 +15,6 @@ use crate::ui::output::{line, note, warning};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the node may give no answer: it restarts, or the managers elect a leader.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the target may fail to confirm the switch.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long services may lack the same tasks: when one has no node, when one has failed, and while they start. A task
-/// has no node for a moment while its predecessor ends, and it may have to fetch a large image.
-const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
-const FAILING_TIMEOUT: Duration = Duration::from_secs(60);
-const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Repeats a request that only reads, while its errors are temporary.
 pub(crate) async fn persistently<T, F>(request: impl Fn() -> F) -> Result<T>
@@ -86,7 +79,7 @@ pub(crate) async fn watch(client: &Client, volume: &str, id: &str) -> Result<()>
 /// Returns the last status of a move.
 async fn show_stages(read: &impl AsyncFn() -> Result<MoveStatus>) -> Result<MoveStatus> {
     let bars = Bars::stdout();
-    let (mut shown, mut bar, mut unswitched_at) = (None, None::<ProgressBar>, Instant::now());
+    let (mut shown, mut bar) = (None, None::<ProgressBar>);
     loop {
         let status = read().await?;
         let Some(step) = step(&status) else { return Ok(status) };
@@ -101,10 +94,7 @@ async fn show_stages(read: &impl AsyncFn() -> Result<MoveStatus>) -> Result<Move
             bar.set_length(status.total_bytes);
             bar.set_position(status.examined_bytes);
         }
-        // The managers have deadlines for all other stages.
-        if status.stage != MoveStage::Switched {
-            unswitched_at = Instant::now();
-        } else if unswitched_at.elapsed() > SWITCH_TIMEOUT {
+        if status.overdue {
             let (volumes, first) = (named(&status.volumes), status.volumes.first().cloned().unwrap_or_default());
             let why = status.error.lines().next().unwrap_or("it has not confirmed that it has the data");
             let back = format!("skep volume move --adopt {first} {}", status.source);
@@ -137,21 +127,12 @@ fn step(status: &MoveStatus) -> Option<String> {
 /// # Errors
 /// Some still do, and nothing shows that this will change.
 pub(crate) async fn wait_for_services(read: impl AsyncFn() -> Result<Vec<ServiceShortfall>>) -> Result<()> {
-    let (mut fewest, mut advanced_at, mut starting_at) = (u64::MAX, Instant::now(), Instant::now());
     loop {
         let lacking = read().await?;
-        let missing = lacking.iter().map(|one| one.wanted.saturating_sub(one.running)).fold(0, u64::saturating_add);
         if lacking.is_empty() {
             return Ok(());
         }
-        if missing < fewest {
-            (fewest, advanced_at) = (missing, Instant::now());
-        }
-        if !lacking.iter().all(|one| one.stuck) {
-            starting_at = Instant::now();
-        }
-        let timeout = if lacking.iter().all(|one| !one.reason.is_empty()) { FAILING_TIMEOUT } else { START_TIMEOUT };
-        if starting_at.elapsed() > STUCK_TIMEOUT || advanced_at.elapsed() > timeout {
+        if lacking.iter().all(|one| one.stuck) {
             let lines: Vec<String> = lacking.iter().map(describe).collect();
             bail!("{}", lines.join("\n"));
         }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, Node, NodeState, Task, TaskChange, TaskState, TaskStatus};
+use skep_proto::v1::{FailureAction, Node, NodeState, Service, Task, TaskChange, TaskState, TaskStatus};
 use skep_state::State;
 
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_silent, node_state};
@@ -17,7 +17,11 @@ use crate::round::draft::Draft;
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
 pub(crate) const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
 /// How long a task may take to open a port, after its readiness timeout.
-const PORTS_TIMEOUT: Duration = Duration::from_mins(2);
+pub(crate) const PORTS_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long a change waits for the reports of a node. A node can stay slow for ever.
+const SILENCE_TIMEOUT: Duration = Duration::from_mins(15);
+/// So many failures in a row are a crash loop. The first ones may only show that a dependency was not ready.
+pub(crate) const CRASH_LOOP: u64 = 3;
 /// For how long the changes of a node may delay a proof. It could change its description for ever.
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(30);
 
@@ -61,7 +65,7 @@ pub fn of(task: &Task, now: UnixTime) -> Proof {
         state if task.has_failed() || state == TaskState::Complete => Proof::Failed(ProofFailure::Ended, changed_at),
         state if state.is_terminal() => Proof::Lost,
         _ if serves(task) => Proof::Serving,
-        _ if has_closed_ports(task) => within(changed_at, PORTS_TIMEOUT, ProofFailure::Ports),
+        _ if task.has_closed_ports() => within(closed_since(task), PORTS_TIMEOUT, ProofFailure::Ports),
         state if task.is_held() && task.occupies_node() && state < TaskState::Ready => {
             let placed_at = UnixTime::from_ns(task.replaces().placed_ns).max(task.meta().created_at());
             within(placed_at, IMAGE_TIMEOUT, ProofFailure::Image)
@@ -77,25 +81,47 @@ pub fn is_proven(task: &Task) -> bool {
 
 /// Whether a task does its work now.
 pub(crate) fn serves(task: &Task) -> bool {
-    task.is_ready() && !(has_closed_ports(task) && task.replaces().needs_ports && !task.proven)
+    task.is_ready() && !(task.has_closed_ports() && task.replaces().needs_ports && !task.proven)
 }
 
-/// Whether a task runs, and its node reports that it has opened no port within the readiness timeout.
-pub(crate) fn has_closed_ports(task: &Task) -> bool {
-    task.observed() == TaskState::Running && !task.status().unhealthy && !task.status().error.is_empty()
+/// Whether a task runs, and is ready or has become unhealthy since.
+pub(crate) fn has_been_ready(task: &Task) -> bool {
+    task.observed() == TaskState::Running && (!task.status().unready || task.status().unhealthy)
+}
+
+/// When [`PORTS_TIMEOUT`] begins for a task with closed ports.
+pub(crate) fn closed_since(task: &Task) -> UnixTime {
+    if task.serving_ns == 0 { task.meta().updated_at() } else { task.serving_since() }
+}
+
+/// How many tasks have failed in the slot before this one. A health check may need longer than a short run to fail.
+pub(crate) fn failures_before(task: &Task) -> u64 {
+    let history = task.history();
+    u64::from(history.short_runs).max(if task.replaces().worked { 0 } else { history.restarts })
+}
+
+/// Whether so many tasks have failed before this one that nobody should wait for it.
+pub(crate) fn is_in_crash_loop(task: &Task) -> bool {
+    failures_before(task) >= CRASH_LOOP
+}
+
+/// When a change stops waiting for the proof of a task whose node is silent.
+pub(crate) fn silence_deadline(state: &State, service: &Service, task: &Task) -> Option<UnixTime> {
+    let is_awaited = !is_proven(task) && state.node_of(task).is_some_and(|node| is_silent(&node));
+    is_awaited.then(|| task.meta().updated_at() + rollout::config(service).monitor() + SILENCE_TIMEOUT)
 }
 
 /// Whether a new task stays out of the balancers although its node reports that its readiness timeout has ended: it has
 /// opened no port, and other tasks of its service work. Otherwise it would get requests, and take the place of a task
 /// that answers them.
 pub fn stays_unready(state: &State, task: &Task, reported: &TaskStatus) -> bool {
-    if task.is_ready() || reported.state() != TaskState::Running || reported.error.is_empty() {
+    if task.is_ready() || reported.closed_ports() != Some(true) {
         return false;
     }
     state.service(task.service_id()).is_some_and(|service| {
         Rollout::of(&service) != Rollout::Done
             && rollout::config(&service).failure_action() != FailureAction::Continue
-            && state.tasks_of_service(service.id()).any(|other| other.is_ready() && !has_closed_ports(other))
+            && state.tasks_of_service(service.id()).any(|other| other.is_ready() && !other.has_closed_ports())
     })
 }
 

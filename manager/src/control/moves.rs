@@ -43,7 +43,7 @@ pub(super) async fn cancel(control: &Control, call: &Call, request: GetRequest) 
 pub(super) async fn get(control: &Control, request: GetRequest) -> Result<VolumeMoveView, Status> {
     let (state, name) = (control.current().await?.state, request.reference);
     let record = moves::find(&state, &name).ok_or_else(|| Status::not_found(format!("volume {name} has no move")))?;
-    Ok(moves::view(&state, record))
+    Ok(moves::view_at(&state, record, now()))
 }
 
 /// What a drain would do.

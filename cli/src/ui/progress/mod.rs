@@ -12,13 +12,12 @@ use skep_client::Client;
 use skep_client::services::ServiceSpecExt;
 use skep_common::Hinted;
 use skep_common::labels::TIME_ZONE;
-use skep_model::docker::{ServiceUpdateStatusStateEnum as UpdateState, TaskState};
-use skep_model::service::{Progress, Service, TaskProgress};
+use skep_model::docker::ServiceUpdateStatusStateEnum as UpdateState;
+use skep_model::service::{Progress, Service};
 
 use crate::ui::bars::Bars;
-use crate::ui::failure::{self, FailureCheck};
 use crate::ui::style::Tone;
-use crate::ui::{changes, human, output};
+use crate::ui::{changes, failure, human, output};
 pub(crate) use display::ProgressOutput;
 use display::{Display, Status};
 
@@ -27,17 +26,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The most services that are polled at the same time: as many bars as fit on a terminal.
 const PARALLEL_WAITS: usize = 20;
-
-/// How often the tasks of a service with errors are checked for repeated failures.
-const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How long tasks may wait for something that the managers expect soon, such as the end of other tasks, before the
-/// command ends.
-const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long a running task may have an error, such as closed ports, before the command ends: enough for most servers
-/// that start slowly.
-const FAULT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long the node may be unreachable, for example while its daemon restarts.
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,7 +45,7 @@ pub(crate) enum Operation {
     Change,
     /// A rollback.
     Rollback,
-    /// Tasks move to other nodes. Earlier rollbacks and failures do not matter.
+    /// Tasks move to other nodes. Earlier rollbacks do not matter.
     Rebalance,
 }
 
@@ -155,14 +143,10 @@ struct Wait<'a> {
     operation: Operation,
     bars: &'a Bars,
     display: &'a mut Display,
-    failures: FailureCheck,
-    failures_checked: Instant,
     /// The reason for a rollback. The managers report the failed task only during the rollback.
     rollback: Option<String>,
-    has_converged: bool,
-    /// Since when all tasks run.
+    /// Since when all tasks run. Only for the countdown.
     running_since: Option<Instant>,
-    unplaced_since: Option<Instant>,
 }
 
 impl<'a> Wait<'a> {
@@ -173,23 +157,7 @@ impl<'a> Wait<'a> {
         bars: &'a Bars,
         display: &'a mut Display,
     ) -> Self {
-        let since = match operation {
-            Operation::Rebalance => jiff::Timestamp::now().to_string(),
-            _ => service.updated_at.clone(),
-        };
-        Self {
-            client,
-            service,
-            operation,
-            bars,
-            display,
-            failures: FailureCheck::new(since),
-            failures_checked: Instant::now(),
-            rollback: None,
-            has_converged: false,
-            running_since: None,
-            unplaced_since: None,
-        }
+        Self { client, service, operation, bars, display, rollback: None, running_since: None }
     }
 
     async fn run(mut self, revision: Option<u64>) -> Result<()> {
@@ -215,7 +183,7 @@ impl<'a> Wait<'a> {
                 return self.incomplete(&progress).await;
             }
             let all_run = progress.converged || (progress.monitoring && progress.unplaced.is_empty());
-            let step = if all_run { self.converged(&progress).await } else { self.converging(&progress).await };
+            let step = if all_run { self.converged(&progress).await } else { self.converging(&progress) };
             if step?.is_break() {
                 return progress.urls.iter().try_for_each(|url| print(self.bars, self.display.note(url)));
             }
@@ -254,30 +222,11 @@ impl<'a> Wait<'a> {
         bail!(tasks)
     }
 
-    async fn converging(&mut self, progress: &Progress) -> Result<ControlFlow<()>> {
+    fn converging(&mut self, progress: &Progress) -> Result<ControlFlow<()>> {
         let Progress { running, wanted: desired, ref tasks, .. } = *progress;
         self.running_since = None;
-        // The managers decide when an update has failed.
         if matches!(update_state(progress), Some(UpdateState::UPDATING | UpdateState::ROLLBACK_STARTED)) {
             self.rollback = rollback_reason(progress).map(str::to_owned).or(self.rollback.take());
-        } else if (self.has_converged || running == 0 || tasks.iter().any(|task| !task.err.is_empty()))
-            && self.failures_checked.elapsed() >= FAILURE_CHECK_INTERVAL
-        {
-            self.failures_checked = Instant::now();
-            if let Some(why) = self.failures.run(self.client, &self.service).await {
-                bail!("the service fails again and again; the cluster continues to start it\n{why}");
-            }
-        }
-        match placement_error(tasks) {
-            Some(error) if self.unplaced_since.get_or_insert_with(Instant::now).elapsed() > PLACEMENT_TIMEOUT => {
-                let name = self.service.spec.name();
-                let hint = format!(
-                    "the cluster starts the task as soon as that has changed; \"skep service ps {name}\" shows it"
-                );
-                bail!(Hinted::new(format!("service {name} waits: {error}"), hint));
-            }
-            Some(_) => {}
-            None => self.unplaced_since = None,
         }
         let status = Status { running, desired, tasks, verify: None };
         print(self.bars, self.display.reasons(status, self.rollback.as_deref()))?;
@@ -306,7 +255,6 @@ impl<'a> Wait<'a> {
     }
 
     async fn converged(&mut self, progress: &Progress) -> Result<ControlFlow<()>> {
-        (self.has_converged, self.unplaced_since) = (true, None);
         if let Some(end) = rollback_reason(progress)
             && self.is_undone(progress).await
         {
@@ -322,13 +270,7 @@ impl<'a> Wait<'a> {
             matches!(update_state(progress), Some(UpdateState::COMPLETED | UpdateState::ROLLBACK_COMPLETED));
         let monitor = Duration::from_nanos(u64::try_from(progress.monitor).unwrap_or(0));
         let stable = self.running_since.get_or_insert_with(Instant::now).elapsed();
-        let faulty = progress.tasks.iter().find(|task| !task.err.is_empty() && self.operation != Operation::Rebalance);
-        let (verify, step) = if let Some(task) = faulty {
-            if stable >= FAULT_TIMEOUT {
-                let (name, error) = (self.service.spec.name(), task.err.trim_start_matches("task: "));
-                let hint = format!("it may only start slowly; see \"skep service logs {name}\"");
-                bail!(Hinted::new(format!("task {name}.{} runs, but {error}", task.slot), hint));
-            }
+        let (verify, step) = if progress.monitoring && progress.tasks.iter().any(|task| !task.err.is_empty()) {
             ("Waiting for a task that has an error...".to_owned(), ControlFlow::Continue(()))
         } else if has_ended && !is_updated {
             // Completed tasks need no monitoring.
@@ -377,15 +319,6 @@ fn unplaced_text(service: &str, Progress { running, wanted, unplaced, .. }: &Pro
     Hinted::new(text, hint).to_string()
 }
 
-/// Why tasks have no node, if nothing else is still in progress.
-fn placement_error(tasks: &[TaskProgress]) -> Option<&str> {
-    let is_unplaced =
-        |task: &&TaskProgress| matches!(task.state, TaskState::NEW | TaskState::PENDING) && !task.err.is_empty();
-    let is_settled =
-        tasks.iter().all(|task| is_unplaced(&task) || matches!(task.state, TaskState::RUNNING | TaskState::COMPLETE));
-    tasks.iter().find(is_unplaced).filter(|_| is_settled).map(|task| task.err.as_str())
-}
-
 fn completion(tasks: u64) -> String {
     match tasks {
         1 => "The task completed; its restart policy does not start it again".to_owned(),
@@ -396,7 +329,8 @@ fn completion(tasks: u64) -> String {
 #[cfg(test)]
 mod tests {
     use skep_model::docker::ServiceUpdateStatus;
-    use skep_model::docker::TaskState::{PENDING, PREPARING, RUNNING};
+    use skep_model::docker::TaskState::{self, PREPARING, RUNNING};
+    use skep_model::service::TaskProgress;
 
     use super::*;
 
@@ -442,18 +376,6 @@ mod tests {
         ] {
             let errors: Vec<_> = outcomes.iter().map(|end| ("web", NotCompleted(*end, String::new()).into())).collect();
             assert_eq!(join_errors(&errors).err().map(|error| Outcome::of(&error) as u8), expected);
-        }
-    }
-
-    #[test]
-    fn only_tasks_without_a_node_wait_for_a_placement() {
-        for (tasks, expected) in [
-            (vec![task(RUNNING, ""), task(PENDING, "no suitable node")], Some("no suitable node")),
-            (vec![task(PREPARING, ""), task(PENDING, "no suitable node")], None),
-            (vec![task(PENDING, "")], None),
-            (vec![task(RUNNING, "exit code 1")], None),
-        ] {
-            assert_eq!(placement_error(&tasks), expected, "{tasks:?}");
         }
     }
 }

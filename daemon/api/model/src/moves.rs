@@ -40,6 +40,8 @@ pub struct MoveStatus {
     pub examined_bytes: u64,
     /// Why the move has failed, or why it can't end after its switch.
     pub error: String,
+    /// The target has not confirmed the switch in time.
+    pub overdue: bool,
     /// The names of the services that mount the volumes.
     pub services: Vec<String>,
     /// Those of them that lack tasks after the end of the move.
@@ -79,7 +81,7 @@ pub struct ServiceShortfall {
     pub wanted: u64,
     /// The last error of a task. Empty: its tasks are starting.
     pub reason: String,
-    /// A task has no node, or the restart policy allows no other one.
+    /// The managers do not expect the missing tasks any more.
     pub stuck: bool,
 }
 

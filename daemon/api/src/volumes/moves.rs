@@ -65,6 +65,7 @@ fn status(view: v1::VolumeMoveView) -> MoveStatus {
         total_bytes: view.total_bytes,
         examined_bytes: view.examined_bytes,
         error: if record.error.is_empty() { view.waits_for } else { record.error },
+        overdue: view.is_overdue,
         services: view.services,
         shortfalls: view.shortfalls.into_iter().map(shortfall).collect(),
     }

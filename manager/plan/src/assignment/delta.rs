@@ -162,6 +162,7 @@ fn must_be_sent(old: &Task, new: &Task) -> bool {
             serving_ns: _,
             proven: _,
             unprepared: _,
+            closed_ports: _,
             replaces: _,
             withdrawn: _,
             service_id,

@@ -151,6 +151,7 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
             serving_ns: 0,
             proven: false,
             unprepared: false,
+            closed_ports: None,
             withdrawn: false,
             replaces: None,
             ..task.clone()

@@ -29,7 +29,7 @@ const MAX_LISTED: usize = 1000;
 pub fn forecast(state: &State, node: &Node, others: &[OwnedNodeId], now: UnixTime) -> DrainForecast {
     let mut forecast = DrainPlan::of(state, node, others, now).forecast;
     let services = state.services().filter(|service| service.attached_container().is_none());
-    forecast.shortfalls = services.filter_map(|service| shortfall(state, service)).collect();
+    forecast.shortfalls = services.filter_map(|service| shortfall(state, service, now)).collect();
     // The client watches those that it has seen on the node, so a cut must not hit them first.
     forecast.shortfalls.sort_by_key(|lacking| !forecast.services.contains(&lacking.service));
     forecast.shortfalls.truncate(MAX_LISTED);

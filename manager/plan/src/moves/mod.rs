@@ -50,7 +50,7 @@ pub(crate) use orders::{affected_nodes, needs_image};
 use records::{ActiveMove, active, node_name, report, with_record};
 pub(crate) use records::{MAX_MOVES, MAX_VOLUMES};
 pub use request::{MoveMode, cancel, start};
-pub use views::{find, view};
+pub use views::{find, view, view_at};
 
 /// Advances all moves by one step. There are few, so no changes are tracked.
 pub(crate) fn run(draft: &mut Draft<'_>) {

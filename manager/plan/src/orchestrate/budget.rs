@@ -12,16 +12,12 @@ use skep_proto::v1::{ReplacementOrder, Task};
 use super::restart;
 use super::slots::{Slot, SlotState, Slots};
 use super::target::Target;
-use crate::nodes::{is_lost, is_silent};
+use crate::nodes::is_lost;
 use crate::proof::{self, Proof};
 use crate::rollout::{self, Rollout};
 
-/// After so many failed starts in a row, other slots no longer wait for this one.
-const CRASH_LOOP: u64 = 3;
 /// How long other slots wait for a task that is neither on trial nor ready. A drain must not wait for ever.
 const DOWN_TIMEOUT: Duration = Duration::from_mins(5);
-/// How long a rollout waits for the reports of a node. A node can stay slow for ever.
-const SILENCE_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// What a slot takes from the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +77,9 @@ impl SlotBudget {
         if let Some(Proof::Starting(Some(deadline))) = slot.successor.or(slot.current).map(|it| proof::of(it, now)) {
             self.changes_at(deadline);
         }
-        if let Some(until) = slot.successor.or(slot.current).and_then(|task| silence_deadline(target, task)) {
+        if let Some(until) =
+            slot.successor.or(slot.current).and_then(|task| proof::silence_deadline(target.state, target.service, task))
+        {
             if until <= now {
                 return Share::None;
             }
@@ -96,7 +94,7 @@ impl SlotBudget {
                 self.after_delay(target, task.serving_since(), now)
             }
             (Some(task), None) if is_new(task) => Share::Trial,
-            (Some(task), None) if task.is_ready() || is_in_crash_loop(task) => Share::None,
+            (Some(task), None) if task.is_ready() || proof::is_in_crash_loop(task) => Share::None,
             (Some(task), None) => self.until(task.meta().created_at() + DOWN_TIMEOUT, Share::Down, now),
             (None, None) if slot.state == SlotState::Done => Share::None,
             (None, None) if slot.last().map_or(rollout.is_active(), is_new) => Share::Trial,
@@ -171,15 +169,4 @@ pub(super) fn failure<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -
     let is_new = |task: &&Task| task.spec_version == target.service.spec_version && !target.is_outdated(task);
     let newest = slot.tasks.iter().copied().rfind(is_new)?;
     Some((newest, restart::failed_at(target.service, newest, now)?))
-}
-
-/// When a rollout stops waiting for the proof of a task whose node is silent.
-pub(super) fn silence_deadline(target: &Target<'_>, task: &Task) -> Option<UnixTime> {
-    let is_awaited = !proof::is_proven(task) && target.state.node_of(task).is_some_and(|node| is_silent(&node));
-    is_awaited.then(|| task.meta().updated_at() + rollout::config(target.service).monitor() + SILENCE_TIMEOUT)
-}
-
-fn is_in_crash_loop(task: &Task) -> bool {
-    let history = task.history();
-    u64::from(history.short_runs) >= CRASH_LOOP || (history.restarts >= CRASH_LOOP && !task.replaces().worked)
 }

@@ -78,7 +78,7 @@ pub(super) fn create(
 
 fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
     let cause = intent.map_or(ReplacementCause::Restart, |intent| intent.cause);
-    let is_compared = cause == ReplacementCause::Update && !proof::has_closed_ports(old);
+    let is_compared = cause == ReplacementCause::Update && !old.has_closed_ports();
     Replacement {
         task_id: old.id.clone(),
         cause: cause.into(),

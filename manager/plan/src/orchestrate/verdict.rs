@@ -6,7 +6,7 @@ use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, ReplacementCause, Service, Task};
 
-use super::budget::{failure, silence_deadline};
+use super::budget::failure;
 use super::slots::{Slot, SlotState, Slots};
 use super::step::awaits_other_order;
 use super::target::Target;
@@ -86,7 +86,8 @@ fn is_outdated(target: &Target<'_>, slot: &Slot<'_>) -> bool {
 
 /// The newest task of a slot, if it has no node, or one that is down or silent for good.
 fn blocked_task<'a>(target: &Target<'_>, slot: &Slot<'a>, now: UnixTime) -> Option<&'a Task> {
-    let is_given_up = |task: &Task| silence_deadline(target, task).is_some_and(|at| at <= now);
+    let is_given_up =
+        |task: &Task| proof::silence_deadline(target.state, target.service, task).is_some_and(|at| at <= now);
     slot.successor.or(slot.current).filter(|task| task.is_blocked() || is_lost(target.state, task) || is_given_up(task))
 }
 

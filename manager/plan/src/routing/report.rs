@@ -17,7 +17,6 @@ use super::secrets::{self, OwnCertificate};
 use super::table::{AppliedRoutes, RouteTable, RoutedService, Signer, routers, runs_router, unattended_routers};
 use super::{certificates, claims, record};
 use crate::nodes::{has_left, is_lost, is_unreachable, node_state};
-use crate::proof::has_closed_ports;
 use crate::round::inputs::Inputs;
 
 /// How long a first certificate, or the confirmation of a ready node, may take before its absence is a problem.
@@ -257,7 +256,7 @@ impl<'a> RouteReport<'a> {
         let tasks = self.state.tasks_of_service(service.id());
         tasks
             .filter(|task| {
-                task.http_port.is_some() && task.is_ready() && !has_closed_ports(task) && !is_lost(self.state, task)
+                task.http_port.is_some() && task.is_ready() && !task.has_closed_ports() && !is_lost(self.state, task)
             })
             .count() as u64
     }

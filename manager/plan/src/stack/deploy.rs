@@ -16,7 +16,7 @@ use super::batch::{StepBatch, Stop};
 use super::routes::{self, RouteVerdict};
 use super::takeover::FormerWriter;
 use super::times::RoundTimes;
-use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, STALL_TIMEOUT, Verdict, Watch};
+use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, Verdict, Watch};
 use super::{content, history, jobs};
 use crate::constraint::Class;
 use crate::defaults;
@@ -24,6 +24,7 @@ use crate::images::requests;
 use crate::nodes::is_lost;
 use crate::orchestrate::replaces_tasks;
 use crate::orchestrate::settle::STOP_TIMEOUT;
+use crate::progress::change::STALL_TIMEOUT;
 
 /// The author of what the managers do without a request.
 const MANAGERS: &str = "managers";

@@ -1,32 +1,24 @@
 //! Decides whether a service of a deployment works, has failed, or needs more time. Each service gets a final verdict
 //! after a limited time.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::{UnixTime, duration};
-use skep_proto::v1::{Protocol, ReplacementCause, Service, ServiceProgress, ServiceSpec, StackStep, Task, TaskState};
+use skep_proto::v1::{Service, ServiceProgress, StackStep, Task, TaskState};
 use skep_state::State;
 
 use super::times::RoundTimes;
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, is_silent};
-use crate::round::slot_key::SlotKey;
+use crate::progress::change::{self, STALL_TIMEOUT};
+use crate::proof::CRASH_LOOP;
 use crate::{defaults, progress, proof};
 
-/// After so many failures in one slot, a service has failed. The first ones may only show that a dependency was not
-/// ready.
-const MAX_FAILURES: u64 = 3;
-/// How long a changed service may make no progress: enough to fetch a large image.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(15);
-/// The same for a service that the deployment does not change, and that must not hold up the result.
+/// How long a service that the deployment does not change may make no progress. It must not hold up the result.
 const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 /// The same for a job whose task runs: a migration may take hours.
 pub(super) const JOB_TIMEOUT: Duration = Duration::from_hours(6);
-/// How long a new task may keep all published ports closed after its readiness timeout: enough for most servers that
-/// start slowly.
-const PORTS_TIMEOUT: Duration = Duration::from_mins(1);
 /// The most tasks without a node that a verdict names.
 const MAX_NAMED: usize = 5;
 
@@ -152,15 +144,10 @@ impl Judge<'_> {
 
     /// The tasks of a slot end again and again.
     fn crash_loop(&self) -> Option<Verdict> {
-        let limit = self.max_failures();
-        let is_in_doubt = |task: &Task| match self.watch.applied {
-            Some((at, _)) => !task.counts_as_running() && task.meta().created_at() >= at,
-            None => !task.counts_as_running() || !proof::is_proven(task),
-        };
-        // A slot restarts with its former specification until the rollout reaches it.
-        let is_new = |task: &&Task| self.watch.applied.is_none() || task.spec_version == self.service.spec_version;
-        let looping =
-            self.live().filter(is_new).filter(|task| is_in_doubt(task) && self.failures_before(task) >= limit).count();
+        let since = self.watch.applied.map(|(at, _)| at);
+        let looping = change::failures(self.state, self.service, since)
+            .filter(|count| *count >= change::max_failures(self.service))
+            .count();
         if looping == 0 {
             return None;
         }
@@ -175,38 +162,20 @@ impl Judge<'_> {
         (self.progress.running + looping as u64 >= self.progress.wanted).then_some(Verdict::Incomplete(failure.cause))
     }
 
-    /// A restart policy with more attempts than [`MAX_FAILURES`] gets them.
-    fn max_failures(&self) -> u64 {
-        MAX_FAILURES.max(self.service.spec().task().restart().max_attempts.saturating_add(1))
-    }
-
-    /// How many tasks have ended by themselves in the slot of a task, one after the other.
-    fn failures_before(&self, task: &Task) -> u64 {
-        let short_runs = u64::from(task.history().short_runs);
-        let Some((at, _)) = self.watch.applied.filter(|_| task.history.is_some()) else { return short_runs };
-        // A health check may need longer than a short run to fail. The count of restarts begins again with each
-        // specification.
-        let restarts = if self.service.spec_ns >= at.as_ns() { task.history().restarts } else { 0 };
-        let is_earlier =
-            |other: &&Arc<Task>| SlotKey::of(other) == SlotKey::of(task) && other.meta().created_at() >= at;
-        short_runs.max(restarts).max(self.state.failed_tasks(self.service.id()).filter(is_earlier).count() as u64)
-    }
-
     /// All tasks that have a node are proven, or have ended for good.
     fn settled(&self) -> Option<Verdict> {
         let ServiceProgress { converged, running, completed, wanted, monitoring, ref unplaced, .. } = self.progress;
         if monitoring || (!converged && unplaced.is_empty()) {
             return None;
         }
-        // Tasks stay when only their ports change, and their nodes need time to probe the new ones.
-        let probed_at = self.has_other_ports().then(|| self.watch.since() + defaults::MONITOR);
+        let probed_at = self.has_other_ports().then(|| change::applied_at(self.service));
         let RoundTimes { now, reported_until, .. } = self.watch.times;
         if let Some(at) = probed_at.filter(|at| *at > reported_until) {
             let until = at.max(now + HEARTBEAT_POLL_INTERVAL);
             return Some(Verdict::Converging { has_started: true, is_healthy: true, until });
         }
-        if let Some(task) = self.live().find(|task| task.is_ready() && proof::has_closed_ports(task)) {
-            return Some(self.without_ports(task));
+        if let Some((task, until)) = change::closed_ports(self.state, self.service, self.watch.timeout) {
+            return Some(self.without_ports(task, until));
         }
         if converged {
             return Some(Verdict::Ready { has_ended: completed > 0 && completed == wanted });
@@ -224,10 +193,7 @@ impl Judge<'_> {
     }
 
     /// The verdict for a service with a task that has opened no port.
-    fn without_ports(&self, task: &Task) -> Verdict {
-        let is_kept = self.has_other_ports() && task.meta().created_at() < self.watch.since();
-        let timeout = if is_kept { Duration::ZERO } else { self.watch.timeout.unwrap_or(PORTS_TIMEOUT) };
-        let until = task.serving_since() + duration(self.progress.monitor_ns) + timeout;
+    fn without_ports(&self, task: &Task, until: UnixTime) -> Verdict {
         if self.watch.is_changed && until > self.watch.times.now {
             return Verdict::Converging { has_started: true, is_healthy: true, until };
         }
@@ -243,27 +209,16 @@ impl Judge<'_> {
 
     /// Whether the deployment has changed the ports of the containers at which requests arrive.
     fn has_other_ports(&self) -> bool {
-        let targets = |spec: &ServiceSpec| -> BTreeSet<_> {
-            let routed = spec.task_http_port().map(|port| (port, Protocol::Tcp.into()));
-            spec.endpoint().ports.iter().map(|port| (port.target_port, port.protocol)).chain(routed).collect()
-        };
-        let previous = self.service.previous_spec.as_ref().filter(|_| self.watch.is_changed);
-        previous.is_some_and(|previous| targets(previous) != targets(self.service.spec()))
+        self.watch.is_changed && change::has_other_ports(self.service)
     }
 
     /// Waits for the service, unless nothing has happened for too long.
     fn converging(&self) -> Verdict {
-        // Not the changes of a running task: its node could report them for ever.
-        let last_event = |task: &Task| {
-            let ended = if task.observed().is_terminal() { task.meta().updated_at() } else { UnixTime::EPOCH };
-            let start = task.meta().created_at().max(task.not_before());
-            start.max(task.serving_since().min(start + STALL_TIMEOUT)).max(task.deregistered_at()).max(ended)
-        };
         let start = self.watch.since().max(self.watch.times.elected_at).max(self.service.meta().created_at());
         let timeout = self.stall_timeout();
         // A policy may allow any number of restarts.
-        let is_progress = |task: &&Task| task.history().restarts < MAX_FAILURES;
-        let until = self.tasks.iter().copied().filter(is_progress).map(last_event).fold(start, UnixTime::max)
+        let is_progress = |task: &&Task| task.history().restarts < CRASH_LOOP;
+        let until = self.tasks.iter().copied().filter(is_progress).map(change::last_event).fold(start, UnixTime::max)
             + timeout
             + self.configured_waits();
         let is_unreported =
@@ -279,7 +234,7 @@ impl Judge<'_> {
         }
         let (name, ServiceProgress { running, wanted, .. }) = (self.service.name(), &self.progress);
         let stuck = self.live().find(|task| !task.counts_as_running() || self.service.is_job());
-        if stuck.is_some_and(|task| task.history().restarts >= MAX_FAILURES) {
+        if stuck.is_some_and(|task| task.history().restarts >= CRASH_LOOP) {
             let what = format!("has made no progress for {} s", timeout.as_secs());
             return Verdict::Failed(self.failure(&what, "its tasks fail again and again"));
         }
@@ -320,10 +275,8 @@ impl Judge<'_> {
         update.max(rollback) + health + defaults::stop_grace(self.service)
     }
 
-    /// The tasks in service. A successor that a drain prepares says nothing about the deployment.
     fn live(&self) -> impl Iterator<Item = &Task> {
-        let tasks = self.tasks.iter().copied().filter(|task| task.in_service() && !task.observed().is_terminal());
-        tasks.filter(|task| !task.is_held() || task.replaces().cause() == ReplacementCause::Update)
+        change::live(self.state, self.service)
     }
 
     /// A failure with the task that ended last by itself. `reason`: for the case that there is no such task.

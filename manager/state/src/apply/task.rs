@@ -89,7 +89,8 @@ fn record_evidence(old: &Task, new: &mut Task, now: CommandStamp) {
     {
         replaces.placed_ns = now.at.as_ns();
     }
-    let has_recovered = !old.status().error.is_empty() && new.status().error.is_empty();
+    new.closed_ports = new.status().closed_ports();
+    let has_recovered = old.has_closed_ports() && !new.has_closed_ports();
     if !new.proven && new.counts_as_running() && (!old.counts_as_running() || has_recovered) {
         new.serving_ns = now.at.as_ns();
     }

@@ -14,7 +14,6 @@ use crate::conditions::observations::RECENT;
 use crate::conditions::subjects::{node_name, task_name};
 use crate::conditions::volumes::VolumeCauses;
 use crate::orchestrate::handover;
-use crate::proof;
 use crate::rollout::{self, Rollout};
 
 /// A service, with all that its conditions depend on.
@@ -104,8 +103,7 @@ impl ExaminedService<'_> {
     /// A rollout that runs, with a new task that it waits for because its ports are closed.
     fn updating(&self, predicate: &str) -> Finding {
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let Some(task) = tasks.find(|task| task.in_service() && !task.is_ready() && proof::has_closed_ports(task))
-        else {
+        let Some(task) = tasks.find(|task| task.in_service() && !task.is_ready() && task.has_closed_ports()) else {
             return self.finding(ConditionKind::Updating, predicate).notice();
         };
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
@@ -159,7 +157,7 @@ impl ExaminedService<'_> {
             return None;
         }
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let task = tasks.find(|task| serves(self.state, task) && proof::has_closed_ports(task))?;
+        let task = tasks.find(|task| serves(self.state, task) && task.has_closed_ports())?;
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
         let predicate = explained(&format!("may lose requests in task {name} on {node}"), &task.status().error);
         Some(self.finding(ConditionKind::AtRisk, &predicate).hint(self.command("logs")))

@@ -1,5 +1,7 @@
 //! Summarizes how far a service has converged, for clients that wait until it has. Called by the cluster API.
 
+pub mod change;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +14,13 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::facts::is_stuck;
-use crate::nodes::{is_lost, is_silent, node_state};
-use crate::orchestrate::settle::STOP_TIMEOUT;
+use crate::nodes::{is_silent, node_state};
 use crate::orchestrate::target::Target;
 use crate::orchestrate::unplaced::unplaced_tasks;
 use crate::orchestrate::{restart, runs};
+use crate::proof;
 use crate::rollout::{self, Rollout};
 use crate::round::slot_key::SlotKey;
-use crate::{defaults, proof};
 
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
 const MAX_TASKS: usize = 20;
@@ -29,7 +30,7 @@ const LONG_DELAY: Duration = Duration::from_secs(60);
 /// The state of a task as clients see it. As in Docker, a task is `Running` only once it has been ready.
 pub fn shown_state(task: &Task) -> TaskState {
     match task.observed() {
-        TaskState::Running if task.status().unready && !task.status().unhealthy => TaskState::Starting,
+        TaskState::Running if !proof::has_been_ready(task) => TaskState::Starting,
         state => state,
     }
 }
@@ -48,33 +49,6 @@ pub fn delayed_restart(state: &State, task: &Task) -> Option<String> {
         Some(old) => format!("{}; {delay}", error_of(&old)),
         None => delay,
     })
-}
-
-/// Like [`of`], for a client that waits for a change. Tasks that the change keeps have their proofs already, but their
-/// nodes need time to apply it, and to probe other ports.
-pub fn of_change(state: &State, service: &Service, now: UnixTime) -> ServiceProgress {
-    let mut progress = of(state, service);
-    let period = rollout::config(service).monitor().min(defaults::MONITOR);
-    let is_recent = now.checked_since(UnixTime::from_ns(service.revision_ns)).is_some_and(|age| age < period);
-    if is_recent && progress.converged && progress.running > progress.completed {
-        (progress.converged, progress.monitoring) = (false, true);
-    }
-    // Unlike a deployment, the client also waits for surplus tasks on silent nodes.
-    let is_awaited = |task: &&Task| task.drain_ns >= service.revision_ns && !is_lost(state, task);
-    if progress.converged
-        && let Some(task) = surplus(state, service).find(is_awaited)
-        && let Some(node) = state.node_of(task)
-    {
-        let error = format!("node {} does not report whether task {} has stopped", node.name(), task.name);
-        progress.converged = false;
-        if now.since(task.deregistered_at()) > STOP_TIMEOUT + defaults::stop_grace(service) {
-            progress.stopped = error;
-        } else {
-            progress.tasks =
-                vec![TaskProgress { slot: task.slot.max(1), state: task.status().state, error, name: String::new() }];
-        }
-    }
-    progress
 }
 
 /// The progress of a service. Tasks that an update has to replace do not count.
@@ -249,7 +223,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
     let updating = state.is_active();
     let succeeded = !service.is_job() || live.is_empty();
     let converged = stopped.is_empty() && running == wanted && present == wanted && created && !updating && succeeded;
-    let shown: Vec<&Task> = live.into_iter().filter(|task| !converged || proof::has_closed_ports(task)).collect();
+    let shown: Vec<&Task> = live.into_iter().filter(|task| !converged || task.has_closed_ports()).collect();
     ServiceProgress {
         wanted,
         running,
