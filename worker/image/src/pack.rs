@@ -5,7 +5,7 @@
 //! reproducible.
 
 use std::collections::HashMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -205,8 +205,7 @@ impl<W: Write> Packer<W> {
             }
             self.links.insert(stat.st_ino, path.to_owned());
         }
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = File::from(openat(parent, name, flags, Mode::empty())?);
+        let file = File::from(root::open_regular(parent, OsStr::from_bytes(name))?);
         self.attributes(file.as_fd())?;
         let size = u64::try_from(stat.st_size).unwrap_or(0);
         self.packed.bytes += size;

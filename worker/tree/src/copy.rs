@@ -8,9 +8,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags, chmodat, chownat, fchmod,
-    fchown, fgetxattr, flistxattr, fsetxattr, futimens, linkat, mkdirat, mknodat, openat, readlinkat, symlinkat,
-    unlinkat, utimensat,
+    AtFlags, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags, chownat, fchmod, fchown,
+    fgetxattr, flistxattr, fsetxattr, futimens, linkat, mkdirat, mknodat, openat, readlinkat, symlinkat, unlinkat,
+    utimensat,
 };
 use rustix::io::Errno;
 
@@ -165,7 +165,7 @@ impl Copier<'_> {
                 self.attributes(inner.as_fd(), copy.as_fd(), stat)
             }
             FileType::RegularFile => {
-                let file = root::open_entry(from, name, OFlags::RDONLY | OFlags::NONBLOCK)?;
+                let file = root::open_regular(from, name)?;
                 self.make_way(to, name, target)?;
                 self.file(&File::from(file), stat, to, name, target)
             }
@@ -244,7 +244,7 @@ impl Copier<'_> {
         let (uid, gid) = self.owner(stat);
         chownat(to, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
         if mode {
-            chmodat(to, name, self.mode(stat), AtFlags::empty())?;
+            root::set_mode(to, name, self.mode(stat))?;
         }
         Ok(utimensat(to, name, &times(stat), AtFlags::SYMLINK_NOFOLLOW)?)
     }

@@ -2,12 +2,12 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, chmodat, chownat, mkdirat, openat, openat2, readlinkat, statat,
+    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, chmod, chownat, mkdirat, openat, openat2, readlinkat, statat,
 };
 use rustix::io::Errno;
 
@@ -42,11 +42,7 @@ impl Root {
 
     /// Opens a regular file for reading. A device may have no end, or be a disk of the node.
     pub fn open_file(&self, path: &Path) -> Result<OwnedFd, Errno> {
-        match kind(&rustix::fs::fstat(self.open(path, OFlags::PATH)?)?) {
-            FileType::RegularFile => self.open(path, OFlags::RDONLY | OFlags::NONBLOCK),
-            FileType::Directory => Err(Errno::ISDIR),
-            _ => Err(Errno::NOTSUP),
-        }
+        reopen_regular(self.open(path, OFlags::PATH)?.as_fd())
     }
 
     /// Like [`Root::open`], with further restrictions: `NO_XDEV`, `NO_SYMLINKS`.
@@ -168,7 +164,7 @@ impl Root {
                 Err(_) => {
                     mkdirat(&parent, name, Mode::from_raw_mode(0o755))
                         .map_err(|error| at("make the directory", &done, error))?;
-                    chmodat(&parent, name, Mode::from_raw_mode(0o755), AtFlags::empty())?;
+                    set_mode(parent.as_fd(), name, Mode::from_raw_mode(0o755))?;
                     let (uid, gid) = owner.ids();
                     chownat(&parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
                 }
@@ -258,6 +254,34 @@ pub fn open_entry(directory: BorrowedFd<'_>, name: &OsStr, flags: OFlags) -> io:
     Ok(openat(directory, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?)
 }
 
+/// Opens a regular file of a directory for reading. A container may have replaced it by a device since its lookup.
+pub fn open_regular(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd> {
+    Ok(reopen_regular(open_entry(directory, name, OFlags::PATH)?.as_fd())?)
+}
+
+/// Opens the file of a descriptor with `O_PATH` for reading, if it is a regular file.
+pub fn reopen_regular(handle: BorrowedFd<'_>) -> Result<OwnedFd, Errno> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    match kind(&rustix::fs::fstat(handle)?) {
+        FileType::RegularFile => rustix::fs::open(descriptor_path(handle), flags, Mode::empty()),
+        FileType::Directory => Err(Errno::ISDIR),
+        _ => Err(Errno::NOTSUP),
+    }
+}
+
+/// Sets the mode of an entry that is no link. `chmodat` would follow a link that a container has put in its place.
+pub fn set_mode(directory: BorrowedFd<'_>, name: &OsStr, mode: Mode) -> io::Result<()> {
+    let handle = open_entry(directory, name, OFlags::PATH)?;
+    if kind(&rustix::fs::fstat(&handle)?) == FileType::Symlink {
+        return Err(Errno::LOOP.into());
+    }
+    Ok(chmod(descriptor_path(handle.as_fd()), mode)?)
+}
+
+fn descriptor_path(handle: BorrowedFd<'_>) -> String {
+    format!("/proc/self/fd/{}", handle.as_raw_fd())
+}
+
 /// Opens a directory in another one, if it is no link.
 pub fn open_directory(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd> {
     open_entry(directory, name, OFlags::RDONLY | OFlags::DIRECTORY)
@@ -293,6 +317,21 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
+
+    #[test]
+    fn an_entry_that_was_replaced_leads_to_no_device_and_no_other_file() {
+        let temp = tempfile::tempdir().unwrap();
+        fs::write(temp.path().join("file"), "text").unwrap();
+        symlink(temp.path().join("file"), temp.path().join("link")).unwrap();
+        let [top, devices] = [temp.path(), Path::new("/dev")].map(|path| Root::open_path(path).unwrap());
+        let [file, link, device] = ["file", "link", "zero"].map(OsStr::new);
+        set_mode(top.as_fd(), file, Mode::RUSR).unwrap();
+        set_mode(top.as_fd(), link, Mode::RWXO).unwrap_err();
+        assert_eq!(lookup(top.as_fd(), file).unwrap().unwrap().st_mode & 0o777, 0o400);
+        assert_eq!(io::read_to_string(fs::File::from(open_regular(top.as_fd(), file).unwrap())).unwrap(), "text");
+        open_regular(top.as_fd(), link).unwrap_err();
+        open_regular(devices.as_fd(), device).unwrap_err();
+    }
 
     #[test]
     fn both_ways_to_open_a_path_lead_to_the_same_file() {

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{BlobType, Node, NodeType};
 use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags, chmodat, chownat, fchmod, fchown,
-    fsetxattr, futimens, linkat, mkdirat, mknodat, openat, symlinkat, utimensat,
+    AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags, chownat, fchmod, fchown, fsetxattr,
+    futimens, linkat, mkdirat, mknodat, openat, symlinkat, utimensat,
 };
 use rustix::io::Errno;
 use skep_tree::{MAX_DEPTH, Root, root};
@@ -124,7 +124,7 @@ impl Restorer<'_> {
             let (uid, gid) = owner(node);
             chownat(parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
             if kind != FileType::Symlink {
-                chmodat(parent, name, mode(node), AtFlags::empty())?;
+                root::set_mode(parent, name, mode(node))?;
             }
             utimensat(parent, name, &times(node), AtFlags::SYMLINK_NOFOLLOW)?;
         }

@@ -118,12 +118,12 @@ impl Walker {
                 return self.enter(inner, path.to_owned()).map(Some);
             }
             FileType::RegularFile => {
-                let opened = File::from(root::open_entry(parent, name, OFlags::RDONLY | OFlags::NONBLOCK)?);
-                stat = fstat(&opened)?;
+                let handle = root::open_entry(parent, name, OFlags::PATH)?;
+                stat = fstat(&handle)?;
                 if root::kind(&stat) != FileType::RegularFile {
                     return Ok(None);
                 }
-                file = Some(opened);
+                file = Some(File::from(root::reopen_regular(handle.as_fd())?));
                 NodeType::File
             }
             FileType::Symlink => NodeType::from_link(Path::new(&root::link(parent, name)?)),

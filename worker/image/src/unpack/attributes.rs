@@ -1,11 +1,13 @@
 //! Sets owner, mode, times and extended attributes of unpacked files through open file descriptors. Images can't set
 //! the attributes of overlayfs.
 
+use std::ffi::OsStr;
 use std::os::fd::BorrowedFd;
+use std::os::unix::ffi::OsStrExt as _;
 
 use rustix::fs::{
-    AtFlags, Gid, Mode, RawMode, Timespec, Timestamps, Uid, XattrFlags, chmodat, chownat, fchmod, fchown, fsetxattr,
-    futimens, utimensat,
+    AtFlags, Gid, Mode, RawMode, Timespec, Timestamps, Uid, XattrFlags, chownat, fchmod, fchown, fsetxattr, futimens,
+    utimensat,
 };
 use rustix::io::Errno;
 
@@ -34,14 +36,13 @@ pub(super) fn attributes(fd: BorrowedFd<'_>, entry: &Entry) -> Result<(), Error>
     fchmod(fd, Mode::from_raw_mode(entry.mode as RawMode)).map_err(io_error("set the mode of", &entry.path))
 }
 
-/// Sets the attributes of entries that can't be opened. Using the name is safe, because the staging directory is
-/// private.
+/// Sets the attributes of entries that can't be opened. Follows no link: `cp` writes into running containers.
 pub(super) fn node_attributes(dir: BorrowedFd<'_>, name: &[u8], entry: &Entry, mode: bool) -> Result<(), Error> {
     let (uid, gid) = owner(entry.uid, entry.gid, &entry.path)?;
     chownat(dir, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)
         .map_err(io_error("set the owner of", &entry.path))?;
     if mode {
-        chmodat(dir, name, Mode::from_raw_mode(entry.mode as RawMode), AtFlags::empty())
+        skep_tree::root::set_mode(dir, OsStr::from_bytes(name), Mode::from_raw_mode(entry.mode as RawMode))
             .map_err(io_error("set the mode of", &entry.path))?;
     }
     utimensat(dir, name, &timestamps(entry.mtime), AtFlags::SYMLINK_NOFOLLOW)
