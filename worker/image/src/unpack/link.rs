@@ -67,6 +67,7 @@ impl Unpacker<'_> {
                 break;
             }
             self.budgets.bytes.spend(read as u64)?;
+            self.check_room(&file, whole, read as u64)?;
             file.write_all(&self.buffer[..read]).map_err(io_error("write", whole))?;
         }
         let like = Entry {
