@@ -330,8 +330,7 @@ pub(super) fn limit_callers(topology: &Topology, sandbox: &Sandbox, namespace: &
     }
 }
 
-/// Limits the neighbours of a confined container. It can remove the rules only with a grant for `NET_ADMIN`, and frames
-/// that skip them need no neighbour.
+/// Limits the neighbours of a confined container. It needs `NET_ADMIN` to remove the rules, and `NET_RAW` to skip them.
 pub(super) fn limit_next_hops(namespace: &mut NamespaceState) {
     const NAME: &str = "next-hops";
     for (TableId { family, .. }, table) in namespace.tables.iter_mut().filter(|(id, _)| id.family != Family::Netdev) {

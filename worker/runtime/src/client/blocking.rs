@@ -205,7 +205,8 @@ impl Inner {
     pub(super) fn security(&self, spec: &ContainerSpec) -> Result<SecurityContext> {
         let all = ["ALL".to_owned()];
         let add = if spec.security.privileged { &all[..] } else { &spec.security.cap_add };
-        let requested = caps::resolve(add, &spec.security.cap_drop).map_err(spec::Error::from)?;
+        let mut requested = caps::resolve(add, &spec.security.cap_drop).map_err(spec::Error::from)?;
+        requested.retain(|name| spec.resources.token_stack.is_none() || caps::is_for_token(name, add));
         let caps = caps::effective(requested, self.bounding, spec.security.privileged || self.filters_devices);
         let filter = match &spec.security.seccomp {
             _ if spec.security.privileged => None,
