@@ -11,7 +11,8 @@ use crate::{ApiError, Swarm, convert};
 
 pub(crate) async fn info(swarm: Swarm) -> Result<Json<Value>, ApiError> {
     let facts = swarm.node.facts().await;
-    let Counts { containers, running, images } = swarm.node.counts().await?;
+    let Counts { containers, running, images } =
+        if swarm.caller.sees_all() { swarm.node.counts().await? } else { Counts::default() };
     let membership = membership(&swarm, &facts.swarm).await;
     // They may name any object of the node.
     let warnings = if swarm.caller.sees_all() { swarm.node.warnings().await } else { Vec::new() };

@@ -155,6 +155,7 @@ impl Pipeline<'_> {
             return Ok(());
         }
         let docker = |line: &str| output(&mut self.command("docker", &format!("--tlsverify {line}"))?);
+        assert_eq!(self.skep("info --format {{.Containers}},{{.Images}}")?.trim(), "0,0");
         self.write("ca.pem", &self.skep("info --format {{.Swarm.Cluster.TLSInfo.TrustRoot}}")?)?;
         refused(docker("service ls"), "needs a token")?;
         self.write(
