@@ -513,5 +513,9 @@ fn a_flood_displaces_only_its_own_entries_of_the_audit_log() {
     shop.commit((7000..8000).filter_map(|number| audit::put(&shop.w.state, entry(number))).collect());
     shop.w.settle();
     assert!(shop.w.state.audit_entries().count() <= audit::MAX_ENTRIES);
+    let of_socket = |number: i64| AuditEntry { actor: format!("service:shop_{number}"), ..entry(number) };
+    for batch in 8..13 {
+        shop.commit(audit::append(&shop.w.state, (batch * 1000..(batch + 1) * 1000).map(of_socket).collect()));
+    }
     assert_eq!(shop.w.state.audit_entries().filter(|entry| entry.status == 200).count(), 10);
 }
