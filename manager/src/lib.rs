@@ -168,6 +168,7 @@ pub struct Manager {
     raft: Arc<Raft>,
     store: Arc<Store>,
     log_readers: Arc<Semaphore>,
+    log_shares: Arc<logs::shares::LogShares>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -282,6 +283,7 @@ impl Manager {
             raft,
             store,
             log_readers: Arc::new(Semaphore::new(MAX_LOG_READERS)),
+            log_shares: Arc::default(),
             tasks,
             stop,
         }

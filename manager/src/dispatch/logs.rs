@@ -10,12 +10,15 @@ use parking_lot::Mutex;
 use skep_plan::untrusted;
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, TaskId};
 use skep_proto::v1::session_message::Kind;
-use skep_proto::v1::{LogBatch, LogFailure, LogSubscription, PublishLogsRequest, SessionMessage, TaskLogsRequest};
+use skep_proto::v1::{
+    LogBatch, LogFailure, LogSubscription, PublishLogsRequest, SessionMessage, Task, TaskLogsRequest,
+};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Status, Streaming};
 
 use super::Dispatcher;
 use crate::logs::queue::{self as log_queue, Receiver, Sender, WeakSender};
+use crate::logs::shares::{CountedStream, LogShares};
 
 /// How long a worker may take until its stream begins.
 const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -45,11 +48,12 @@ struct Subscription {
     pending: TasksByNode,
     /// The nodes among them whose streams have begun.
     begun: BTreeSet<OwnedNodeId>,
+    _share: Option<Arc<CountedStream>>,
 }
 
 /// The open subscriptions of one manager.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Subscriptions(Arc<Mutex<HashMap<String, Subscription>>>);
+pub(crate) struct Subscriptions(Arc<Mutex<HashMap<String, Subscription>>>, Arc<LogShares>);
 
 impl Subscriptions {
     /// Forwards the stream of a worker to the reader of the subscription.
@@ -185,6 +189,9 @@ impl Dispatcher {
                     "this manager already has {MAX_OPEN} open log streams; close some of them"
                 )));
             }
+            let first = by_node.values().flatten().find_map(|id| view.state.task(id));
+            let (service_id, nodes) = (first.as_deref().map(Task::service_id), by_node.keys().cloned().collect());
+            let share = self.subscriptions.1.take(&view.state, service_id, nodes)?;
             let (reader, pending) = (reader.clone(), by_node.clone());
             open.insert(
                 id.clone(),
@@ -193,6 +200,7 @@ impl Dispatcher {
                     follow: request.options.is_some_and(|options| options.follow),
                     pending,
                     begun: BTreeSet::new(),
+                    _share: share,
                 },
             );
         }

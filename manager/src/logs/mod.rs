@@ -2,6 +2,7 @@
 //! the streams of all managers. Errors are reported for single tasks, and do not end the stream.
 
 pub(crate) mod queue;
+pub(crate) mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -166,6 +167,10 @@ impl Manager {
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if this manager has too many readers of logs.
     pub fn task_logs(&self, tasks: LogTasks, options: LogOptions) -> Result<Receiver, Status> {
+        let state = self.store.view().state;
+        let first = tasks.task_ids.iter().find_map(|id| state.task(id));
+        let service_id = tasks.service_id.as_deref().or_else(|| first.as_deref().map(Task::service_id));
+        let share = self.log_shares.take(&state, service_id, BTreeSet::new())?;
         let permit = Arc::clone(&self.log_readers).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
                 "{MAX_LOG_READERS} clients already read logs through this manager: close some of them, or ask another manager"
@@ -175,6 +180,7 @@ impl Manager {
         let this = self.clone();
         self.tasks.spawn(async move {
             let _permit = permit;
+            let _share = share;
             let reader = out.clone();
             let read = async {
                 if options.follow {
