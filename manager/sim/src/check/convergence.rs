@@ -90,8 +90,7 @@ impl Convergence {
             None if service.is_global() => view.allowed_nodes(service).all(suits),
             None => nodes.any(|node| suits(node)),
         };
-        let has_address =
-            task.networks.is_empty() || view.state.used_addresses(NetworkId::new(NETWORK)) <= MAX_USED_ADDRESSES;
+        let has_address = task.networks.is_empty() || promised_addresses(view) <= MAX_USED_ADDRESSES;
         let restarts = task.restart().condition() != RestartCondition::None && task.restart().max_attempts == 0;
         has_node && has_address && restarts && has_flawless_program(service) && service.yields_to.is_empty()
     }
@@ -154,6 +153,11 @@ fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
     used + reserved_memory(spec) <= MEMORY_BYTES
         && (!has_host_port(service) || tasks.iter().all(|task| task.host_ports.is_empty()))
         && (spec.placement().max_replicas == 0 || replicas < spec.placement().max_replicas)
+}
+
+/// The used addresses of the small network, and one for the future node of each task that has only an address.
+fn promised_addresses(view: ClusterView<'_>) -> u32 {
+    view.state.used_addresses(NetworkId::new(NETWORK)) + view.state.unbound_tasks(NetworkId::new(NETWORK))
 }
 
 /// The first node of a volume has to suit all services that share it.

@@ -162,7 +162,7 @@ impl Checkers {
         let processes = &view.world.processes;
         for (pid, process) in processes.iter().enumerate().skip(self.checked_starts) {
             let earlier = &processes[..pid];
-            self.safety.check_start(process, earlier, view, &mut self.violations);
+            self.safety.check_start(process, earlier, &mut self.violations);
             self.availability.check_start(process, earlier, view, &mut self.violations);
             self.jobs.check_start(process, earlier, &mut self.violations);
         }

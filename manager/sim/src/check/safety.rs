@@ -20,7 +20,8 @@ pub(super) struct Safety {
     /// By volume: the user has given up the writes of all processes before this one.
     adoptions: BTreeMap<String, usize>,
     was_disk_reset: bool,
-    /// The managers have forgotten the processes before this one, with their addresses and reservations.
+    /// The processes whose addresses and reservations the managers have lost in a restore.
+    forgotten: BTreeSet<usize>,
     first_after_restore: usize,
 }
 
@@ -35,7 +36,13 @@ impl Safety {
                 self.note_specs(specs.filter(|spec| spec.annotations().stack().is_none()).cloned());
             }
             ScriptStep::Machine(MachineEvent::Reset, _) => self.was_disk_reset = true,
-            ScriptStep::Restore => self.first_after_restore = view.world.processes.len(),
+            ScriptStep::Restore => {
+                let is_known = |it: &TaskProcess| {
+                    view.state.task(it.task().id()).is_some_and(|task| task.occupies_node() && !task.is_held())
+                };
+                self.forgotten.extend(view.world.processes.iter().positions(|it| !is_known(it)));
+                self.first_after_restore = view.world.processes.len();
+            }
             _ => {}
         }
     }
@@ -56,19 +63,9 @@ impl Safety {
         }
     }
 
-    pub(super) fn check_start(
-        &self,
-        new: &TaskProcess,
-        earlier: &[TaskProcess],
-        view: ClusterView<'_>,
-        violations: &mut Violations,
-    ) {
+    pub(super) fn check_start(&self, new: &TaskProcess, earlier: &[TaskProcess], violations: &mut Violations) {
         let mut memory = reserved_memory(&new.workload.spec);
-        let is_known = |pid, it: &TaskProcess| {
-            pid >= self.first_after_restore
-                || view.state.task(it.task().id()).is_some_and(|task| task.node_id == it.node())
-        };
-        for (_, other) in earlier.iter().enumerate().filter(|(pid, it)| it.runs() && is_known(*pid, it)) {
+        for (_, other) in earlier.iter().enumerate().filter(|(pid, it)| it.runs() && !self.forgotten.contains(pid)) {
             if have_same_address(new, other) {
                 violations.add(Violation::SameAddress, format_args!("{new} and {other}"));
             }

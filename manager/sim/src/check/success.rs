@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use skep_proto::v1::{DeploymentResult, FailureAction, Service, StackAction, StackDeployment, UpdateState};
+use skep_proto::v1::{DeploymentResult, FailureAction, Service, StackAction, StackDeployment, Task, UpdateState};
 
 use super::view::update_configs;
 use super::{ClusterView, Violation, Violations};
@@ -52,8 +52,11 @@ fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Viola
     let update = service.update_status();
     let is_its_task =
         |it: &&TaskProcess| (update.started_ns..update.completed_ns).contains(&it.task().meta().created_ns);
+    // The update of a service without slots has nothing to prove.
+    let had_slot = |task: &Task| task.meta().created_ns < update.completed_ns && task.drain_version == 0;
     if update.state() == UpdateState::Completed
         && view.wanted(service) > 0
+        && view.state.tasks_of_service(service.id()).any(|task| had_slot(task))
         && let Some(broken) = view.current_processes(service).filter(is_its_task).find(|it| it.workload.is_broken())
         && broken.task().spec_version == service.spec_version
     {
