@@ -38,6 +38,13 @@ impl Volume {
     }
 }
 
+impl crate::v1::NodeFacts {
+    /// Whether the node has told these managers which volumes it has.
+    pub fn has_volume_report(&self) -> bool {
+        self.volumes.as_ref().is_some_and(|report| !report.restored)
+    }
+}
+
 impl NodeVolumes {
     /// The names of the copies that moves have left: on their source, or after a failure on their target.
     pub fn leftovers(&self) -> impl Iterator<Item = &String> {

@@ -88,7 +88,7 @@ impl State {
 
     /// Call after a node or its facts have changed in their table.
     pub(crate) fn index_volume_report(&mut self, id: &NodeId) {
-        let has_report = self.node_facts(NodeFactsId::new(id.as_str())).is_some_and(|facts| facts.volumes.is_some());
+        let has_report = self.node_facts(NodeFactsId::new(id.as_str())).is_some_and(|facts| facts.has_volume_report());
         match self.node(id).filter(|_| !has_report) {
             Some(node) => self.index.volumes.nodes_without_report.insert(id.to_owned(), node),
             None => self.index.volumes.nodes_without_report.remove(id),

@@ -16,7 +16,7 @@ const MAX_SIZE: u64 = 1 << 56;
 /// Leaves out what is invalid or too much. The report is partial then, so that no volume counts as missing because of
 /// that. `has_checks`: all managers know stamps and anonymous volumes.
 pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> NodeVolumes {
-    let NodeVolumes { present, mut removed, mut partial, kept, left, mut incomplete, free_bytes } = report;
+    let NodeVolumes { present, mut removed, mut partial, kept, left, mut incomplete, free_bytes, restored: _ } = report;
     let mut bytes = 0;
     let mut fits = |more: usize| {
         bytes += more;
@@ -67,7 +67,16 @@ pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> N
     });
     let present: std::collections::BTreeMap<_, _> = checked.collect();
     partial |= present.len() < count;
-    NodeVolumes { present, removed, partial, kept, left, incomplete, free_bytes: free_bytes.filter(|_| has_checks) }
+    NodeVolumes {
+        present,
+        removed,
+        partial,
+        kept,
+        left,
+        incomplete,
+        free_bytes: free_bytes.filter(|_| has_checks),
+        restored: false,
+    }
 }
 
 /// A time in the far future becomes unknown. It is not replaced by `now`, which would differ with each report.

@@ -69,7 +69,7 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
     }
 }
 
-/// No node has reported the name, but one that is away has never reported its volumes.
+/// No node has reported the name, but one that is away has not reported its volumes.
 pub(super) fn unreported(name: &str, node: &str) -> Hinted {
     Hinted::new(
         format!("volume {name} may be on node {node}, which is away and has not reported its volumes"),

@@ -35,8 +35,8 @@ pub(crate) enum SiteInput {
 pub(crate) fn changed_inputs(view: &State, difference: &Difference) -> Vec<RangeInclusive<SiteInput>> {
     let mut inputs = changed_data(view, difference);
     inputs.extend((!difference.nodes.is_empty()).then_some(SiteInput::Nodes));
-    if versions(&difference.nodes).any(|node| read_report(view, &node.id, |_| ()).is_none())
-        || changed_in(&difference.node_facts, |facts: &NodeFacts| facts.volumes.is_some()).next().is_some()
+    if versions(&difference.nodes).any(|node| read_report(view, &node.id, |report| report.restored) != Some(false))
+        || changed_in(&difference.node_facts, NodeFacts::has_volume_report).next().is_some()
     {
         inputs.insert(SiteInput::Unreported);
     }

@@ -24,6 +24,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             left: [(error(), error())].into(),
             incomplete: vec![error()],
             free_bytes: Some(u64::MAX),
+            restored: true,
         }),
         ..NodeFacts::default()
     };
