@@ -58,11 +58,12 @@ const SETTINGS: &Templates = &[
     (Feature::StartFirst, "order=start-first"),
     (Feature::UpdatePolicies, "parallelism=2|parallelism=0|failure=rollback|failure=rollback|failure=continue"),
     (Feature::RestartPolicies, "restart-delay=0s|restart-delay=1m|restart-delay=10m|restart=none"),
-    (Feature::Constraints, "on=labelled|on=labelled|on=NODE|on=any|max-replicas=1"),
+    (Feature::Constraints, "on=labelled|on=labelled|on=NODE|on=absent|on=any|max-replicas=1"),
 ];
 
 /// The services besides `web`.
 const SERVICES: &Templates = &[
+    (Feature::Moves, "idle replicas=0 volume=data"),
     (Feature::Volumes, "db volume=data"),
     (Feature::Volumes, "shard replicas=2 volume=shard-{{.Task.Slot}}|cache replicas=2 volume=own|dump volume=data"),
     (Feature::Directories, "site reads=/site"),
@@ -100,6 +101,7 @@ const STEPS: &Templates = &[
     (Feature::LostVolumes, "lose-volumes NODE"),
     (Feature::Snapshots, "snapshot NODE;update SERVICE IMAGE;PAUSE;reset NODE"),
     (Feature::Restores, "backup;STEP;settle;restore|backup;STEP;PAUSE;STEP;settle;restore"),
+    (Feature::Restores, "backup;create new volume=new;settle;power-off NODE;restore;PAUSE;create new volume=new"),
 ];
 
 const UPDATES: &str = "update SERVICE IMAGE|update SERVICE IMAGE|update SERVICE IMAGE SETTINGS";
@@ -130,11 +132,11 @@ impl Generator {
         if features.iter().any(|it| matches!(it, Feature::Moves | Feature::LostVolumes | Feature::Snapshots)) {
             features.push(Feature::Volumes);
         }
+        features.retain(|it| allowed.contains(it));
         // If both the managers and a disk lose their memory, nothing can notice that data is missing.
         if features.iter().any(|it| matches!(it, Feature::LostVolumes | Feature::Snapshots)) {
             features.retain(|it| *it != Feature::Restores);
         }
-        features.retain(|it| allowed.contains(it));
         self.features = features;
     }
 
