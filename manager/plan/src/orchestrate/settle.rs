@@ -130,13 +130,14 @@ fn state_of(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> Slot
     if slot.current.is_some() {
         return SlotState::Live;
     }
-    if awaits_end(draft, target.state, target.service, &slot.stopping) {
+    // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.
+    let ended = slot.last().filter(|last| last.drain_version == 0 && last.observed().is_terminal());
+    // A held task has not started. If the restart waited for its end, another service could take the room.
+    let is_free = ended.is_some() && slot.stopping.iter().all(|task| task.is_held());
+    if !is_free && awaits_end(draft, target.state, target.service, &slot.stopping) {
         return SlotState::Stopping;
     }
-    // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.
-    let Some(ended) = slot.last().filter(|last| last.drain_version == 0 && last.observed().is_terminal()) else {
-        return SlotState::Empty;
-    };
+    let Some(ended) = ended else { return SlotState::Empty };
     match restart::delay_if_allowed(target.service.spec().task().restart(), ended) {
         Some(delay) => SlotState::Restart { not_before: draft.now + delay },
         None => SlotState::Done,
