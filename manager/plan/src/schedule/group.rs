@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use skep_proto::PublishedPort;
 use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, ServiceId};
-use skep_proto::v1::{Meta, Placement, PortConfig, Resources, Service, Task, TaskSpec};
+use skep_proto::v1::{Meta, Placement, PortConfig, Resources, Service, Task, TaskSpec, Wait};
 use skep_state::State;
 
 use crate::allocate::{Pools, host_ports};
@@ -50,6 +50,27 @@ pub(super) struct Needs {
     /// The limit of replicas for each node, with its service.
     max_replicas: Option<(u64, OwnedServiceId)>,
     full_networks: Vec<OwnedNetworkId>,
+}
+
+/// The order in which tasks get nodes. Room that a task has left is for the next one in its slot, and not for waiting
+/// tasks of other services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Precedence {
+    /// Its predecessor has just left its room.
+    Follows,
+    /// Its slot has served, and has lost its room, as with a node that is down.
+    Returns,
+    Other,
+}
+
+impl Precedence {
+    pub(super) fn of(task: &Task) -> Self {
+        match task.replaces.as_ref().filter(|_| !task.is_held()) {
+            Some(_) if matches!(task.wait(), Wait::None | Wait::Move) => Self::Follows,
+            Some(replaces) if replaces.worked => Self::Returns,
+            _ => Self::Other,
+        }
+    }
 }
 
 /// What the tasks of a group have in common.

@@ -20,11 +20,8 @@ mod table;
 mod vacancies;
 mod waiting;
 
-use std::sync::Arc;
-
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Task, Wait};
 use skep_state::{Baseline, State};
 
 use crate::allocate::Pools;
@@ -33,7 +30,7 @@ use crate::round::draft::Draft;
 use crate::volumes::Mounters;
 use candidates::Candidates;
 pub(crate) use forecast::{opens_soon, why_no_node};
-use group::groups;
+use group::{Precedence, groups};
 use parked::{ParkedTasks, Trigger};
 pub(crate) use rebalance::{relocations, relocations_of_all};
 pub(crate) use vacancies::{NoVacancy, Vacancies};
@@ -99,12 +96,8 @@ fn place_due(draft: &mut Draft<'_>, parked: &mut ParkedTasks, nodes: &mut Candid
     let mounters = &Mounters::new(view);
     Triage { view, mounters, parked, nodes, pools }.run(draft);
     let mut groups = groups(view, parked.due_tasks(view));
-    // Room that a task has left is for the next one in its slot, and not for waiting tasks of other services.
     groups.sort_by_cached_key(|group| {
-        let follows = |task: &Arc<Task>| {
-            task.replaces.is_some() && !task.is_held() && matches!(task.wait(), Wait::None | Wait::Move)
-        };
-        (!group.tasks().any(follows), !data::returns_to_data(view, mounters, group))
+        (group.tasks().map(|task| Precedence::of(task)).min(), !data::returns_to_data(view, mounters, group))
     });
     for group in groups {
         let full = group.full_networks(view, pools);

@@ -18,7 +18,7 @@ use skep_proto::v1::Task;
 use skep_state::{Difference, State};
 
 use super::explain::MAX_TASKS_WITH_COUNTS;
-use super::group::Needs;
+use super::group::{Needs, Precedence};
 use super::table::{Booking, Bookings};
 use crate::round::dirty::{changed_nodes, versions};
 use crate::volumes::{SiteInput, changed_inputs};
@@ -73,6 +73,7 @@ pub(super) enum Trigger {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Queue {
     pub(super) needs: Needs,
+    pub(super) precedence: Precedence,
     pub(super) message: String,
     /// See [`MAX_TASKS_WITH_COUNTS`].
     pub(super) counts_nodes: bool,

@@ -9,7 +9,7 @@ use skep_proto::v1::Task;
 use skep_state::State;
 
 use super::candidates::MAX_INDEXES;
-use super::group::{Group, group_of, groups};
+use super::group::{Group, Precedence, group_of, groups};
 use super::parked::{ParkedTasks, Parking, Queue, Trigger};
 use super::table::Booking;
 use super::vacancies::{bookings_of_moves, nodes_to_book};
@@ -108,7 +108,9 @@ impl Triage<'_, '_> {
                 }
                 (None, None, Site::First(first)) => self.await_one_of(&group, &full, task, &first.nodes),
                 (None, None, _) => {
-                    last_queue.take_if(|queue| queue.message != task.status().message);
+                    last_queue.take_if(|queue| {
+                        queue.message != task.status().message || queue.precedence != Precedence::of(task)
+                    });
                     let queue = last_queue.get_or_insert_with(|| Arc::new(queue_of(view, &group, &full, task)));
                     Some(vec![Trigger::Queue(Arc::clone(queue))])
                 }
@@ -190,7 +192,12 @@ impl Triage<'_, '_> {
 
 fn queue_of(view: &State, group: &Group<'_>, full: &[&NetworkId], task: &Task) -> Queue {
     let counts_nodes = explain::counts_nodes(view, group.service_id, 0);
-    Queue { needs: group.needs(full), message: task.status().message.clone(), counts_nodes }
+    Queue {
+        needs: group.needs(full),
+        precedence: Precedence::of(task),
+        message: task.status().message.clone(),
+        counts_nodes,
+    }
 }
 
 fn shows(task: &Task, why: &str) -> bool {
