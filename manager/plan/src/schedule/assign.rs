@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use skep_proto::id::{NetworkId, NodeId};
-use skep_proto::v1::{Task, TaskState, Wait};
+use skep_proto::v1::{Service, Task, TaskSpec, TaskState, Wait};
 use skep_state::State;
 
 use super::candidates::Candidates;
 use super::explain;
 use super::group::Group;
+use crate::orchestrate::handover::written;
 use crate::round::draft::Draft;
 
 impl Candidates {
@@ -76,9 +77,26 @@ impl Candidates {
     }
 }
 
-/// An earlier task of the same slot that may still run on the node. The new task has to wait for its end, because two
-/// tasks must not write to one volume. A held task is placed beside the one that it replaces.
+/// A task on the node whose end the new one has to wait for, because both could write to one volume.
 fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
+    earlier_in_slot(view, task, node_id).or_else(|| former_writer(view, task, node_id))
+}
+
+/// A task with the same data whose service has given that up. Removals and deployments do not wait for a node that is
+/// down, so it may return with such a task.
+fn former_writer<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
+    let own = view.spec_of(task).filter(|spec| written(spec.container()).next().is_some())?;
+    let shares = |spec: &TaskSpec| written(spec.container()).any(|it| written(own.container()).any(|own| own == it));
+    let keeps_data =
+        |service: Arc<Service>| !service.removing && !service.is_yielding() && shares(service.spec().task());
+    view.tasks_of_node(node_id).filter(|other| other.occupies_node() && !other.in_service()).find(|other| {
+        view.spec_of(other).is_some_and(|spec| shares(&spec))
+            && !view.service(other.service_id()).is_some_and(keeps_data)
+    })
+}
+
+/// A held task is placed beside the one that it replaces.
+fn earlier_in_slot<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
     let in_same_slot = |other: &&Arc<Task>| {
         other.id != task.id
             && other.slot == task.slot
