@@ -1,9 +1,10 @@
 //! Tells where tasks could run if they left their node. Moves of volumes and drains ask this before anything stops.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId, VolumeId};
-use skep_proto::v1::{NetworkAttachmentConfig, Node, Resources, Service, Task};
+use skep_proto::v1::{NetworkAttachmentConfig, Node, PortConfig, Resources, Service, Task};
 use skep_state::State;
 
 use super::group::{Group, group_of, next_task};
@@ -68,6 +69,9 @@ impl<'v> Vacancies<'v> {
             let service = slots.first().map(|(service, _)| service.name().to_owned()).unwrap_or_default();
             return Err(NoVacancy { service, reason: "there is no other node".to_owned() });
         };
+        // Of several tasks that want one port, only one runs now, too.
+        let mut ports = BTreeSet::new();
+        groups.retain(|group| group.host_ports.iter().filter_map(PortConfig::published).all(|port| ports.insert(port)));
         groups.iter().for_each(|group| self.table.occupy(at, group));
         Ok(Arc::clone(self.table.node(at)))
     }
