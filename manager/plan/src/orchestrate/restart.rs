@@ -82,6 +82,12 @@ pub(crate) fn failed_at(service: &Service, newest: &Task, now: UnixTime) -> Opti
         // A task that does not answer fails each rollout that finds it so.
         Proof::Failed(_, at) if newest.occupies_node() => Some(at.max(status.started_at())),
         Proof::Failed(_, at) if !has_finished() => Some(at),
+        // No other task will show whether the specification works.
+        Proof::Lost
+            if newest.drain_version == 0 && delay_if_allowed(service.spec().task().restart(), newest).is_none() =>
+        {
+            Some(newest.meta().updated_at())
+        }
         _ => None,
     };
     let earlier = Some(newest.history().failed_at()).filter(|at| *at != UnixTime::EPOCH);
