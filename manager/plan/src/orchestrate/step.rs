@@ -51,6 +51,12 @@ pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBu
         }
         (Some(new), intent) => match intent.filter(|intent| intent.cause == new.replaces().cause()) {
             None => SlotStep::Withdraw(new, "its predecessor stays"),
+            Some(intent)
+                if (intent.order, new.replaces().order())
+                    == (ReplacementOrder::StartFirst, ReplacementOrder::StopFirst) =>
+            {
+                SlotStep::Withdraw(new, "it has to start beside its predecessor now")
+            }
             Some(intent) if new.is_blocked() => without_room(target, old, new, intent, budget),
             Some(_) => hand_over(target, old, new, budget),
         },
