@@ -360,6 +360,12 @@ impl<'a> Draft<'a> {
                 actions.push(Action::put(Network { meta: old.meta, ..network.as_ref().clone() }));
             }
         }
+        // Services, nodes and new tasks may have got the addresses of the tasks that end.
+        let frees_addresses = |id: &OwnedTaskId, change: &mut TaskChange| {
+            change.status.as_ref().is_some_and(|status| status.state().is_terminal())
+                && base.task(id).is_some_and(|task| !task.networks.is_empty())
+        };
+        actions.extend(self.tasks.extract_if(.., frees_addresses).map(|(_, change)| Action::new(change)));
         for id in self.services {
             if let (Some(service), Some(old)) = (state.service(&id), base.service(&id)) {
                 actions.push(Action::put(Service { meta: old.meta, ..service.as_ref().clone() }));
@@ -367,12 +373,6 @@ impl<'a> Draft<'a> {
         }
         actions.extend(self.renamed);
         actions.extend(self.records.into_values());
-        // Nodes and new tasks may have got the addresses of the tasks that end.
-        let frees_addresses = |id: &OwnedTaskId, change: &mut TaskChange| {
-            change.status.as_ref().is_some_and(|status| status.state().is_terminal())
-                && base.task(id).is_some_and(|task| !task.networks.is_empty())
-        };
-        actions.extend(self.tasks.extract_if(.., frees_addresses).map(|(_, change)| Action::new(change)));
         actions.extend(self.nodes.into_values().map(Action::new));
         actions.extend(new_tasks(state, &self.created, &self.deferred).map(Action::put));
         let is_stored = |id: &TaskId| base.task(id).is_some();
