@@ -120,7 +120,10 @@ fn reconcile_slots(draft: &mut Draft<'_>, view: &State, service: &Service, ids: 
     let mut slots = settle::read_slots(draft, &target, &view.tasks_of_service(service.id()).collect::<Vec<_>>());
     match service.spec().mode {
         Some(Mode::Replicated(replicated)) => scale::to_replicas(draft, &target, replicated.replicas, &mut slots),
-        _ => scale::to_nodes(view, &target.class, &mut slots),
+        _ => {
+            scale::forget_failures(draft, &target, &mut slots);
+            scale::to_nodes(view, &target.class, &mut slots);
+        }
     }
     let Some(next) = verdict::next(draft, &target, &slots) else { return take_steps(draft, &target, &mut slots, ids) };
     draft.put_service(next);

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::v1::{Availability, Node, NodeState, Service};
+use skep_proto::v1::{Availability, Node, NodeState, Service, TaskState};
 use skep_state::State;
 
 use super::effects;
+use super::intent::is_unsuitable;
+use super::settle::EVICTED;
 use super::slots::{Slot, SlotState, Slots, is_tied};
 use super::step::keeps_spec;
 use super::target::Target;
@@ -63,6 +65,17 @@ pub(super) fn is_open(node: &Node, class: &Class) -> bool {
     node_state(node) == NodeState::Ready
         && node.spec().availability() == Availability::Active
         && class.check(node).is_ok()
+}
+
+/// Empties the slots of a global service that have failed for good on a node that should have no task now.
+pub(super) fn forget_failures(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>) {
+    for slot in slots.values_mut().filter(|slot| slot.state == SlotState::Done) {
+        let failed = slot.last().filter(|last| last.observed() != TaskState::Complete);
+        if failed.and_then(|task| target.state.node_of(task)).is_some_and(|node| is_unsuitable(&node, &target.class)) {
+            effects::clear(draft, slot, EVICTED);
+            slot.state = SlotState::Empty;
+        }
+    }
 }
 
 /// Whether this round may create many more tasks. Nodes that get tasks faster than the managers store their reports
