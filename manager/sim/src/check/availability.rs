@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, Service, TaskState, UpdateOrder};
+use skep_proto::v1::{FailureAction, Service, Task, TaskState, UpdateOrder};
 
 use super::view::{has_host_port, is_withdrawn, update_configs};
 use super::{ClusterView, Violation, Violations};
@@ -33,8 +33,8 @@ pub(super) struct Availability {
 struct Gap {
     pid: usize,
     since: UnixTime,
-    /// The revision and size of the service at that time.
-    intent: (u64, usize),
+    /// See [`intent`].
+    intent: (u64, usize, usize),
     needs_successor: bool,
     needs_budget: bool,
 }
@@ -80,7 +80,7 @@ impl Availability {
         self.gaps.push(Gap {
             pid,
             since: view.now,
-            intent: (service.revision, view.wanted(service)),
+            intent: intent(service, view),
             needs_successor: !is_evicted,
             needs_budget: !is_moved && (!is_evicted || is_orderly_drain),
         });
@@ -143,10 +143,29 @@ impl Gap {
             let has_failed = it.has_ended_after(self.since - REACTION_TIME) && !it.has_ended_as(End::Stopped);
             it.serves(view.now) || has_failed || it.runs() && it.workload.is_broken()
         };
-        self.intent == (service.revision, view.wanted(service))
+        self.intent == intent(service, view)
             && view.world.is_calm_since(self.since)
             && is_slot_needed(stopped, service, view)
             && !others.any(|it| it.slot() == stopped.slot() && closes(it))
+    }
+}
+
+/// What the user wants of a service: its revision, its size, and the number of its possible nodes.
+fn intent(service: &Service, view: ClusterView<'_>) -> (u64, usize, usize) {
+    (service.revision, view.wanted(service), view.allowed_nodes(service).count())
+}
+
+/// A replica that can run anywhere does not wait for a machine that is gone.
+pub(super) fn check_failover(view: ClusterView<'_>, last_intervention: UnixTime, violations: &mut Violations) {
+    let is_movable =
+        |task: &Task| task.slot != 0 && view.state.spec_of(task).is_some_and(|it| it.container().mounts.is_empty());
+    let is_lasting = view.now.since(last_intervention) > MAX_GAP;
+    for machine in view.world.machines.values().filter(|machine| is_lasting && machine.is_unreachable) {
+        if let Some(task) =
+            view.state.tasks().find(|it| it.node_id == machine.name && !is_withdrawn(it) && is_movable(it))
+        {
+            violations.add(Violation::NoFailover, &task.name);
+        }
     }
 }
 

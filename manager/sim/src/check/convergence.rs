@@ -72,6 +72,7 @@ impl Convergence {
                 && view.world.is_calm_since(deployment.started_at())
                 && !self.was_disk_full
                 && let Some(service) = view.services().find(|service| service.name() == deployment.failed_service)
+                && service.failed_revision == 0
                 && service.spec_ns >= deployment.started_ns
                 && self.can_converge(service, view)
             {

@@ -45,6 +45,9 @@ pub enum Violation {
     /// A working task was stopped, and no other one starts in its place.
     #[strum(to_string = "availability/no-successor")]
     NoSuccessor,
+    /// A replica without data is not replaced while its machine is gone.
+    #[strum(to_string = "availability/no-failover")]
+    NoFailover,
     /// The only task of a start-first service was stopped before another one worked.
     #[strum(to_string = "availability/stopped-first")]
     StoppedFirst,
@@ -142,7 +145,8 @@ impl Checkers {
         }
         match step {
             ScriptStep::Run(_) | ScriptStep::Settle => {
-                conditions::check(view, self.last_intervention, &mut self.violations)
+                availability::check_failover(view, self.last_intervention, &mut self.violations);
+                conditions::check(view, self.last_intervention, &mut self.violations);
             }
             ScriptStep::Show(_) => {}
             _ => self.last_intervention = view.now,

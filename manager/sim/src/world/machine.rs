@@ -23,7 +23,7 @@ pub(crate) struct NodeMachine {
     /// When the last [`MachineEvent`] happened.
     pub(crate) last_event: UnixTime,
     is_daemon_stopped: bool,
-    is_unreachable: bool,
+    pub(crate) is_unreachable: bool,
     snapshot: Option<Disk>,
     reservations: BTreeMap<OwnedTaskId, Exclusive>,
     /// By the id of the task.
