@@ -86,6 +86,9 @@ impl SlotBudget {
             self.changes_at(until);
         }
         match (slot.current, slot.successor) {
+            (Some(old), Some(new)) if new.is_blocked() && old.occupies_node() && self.is_expected(target, old, now) => {
+                Share::Down
+            }
             (_, Some(new)) if new.is_blocked() => Share::Blocked,
             (Some(old), Some(new)) if new.is_held() && is_available(target, old) => Share::Preparing,
             (_, Some(_)) => Share::Trial,
@@ -94,12 +97,18 @@ impl SlotBudget {
                 self.after_delay(target, task.serving_since(), now)
             }
             (Some(task), None) if is_new(task) => Share::Trial,
-            (Some(task), None) if task.is_ready() || proof::is_in_crash_loop(task) => Share::None,
-            (Some(task), None) => self.until(task.meta().created_at() + DOWN_TIMEOUT, Share::Down, now),
+            (Some(task), None) if self.is_expected(target, task, now) => Share::Down,
+            (Some(_), None) => Share::None,
             (None, None) if slot.state == SlotState::Done => Share::None,
             (None, None) if slot.last().map_or(rollout.is_active(), is_new) => Share::Trial,
             (None, None) => Share::Down,
         }
+    }
+
+    /// Whether other slots wait until this task is ready.
+    fn is_expected(&mut self, target: &Target<'_>, task: &Task, now: UnixTime) -> bool {
+        !(task.is_ready() || proof::is_in_crash_loop(task) || is_lost(target.state, task))
+            && self.until(task.meta().created_at() + DOWN_TIMEOUT, Share::Down, now) == Share::Down
     }
 
     /// The share of a slot whose trial has ended at `since`.
