@@ -122,7 +122,8 @@ fn endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Endpo
         let address = if dnsrr || is_for_routers || config_of(state, network.target()).is_some() {
             String::new()
         } else {
-            match held(network.target()).or_else(|| pools.take(state, network.target()).map(format_address)) {
+            let mut take = || pools.take_with_reserve(state, network.target(), promised(state, network.target()));
+            match held(network.target()).or_else(|| take().map(format_address)) {
                 Some(address) => address,
                 // The network is full. The tasks of the service wait and show the reason.
                 None => continue,
@@ -133,6 +134,15 @@ fn endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Endpo
     let ports = allocate_ports(state, service)?;
     let endpoint = Endpoint { spec: spec.endpoint.clone(), ports, virtual_ips };
     (has != Some(&endpoint)).then_some(endpoint)
+}
+
+/// The number of free addresses that are for tasks which replace others, and for the nodes of pending tasks.
+fn promised(state: &State, network: &NetworkId) -> u32 {
+    let new = state.address_queues().flat_map(|queue| queue.take_while(|task| !task.is_blocked()));
+    let ended = new.filter(|task| !task.is_held()).filter_map(|task| state.task(task.replaces().task_id()));
+    let tasks = ended.filter(|old| old.networks.iter().any(|it| it.network_id() == network)).count();
+    let nodes = count(state.node_count()).saturating_sub(state.attached_nodes(network));
+    count(tasks).saturating_add(nodes.min(state.unbound_tasks(network)))
 }
 
 /// The ports of a service. Published ports that the specification leaves open are allocated. `None`: no port is free.
@@ -284,7 +294,7 @@ fn lack_of_endpoint(state: &State, service: &Service, pools: &mut Pools) -> Opti
     let is_full = |network: &NetworkAttachmentConfig| {
         service.endpoint().virtual_ips.iter().all(|it| it.network_id != network.target)
             && config_of(state, network.target()).is_none()
-            && !pools.has_free(state, network.target())
+            && pools.left(state, network.target()) <= promised(state, network.target())
     };
     Some(match networks_of(state, service, service.spec().task()).into_iter().find(is_full) {
         Some(network) => pools.exhausted(state, network.target()),
