@@ -3,23 +3,23 @@
 //! go on.
 #![no_main]
 
-#[path = "../../manager/plan/tests/world/mod.rs"]
-mod world;
+#[path = "../../manager/sim/tests/cluster/fixtures/mod.rs"]
+mod fixtures;
 
 use std::collections::BTreeSet;
 
+use fixtures::{Stepper, spec};
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 use skep_plan::untrusted::{self, Reporter, Untrusted};
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
-use world::{World, spec};
 
 const HOSTILE: &NodeId = NodeId::new("node0");
 const OTHER: &NodeId = NodeId::new("node1");
 
-fn check<T: Untrusted + Message + Default>(input: &[u8], world: &World) -> Option<T::Content> {
+fn check<T: Untrusted + Message + Default>(input: &[u8], world: &Stepper) -> Option<T::Content> {
     let source = Reporter {
         state: &world.state,
         node_id: HOSTILE,
@@ -34,11 +34,11 @@ fn assert_printable(text: &str) {
 }
 
 fuzz_target!(|input: &[u8]| {
-    let mut world = World::new(2);
+    let mut world = Stepper::new(2);
     world.create("web-id", spec("web", 2)).unwrap();
     world.turn(100, 5);
     let tasks_of_other =
-        |world: &World| world.state.tasks_of_node(OTHER).map(|task| Task::clone(&task)).collect::<Vec<_>>();
+        |world: &Stepper| world.state.tasks_of_node(OTHER).map(|task| Task::clone(&task)).collect::<Vec<_>>();
     let before = tasks_of_other(&world);
 
     if let Some(report) = check::<ReportRequest>(input, &world) {

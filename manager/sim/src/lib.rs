@@ -11,6 +11,7 @@
 //! ```
 //!
 //! Only [`generate`] uses random numbers, so a script always has the same outcome. [`script`] describes the language.
+//! Tests that scripts can't express drive the same managers and machines with a [`Stepper`].
 #![forbid(unsafe_code)]
 
 mod check;
@@ -20,9 +21,13 @@ pub mod script;
 mod show;
 mod shrink;
 mod simulation;
+mod stepper;
 mod world;
 
 pub use check::Violation;
 pub use generate::{Feature, generate};
+pub use managers::Log;
 pub use shrink::shrink;
 pub use simulation::{Outcome, RunOptions, run};
+pub use stepper::Stepper;
+pub use world::ImageFault;

@@ -166,12 +166,23 @@ impl Checkers {
         let processes = &view.world.processes;
         for (pid, process) in processes.iter().enumerate().skip(self.checked_starts) {
             let earlier = &processes[..pid];
-            self.safety.check_start(process, earlier, &mut self.violations);
+            self.safety.check_start(process, earlier, view, &mut self.violations);
             self.availability.check_start(process, earlier, view, &mut self.violations);
             self.jobs.check_start(process, earlier, &mut self.violations);
         }
         self.checked_starts = processes.len();
         self.availability.check_gaps(view, &mut self.violations);
+    }
+
+    /// Checks the starts without a script. All services that exist together may share volumes.
+    pub(crate) fn check_safety(&mut self, view: ClusterView<'_>) {
+        let processes = &view.world.processes;
+        if self.checked_starts < processes.len() {
+            self.safety.note_specs(view.state.services().map(|service| service.spec().clone()));
+        }
+        for pid in std::mem::replace(&mut self.checked_starts, processes.len())..processes.len() {
+            self.safety.check_start(&processes[pid], &processes[..pid], view, &mut self.violations);
+        }
     }
 
     pub(crate) fn has_converged(&self, view: ClusterView<'_>) -> bool {

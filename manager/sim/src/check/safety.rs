@@ -47,7 +47,7 @@ impl Safety {
         }
     }
 
-    fn note_specs(&mut self, specs: impl Iterator<Item = ServiceSpec>) {
+    pub(super) fn note_specs(&mut self, specs: impl Iterator<Item = ServiceSpec>) {
         let specs = specs.collect_vec();
         let names = specs.iter().map(|spec| spec.annotations().name.clone());
         self.companions.extend(names.clone().cartesian_product(names));
@@ -63,7 +63,13 @@ impl Safety {
         }
     }
 
-    pub(super) fn check_start(&self, new: &TaskProcess, earlier: &[TaskProcess], violations: &mut Violations) {
+    pub(super) fn check_start(
+        &self,
+        new: &TaskProcess,
+        earlier: &[TaskProcess],
+        view: ClusterView<'_>,
+        violations: &mut Violations,
+    ) {
         let mut memory = reserved_memory(&new.workload.spec);
         for (_, other) in earlier.iter().enumerate().filter(|(pid, it)| it.runs() && !self.forgotten.contains(pid)) {
             if have_same_address(new, other) {
@@ -76,8 +82,10 @@ impl Safety {
                 }
             }
         }
-        if memory > MEMORY_BYTES {
-            violations.add(Violation::Overbooked, format_args!("{new} makes it {} %", memory * 100 / MEMORY_BYTES));
+        let node = view.state.node_of(new.task());
+        let capacity = node.map_or(MEMORY_BYTES, |node| node.description().resources().memory_bytes);
+        if memory > capacity {
+            violations.add(Violation::Overbooked, format_args!("{new} makes it {} %", memory * 100 / capacity));
         }
         self.check_data(new, earlier, violations);
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skep_plan::routing::AppliedRoutes;
 use skep_plan::stack::{self, RoundTimes};
-use skep_plan::{Inputs, LeaderTime, Planner, nodes};
+use skep_plan::{Inputs, LeaderTime, Plan, Planner, nodes};
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, PortAnswer};
@@ -19,8 +19,8 @@ const PROBE_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct Leader {
-    planner: Planner,
-    inputs: Inputs,
+    pub(crate) planner: Planner,
+    pub(crate) inputs: Inputs,
     /// The log index of the last round.
     planned_index: u64,
     pub(super) next_round: UnixTime,
@@ -66,6 +66,15 @@ impl Leader {
         if is_waiting || (log.index == self.planned_index && now < self.next_round) {
             return;
         }
+        let plan = self.plan(log, ids, compare, now);
+        // Stacks see the state only after the planner has reacted to it.
+        let next_step = if plan.actions.is_empty() { self.plan_stacks(log, ids, now) } else { Some(now) };
+        log.propose(Proposer::Planner, plan.actions, now);
+        let wakes = plan.next_wake.into_iter().chain(next_step);
+        self.next_round = wakes.fold(now + PLAN_INTERVAL_MAX, Ord::min).max(now + DEBOUNCE);
+    }
+
+    pub(crate) fn plan(&mut self, log: &Log, ids: &mut Ids, compare: bool, now: UnixTime) -> Plan {
         let disconnected = log.state.nodes().filter(|node| node.status().state() == NodeState::Disconnected);
         self.inputs.disconnected = disconnected.map(|it| (it.id().to_owned(), clock(it.status().since()))).collect();
         (self.inputs.now, self.planned_index) = (clock(now), log.index);
@@ -74,23 +83,22 @@ impl Leader {
         let plan = self.planner.plan(&log.state, now, &self.inputs, &mut || ids.generate().into());
         self.has_diverged |=
             compare && plan != skep_plan::plan(&log.state, now, &self.inputs, &mut || same_ids.generate().into());
-        // Stacks see the state only after the planner has reacted to it.
-        let next_step = if plan.actions.is_empty() { self.plan_stacks(log, ids, now) } else { Some(now) };
-        log.propose(Proposer::Planner, plan.actions, now);
-        let wakes = plan.next_wake.into_iter().chain(next_step);
-        self.next_round = wakes.fold(now + PLAN_INTERVAL_MAX, Ord::min).max(now + DEBOUNCE);
+        plan
+    }
+
+    pub(crate) fn round_times(&self, log: &Log, now: UnixTime) -> RoundTimes {
+        RoundTimes {
+            now,
+            elected_at: UnixTime::EPOCH + self.inputs.elected_at.0,
+            reported_until: nodes::reported_until(log.state.nodes(), &self.inputs, now),
+            applied_by_routers: AppliedRoutes::ALL,
+        }
     }
 
     /// Returns when the next step is due.
     fn plan_stacks(&self, log: &mut Log, ids: &mut Ids, now: UnixTime) -> Option<UnixTime> {
         log.state.stacks().next()?;
-        let times = RoundTimes {
-            now,
-            elected_at: UnixTime::EPOCH + self.inputs.elected_at.0,
-            reported_until: nodes::reported_until(log.state.nodes(), &self.inputs, now),
-            applied_by_routers: AppliedRoutes::ALL,
-        };
-        let round = stack::plan(&log.state, times, &mut || ids.generate());
+        let round = stack::plan(&log.state, self.round_times(log, now), &mut || ids.generate());
         for actions in round.commands {
             log.propose(Proposer::Stacks, actions, now);
         }

@@ -9,10 +9,13 @@ use skep_state::State;
 
 const MIN_DELAY: Duration = Duration::from_millis(5);
 
+/// The replicated log.
 #[derive(Default)]
-pub(crate) struct Log {
-    pub(crate) state: State,
-    pub(crate) index: u64,
+pub struct Log {
+    /// The result of all committed entries.
+    pub state: State,
+    /// The number of committed entries.
+    pub index: u64,
     pub(crate) delay: Duration,
     /// So many of the next proposals are refused.
     pub(crate) refusals: u32,
@@ -60,7 +63,7 @@ impl Log {
         self.proposals.iter().any(|proposal| proposal.proposer == *proposer)
     }
 
-    pub(super) fn next_commit(&self) -> Option<UnixTime> {
+    pub(crate) fn next_commit(&self) -> Option<UnixTime> {
         self.proposals.front().map(|proposal| proposal.due)
     }
 
@@ -78,7 +81,7 @@ impl Log {
     }
 
     /// Commits a command before all proposals in progress, which were made without knowing it.
-    pub(super) fn apply(&mut self, command: &Command) -> CommandReply {
+    pub(crate) fn apply(&mut self, command: &Command) -> CommandReply {
         self.index += 1;
         self.state.apply(self.index, command).0
     }

@@ -17,7 +17,8 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use leader::Leader;
-pub(crate) use log::{Commit, Log, Proposer};
+pub use log::Log;
+pub(crate) use log::{Commit, Proposer};
 
 use crate::script::{NETWORK, NODE_LABEL};
 use crate::world::MEMORY_BYTES;
@@ -32,12 +33,16 @@ pub(crate) type Refusal = Box<dyn std::error::Error>;
 pub(crate) struct Managers {
     pub(crate) log: Log,
     pub(crate) leader: Leader,
-    ids: Ids,
+    pub(crate) ids: Ids,
     backup: Option<State>,
 }
 
 #[derive(Clone, Default)]
-struct Ids(u32);
+pub(crate) struct Ids {
+    count: u32,
+    /// Makes them `t000001`, `t000002` and so on.
+    pub(crate) are_ordered: bool,
+}
 
 impl Managers {
     /// Adds a node, and returns its name. The first one creates the cluster.
@@ -141,10 +146,14 @@ impl Managers {
 }
 
 impl Ids {
-    /// Like real ids, these are not in the order of their creation.
+    /// Like real ids, these are not in the order of their creation by default.
     fn generate(&mut self) -> String {
-        self.0 += 1;
-        format!("{:08x}", self.0.wrapping_mul(0x9e37_79b1))
+        self.count += 1;
+        if self.are_ordered {
+            format!("t{:06}", self.count)
+        } else {
+            format!("{:08x}", self.count.wrapping_mul(0x9e37_79b1))
+        }
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct NodeMachine {
     is_daemon_stopped: bool,
     pub(crate) is_unreachable: bool,
     snapshot: Option<Disk>,
-    reservations: BTreeMap<OwnedTaskId, Exclusive>,
+    pub(super) reservations: BTreeMap<OwnedTaskId, Exclusive>,
     /// By the id of the task.
     pub(super) containers: BTreeMap<String, TaskRunner>,
     pub(super) assignment: NodeAssignment,

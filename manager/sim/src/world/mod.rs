@@ -6,6 +6,7 @@ mod machine;
 mod moves;
 mod process;
 mod session;
+mod steps;
 mod visitors;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use skep_proto::v1::Service;
 pub(crate) use disk::Content;
 pub(crate) use machine::{MEMORY_BYTES, NodeMachine};
 pub(crate) use process::{Behaviour, End, SlotId, TaskProcess, Workload, reserved_memory};
+pub use steps::ImageFault;
 use visitors::Visitors;
 
 use crate::managers::Managers;

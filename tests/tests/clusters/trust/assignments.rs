@@ -2,23 +2,24 @@
 //! after a complete assignment. Connects the managers' part (`skep_plan::assignment`) with the worker's, without a
 //! network.
 
-#[path = "../../../../manager/plan/tests/world/mod.rs"]
-mod world;
+#[path = "../../../../manager/sim/tests/cluster/fixtures/mod.rs"]
+mod fixtures;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use fixtures::Stepper;
+use fixtures::random::{NODES, op, run};
 use proptest::prelude::*;
 use skep_net_plan::{Ipv4Net, Underlay};
 use skep_plan::assignment::{Delta, NodeAssignments, encoded_network};
 use skep_proto::id::{Id, NetworkId, NodeId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{Action, AssignmentChange, PublishMode, StackGrants, Task, TaskAssignment};
+use skep_sim::ImageFault;
 use skep_state::State;
 use skep_worker::assignments::Assignments;
 use skep_worker::network_config::{ConfigBuilder, LocalNode};
-use world::World;
-use world::random::{NODES, op, run};
 
 /// The session of one node, and the assignments that its worker has.
 struct WorkerState {
@@ -35,7 +36,7 @@ struct Sessions {
 }
 
 impl Sessions {
-    fn follow(&mut self, world: &World) {
+    fn follow(&mut self, world: &Stepper) {
         let state = &world.state;
         let encoded = |id: &NetworkId, scope| encoded_network(state, id, scope);
         let step = Delta::between(&self.state, state);
@@ -62,7 +63,7 @@ impl Sessions {
     }
 }
 
-fn with_generation(change: AssignmentChange, world: &World) -> AssignmentChange {
+fn with_generation(change: AssignmentChange, world: &Stepper) -> AssignmentChange {
     AssignmentChange { generation: world.index, ..change }
 }
 
@@ -87,7 +88,7 @@ fn builder(node_id: &NodeId) -> ConfigBuilder {
 }
 
 /// Makes `shop` a stack of tokens, or an ordinary one.
-fn confine(world: &mut World, of_tokens: bool) {
+fn confine(world: &mut Stepper, of_tokens: bool) {
     let meta = world.state.stack_grants(Id::new("shop")).and_then(|old| old.meta);
     world.must(vec![Action::put(StackGrants { id: "shop".into(), meta, of_tokens, ..StackGrants::default() })]);
 }
@@ -97,7 +98,7 @@ proptest! {
 
     #[test]
     fn incremental_assignments_equal_a_complete_one(ops in proptest::collection::vec(op(), 1..60), is_large in proptest::bool::weighted(0.25)) {
-        let mut world = World::new(NODES);
+        let mut world = Stepper::new(NODES);
         // In a large cluster, nodes without tasks on the ingress network get only a part of it.
         for number in (0..30).filter(|_| is_large) {
             let id = format!("spare{number}");
@@ -105,11 +106,11 @@ proptest! {
             world.node(&id, |node| node.set_availability(skep_proto::v1::Availability::Pause));
         }
         world.create_network("net-id", "net", "");
-        world.failing_images.insert("image:3".into());
+        world.image_faults.insert("image:3".into(), ImageFault::Failing);
         let mut sessions = Sessions::default();
-        let mut confined = world::spec("shop_web", 2);
+        let mut confined = fixtures::spec("shop_web", 2);
         confined.annotations.get_or_insert_default().set_stack("shop");
-        confined.endpoint = world::published(9000, PublishMode::Host);
+        confined.endpoint = fixtures::published(9000, PublishMode::Host);
         world.create("shop-id", confined).unwrap();
         for (step, op) in ops.into_iter().enumerate() {
             if step % 10 == 3 {

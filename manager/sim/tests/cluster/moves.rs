@@ -1,0 +1,529 @@
+//! Moves of volumes and drains, with simulated nodes that follow their orders.
+
+use skep_plan::moves::{self, MoveError, MoveMode};
+use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::*;
+use skep_sim::ImageFault;
+
+use crate::fixtures::{SECOND, Stepper, attach, constrain, container, scale, spec, task, volume};
+
+fn mounting(name: &str, volumes: &[&str]) -> ServiceSpec {
+    let mut spec = spec(name, 1);
+    let mount = |name: &&str| Mount { target: format!("/{name}"), ..volume(name) };
+    container(&mut spec).mounts = volumes.iter().map(mount).collect();
+    spec
+}
+
+/// `db` has the volumes `data` and `log` on node0, and `backup` shares the first.
+fn world() -> Stepper {
+    let mut w = Stepper::new(3);
+    for node in w.state.clone().nodes() {
+        change_facts(&mut w, &node.id, |facts| facts.volumes = Some(NodeVolumes::default()));
+    }
+    let mut db = mounting("db", &["data", "log"]);
+    constrain(&mut db, "node.id==node0");
+    w.start("db", db);
+    obey(&mut w, "node0");
+    w.update("db", |db| task(db).placement = None);
+    w.start("backup", mounting("backup", &["data"]));
+    w.rest(3);
+    w
+}
+
+fn start(w: &mut Stepper, node: &str, mode: MoveMode) -> Result<(), MoveError> {
+    let (target, id) = (w.state.node(NodeId::new(node)).unwrap(), format!("move{}", w.index));
+    let (actions, _) = moves::start(&w.state, "data", &target, mode, &id, UnixTime::from_ns(w.now))?;
+    w.must(actions);
+    Ok(())
+}
+
+fn phase(w: &Stepper) -> MovePhase {
+    moves::find(&w.state, "data").unwrap().phase()
+}
+
+fn orders(w: &Stepper, node: &str) -> MoveOrders {
+    moves::orders(&w.state, NodeId::new(node)).unwrap_or_default()
+}
+
+fn with_files() -> VolumeFacts {
+    VolumeFacts { size_bytes: Some(1), created_ns: 7, ..VolumeFacts::default() }
+}
+
+fn change_facts(w: &mut Stepper, node: &str, change: impl FnOnce(&mut NodeFacts)) {
+    let mut facts = NodeFacts::clone(&w.state.node_facts(NodeFactsId::new(node)).unwrap());
+    change(&mut facts);
+    w.must(vec![Action::put(facts)]);
+}
+
+/// A node gets a volume of its own, as after a restore.
+fn add_copy(w: &mut Stepper, node: &str, name: &str) {
+    change_facts(w, node, |facts| _ = facts.volumes.get_or_insert_default().present.insert(name.into(), with_files()));
+}
+
+/// A connected node carries out its orders at once, and reports its volumes.
+fn obey(w: &mut Stepper, node: &str) {
+    let (orders, known) = (orders(w, node), w.state.node_facts(NodeFactsId::new(node)).unwrap());
+    let mut facts = NodeFacts::clone(&known);
+    let moves = facts.moves.get_or_insert_default();
+    for order in orders.outgoing.iter().filter(|order| order.phase() == MovePhase::LastCopy) {
+        moves.frozen_volumes = order.volumes.iter().map(|volume| volume.name.clone()).collect();
+    }
+    moves.frozen_volumes.retain(|name| !orders.thaw.contains(name) && !orders.retire.contains(name));
+    moves.reports.clear();
+    let mut installed = Vec::new();
+    for order in orders.incoming {
+        let is_switched = order.phase() == MovePhase::Switched;
+        moves.reports.push(MoveReport {
+            id: order.id,
+            completed_pass: order.pass,
+            installed: is_switched,
+            ..MoveReport::default()
+        });
+        installed.extend(order.volumes.into_iter().filter(|_| is_switched).map(|volume| volume.name));
+    }
+    let specs = w.state.tasks_of_node(NodeId::new(node)).filter(|task| task.occupies_node());
+    let specs = specs.filter_map(|task| w.state.spec_of(task));
+    installed.extend(specs.flat_map(|spec| spec.container().mounts.clone()).map(|mount| mount.source));
+    let NodeVolumes { present, kept, .. } = facts.volumes.get_or_insert_default();
+    installed.into_iter().for_each(|name| _ = present.entry(name).or_insert_with(with_files));
+    present.retain(|name, _| !orders.retire.contains(name));
+    kept.extend(orders.retire.into_iter().map(|name| (name, 0)));
+    kept.retain(|name, _| !present.contains_key(name));
+    if w.is_connected(node) {
+        w.must(vec![Action::put(facts)]);
+    }
+}
+
+/// One step of the nodes and of a leader that remembers nothing.
+fn step(w: &mut Stepper) {
+    for node in ["node0", "node1", "node2"] {
+        obey(w, node);
+    }
+    w.change_leader();
+    w.turn(500, 1);
+    let moving = w.state.volume(VolumeId::new("data")).unwrap().moving.clone();
+    if moving.is_some_and(|record| record.phase() >= MovePhase::LastCopy && !record.adopt) {
+        let others = w.state.tasks().filter(|task| w.state.spec_of(task).unwrap().container().mounts.is_empty());
+        let running: usize = w.machines().iter().map(|node| w.running(node).len()).sum();
+        assert_eq!(running, others.filter(|task| task.is_ready()).count(), "a task runs after the last copy began");
+    }
+}
+
+fn run_until(w: &mut Stepper, wanted: MovePhase) {
+    for _ in 0..20 {
+        if phase(w) == wanted {
+            return;
+        }
+        // The machines would end their tasks before the test sees this phase.
+        if wanted == MovePhase::Stopping {
+            obey(w, "node1");
+            w.settle();
+        } else {
+            step(w);
+        }
+    }
+    panic!("no {wanted:?}: {:?}", moves::find(&w.state, "data"));
+}
+
+/// Checks that both volumes and both services end up on this node.
+fn assert_on(w: &mut Stepper, node: &str, what: &str) {
+    (0..10).for_each(|_| step(w));
+    for name in ["data", "log"] {
+        let volume = w.state.volume(VolumeId::new(name)).unwrap();
+        assert_eq!((volume.node_id.as_str(), &volume.moving), (node, &None), "{what}: {name}");
+    }
+    for service in ["db", "backup"] {
+        assert_eq!(w.ready(service).iter().map(|task| &task.node_id).collect::<Vec<_>>(), [node], "{what}: {service}");
+    }
+}
+
+#[test]
+fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
+    let mut w = world();
+    let backed_up = VolumeFacts { backup_ns: 9, ..with_files() };
+    change_facts(&mut w, "node0", |it| _ = it.volumes.get_or_insert_default().present.insert("data".into(), backed_up));
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    assert_eq!((orders(&w, "node0").outgoing.len(), orders(&w, "node1").incoming[0].volumes.len()), (1, 2));
+    assert_eq!(moves::orders(&w.state, NodeId::new("node2")), None);
+    run_until(&mut w, MovePhase::Switched);
+    assert_eq!(orders(&w, "node1").incoming[0].volumes[0].created_ns, with_files().created_ns);
+    assert_eq!(orders(&w, "node0").retire, [""; 0], "the target has not confirmed");
+    run_until(&mut w, MovePhase::Done);
+    assert_eq!(orders(&w, "node0").retire, ["data", "log"]);
+    assert_on(&mut w, "node1", "moved");
+    let listed = skep_plan::volumes::list(&w.state).into_iter().find(|it| it.name == "data" && it.node_id == "node1");
+    assert_eq!(listed.and_then(|it| it.facts).unwrap().backup_ns, 9, "the last backup is still known");
+    assert_eq!(w.plan().actions, []);
+}
+
+#[test]
+fn a_lost_node_or_a_cancellation_at_each_step_leaves_the_services_with_their_data() {
+    for at in [MovePhase::Copying, MovePhase::Stopping, MovePhase::LastCopy, MovePhase::Switched] {
+        for lost in [Some("node0"), Some("node1"), None] {
+            let (mut w, what) = (world(), format!("{lost:?} in {at:?}"));
+            start(&mut w, "node1", MoveMode::Copy).unwrap();
+            run_until(&mut w, at);
+            match lost {
+                Some(node) => {
+                    w.set_connected(node, false);
+                    w.rest(10);
+                    w.set_connected(node, true);
+                }
+                None => match moves::cancel(&w.state, "data") {
+                    Ok((actions, _)) => w.must(actions),
+                    Err(error) => assert_eq!(at, MovePhase::Switched, "{error}"),
+                },
+            }
+            assert_on(&mut w, if at == MovePhase::Switched { "node1" } else { "node0" }, &what);
+        }
+    }
+}
+
+#[test]
+fn a_switch_that_the_log_has_accepted_for_one_volume_holds_for_all() {
+    let mut w = world();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    run_until(&mut w, MovePhase::LastCopy);
+    obey(&mut w, "node1");
+    let is_about_log = |action: &Action| matches!(&action.kind, Some(action::Kind::Put(Object { kind: Some(object::Kind::Volume(volume)) })) if volume.id == "log");
+    let accepted = w.plan().actions.into_iter().filter(is_about_log).collect();
+    w.must(accepted);
+    assert!(matches!(moves::cancel(&w.state, "data"), Err(MoveError::TooLate { .. })));
+    assert_eq!(orders(&w, "node1").incoming[0].phase(), MovePhase::LastCopy);
+    assert_on(&mut w, "node1", "partly switched");
+}
+
+#[test]
+fn adoption_returns_to_the_source_while_the_target_is_lost_after_the_switch() {
+    let mut w = world();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    run_until(&mut w, MovePhase::Switched);
+    w.set_connected("node1", false);
+    w.rest(10);
+    assert_eq!(moves::view(&w.state, moves::find(&w.state, "log").unwrap()).waits_for, "node host-node1 is down");
+    assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Moving { .. })));
+    start(&mut w, "node0", MoveMode::Adopt).unwrap();
+    assert_on(&mut w, "node0", "returned");
+}
+
+#[test]
+fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
+    let mut w = world();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    assert_on(&mut w, "node1", "moved");
+    let is_kept = |view: &VolumeView| view.state() == VolumeState::Kept && view.node_id == "node0";
+    assert_eq!(skep_plan::volumes::list(&w.state).into_iter().filter(is_kept).count(), 2);
+    assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::NoCopy { .. })));
+    add_copy(&mut w, "node2", "data");
+    start(&mut w, "node2", MoveMode::ForcedAdopt).unwrap();
+    assert!(!orders(&w, "node2").incoming[0].images.is_empty(), "tasks would stop before their image has arrived");
+    w.must(moves::cancel(&w.state, "data").unwrap().0);
+    for is_connected in [true, false] {
+        w.set_connected("node1", is_connected);
+        w.rest(10);
+        assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Owned { .. })));
+    }
+    change_facts(&mut w, "node1", |facts| facts.volumes = Some(NodeVolumes::default()));
+    let problem = &skep_plan::volumes::problems(&w.state)[0];
+    assert!(problem.text.message.contains("node host-node0 keeps the content of 1970"), "{problem:?}");
+    assert!(matches!(start(&mut w, "node0", MoveMode::Adopt), Err(MoveError::Outdated { .. })));
+    for (node, mode) in [("node0", MoveMode::ForcedAdopt), ("node2", MoveMode::Adopt)] {
+        let target = w.state.node(NodeId::new(node)).unwrap();
+        moves::start(&w.state, "data", &target, mode, "id", UnixTime::from_ns(w.now)).unwrap();
+    }
+    let empty = VolumeFacts { size_bytes: Some(0), ..with_files() };
+    change_facts(&mut w, "node2", |facts| {
+        _ = facts.volumes.get_or_insert_default().present.insert("data".into(), empty)
+    });
+    assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Empty { .. })));
+    add_copy(&mut w, "node0", "data");
+    assert!(matches!(start(&mut w, "node0", MoveMode::Adopt), Err(MoveError::TwoCopies { .. })));
+}
+
+#[test]
+fn a_waiting_task_does_not_take_the_memory_of_a_task_that_moves_or_restarts() {
+    for (cancelled_in, node) in
+        [(Some(MovePhase::Stopping), "node0"), (Some(MovePhase::LastCopy), "node0"), (None, "node1")]
+    {
+        let mut w = world();
+        let all = Some(*w.state.node(NodeId::new(node)).unwrap().description().resources());
+        let reserve_all = |spec: &mut ServiceSpec| task(spec).resources.get_or_insert_default().reservations = all;
+        w.update("db", reserve_all);
+        assert_on(&mut w, "node0", "updated");
+        start(&mut w, "node1", MoveMode::Copy).unwrap();
+        run_until(&mut w, cancelled_in.unwrap_or(MovePhase::Switched));
+        let mut rival = spec("another", 1);
+        reserve_all(&mut rival);
+        constrain(&mut rival, &format!("node.id=={node}"));
+        w.create("another", rival).unwrap();
+        w.settle();
+        w.update("db", |db| task(db).force_update += 1);
+        w.settle();
+        if cancelled_in.is_some() {
+            w.must(moves::cancel(&w.state, "data").unwrap().0);
+        }
+        assert_on(&mut w, node, &format!("cancelled in {cancelled_in:?}"));
+        for updates in [0, 1] {
+            w.fail(&w.ready("db")[0].id);
+            w.settle();
+            w.update("db", |db| task(db).force_update += updates);
+            (0..10).for_each(|_| w.turn(1000, 5));
+            assert_on(&mut w, node, &format!("restarted, with {updates} updates"));
+        }
+    }
+}
+
+#[test]
+fn a_move_holds_room_on_its_target_while_it_copies() {
+    for is_cancelled in [false, true] {
+        let mut w = world();
+        let all = Some(*w.state.node(NodeId::new("node1")).unwrap().description().resources());
+        let reserve_all = |spec: &mut ServiceSpec| task(spec).resources.get_or_insert_default().reservations = all;
+        w.update("db", reserve_all);
+        assert_on(&mut w, "node0", "updated");
+        start(&mut w, "node1", MoveMode::Copy).unwrap();
+        let mut rival = spec("another", 1);
+        reserve_all(&mut rival);
+        constrain(&mut rival, "node.id==node1");
+        w.create("another", rival).unwrap();
+        w.settle();
+        assert!(w.tasks("another")[0].is_blocked());
+        if is_cancelled {
+            w.must(moves::cancel(&w.state, "data").unwrap().0);
+            w.settle();
+        }
+        assert_on(&mut w, if is_cancelled { "node0" } else { "node1" }, "with a rival");
+        assert_eq!(w.ready("another").len(), usize::from(is_cancelled));
+    }
+}
+
+#[test]
+fn a_move_leaves_the_room_of_a_task_in_its_restart_delay() {
+    let mut w = world();
+    let all = Some(*w.state.node(NodeId::new("node1")).unwrap().description().resources());
+    let reserve_all = |spec: &mut ServiceSpec| task(spec).resources.get_or_insert_default().reservations = all;
+    w.update("db", reserve_all);
+    assert_on(&mut w, "node0", "updated");
+    let mut rival = spec("another", 1);
+    reserve_all(&mut rival);
+    constrain(&mut rival, "node.id==node1");
+    task(&mut rival).restart.get_or_insert_default().delay_ns = Some(3600 * SECOND);
+    w.start("another", rival);
+    let id = w.tasks("another")[0].id.clone();
+    w.fail(&id);
+    w.settle();
+    assert!(matches!(start(&mut w, "node1", MoveMode::Copy), Err(MoveError::NoPlace { .. })));
+}
+
+#[test]
+fn on_a_full_network_a_volume_moves_only_to_a_node_with_an_address() {
+    let mut w = world();
+    w.create_network("net-id", "net", "10.9.0.0/28");
+    w.update("db", |db| attach(db, "net-id"));
+    assert_on(&mut w, "node0", "updated");
+    // Three services, eight tasks and two nodes use all 13 addresses.
+    for (name, replicas, node) in [("a", 6, "node0"), ("b", 1, "node1")] {
+        let mut other = spec(name, replicas);
+        attach(&mut other, "net-id");
+        constrain(&mut other, &format!("node.id=={node}"));
+        w.start(name, other);
+    }
+    w.update("a", |a| scale(a, 20));
+    let refused = start(&mut w, "node2", MoveMode::Copy).unwrap_err().to_string();
+    assert!(refused.contains("no free network address"), "{refused}");
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    assert_on(&mut w, "node1", "moved");
+}
+
+#[test]
+fn the_copy_from_before_a_move_is_needed_while_it_may_be_the_last_one() {
+    type Change = fn(&mut Stepper);
+    let table: [(&str, Change); 2] = [
+        ("away", |w| w.set_connected("node1", false)),
+        ("missing", |w| change_facts(w, "node1", |facts| facts.volumes = Some(NodeVolumes::default()))),
+    ];
+    let needed = |w: &Stepper| {
+        let set = skep_plan::assignment::for_node(&w.state, NodeId::new("node0"));
+        let Some(assignment::Kind::Node(own)) = &set[&(AssignmentKind::Node, "node0".to_owned())].kind else {
+            panic!()
+        };
+        own.volumes.iter().filter(|claim| claim.needed && claim.may_be_lost && !claim.has_data).count()
+    };
+    for (what, change) in table {
+        let mut w = world();
+        start(&mut w, "node1", MoveMode::Copy).unwrap();
+        assert_on(&mut w, "node1", what);
+        assert_eq!(needed(&w), 0, "{what}");
+        let before = w.state.clone();
+        change(&mut w);
+        w.rest(10);
+        assert_eq!(needed(&w), 2, "{what}");
+        assert!(skep_plan::assignment::Delta::between(&before, &w.state).affects(NodeId::new("node0")), "{what}");
+        add_copy(&mut w, "node0", "data");
+        assert_eq!(needed(&w), 2, "{what}, beside a new volume");
+    }
+}
+
+#[test]
+fn what_would_fail_is_refused_before_anything_changes() {
+    type Change = fn(&mut Stepper);
+    let table: [(Change, &str, &str); 8] = [
+        (|w| add_copy(w, "node1", "log"), "node1", "skep volume rm host-node1/log"),
+        (|_| {}, "node0", "is on node host-node0 already"),
+        (|w| w.update("backup", |s| constrain(s, "node.id!=node1")), "node1", "service backup can't run on node"),
+        (|w| w.node("node1", |n| n.set_availability(Availability::Drain)), "node1", "not available for new tasks"),
+        (|w| w.update("backup", |s| scale(s, 2)), "node1", "one volume data on each node"),
+        (|w| w.set_connected("node0", false), "node1", "node host-node0 of volume data is down"),
+        (|w| w.set_connected("node1", false), "node1", "node host-node1 is down"),
+        (
+            |w| {
+                let bind = Mount { r#type: MountType::Bind.into(), source: "/srv".into(), ..volume("") };
+                w.update("db", |s| container(s).mounts.push(Mount { target: "/srv".into(), ..bind }));
+            },
+            "node1",
+            "service db also uses /srv of node host-node0",
+        ),
+    ];
+    for (change, node, expected) in table {
+        let mut w = world();
+        change(&mut w);
+        w.rest(10);
+        let error = start(&mut w, node, MoveMode::Copy).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_volume_that_a_service_adds_during_a_move_is_not_left_behind() {
+    let mut w = world();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    w.update("backup", |s| *s = mounting("backup", &["data", "dumps"]));
+    w.rest(6);
+    assert_on(&mut w, "node0", "grown");
+    assert!(moves::find(&w.state, "data").unwrap().error.contains("volume dumps"));
+}
+
+#[test]
+fn a_drain_stops_a_task_when_the_next_node_has_its_image_and_before_its_successor_starts() {
+    type Change = fn(&mut Stepper);
+    let table: [(&str, Change, bool); 4] = [
+        ("the image arrives", |w| w.image_faults.clear(), true),
+        ("the node is lost", |w| w.set_connected("node2", false), true),
+        ("the image is missing", |w| _ = w.image_faults.insert("image:1".into(), ImageFault::Missing), false),
+        ("nothing happens", |_| {}, false),
+    ];
+    for (what, change, is_stopped) in table {
+        let mut w = world();
+        w.node("node1", |n| n.set_availability(Availability::Pause));
+        w.start("web", spec("web", 1));
+        let old = w.ready("web").remove(0);
+        assert_eq!(old.node_id, "node2");
+        w.image_faults.insert("image:1".into(), ImageFault::Endless);
+        w.node("node2", |n| n.set_availability(Availability::Drain));
+        w.rest(6);
+        assert!(w.state.task(old.id()).unwrap().is_ready(), "{what}: stopped without the image");
+        change(&mut w);
+        for round in 0..60 {
+            if round == 30 {
+                assert_eq!(w.state.task(old.id()).unwrap().in_service(), !is_stopped, "{what}");
+                w.image_faults.clear();
+            }
+            w.change_leader();
+            w.turn(2000, 1);
+            let may_run = |task: &&Task| task.occupies_node() && task.desired_state() != TaskState::Ready;
+            let reachable = w.tasks("web").iter().filter(may_run).filter(|task| w.is_connected(&task.node_id)).count();
+            assert!(reachable <= 1, "{what}: {:#?}", w.tasks("web"));
+        }
+        assert_eq!(w.ready("web").iter().map(|task| &task.node_id).collect::<Vec<_>>(), ["node0"], "{what}");
+    }
+}
+
+#[test]
+fn a_drain_moves_volumes_to_a_node_that_can_take_them() {
+    let fill = |w: &mut Stepper, node: &str| {
+        let kind = Some(node_fault::Kind::Disk(DiskFault { state: DiskState::Full.into(), ..DiskFault::default() }));
+        change_facts(w, node, |facts| facts.faults.push(NodeFault { since_ns: 0, kind }));
+    };
+    for (bad, good) in [("node1", "host-node2"), ("node2", "host-node1")] {
+        for is_full in [true, false] {
+            let mut w = world();
+            if is_full {
+                fill(&mut w, bad)
+            } else {
+                add_copy(&mut w, bad, "log")
+            }
+            let node = w.state.node(NodeId::new("node0")).unwrap();
+            assert_eq!(moves::forecast(&w.state, &node, &[], UnixTime::from_ns(w.now)).moves[0].target, good);
+        }
+    }
+}
+
+#[test]
+fn a_drain_names_what_cannot_leave_and_begins_only_after_its_moves() {
+    for is_target_lost in [false, true] {
+        let mut w = world();
+        let (node, now) = (w.state.node(NodeId::new("node0")).unwrap(), UnixTime::from_ns(w.now));
+        let others = [NodeId::new("node2").to_owned()];
+        let (actions, forecast) = moves::start_drain(&w.state, &node, &others, true, "drain", now);
+        let [planned] = &forecast.moves[..] else { panic!("{forecast:?}") };
+        assert_eq!((planned.target.as_str(), planned.tasks.join(" ")), ("host-node1", "backup.1 db.1".to_owned()));
+        w.must(actions);
+        run_until(&mut w, MovePhase::LastCopy);
+        w.set_connected("node1", !is_target_lost);
+        assert_on(&mut w, if is_target_lost { "node0" } else { "node1" }, "drained");
+        let availability = w.state.node(node.id()).unwrap().spec().availability();
+        assert_eq!(availability == Availability::Active, is_target_lost);
+    }
+    let mut w = world();
+    let mut pinned = spec("pinned", 1);
+    constrain(&mut pinned, "node.id==node0");
+    w.start("pinned", pinned);
+    w.start("web", spec("web", 6));
+    w.update("db", |s| constrain(s, "node.id==node0"));
+    let node = w.state.node(NodeId::new("node0")).unwrap();
+    let forecast = |w: &Stepper| moves::forecast(&w.state, &node, &[], UnixTime::from_ns(w.now));
+    let stranded = |w: &Stepper| forecast(w).stranded.into_iter().map(|one| one.task).collect::<Vec<_>>();
+    assert_eq!(stranded(&w), ["backup.1", "db.1", "pinned.1"]);
+    w.node("node0", |n| n.set_availability(Availability::Drain));
+    w.rest(6);
+    assert_eq!(stranded(&w), ["backup.1", "db.1"], "a second drain still sees the tasks that wait for the node");
+    let lacking: Vec<_> = forecast(&w).shortfalls.into_iter().map(|one| (one.service, one.is_stuck)).collect();
+    assert_eq!(lacking, ["backup", "db", "pinned"].map(|name| (name.to_owned(), true)));
+}
+
+#[test]
+fn a_drain_with_moves_stops_no_task_whose_data_has_arrived_since() {
+    let mut w = world();
+    let start_on = |w: &mut Stepper, name: &str, node: &str| {
+        let mut spec = mounting(name, &[name]);
+        constrain(&mut spec, &format!("node.id=={node}"));
+        w.start(name, spec);
+        obey(w, node);
+        w.update(name, |spec| task(spec).placement = None);
+    };
+    start_on(&mut w, "other", "node2");
+    let (node, now) = (w.state.node(NodeId::new("node0")).unwrap(), UnixTime::from_ns(w.now));
+    w.must(moves::start_drain(&w.state, &node, &[], true, "drain", now).0);
+    let refused = moves::start(&w.state, "other", &node, MoveMode::Copy, "move", now).unwrap_err();
+    assert_eq!(refused.to_string(), "node host-node0 is being drained");
+    w.turn(500, 1);
+    start_on(&mut w, "late", "node0");
+    for _ in 0..20 {
+        ["node0", "node1", "node2"].into_iter().for_each(|node| obey(&mut w, node));
+        w.turn(500, 1);
+    }
+    assert_eq!((phase(&w), w.ready("late").len()), (MovePhase::Done, 1));
+}
+
+#[test]
+fn a_move_interrupts_no_job() {
+    let mut w = world();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    let mode = Some(service_spec::Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 }));
+    w.start("migrate", ServiceSpec { mode, ..mounting("migrate", &["data"]) });
+    let running = w.ready("migrate");
+    run_until(&mut w, MovePhase::Failed);
+    assert_eq!(start(&mut w, "node1", MoveMode::Copy), Err(MoveError::JobRuns("migrate".into())));
+    assert_eq!(w.ready("migrate"), running);
+}

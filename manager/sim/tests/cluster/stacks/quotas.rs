@@ -1,0 +1,190 @@
+//! Quotas of stacks, and the marks of the stacks of tokens.
+
+use skep_plan::access::{admit, quotas, tokens};
+use skep_plan::conditions::{Observations, of_swarm};
+use skep_proto::formats::WIRE;
+use skep_proto::id::Id;
+
+use super::rights::{Change, assert_denied, label, limited, rights, web};
+use super::*;
+
+fn reserve(spec: &mut ServiceSpec, memory_bytes: i64, nano_cpus: i64) {
+    task(spec).resources.get_or_insert_default().reservations = Some(Resources { nano_cpus, memory_bytes });
+}
+
+impl Shop {
+    fn set_quota(&mut self, kind: QuotaKind, limit: u64) {
+        let set = vec![Quota { kind: kind.into(), limit }];
+        let request = ChangeQuotasRequest { stack: "shop".to_owned(), set, reset: Vec::new() };
+        self.commit(quotas::change(&self.w.state, &request).unwrap());
+    }
+
+    /// Handles the command of a token for all stacks.
+    fn command(&mut self, action: Action) -> Result<(), String> {
+        let (rights, mut actions) = (Rights { all_stacks: true, ..rights() }, vec![action]);
+        admit(&self.w.state, Some(&rights), &mut actions).map_err(|denial| denial.to_string())?;
+        self.commit(actions);
+        Ok(())
+    }
+
+    fn change_web(&mut self, change: Change) -> Result<(), String> {
+        let old = self.service("shop_web").unwrap();
+        let mut spec = old.spec().clone();
+        change(&mut spec);
+        self.command(Action::put(
+            skep_plan::validate::service(&self.w.state, spec, Some(&old)).unwrap().update(&old, "ci"),
+        ))
+    }
+
+    fn add_config(&mut self, stack: &str, number: usize) -> Result<(), String> {
+        static DATA: [u8; 1_000_000] = [0; 1_000_000];
+        let id = format!("{stack}_{number}");
+        let mut spec = ConfigSpec { annotations: annotations(&id), data: DATA[..].into(), ..ConfigSpec::default() };
+        spec.annotations.as_mut().unwrap().set_stack(stack);
+        self.command(Action::put(Config { id, spec: Some(spec), ..Config::default() }))
+    }
+
+    fn is_of_tokens(&self, stack: &str) -> bool {
+        self.w.state.stack_grants(Id::new(stack)).is_some_and(|it| it.of_tokens)
+    }
+}
+
+#[test]
+fn the_plan_and_each_command_refuse_what_exceeds_a_default_quota() {
+    let cases: [(&str, Change); 9] = [
+        ("--bytes", |it| {
+            let mount = |n| Mount {
+                target: format!("/{n}"),
+                ..crate::fixtures::volume(&format!("shop_{n}-{{{{.Task.Slot}}}}"))
+            };
+            it.set_replicas(100);
+            container(it).mounts.extend((0..6).map(mount));
+        }),
+        ("--memory", |it| reserve(it, 1 << 40, 0)),
+        ("--cpus", |it| reserve(it, 0, 1000 * skep_proto::ONE_CPU)),
+        ("--tasks", |it| it.set_replicas(201)),
+        ("--tasks", |it| {
+            label(it, "skep.replicas", "1..201");
+            label(it, "skep.scale-on", "cpu=50");
+        }),
+        ("--bytes", |it| {
+            it.set_replicas(100);
+            container(it).env.push(format!("A={}", "a".repeat(100_000)));
+        }),
+        ("--hosts", |it| label(it, "skep.http", &(0..51).map(|n| format!("{n}.test")).collect::<Vec<_>>().join(","))),
+        ("--grace", |it| container(it).stop_grace_period_ns = Some(1_000_000_000_000_000)),
+        ("--tasks", |it| {
+            it.mode =
+                Some(service_spec::Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 21, total_completions: 21 }));
+            label(it, "skep.schedule", "* * * * *");
+            label(it, "skep.schedule.overlap", "allow");
+        }),
+    ];
+    let mut shop = Shop::new();
+    for (flag, change) in cases {
+        assert_denied(&mut shop, &DeployStackRequest { dry_run: true, ..limited(web(change)) }, flag);
+        let mut spec = web(change).services.remove(0).spec;
+        spec.as_mut().unwrap().annotations.as_mut().unwrap().set_stack("shop");
+        let refusal = shop.command(Action::put(Service { id: "new".to_owned(), spec, ..Service::default() }));
+        assert!(refusal.unwrap_err().contains(flag), "{flag}");
+    }
+    shop.send(&request(web(|it| it.set_replicas(201)))).expect("no token has changed the stack");
+}
+
+#[test]
+fn more_stacks_do_not_give_a_token_unlimited_bytes() {
+    let mut shop = Shop::new();
+    let mut fill = |stack: usize| (0..100).take_while(|n| shop.add_config(&format!("s{stack}"), *n).is_ok()).count();
+    assert_eq!((0..10).map(&mut fill).collect::<Vec<_>>(), [33, 33, 33, 33, 33, 33, 33, 33, 3, 0]);
+}
+
+#[test]
+fn a_stack_above_its_quota_is_updated_and_shrinks_but_does_not_grow() {
+    let mut shop = Shop::new();
+    shop.deploy(web(|it| it.set_replicas(4)));
+    shop.set_quota(QuotaKind::Tasks, 2);
+    assert_denied(&mut shop, &request(web(|it| it.set_replicas(5))), "would need 5 tasks");
+    shop.set_quota(QuotaKind::Bytes, 1);
+    shop.change_web(|it| container(it).image = "new".into()).unwrap();
+    shop.change_web(|it| it.set_replicas(3)).unwrap();
+    shop.change_web(|it| it.set_replicas(4)).unwrap_err();
+    shop.set_quota(QuotaKind::Tasks, quotas::UNLIMITED);
+    shop.set_quota(QuotaKind::Bytes, quotas::UNLIMITED);
+    shop.change_web(|it| it.set_replicas(300)).unwrap();
+}
+
+#[test]
+fn old_tasks_and_deployments_in_progress_count() {
+    let mut shop = Shop::new();
+    shop.set_quota(QuotaKind::Memory, 100 << 20);
+    let add_other = |shop: &mut Shop| {
+        let mut spec = spec("shop_other", 1);
+        reserve(&mut spec, 60 << 20, 0);
+        spec.annotations.as_mut().unwrap().set_stack("shop");
+        shop.command(Action::put(Service { id: "other".to_owned(), spec: Some(spec), ..Service::default() }))
+    };
+    shop.send(&limited(web(|it| reserve(it, 60 << 20, 0)))).unwrap();
+    add_other(&mut shop).expect_err("the deployment will create its service");
+    shop.finish(1);
+    shop.change_web(|it| reserve(it, 0, 0)).unwrap();
+    add_other(&mut shop).expect_err("the old task runs");
+    shop.w.settle();
+    add_other(&mut shop).expect_err("the old task stops");
+    shop.until(500, |shop| shop.service("shop_web").unwrap().update_status().state() == UpdateState::Completed);
+    add_other(&mut shop).unwrap();
+    assert_denied(&mut shop, &rollback(1), "--memory");
+}
+
+#[test]
+fn a_stack_is_marked_at_an_upgrade_and_stays_so_while_it_has_objects() {
+    let mut shop = Shop::new();
+    shop.w.set_wire_versions(5, 5);
+    let token = AccessToken { id: "ci".into(), name: "ci".into(), rights: Some(rights()), ..AccessToken::default() };
+    shop.commit(vec![tokens::create(&shop.w.state, token).unwrap()]);
+    shop.run(&limited(web(|_| {})));
+    assert!(!shop.is_of_tokens("shop"));
+    let mut node = shop.w.state.nodes().next().unwrap().as_ref().clone();
+    node.spec.get_or_insert_default().set_role(Role::Manager);
+    node.manager.get_or_insert_default().raft_id = 1;
+    shop.commit(vec![Action::put(node)]);
+    shop.w.set_wire_versions(5, WIRE);
+    shop.w.settle();
+    assert!(shop.service("shop_web").unwrap().of_token);
+    shop.commit(tokens::revoke(&shop.w.state, "ci", None).unwrap());
+    shop.add_config("gone", 0).unwrap();
+    shop.command(Action::remove(Id::<Config>::new("gone_0"), 0)).unwrap();
+    shop.add_config("blog", 0).unwrap();
+    assert_eq!(["shop", "gone", "blog"].map(|stack| shop.is_of_tokens(stack)), [true, false, true]);
+}
+
+#[test]
+fn the_status_names_a_task_that_outlives_its_service() {
+    let mut shop = Shop::new();
+    shop.deploy(web(|_| {}));
+    shop.commit(vec![Action::put(Service { removing: true, ..shop.service("shop_web").unwrap().as_ref().clone() })]);
+    shop.w.settle();
+    let is_named = |seconds: i64| {
+        let observed =
+            Observations { now: UnixTime::from_ns(shop.w.now + seconds * 1_000_000_000), ..Observations::default() };
+        of_swarm(&shop.w.state, &observed).conditions.iter().any(|it| it.hint.contains("skep kill shop_web.1."))
+    };
+    assert_eq!([10, 30].map(is_named), [false, true]);
+}
+
+#[test]
+fn a_failed_deployment_returns_to_what_exceeded_the_quota() {
+    let mut shop = Shop::new();
+    shop.deploy(web(|it| it.set_replicas(4)));
+    shop.set_quota(QuotaKind::Tasks, 2);
+    let ended = shop.run(&limited(document([service("shop_web", BROKEN)])));
+    assert_eq!(ended.result(), DeploymentResult::RolledBack, "{ended:?}");
+}
+
+#[test]
+fn revisions_do_not_pile_up() {
+    let mut shop = Shop::new();
+    shop.deploy(document([with(service("shop_large", "web"), |it| label(it, "text", &"a".repeat(50_000)))]));
+    shop.set_quota(QuotaKind::Bytes, 1 << 20);
+    let refusal = (0..30).find_map(|n| shop.send(&limited(document([service("shop_web", &format!("web:{n}"))]))).err());
+    assert!(refusal.unwrap().to_string().contains("old tasks and revisions"));
+}
