@@ -488,6 +488,8 @@ fn a_drain_names_what_cannot_leave_and_begins_only_after_its_moves() {
     w.node("node0", |n| n.set_availability(Availability::Drain));
     w.rest(6);
     assert_eq!(stranded(&w), ["backup.1", "db.1"], "a second drain still sees the tasks that wait for the node");
+    // The tasks of web need their proofs, and the others get time to find a node.
+    w.rest(24);
     let lacking: Vec<_> = forecast(&w).shortfalls.into_iter().map(|one| (one.service, one.is_stuck)).collect();
     assert_eq!(lacking, ["backup", "db", "pinned"].map(|name| (name.to_owned(), true)));
 }

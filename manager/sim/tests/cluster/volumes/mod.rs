@@ -384,7 +384,9 @@ fn shared_volumes_and_those_of_each_node_bind_nothing() {
     }
     w.start("external", mounting("external", 1, &["nfs"]));
     assert_ne!(node_of(&w, "external"), "node0", "it would get a local volume there");
-    assert_eq!((w.state.volumes().count(), w.ready("global").len(), w.ready("many").len()), (0, 3, 3));
+    let ids: Vec<_> = w.state.volumes().map(|volume| volume.id.as_str()).collect();
+    assert_eq!(ids, ["global.node0:logs", "global.node1:logs", "global.node2:logs"], "these only record stamps");
+    assert_eq!((w.ready("global").len(), w.ready("many").len()), (3, 3));
 }
 
 #[test]
