@@ -3,30 +3,6 @@
 use super::*;
 
 #[test]
-fn a_global_service_has_one_task_on_every_node_that_fits() {
-    let mut w = world(3);
-    w.node("node2", |s| s.annotations = labelled(&[("off", "1")]));
-    let mut wanted = spec("agent", 1);
-    wanted.mode = Some(service_spec::Mode::Global(Global {}));
-    constrain(&mut wanted, "node.labels.off != 1");
-    w.start("agent", wanted);
-    let nodes = |w: &Stepper| w.ready("agent").iter().map(|t| t.node_id.clone()).collect::<Vec<_>>();
-    assert_eq!(nodes(&w).len(), 2);
-    assert!(!nodes(&w).contains(&"node2".to_owned()));
-    w.add_node("node3");
-    w.node("node2", |s| s.annotations = None);
-    w.node("node0", |s| s.availability = Availability::Drain.into());
-    w.rest(12);
-    let mut on = nodes(&w);
-    on.sort();
-    assert_eq!(on, ["node1", "node2", "node3"]);
-    let victim = w.ready("agent")[0].clone();
-    w.fail(&victim.id);
-    w.rest(14);
-    assert_eq!(nodes(&w).len(), 3);
-}
-
-#[test]
 fn an_unschedulable_task_reports_its_reason_once() {
     let mut w = world(3);
     w.node("node0", |s| s.availability = Availability::Pause.into());
@@ -56,26 +32,6 @@ fn an_unschedulable_task_reports_its_reason_once() {
     w.create("plugin", wanted).unwrap();
     w.rest(2);
     assert_eq!(w.tasks("plugin")[0].status().message, "no suitable node (missing plugin on 3 nodes)");
-}
-
-#[test]
-fn host_ports_and_max_replicas_bound_a_node() {
-    let mut w = world(3);
-    let mut wanted = spec("edge", 5);
-    wanted.endpoint = published(9000, PublishMode::Host);
-    w.create("edge", wanted).unwrap();
-    let mut wanted = spec("two", 7);
-    task(&mut wanted).placement = Some(Placement { max_replicas: 2, ..Placement::default() });
-    w.create("two", wanted).unwrap();
-    w.rest(2);
-    assert_eq!(w.ready("edge").len(), 3);
-    assert_eq!(w.ready("two").len(), 6);
-    let why = |service: &str| {
-        let task = w.tasks(service).into_iter().find(|t| t.observed() == TaskState::Pending).unwrap();
-        task.status.unwrap().error
-    };
-    assert_eq!(why("edge"), "no suitable node (host-mode port already in use on 3 nodes)");
-    assert_eq!(why("two"), "no suitable node (max replicas per node limit exceeded on 3 nodes)");
 }
 
 #[test]

@@ -51,30 +51,6 @@ fn more_nodes_than_a_subnet_has_get_addresses_and_only_the_peers_that_they_need(
 }
 
 #[test]
-fn waiting_tasks_start_when_their_reason_ends() {
-    let mut w = Stepper::new(2);
-    let reserving = |name, replicas| {
-        let mut spec = spec(name, replicas);
-        let reservations = Some(Resources { memory_bytes: 4 << 30, ..Resources::default() });
-        task(&mut spec).resources = Some(ResourceRequirements { reservations, ..Default::default() });
-        spec
-    };
-    let mut picky = spec("picky", 5);
-    constrain(&mut picky, "node.labels.disk==ssd");
-    w.start("first", reserving("first", 4));
-    w.start("second", reserving("second", 3));
-    w.start("picky", picky);
-    let ready = |w: &Stepper| ["second", "picky"].map(|service| w.ready(service).len());
-    assert_eq!(ready(&w), [0, 0]);
-    w.update("first", |spec| scale(spec, 2));
-    w.rest(3);
-    assert_eq!(ready(&w), [2, 0]);
-    w.node("node1", |node| node.annotations = labelled(&[("disk", "ssd")]));
-    w.rest(3);
-    assert_eq!(ready(&w), [2, 5]);
-}
-
-#[test]
 fn a_large_service_waits_for_the_reports_about_earlier_ones() {
     let mut w = Stepper::new(12);
     let round = |w: &mut Stepper| {

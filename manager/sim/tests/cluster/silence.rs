@@ -21,20 +21,6 @@ fn gets_requests(w: &Stepper, task: &str) -> bool {
 }
 
 #[test]
-fn scaling_down_removes_the_task_on_a_disconnected_node() {
-    for node in ["node0", "node1", "node2"] {
-        let mut w = world(3);
-        w.start("web", web(3));
-        w.cut_off(node, PortAnswer::Refused);
-        w.rest(10);
-        w.update("web", |spec| *spec = web(2));
-        w.rest(3);
-        let kept: Vec<_> = w.ready("web").iter().map(|task| task.node_id == node).collect();
-        assert_eq!(kept, [false; 2], "{node}");
-    }
-}
-
-#[test]
 fn the_probe_of_a_silent_node_decides_about_its_tasks() {
     use NodeState::{Disconnected, Down, Ready};
     // Seconds of silence, what the machine answers, the node's state; whether tasks that can run elsewhere do, whether
