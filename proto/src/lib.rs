@@ -31,7 +31,7 @@ pub use port::{PublishedPort, set_host_ips, set_sources};
 pub use stack::STACK_LABEL;
 
 /// gRPC metadata key of a temporary error: the object is in use by objects that are being removed.
-pub const DRAINING: &str = "skep-draining";
+pub const REMOVAL_PENDING: &str = "skep-draining";
 
 /// gRPC metadata key of a change: who made it, `NAME@NODE`.
 pub const AUTHOR: &str = "skep-author";

@@ -74,7 +74,7 @@ impl Task {
 
     /// Whether the task should serve requests: it was neither told to stop nor removed from the balancers.
     pub fn in_service(&self) -> bool {
-        self.desired_state() <= TaskState::Running && self.drain_version == 0
+        self.desired_state() <= TaskState::Running && self.deregistered_version == 0
     }
 
     /// Whether the task may receive new connections.

@@ -13,7 +13,7 @@
 //! 2. The leader gets the certificates that are due (`manager/plan/src/routing/certificates.rs`). An order is in the
 //!    state before the CA validates it (`manager/src/certificates/acme.rs`).
 //! 3. Nodes with a router receive all routes, keys and challenges. They acknowledge a generation when kernel and router
-//!    have it (`worker/src/router/mod.rs`); drains, orders and deployments wait for that.
+//!    have it (`worker/src/router/mod.rs`); stops of tasks, orders and deployments wait for that.
 //! 4. The router accepts on the node's ports, and connects from the namespace of the ingress balancer, to routed tasks
 //!    only (`netdrv/plan/src/build/router.rs`).
 //! 5. `manager/plan/src/routing/report.rs` tells lists, conditions and deployments whether a route works.

@@ -307,7 +307,7 @@ pub(crate) async fn create(
     let control = swarm.control().await?;
     // The subnet may still be used by tasks that are stopping on a network that was just removed.
     let network =
-        swarm.retry_while_draining(|| control.create_network(swarm.call(request.clone()))).await?.into_inner();
+        swarm.retry_during_removal(|| control.create_network(swarm.call(request.clone()))).await?.into_inner();
     Ok((StatusCode::CREATED, Json(json!({ "Id": network.id, "Warning": warning }))))
 }
 
@@ -351,7 +351,7 @@ pub(crate) async fn remove(
         return Err(ApiError::not_found(format!("network {reference} not found")));
     };
     let request = v1::GetRequest { reference };
-    swarm.retry_while_draining(|| control.remove_network(swarm.call(request.clone()))).await?;
+    swarm.retry_during_removal(|| control.remove_network(swarm.call(request.clone()))).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -90,7 +90,7 @@ macro_rules! resource_routes {
                 Path(reference): Path,
             ) -> Result<StatusCode, ApiError> {
                 let (control, request) = (swarm.control().await?, v1::GetRequest { reference });
-                swarm.retry_while_draining(|| control.$remove(swarm.call(request.clone()))).await?;
+                swarm.retry_during_removal(|| control.$remove(swarm.call(request.clone()))).await?;
                 Ok(StatusCode::NO_CONTENT)
             }
         }

@@ -177,7 +177,7 @@ mod tests {
             // A rollback has taken the newer task out of service. It is told to stop when the balancers have removed
             // it.
             task(5, "h", 12, TaskState::Running),
-            Task { drain_version: 7, ..task(5, "i", 13, TaskState::Running) },
+            Task { deregistered_version: 7, ..task(5, "i", 13, TaskState::Running) },
         ];
         for (reference, expected) in [
             ("web.1", Some("node-a")),

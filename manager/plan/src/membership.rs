@@ -50,7 +50,7 @@ pub fn departure(state: &State, node_id: &NodeId) -> Vec<Action> {
             && state.service(task.service_id()).is_some_and(|service| service.attached_container().is_none())
     };
     let deregister =
-        |task: &Arc<Task>| Action::new(TaskChange { id: task.id.clone(), drain: true, ..TaskChange::default() });
+        |task: &Arc<Task>| Action::new(TaskChange { id: task.id.clone(), deregister: true, ..TaskChange::default() });
     let mut actions: Vec<Action> = state.tasks_of_node(node_id).filter(may_answer).map(deregister).collect();
     if !actions.is_empty() {
         actions.push(Action::new(NodeChange { id: node_id.to_string(), drain: true, ..NodeChange::default() }));

@@ -60,7 +60,7 @@ pub fn of(task: &Task, now: UnixTime) -> Proof {
     };
     match task.observed() {
         _ if is_proven(task) => Proof::Proven,
-        _ if task.drain_version != 0 => Proof::Lost,
+        _ if task.deregistered_version != 0 => Proof::Lost,
         _ if task.unprepared => Proof::Failed(ProofFailure::Image, changed_at),
         state if task.has_failed() || state == TaskState::Complete => Proof::Failed(ProofFailure::Ended, changed_at),
         state if state.is_terminal() => Proof::Lost,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use prost::Message;
 use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, Node, Service, ServiceMoves, Task, TaskMove, TaskState, service_spec::Mode};
+use skep_proto::v1::{Action, Node, Relocation, Service, ServiceRelocations, Task, TaskState, service_spec::Mode};
 use skep_state::State;
 
 use crate::defaults;
@@ -29,7 +29,7 @@ const NODE_STABLE_TIME: Duration = Duration::from_secs(60);
 
 /// Maximum size in bytes of the services that one request changes. They have to fit into one entry of the log.
 const MAX_CHANGED_BYTES: usize = 1 << 20;
-/// Maximum number of tasks in `Service.moving`. Further tasks are chosen when these have relocated.
+/// Maximum number of tasks in `Service.relocating`. Further tasks are chosen when these have relocated.
 const MAX_RELOCATING: usize = 1000;
 
 /// Why no task of a service can relocate now.
@@ -65,7 +65,7 @@ pub enum Obstacle {
 ///
 /// # Errors
 /// No task of the service can relocate now.
-pub fn relocations(state: &State, service: &Service, now: UnixTime) -> Result<Vec<TaskMove>, Obstacle> {
+pub fn relocations(state: &State, service: &Service, now: UnixTime) -> Result<Vec<Relocation>, Obstacle> {
     Ok(schedule::relocations(state, &relocatable_tasks(state, service)?, now))
 }
 
@@ -73,7 +73,7 @@ pub fn relocations(state: &State, service: &Service, now: UnixTime) -> Result<Ve
 /// each service.
 ///
 /// The tasks are chosen together and stored. If each service chose its own, all would fill the same empty node.
-pub fn all(state: &State, now: UnixTime) -> (Vec<Action>, Vec<ServiceMoves>) {
+pub fn all(state: &State, now: UnixTime) -> (Vec<Action>, Vec<ServiceRelocations>) {
     let is_listed = |service: &&Arc<Service>| !service.removing && service.attached_container().is_none();
     let mut services: Vec<&Arc<Service>> = state.services().filter(is_listed).collect();
     services.sort_by(|a, b| a.name().cmp(b.name()));
@@ -89,8 +89,8 @@ pub fn all(state: &State, now: UnixTime) -> (Vec<Action>, Vec<ServiceMoves>) {
     for ((service, mut relocations), mut obstacle) in planned {
         if !relocations.is_empty() {
             relocations.truncate(MAX_RELOCATING);
-            let moving = relocations.iter().map(|task| task.task_id.clone()).collect();
-            let next = Service { rebalancing: true, moving, ..service.as_ref().clone() };
+            let relocating = relocations.iter().map(|task| task.task_id.clone()).collect();
+            let next = Service { rebalancing: true, relocating, ..service.as_ref().clone() };
             bytes += next.encoded_len() + relocations.iter().map(Message::encoded_len).sum::<usize>();
             if actions.is_empty() || bytes <= MAX_CHANGED_BYTES {
                 actions.push(Action::put(next));
@@ -99,7 +99,7 @@ pub fn all(state: &State, now: UnixTime) -> (Vec<Action>, Vec<ServiceMoves>) {
             }
         }
         let reason = obstacle.map(|obstacle| obstacle.to_string()).unwrap_or_default();
-        results.push(ServiceMoves {
+        results.push(ServiceRelocations {
             service_id: service.id.clone(),
             name: service.name().to_owned(),
             moves: relocations,
@@ -190,8 +190,8 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
         view.task(TaskId::new(id)).is_some_and(|task| task.in_service() && !task.observed().is_terminal())
     };
     let mut next = service.clone();
-    next.moving.retain(remains);
-    let is_next_step = next.moving.is_empty() && is_complete(view, service);
+    next.relocating.retain(remains);
+    let is_next_step = next.relocating.is_empty() && is_complete(view, service);
     let until = (is_next_step && !service.rebalancing).then(|| wait_until(view, service, draft.now)).flatten();
     if is_next_step && until.is_none() {
         match relocations(view, service, draft.now) {
@@ -201,7 +201,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
                     0 => usize::MAX,
                     limit => usize::try_from(limit).unwrap_or(usize::MAX),
                 };
-                next.moving = relocations.into_iter().take(parallelism).map(|task| task.task_id).collect();
+                next.relocating = relocations.into_iter().take(parallelism).map(|task| task.task_id).collect();
             }
             // A change of the service or its tasks triggers another check.
             Err(_) => {}

@@ -65,7 +65,7 @@ fn task(state: &State, task: &Task) -> String {
         task.observed().word(),
         if task.status().unready { " (not ready)" } else { "" },
         task.desired_state().word(),
-        if task.drain_version == 0 { "" } else { " (out of service)" },
+        if task.deregistered_version == 0 { "" } else { " (out of service)" },
         task.status().error,
     )
 }

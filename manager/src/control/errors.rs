@@ -98,7 +98,7 @@ pub(super) const MAX_REFUSAL: usize = 1000;
 pub(crate) fn invalid(error: validate::Error) -> Status {
     let mut status = Status::new(code(error.reason()), skep_common::shortened(&error.to_string(), MAX_REFUSAL));
     if matches!(error, validate::Error::UsersStopping(_)) {
-        status.metadata_mut().insert(skep_proto::DRAINING, tonic::metadata::MetadataValue::from_static("1"));
+        status.metadata_mut().insert(skep_proto::REMOVAL_PENDING, tonic::metadata::MetadataValue::from_static("1"));
     }
     status
 }
@@ -112,7 +112,7 @@ pub(super) fn stack(error: skep_plan::stack::Error) -> Status {
     let code = if is_missing { Code::NotFound } else { Code::FailedPrecondition };
     let mut status = Status::new(code, skep_common::shortened(&error.to_string(), MAX_REFUSAL));
     if error.is_temporary() {
-        status.metadata_mut().insert(skep_proto::DRAINING, tonic::metadata::MetadataValue::from_static("1"));
+        status.metadata_mut().insert(skep_proto::REMOVAL_PENDING, tonic::metadata::MetadataValue::from_static("1"));
     }
     status
 }

@@ -115,7 +115,7 @@ fn use_current_versions(state: &State, spec: &mut ServiceSpec) -> Vec<String> {
     warnings
 }
 
-/// Starts the removal of a service. The leader's plans drain its tasks, and then remove it.
+/// Starts the removal of a service. The leader's plans stop its tasks, and then remove it.
 pub(super) async fn remove(
     control: &Control,
     call: &Call,

@@ -27,7 +27,7 @@ enum Step {
     Waiting,
     Assigned,
     /// The task has left the balancers, and waits for their acknowledgements.
-    Draining,
+    Deregistering,
     ToldToStop,
     /// A state after `Assigned`.
     Reached(TaskState),
@@ -53,7 +53,7 @@ pub(super) fn write(events: &mut Receiver<Applied>, reasons: &BTreeMap<OwnedTask
             match (task_in(change.old.as_ref()), task_in(change.new.as_ref())) {
                 (_, Some(new)) if !is_enabled(new) => {}
                 (old, Some(new)) => {
-                    let is_decision = old.is_none_or(|old| old.drain_version != new.drain_version);
+                    let is_decision = old.is_none_or(|old| old.deregistered_version != new.deregistered_version);
                     let mut reason = reasons.get(new.id()).filter(|_| is_decision);
                     steps(old, new).for_each(|step| log(new, step, reason.take(), is_large));
                 }
@@ -80,7 +80,8 @@ fn steps(old: Option<&Task>, new: &Task) -> impl Iterator<Item = Step> {
         becomes(|task| task.observed() < TaskState::Assigned && !task.status().error.is_empty())
             .then_some(Step::Waiting),
         becomes(|task| task.node_id().is_some() && task.observed() >= TaskState::Assigned).then_some(Step::Assigned),
-        becomes(|task| task.drain_version != 0 && task.desired_state() <= TaskState::Running).then_some(Step::Draining),
+        becomes(|task| task.deregistered_version != 0 && task.desired_state() <= TaskState::Running)
+            .then_some(Step::Deregistering),
         (becomes(|task| task.desired_state() > TaskState::Running) && !state.is_terminal()).then_some(Step::ToldToStop),
         (state > TaskState::Assigned && old.map(Task::observed) != Some(state)).then_some(Step::Reached(state)),
     ]
@@ -93,7 +94,7 @@ fn log(task: &Task, step: Step, reason: Option<&Reason>, is_large: bool) {
         Step::Created => "the task was created",
         Step::Waiting => "the task can't start yet",
         Step::Assigned => "the task was assigned to a node",
-        Step::Draining => "the task leaves the balancers",
+        Step::Deregistering => "the task leaves the balancers",
         Step::ToldToStop => "the task is told to stop",
         Step::Reached(_) => "the task has a new state",
         Step::Removed => "the task was removed",
@@ -129,12 +130,12 @@ mod tests {
     fn each_step_of_a_task_is_logged_once() {
         use TaskState::{Assigned, Pending, Running, Shutdown};
         let mut last = None;
-        for (observed, desired, drain_version, expected) in [
+        for (observed, desired, deregistered_version, expected) in [
             (Pending, Running, 0, Some(Step::Created)),
             (Assigned, Running, 0, Some(Step::Assigned)),
             (Running, Running, 0, Some(Step::Reached(Running))),
             (Running, Running, 0, None),
-            (Running, Running, 9, Some(Step::Draining)),
+            (Running, Running, 9, Some(Step::Deregistering)),
             (Running, Shutdown, 9, Some(Step::ToldToStop)),
             (Shutdown, Shutdown, 9, Some(Step::Reached(Shutdown))),
         ] {
@@ -142,11 +143,11 @@ mod tests {
                 node_id: "n".into(),
                 status: Some(TaskStatus { state: observed.into(), ..TaskStatus::default() }),
                 desired_state: desired.into(),
-                drain_version,
+                deregistered_version,
                 ..Task::default()
             };
             let found: Vec<Step> = steps(last.as_ref(), &task).collect();
-            assert_eq!(found, expected.as_slice(), "{observed:?} {desired:?} {drain_version}");
+            assert_eq!(found, expected.as_slice(), "{observed:?} {desired:?} {deregistered_version}");
             last = Some(task);
         }
     }

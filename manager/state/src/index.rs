@@ -212,7 +212,7 @@ impl State {
             self.index.routed.insert(id.clone(), Arc::clone(&service));
         }
         let is_automatic = self.settings(&service).rebalance == Rebalance::Auto;
-        if !service.removing && (service.rebalancing || !service.moving.is_empty() || is_automatic) {
+        if !service.removing && (service.rebalancing || !service.relocating.is_empty() || is_automatic) {
             self.index.spreading.insert(id.clone(), Arc::clone(&service));
         }
         if service.is_global() {
@@ -358,7 +358,7 @@ pub(crate) fn task_addresses(task: &Task) -> impl Iterator<Item = NetworkAddress
     task.networks
         .iter()
         .filter(|n| !n.inherited)
-        .flat_map(|n| [&n.address, &n.held_address].map(|address| key(n.network_id(), address)))
+        .flat_map(|n| [&n.address, &n.paired_address].map(|address| key(n.network_id(), address)))
         .flatten()
 }
 

@@ -488,7 +488,7 @@ impl State {
 
     /// The tasks that have to stop when the balancers have removed them, by id.
     pub fn deregistered_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
-        self.index.workload.draining.values()
+        self.index.workload.deregistering.values()
     }
 
     /// The nodes that have a task on a network which has not ended, by id.

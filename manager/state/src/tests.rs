@@ -213,20 +213,20 @@ fn a_task_is_assigned_once_and_goes_forward_only() {
         TaskState::Failed,
         "the state of an ended task does not change"
     );
-    let bold = TaskChange { drain: true, reporter_node_id: "n1".into(), ..of_task("t") };
+    let bold = TaskChange { deregister: true, reporter_node_id: "n1".into(), ..of_task("t") };
     assert_eq!(refused(&state, Action::new(bold)), Some(RefusalReason::Invalid), "a worker reports only a status");
 }
 
 #[test]
-fn desired_state_and_drain_are_set_once() {
+fn desired_state_and_deregistration_are_set_once() {
     let mut state = base();
     let stop = |desired: TaskState| {
-        Action::new(TaskChange { desired_state: Some(desired.into()), drain: true, ..of_task("t") })
+        Action::new(TaskChange { desired_state: Some(desired.into()), deregister: true, ..of_task("t") })
     };
     apply(&mut state, 4, vec![stop(TaskState::Shutdown)]);
     apply(&mut state, 5, vec![stop(TaskState::Running)]);
     let task = state.task(TaskId::new("t")).unwrap();
-    assert_eq!((task.desired_state(), task.drain_version, task.drain_ns), (TaskState::Shutdown, 4, 40));
+    assert_eq!((task.desired_state(), task.deregistered_version, task.deregistered_ns), (TaskState::Shutdown, 4, 40));
     assert_eq!(task.meta.unwrap().version, 4, "the second one had nothing new");
 }
 

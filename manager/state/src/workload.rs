@@ -82,7 +82,7 @@ pub(crate) struct Workload {
     /// The number of pending tasks on each network that are not bound to a node.
     pub(crate) unbound: OrdMap<OwnedNetworkId, u32>,
     /// Tasks that have to stop when the balancers have removed them.
-    pub(crate) draining: OrdMap<OwnedTaskId, Arc<Task>>,
+    pub(crate) deregistering: OrdMap<OwnedTaskId, Arc<Task>>,
     /// Ready tasks without a proof, by the time from which they serve.
     pub(crate) unproven: Groups<OwnedServiceId, (i64, OwnedTaskId), Arc<Task>>,
     /// The number of tasks that a node has on a network.
@@ -204,10 +204,10 @@ impl Workload {
                 networks_if_unbound(task).for_each(|network| count_up(&mut self.unbound, &network));
             }
             Some(Need::Proof) => self.unproven.insert(service(), (task.serving_ns, id.clone()), Arc::clone(task)),
-            Some(Need::Balancers) => drop(self.draining.insert(id.clone(), Arc::clone(task))),
+            Some(Need::Balancers) => drop(self.deregistering.insert(id.clone(), Arc::clone(task))),
             None => {}
         }
-        if task.has_failed() && task.drain_version == 0 {
+        if task.has_failed() && task.deregistered_version == 0 {
             self.failed.insert(service(), id.clone(), Arc::clone(task));
         }
     }
@@ -221,10 +221,10 @@ impl Workload {
                 networks_if_unbound(task).for_each(|network| count_down(&mut self.unbound, &network));
             }
             Some(Need::Proof) => self.unproven.remove(service(), &(task.serving_ns, id.clone())),
-            Some(Need::Balancers) => drop(self.draining.remove(id)),
+            Some(Need::Balancers) => drop(self.deregistering.remove(id)),
             None => {}
         }
-        if task.has_failed() && task.drain_version == 0 {
+        if task.has_failed() && task.deregistered_version == 0 {
             self.failed.remove(service(), id);
         }
     }

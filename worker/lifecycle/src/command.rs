@@ -24,7 +24,7 @@ pub enum Command {
     /// Wait until the process ends, or a task is unhealthy.
     AwaitExit,
     /// Wait a fixed time, so that the balancers can remove the task.
-    AwaitDrained,
+    AwaitDeregistered,
     /// Ask the process to stop; kill it after the grace period; wait until it has ended.
     StopContainer,
     /// Remove the network namespace.
@@ -62,7 +62,10 @@ pub enum AfterRun {
 impl Command {
     /// Whether the container has reached a stable state, in which it accepts the next request.
     pub fn is_idle(self) -> bool {
-        matches!(self, Self::AwaitReady | Self::AwaitExit | Self::AwaitDrained | Self::AwaitRestart(_) | Self::Rest)
+        matches!(
+            self,
+            Self::AwaitReady | Self::AwaitExit | Self::AwaitDeregistered | Self::AwaitRestart(_) | Self::Rest
+        )
     }
 
     /// Whether a failure of the command means that the container could not be started. Other commands are repeated
@@ -79,7 +82,7 @@ impl Command {
             | Self::StartContainer => true,
             Self::AwaitReady
             | Self::AwaitExit
-            | Self::AwaitDrained
+            | Self::AwaitDeregistered
             | Self::StopContainer
             | Self::CloseSandbox
             | Self::CloseSandboxAndRemoveFiles

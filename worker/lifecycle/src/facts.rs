@@ -80,7 +80,7 @@ pub enum Readiness {
     /// The health check failed, and the balancers must remove the task.
     Unhealthy,
     /// The health check failed, and the balancers have had time to remove the task. It can be stopped.
-    Drained,
+    Deregistered,
 }
 
 /// Why a container could not be started.
@@ -138,7 +138,7 @@ pub struct Facts {
 impl Facts {
     /// Whether the node stops the process, or has stopped it, because its health check fails.
     pub fn is_unhealthy(&self) -> bool {
-        matches!(self.readiness, Readiness::Unhealthy | Readiness::Drained)
+        matches!(self.readiness, Readiness::Unhealthy | Readiness::Deregistered)
     }
 
     /// How the process has ended; `None`: it runs, or has not run.

@@ -93,8 +93,8 @@ impl Lifecycle {
             _ if !self.is_task() => Command::AwaitExit,
             Readiness::Pending => Command::AwaitReady,
             Readiness::Ready | Readiness::TimedOut => Command::AwaitExit,
-            Readiness::Unhealthy => Command::AwaitDrained,
-            Readiness::Drained => Command::StopContainer,
+            Readiness::Unhealthy => Command::AwaitDeregistered,
+            Readiness::Deregistered => Command::StopContainer,
         }
     }
 
@@ -227,7 +227,7 @@ impl Lifecycle {
             Command::StartContainer
             | Command::AwaitReady
             | Command::AwaitExit
-            | Command::AwaitDrained
+            | Command::AwaitDeregistered
             | Command::StopContainer
             | Command::Rest
             | Command::Forget => {}

@@ -212,7 +212,7 @@ pub(crate) async fn rebalance_all(swarm: Swarm, params: Params) -> Result<Sorted
     Ok(SortedJson(services.collect()))
 }
 
-fn move_out(task: v1::TaskMove) -> TaskMove {
+fn move_out(task: v1::Relocation) -> TaskMove {
     TaskMove { task_id: task.task_id, slot: task.slot, from: task.from_node_id, to: task.to_node_id }
 }
 

@@ -151,7 +151,7 @@ async fn send(swarm: &Swarm, request: v1::DeployStackRequest) -> Result<DeployAn
     let (metadata, extensions, request) = swarm.authored_call(request).into_parts();
     let call = || control.deploy_stack(Request::from_parts(metadata.clone(), extensions.clone(), request.clone()));
     // A stack or a subnet may still be in use by what was just removed.
-    Ok(convert::answer_out(swarm.retry_while_draining(call).await?.into_inner()))
+    Ok(convert::answer_out(swarm.retry_during_removal(call).await?.into_inner()))
 }
 
 /// Starts the removal of a stack, which the managers complete. Its volumes stay.

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use http::StatusCode;
 use http::request::Parts;
 use prost::Message as _;
-use skep_proto::{AUTHOR, DRAINING, v1};
+use skep_proto::{AUTHOR, REMOVAL_PENDING, v1};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -20,8 +20,8 @@ use crate::facilities::{Cluster, Control, NodeInfo, SwarmFacts, SwarmState};
 use crate::protocol::caller::Caller;
 
 /// How long a removal waits for tasks that are stopping: longer than most stop grace periods.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the response to `swarm init` waits until the event stream is open.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -160,17 +160,17 @@ impl Swarm {
 
     /// Repeats a call while it is refused because tasks are still stopping. Clients often remove a service, and
     /// immediately afterwards the networks, secrets and configs that it used.
-    pub(crate) async fn retry_while_draining<'a, T>(
+    pub(crate) async fn retry_during_removal<'a, T>(
         &self,
         remove: impl Fn() -> BoxFuture<'a, Result<T, Status>>,
     ) -> Result<T, Status> {
-        let until = Instant::now() + DRAIN_TIMEOUT;
+        let until = Instant::now() + REMOVAL_TIMEOUT;
         loop {
             match remove().await {
-                Err(status) if status.metadata().contains_key(DRAINING) && Instant::now() < until => {
+                Err(status) if status.metadata().contains_key(REMOVAL_PENDING) && Instant::now() < until => {
                     tokio::select! {
                         () = self.ending.cancelled() => return Err(status),
-                        () = tokio::time::sleep(DRAIN_POLL_INTERVAL) => {}
+                        () = tokio::time::sleep(REMOVAL_POLL_INTERVAL) => {}
                     }
                 }
                 done => return done,

@@ -26,7 +26,7 @@ pub fn change(state: &State, request: &ChangeGrantsRequest) -> Result<Vec<Action
     let mut next = record(state, &request.stack).as_ref().clone();
     for grant in &request.remove {
         let grant = normalised(grant)?;
-        let position = next.grants.iter().position(|held| *held == grant);
+        let position = next.grants.iter().position(|existing| *existing == grant);
         next.grants.remove(
             position
                 .ok_or_else(|| AccessError::NotFound(format!("grant of {} {}", word(grant.kind()), grant.value)))?,

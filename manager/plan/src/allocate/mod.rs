@@ -110,7 +110,7 @@ fn endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Endpo
         return None;
     }
     let dnsrr = spec.endpoint().mode() == ResolutionMode::Dnsrr;
-    let held = |network: &NetworkId| {
+    let owned = |network: &NetworkId| {
         let virtual_ip = service.endpoint().virtual_ips.iter().find(|v| v.network_id() == network)?;
         Some(virtual_ip.address.clone()).filter(|address| !address.is_empty())
     };
@@ -123,7 +123,7 @@ fn endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Endpo
             String::new()
         } else {
             let mut take = || pools.take_with_reserve(state, network.target(), promised(state, network.target()));
-            match held(network.target()).or_else(|| take().map(format_address)) {
+            match owned(network.target()).or_else(|| take().map(format_address)) {
                 Some(address) => address,
                 // The network is full. The tasks of the service wait and show the reason.
                 None => continue,
@@ -393,10 +393,10 @@ fn addresses(
             continue;
         }
         let wanted = parse_address(&network.address);
-        let held = held_address(state, &network).filter(|held| Some(*held) != wanted);
-        let is_free = held.is_none_or(|held| pools.take_address(state, network.target(), held));
+        let paired = paired_address(state, &network).filter(|paired| Some(*paired) != wanted);
+        let is_free = paired.is_none_or(|paired| pools.take_address(state, network.target(), paired));
         let Some(address) = is_free.then(|| nodes.take(state, pools, network.target(), wanted, claim)).flatten() else {
-            held.filter(|_| is_free).into_iter().for_each(|held| pools.release(network.target(), held));
+            paired.filter(|_| is_free).into_iter().for_each(|paired| pools.release(network.target(), paired));
             if let Some(old) = predecessor.iter().flat_map(|it| &it.networks).find(|it| it.network_id == network.target)
             {
                 not_allocated.push(TaskNetwork { inherited: true, aliases: network.aliases, ..old.clone() });
@@ -404,9 +404,9 @@ fn addresses(
             }
             for (network, address) in given {
                 nodes.release(pools, network.network_id(), address);
-                parse_address(&network.held_address)
+                parse_address(&network.paired_address)
                     .into_iter()
-                    .for_each(|held| pools.release(network.network_id(), held));
+                    .for_each(|paired| pools.release(network.network_id(), paired));
             }
             return Err(match wanted {
                 _ if !is_free => format!("waits until the address {} is free", network.ipv6_address).into(),
@@ -421,7 +421,7 @@ fn addresses(
             config: None,
             inherited: false,
             ipv6_address: network.ipv6_address,
-            held_address: held.map(format_address).unwrap_or_default(),
+            paired_address: paired.map(format_address).unwrap_or_default(),
         };
         given.push((attached, address));
     }
@@ -429,7 +429,7 @@ fn addresses(
 }
 
 /// The IPv4 address that no other task may get while one has this chosen IPv6 address.
-fn held_address(state: &State, attachment: &NetworkAttachmentConfig) -> Option<u32> {
+fn paired_address(state: &State, attachment: &NetworkAttachmentConfig) -> Option<u32> {
     if attachment.ipv6_address.is_empty() {
         return None;
     }

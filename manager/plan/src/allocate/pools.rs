@@ -275,15 +275,15 @@ mod tests {
 
     #[test]
     fn each_free_address_is_found_once_beginning_after_the_last_one() {
-        let held = |address: u32| address.is_multiple_of(3) || (1030..1100).contains(&address);
+        let existing = |address: u32| address.is_multiple_of(3) || (1030..1100).contains(&address);
         let base = parse_address("10.9.0.0").unwrap_or_default();
         let network = Network { gateway: "10.9.0.1".into(), last_address: "10.9.4.0".into(), ..network("10.9.0.0/21") };
         let attachment = |n: u32| NodeAttachment { network_id: "net".into(), address: format_address(base + n) };
         let node = |n: u32| Node { id: format!("{n}"), attachments: vec![attachment(n)], ..Node::default() };
-        let nodes = (2..2047).filter(|n| held(*n)).map(|n| Action::put(node(n)));
+        let nodes = (2..2047).filter(|n| existing(*n)).map(|n| Action::put(node(n)));
         let state = state_after(std::iter::once(Action::put(network)).chain(nodes).collect());
         let mut pools = Pools::default();
         let taken: Vec<u32> = std::iter::from_fn(|| pools.take(&state, NET)).map(|address| address - base).collect();
-        assert_eq!(taken, (1025..2047).chain(2..1025).filter(|n| !held(*n)).collect::<Vec<_>>());
+        assert_eq!(taken, (1025..2047).chain(2..1025).filter(|n| !existing(*n)).collect::<Vec<_>>());
     }
 }

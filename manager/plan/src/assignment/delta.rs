@@ -172,8 +172,8 @@ fn must_be_sent(old: &Task, new: &Task) -> bool {
             desired_state,
             networks,
             host_ports,
-            drain_version,
-            drain_ns,
+            deregistered_version,
+            deregistered_ns,
             not_before_ns,
             name,
             job,
@@ -182,7 +182,7 @@ fn must_be_sent(old: &Task, new: &Task) -> bool {
             http_port,
         } = task;
         let fixed = (service_id, spec_version, slot, not_before_ns, name, job, history, run, http_port);
-        (node_id, desired_state, networks, host_ports, drain_version, drain_ns, fixed)
+        (node_id, desired_state, networks, host_ports, deregistered_version, deregistered_ns, fixed)
     }
     !is_assigned(old) || desired(old) != desired(new)
 }

@@ -116,16 +116,16 @@ fn all_routes(state: &State) -> Arc<AssignmentSet> {
     Arc::new(set)
 }
 
-/// The assignments to put and to remove, so that a node with the assignments `held` gets to `next`.
-fn diff(held: &AssignmentSet, next: &AssignmentSet) -> (Vec<Arc<Assignment>>, Vec<AssignmentKey>) {
+/// The assignments to put and to remove, so that a node with the assignments `existing` gets to `next`.
+fn diff(existing: &AssignmentSet, next: &AssignmentSet) -> (Vec<Arc<Assignment>>, Vec<AssignmentKey>) {
     let put = next
         .iter()
         .filter(|(key, assignment)| {
-            held.get(*key).is_none_or(|old| !Arc::ptr_eq(old, assignment) && old != *assignment)
+            existing.get(*key).is_none_or(|old| !Arc::ptr_eq(old, assignment) && old != *assignment)
         })
         .map(|(_, assignment)| Arc::clone(assignment))
         .collect();
-    let remove = held
+    let remove = existing
         .keys()
         .filter(|key| !next.contains_key(*key))
         .map(|(kind, id)| AssignmentKey { kind: (*kind).into(), id: id.clone() })

@@ -155,7 +155,11 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
     let attached =
         task.networks.iter().find(|n| n.network_id() == network_id).filter(|n| task.occupies_node() && !n.inherited)?;
     let ready = task.is_ready() && !state.node_of(task).is_some_and(|node| is_unreachable(&node));
-    debug_assert!(!ready || task.drain_version == 0, "task {} is deregistered, and would still get traffic", task.id);
+    debug_assert!(
+        !ready || task.deregistered_version == 0,
+        "task {} is deregistered, and would still get traffic",
+        task.id
+    );
     let is_ingress = state.ingress().is_some_and(|ingress| ingress.id() == network_id);
     Some(Kind::Endpoint(ServiceEndpoint {
         task_id: task.id.clone(),

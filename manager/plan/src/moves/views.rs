@@ -102,7 +102,7 @@ fn shortfall_in(
     }
     let is_final = |task: &Task| {
         task.observed().is_terminal()
-            && task.drain_version == 0
+            && task.deregistered_version == 0
             && restart::delay_if_allowed(service.spec().task().restart(), task).is_none()
     };
     served.extend(newest.values().filter(|task| is_final(task) && !task.has_failed()).map(|task| task.slot));

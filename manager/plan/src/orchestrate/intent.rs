@@ -25,7 +25,7 @@ impl Intent {
             Rollout::Running if is_outdated => ReplacementCause::Update,
             _ if is_evicted(target, task) => ReplacementCause::Eviction,
             Rollout::Blocked | Rollout::Done if is_outdated => ReplacementCause::Update,
-            _ if target.service.moving.contains(&task.id) => ReplacementCause::Rebalance,
+            _ if target.service.relocating.contains(&task.id) => ReplacementCause::Rebalance,
             _ => return None,
         };
         let order = match starts_first(target, task, cause) {

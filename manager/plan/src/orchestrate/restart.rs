@@ -48,7 +48,7 @@ pub(crate) fn max_delay(policy: &RestartPolicy, waiting: &Task) -> Duration {
 
 /// The history of the task that replaces `last` in its slot. `None` if that is no restart.
 pub(crate) fn history(service: &Service, last: &Task, spec_version: u64, now: UnixTime) -> Option<RestartHistory> {
-    if !last.observed().is_terminal() || last.drain_version != 0 || last.spec_version != spec_version {
+    if !last.observed().is_terminal() || last.deregistered_version != 0 || last.spec_version != spec_version {
         return None;
     }
     let policy = service.spec().task().restart();
@@ -84,7 +84,8 @@ pub(crate) fn failed_at(service: &Service, newest: &Task, now: UnixTime) -> Opti
         Proof::Failed(_, at) if !has_finished() => Some(at),
         // No other task will show whether the specification works.
         Proof::Lost
-            if newest.drain_version == 0 && delay_if_allowed(service.spec().task().restart(), newest).is_none() =>
+            if newest.deregistered_version == 0
+                && delay_if_allowed(service.spec().task().restart(), newest).is_none() =>
         {
             Some(newest.meta().updated_at())
         }

@@ -121,7 +121,8 @@ fn take_over<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'a>
 pub(super) fn awaits_end(draft: &mut Draft<'_>, view: &State, service: &Service, stopping: &[&Task]) -> bool {
     let timeout = || STOP_TIMEOUT + defaults::stop_grace(service) + deregistration::requests_timeout(view, service);
     let awaited = stopping.iter().filter(|task| !is_lost(view, task) && !is_stuck(view, service, task));
-    let since = awaited.map(|task| if task.drain_version == 0 { draft.now } else { task.deregistered_at() }).max();
+    let since =
+        awaited.map(|task| if task.deregistered_version == 0 { draft.now } else { task.deregistered_at() }).max();
     let until = since.map(|since| since + timeout()).filter(|until| draft.now < *until);
     until.inspect(|until| draft.wake_at(*until)).is_some()
 }
@@ -131,7 +132,7 @@ fn state_of(draft: &mut Draft<'_>, target: &Target<'_>, slot: &Slot<'_>) -> Slot
         return SlotState::Live;
     }
     // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.
-    let ended = slot.last().filter(|last| last.drain_version == 0 && last.observed().is_terminal());
+    let ended = slot.last().filter(|last| last.deregistered_version == 0 && last.observed().is_terminal());
     // A held task has not started. If the restart waited for its end, another service could take the room.
     let is_free = ended.is_some() && slot.stopping.iter().all(|task| task.is_held());
     if !is_free && awaits_end(draft, target.state, target.service, &slot.stopping) {

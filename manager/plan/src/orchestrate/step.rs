@@ -122,7 +122,8 @@ fn begin<'a>(
         return delay
             .map_or(SlotStep::Wait, |delay| SlotStep::Create(NewTask { not_before: Some(now + delay), ..new }));
     }
-    let failed = slot.tasks.last().filter(|it| !is_update && it.observed().is_terminal() && it.drain_version == 0);
+    let failed =
+        slot.tasks.last().filter(|it| !is_update && it.observed().is_terminal() && it.deregistered_version == 0);
     new.not_before = failed.map(|failed| now + restart::delay_with_back_off(policy, failed));
     // A restart from before the change, or of a version that does not work, is no better than a new task.
     let is_dispensable = Rollout::of(service) == Rollout::Running

@@ -128,7 +128,7 @@ pub fn tasks_to_replace(state: &State, service: &Service, new: &ServiceSpec) -> 
     };
     let target = Target::new(state, &changed);
     let is_replaced = |slot: &&Slot<'_>| {
-        let ended_by_itself = slot.last().filter(|task| task.drain_version == 0);
+        let ended_by_itself = slot.last().filter(|task| task.deregistered_version == 0);
         slot.current.or(ended_by_itself).is_some_and(|task| target.is_outdated(task))
     };
     slots.values().filter(is_replaced).count()

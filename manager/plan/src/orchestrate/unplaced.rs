@@ -84,7 +84,7 @@ fn standing<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Standing<'a> {
     let is_global = matches!(slot.key, SlotKey::Node(_));
     let may_return = |task: &Task| state.node_of(task).is_some_and(|node| !has_left(&node));
     let Some(task) = slot.successor.or(slot.current) else {
-        let ended = slot.last().filter(|task| task.drain_version == 0 && task.observed().is_terminal());
+        let ended = slot.last().filter(|task| task.deregistered_version == 0 && task.observed().is_terminal());
         return match (slot.stopping.iter().copied().rfind(|task| !task.withdrawn), ended) {
             (Some(task), _) if !is_lost(state, task) => Standing::Changing,
             // The container of the former specification may still run.

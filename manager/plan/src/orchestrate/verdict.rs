@@ -1,4 +1,4 @@
-//! Moves a rollout from state to state, by the proofs of its tasks.
+//! Takes a rollout from state to state, by the proofs of its tasks.
 
 use std::time::Duration;
 

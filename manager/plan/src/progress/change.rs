@@ -54,7 +54,7 @@ pub fn of(state: &State, service: &Service, now: UnixTime) -> ServiceProgress {
         }
     }
     // Unlike a deployment, the client also waits for surplus tasks on silent nodes.
-    let is_awaited = |task: &&Task| task.drain_ns >= service.revision_ns && !is_lost(state, task);
+    let is_awaited = |task: &&Task| task.deregistered_ns >= service.revision_ns && !is_lost(state, task);
     if progress.converged
         && let Some(task) = surplus(state, service).find(is_awaited)
         && let Some(node) = state.node_of(task)

@@ -33,12 +33,12 @@ pub(crate) struct Balancers {
 /// Takes a task out of service. A task that may receive requests is told to stop later, by [`advance`]; any other one
 /// now.
 pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
-    if task.drain_version != 0 {
+    if task.deregistered_version != 0 {
         return;
     }
     draft.explain(task.id(), Reason { text: reason, predecessor: None });
     let has_traffic = task.observed() == TaskState::Running && !task.networks.is_empty();
-    let mut change = TaskChange { id: task.id.clone(), drain: true, ..TaskChange::default() };
+    let mut change = TaskChange { id: task.id.clone(), deregister: true, ..TaskChange::default() };
     if !has_traffic || is_lost(&draft.state, task) {
         change.desired_state = Some(TaskState::Shutdown.into());
     }
@@ -62,7 +62,7 @@ pub(crate) fn advance(draft: &mut Draft<'_>, balancers: &mut Balancers, inputs: 
         let idle = task.observed() != TaskState::Running || is_lost(&view, task);
         let is_removed = idle || draft.now >= deadline || {
             task.networks.iter().all(|network| {
-                let (id, generation) = (network.network_id(), task.drain_version);
+                let (id, generation) = (network.network_id(), task.deregistered_version);
                 *acknowledged.entry((id, generation)).or_insert_with(|| {
                     let key = (id.to_owned(), generation);
                     let last = earlier.remove(&key).unwrap_or_default();

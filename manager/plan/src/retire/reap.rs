@@ -136,7 +136,7 @@ fn reap(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize, slot_removed:
     let limit = if slot_removed { 0 } else { limit };
     // The state of the slot follows from its newest task, and from the one to which it returns if that is withdrawn.
     let is_needed = |task: &Task| {
-        let newest = tasks.iter().find(|it| !it.withdrawn || it.drain_version == 0);
+        let newest = tasks.iter().find(|it| !it.withdrawn || it.deregistered_version == 0);
         let last = tasks.iter().find(|it| !it.withdrawn && !it.is_held());
         !slot_removed && newest.into_iter().chain(last).any(|it| it.id == task.id)
     };
@@ -150,5 +150,6 @@ fn reap(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize, slot_removed:
 
 /// Whether a slot has a task in service, or its newest task ended by itself. `tasks`: the newest first.
 fn is_filled(tasks: &[&Arc<Task>]) -> bool {
-    tasks.iter().any(|t| t.in_service()) || tasks.iter().find(|t| !t.withdrawn).is_some_and(|t| t.drain_version == 0)
+    tasks.iter().any(|t| t.in_service())
+        || tasks.iter().find(|t| !t.withdrawn).is_some_and(|t| t.deregistered_version == 0)
 }

@@ -54,7 +54,7 @@ pub(crate) struct Draft<'a> {
     pub(crate) state: State,
     pub(crate) now: UnixTime,
     pub(crate) inputs: Inputs,
-    /// This round places no task. It has stopped one that may have held capacity, and the next round creates the
+    /// This round places no task. It has stopped one that may have booked capacity, and the next round creates the
     /// successor.
     pub(crate) postpones_placement: bool,
     /// The tasks that the orchestrator has to stop in this round, with the reasons.
@@ -307,7 +307,7 @@ impl<'a> Draft<'a> {
         if !change.networks.is_empty() {
             earlier.networks = change.networks;
         }
-        earlier.drain |= change.drain;
+        earlier.deregister |= change.deregister;
         earlier.withdraw |= change.withdraw;
         earlier.proven |= change.proven;
     }
@@ -424,5 +424,5 @@ fn new_tasks(
 
 /// Whether a change that tells a task to stop comes after its removal from the balancers, or after its end.
 fn is_deregistered_before_stop(task: &Task, change: &TaskChange) -> bool {
-    change.desired_state() <= TaskState::Running || task.drain_version != 0 || task.observed().is_terminal()
+    change.desired_state() <= TaskState::Running || task.deregistered_version != 0 || task.observed().is_terminal()
 }

@@ -64,8 +64,8 @@ pub(crate) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>) ->
         let secret = secrets::named(state, name).map_err(|why| missing(state, spec, name, why))?;
         check_content(&http, name, &secret.spec().data)?;
     }
-    for held in old.and_then(|old| old.spec().http()).iter().flat_map(HttpSettings::addresses) {
-        wanted.remove(&held);
+    for existing in old.and_then(|old| old.spec().http()).iter().flat_map(HttpSettings::addresses) {
+        wanted.remove(&existing);
     }
     for other in others().filter(|_| !wanted.is_empty()) {
         if let Some(address) = claimed(state, other, spec).into_iter().find(|address| wanted.contains(address)) {

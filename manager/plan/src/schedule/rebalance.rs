@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Task, TaskMove};
+use skep_proto::v1::{Relocation, Task};
 use skep_state::State;
 
 use super::group::{Group, group_of};
@@ -39,13 +39,13 @@ struct ServiceSpread<'v> {
     counts: BTreeMap<usize, usize>,
     /// The tasks on each node that do not relocate yet, by slot.
     staying: BTreeMap<usize, Vec<&'v Arc<Task>>>,
-    relocations: Vec<TaskMove>,
+    relocations: Vec<Relocation>,
 }
 
 /// The relocations after which the numbers of a service's tasks differ by one at most: between the values of the first
 /// placement preference, then between those of the next one, and at last between nodes. `tasks`: its tasks, one for
 /// each slot.
-pub(crate) fn relocations<'v>(view: &'v State, tasks: &[&'v Arc<Task>], now: UnixTime) -> Vec<TaskMove> {
+pub(crate) fn relocations<'v>(view: &'v State, tasks: &[&'v Arc<Task>], now: UnixTime) -> Vec<Relocation> {
     NodeLoads::of(view).spread(tasks, now).map(|service| service.relocations).unwrap_or_default()
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn relocations_of_all<'v>(
     view: &'v State,
     services: &[Vec<&'v Arc<Task>>],
     now: UnixTime,
-) -> Vec<Vec<TaskMove>> {
+) -> Vec<Vec<Relocation>> {
     let mut loads = NodeLoads::of(view);
     let mut services: Vec<Option<ServiceSpread<'v>>> = services.iter().map(|tasks| loads.spread(tasks, now)).collect();
     // For each node, the services of which a task may still leave it.
@@ -177,7 +177,7 @@ impl<'v> NodeLoads<'v> {
         self.leaving[from] += 1;
         *service.counts.entry(from).or_insert(1) -= 1;
         *service.counts.entry(to).or_default() += 1;
-        service.relocations.push(TaskMove {
+        service.relocations.push(Relocation {
             task_id: task.id.clone(),
             slot: task.slot,
             from_node_id: task.node_id.clone(),

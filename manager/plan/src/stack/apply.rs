@@ -367,12 +367,12 @@ pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
 pub(super) fn put(batch: &mut StepBatch, mut service: Service) -> Result<(), Stop> {
     // The allocator would release the ports one round later, and another service may need them in this command.
     let wanted = service.spec().endpoint().ports.clone();
-    let is_wanted = |held: &PortConfig| {
+    let is_wanted = |existing: &PortConfig| {
         let is_same = |port: &PortConfig| match port.published_port {
-            0 => port.target_port == held.target_port,
-            number => number == held.published_port,
+            0 => port.target_port == existing.target_port,
+            number => number == existing.published_port,
         };
-        wanted.iter().any(|port| port.protocol == held.protocol && is_same(port))
+        wanted.iter().any(|port| port.protocol == existing.protocol && is_same(port))
     };
     if let Some(endpoint) = &mut service.endpoint {
         endpoint.ports.retain(is_wanted);

@@ -283,7 +283,9 @@ impl Judge<'_> {
     fn failure(&self, what: &str, reason: &str) -> DeploymentFailure {
         let has_ended = |task: &&Task| {
             let is_early = task.observed() == TaskState::Complete && !self.service.is_job();
-            task.drain_version == 0 && (task.has_failed() || is_early) && task.meta().updated_at() >= self.watch.since()
+            task.deregistered_version == 0
+                && (task.has_failed() || is_early)
+                && task.meta().updated_at() >= self.watch.since()
         };
         let last = self.tasks.iter().copied().filter(has_ended).max_by_key(|task| task.meta().updated_ns);
         let reason = match last {

@@ -40,7 +40,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::template;
-use skep_proto::v1::{MountType, Task, TaskState, Volume, VolumeKind, VolumeState};
+use skep_proto::v1::{MountType, Task, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
 pub use binding::is_of_global;
@@ -64,11 +64,6 @@ pub fn users<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
     let mut tasks = tasks_with(state, volume);
     tasks.retain(|task| task.occupies_node());
     tasks
-}
-
-/// Whether a task waits for its release. It has not created or opened its volumes.
-fn is_held(task: &Task) -> bool {
-    task.desired_state() < TaskState::Running
 }
 
 /// The tasks of a volume's node that mount it, including ended ones.

@@ -10,7 +10,7 @@ use skep_state::{Difference, State};
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::mounters::{Mounters, name_prefixes, numbers};
 use super::reports::copy_on;
-use super::{is_held, mismatch, upkeep};
+use super::{mismatch, upkeep};
 use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot, changed_in, nodes_of_tasks, versions};
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
@@ -154,7 +154,7 @@ fn adopt(draft: &mut Draft<'_>, mounters: &Mounters<'_>, view: &State, service: 
 fn placed_tasks<'a>(state: &'a State, service: &Service, part: &Dirty) -> Vec<&'a Arc<Task>> {
     let mut tasks = part.tasks(state, service);
     tasks.retain(|task| task.in_service() && task.occupies_node());
-    tasks.sort_by_key(|task| is_held(task));
+    tasks.sort_by_key(|task| task.is_held());
     let has_several_slots = tasks.windows(2).any(|pair| pair[0].slot != pair[1].slot);
     if has_several_slots && Consumer::of(service).is_single() { Vec::new() } else { tasks }
 }
@@ -283,7 +283,7 @@ fn dismiss_strays(draft: &mut Draft<'_>, view: &State, service: &Service, part: 
         let is_elsewhere = |used: &DataUse| {
             consumer.volume(view, &used.binding, used.slot).is_some_and(|volume| {
                 // A held task has nothing to lose. Its successor waits without a node, and says why.
-                if is_held(task) && volume.kind() != VolumeKind::Slot {
+                if task.is_held() && volume.kind() != VolumeKind::Slot {
                     return volume.moving.is_none()
                         && (volume.node_id != task.node_id || mismatch(view, &volume).is_some());
                 }

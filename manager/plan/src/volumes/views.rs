@@ -12,7 +12,7 @@ use super::binding::{Reach, is_of_slot};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
 use super::reports::{self, copy_on, is_absent, read_report};
-use super::{Site, is_held, site, state_of, users};
+use super::{Site, site, state_of, users};
 
 /// A volume about which the user has to decide.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -253,7 +253,7 @@ pub fn removal(state: &State, name: &str) -> Result<Action, RemovalError> {
         return refuse(format!("volume {name} is being moved"), "wait for the end of the move".to_owned());
     }
     let (mut tasks, node) = (users(state, &volume), &volume.hostname);
-    tasks.retain(|task| !is_held(task));
+    tasks.retain(|task| !task.is_held());
     if !tasks.is_empty() {
         let tasks = explain::names(tasks.iter().map(|task| task.name.clone()));
         let hint = "remove their services, or scale them to 0. A node that is lost has to be removed first".to_owned();

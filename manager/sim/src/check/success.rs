@@ -53,7 +53,7 @@ fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Viola
     let is_its_task =
         |it: &&TaskProcess| (update.started_ns..update.completed_ns).contains(&it.task().meta().created_ns);
     // The update of a service without slots has nothing to prove.
-    let had_slot = |task: &Task| task.meta().created_ns < update.completed_ns && task.drain_version == 0;
+    let had_slot = |task: &Task| task.meta().created_ns < update.completed_ns && task.deregistered_version == 0;
     if update.state() == UpdateState::Completed
         && view.wanted(service) > 0
         && view.state.tasks_of_service(service.id()).any(|task| had_slot(task))

@@ -68,7 +68,7 @@ impl<'a> ClusterView<'a> {
 
 /// Whether the managers have taken a task from its visitors, or told it to stop.
 pub(super) fn is_withdrawn(task: &Task) -> bool {
-    task.drain_version != 0 || task.desired_state() > TaskState::Running
+    task.deregistered_version != 0 || task.desired_state() > TaskState::Running
 }
 
 /// The configurations that can apply to a change of a service: a rollback may use that of the version that it undoes.

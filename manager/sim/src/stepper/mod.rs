@@ -187,7 +187,7 @@ impl Stepper {
             if task.observed() != TaskState::Running || !node.is_some_and(|n| up(&n)) {
                 continue;
             }
-            assert_ne!(old.drain_version, 0, "{} was stopped in the middle of service", task.id);
+            assert_ne!(old.deregistered_version, 0, "{} was stopped in the middle of service", task.id);
             let forgotten = self.state.nodes().filter(|n| up(n)).all(|n| {
                 // A node without a task on a network sends nothing there. It gets its next task after the removal of
                 // this one.
@@ -195,9 +195,18 @@ impl Stepper {
                 let mut common =
                     n.attachments.iter().filter(|a| task.networks.iter().any(|t| t.network_id == a.network_id));
                 let shares = common.any(|a| sends(a.network_id()));
-                !shares || self.inputs().heartbeats.get(n.id()).is_some_and(|it| it.acknowledged >= old.drain_version)
+                !shares
+                    || self
+                        .inputs()
+                        .heartbeats
+                        .get(n.id())
+                        .is_some_and(|it| it.acknowledged >= old.deregistered_version)
             });
-            assert!(forgotten || self.now - old.drain_ns >= 5 * NS_PER_SECOND, "{} was stopped too early", task.id);
+            assert!(
+                forgotten || self.now - old.deregistered_ns >= 5 * NS_PER_SECOND,
+                "{} was stopped too early",
+                task.id
+            );
         }
     }
 }

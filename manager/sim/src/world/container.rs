@@ -110,7 +110,7 @@ impl TaskRunner {
             Command::CloseSandbox | Command::CloseSandboxAndRemoveFiles => {
                 host.reservations.remove(self.workload.task.id());
             }
-            Command::AwaitExit | Command::AwaitDrained | Command::Rest | Command::Forget => return Poll::Pending,
+            Command::AwaitExit | Command::AwaitDeregistered | Command::Rest | Command::Forget => return Poll::Pending,
             Command::BeginRun
             | Command::OpenSandbox
             | Command::AwaitNetworks

@@ -141,7 +141,7 @@ impl TaskRunner {
                 (Command::StartContainer, Some(ImageFault::Failing)) => self.fail_start(START_ERROR, false),
                 // The managers have learned of the start.
                 (Command::AwaitReady, Some(ImageFault::Unhealthy)) if !self.has_news => {
-                    self.lifecycle.facts.readiness = Readiness::Drained;
+                    self.lifecycle.facts.readiness = Readiness::Deregistered;
                 }
                 (Command::AwaitReady, Some(ImageFault::Late | ImageFault::Unhealthy)) => break,
                 _ => {}

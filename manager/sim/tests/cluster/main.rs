@@ -87,7 +87,7 @@ fn scaling_down_takes_the_task_out_of_the_balancers_before_it_is_stopped() {
     w.start("web", web(3));
     w.update("web", |s| scale(s, 2));
     w.settle();
-    let draining: Vec<_> = w.tasks("web").into_iter().filter(|t| t.drain_version != 0).collect();
+    let draining: Vec<_> = w.tasks("web").into_iter().filter(|t| t.deregistered_version != 0).collect();
     assert_eq!(draining.len(), 1);
     assert_eq!(draining[0].desired_state(), TaskState::Running, "not stopped before all balancers said so");
     assert_eq!(w.ready("web").len(), 2);
@@ -126,10 +126,10 @@ fn a_balancer_that_never_answers_delays_a_stop_by_five_seconds_only() {
     w.start("web", web(2));
     w.update("web", |s| scale(s, 1));
     let plan = w.settle();
-    let draining = w.tasks("web").into_iter().find(|t| t.drain_version != 0).unwrap();
+    let draining = w.tasks("web").into_iter().find(|t| t.deregistered_version != 0).unwrap();
     assert_eq!(
         plan.next_wake.map(UnixTime::as_ns),
-        Some(w.now + 3 * SECOND + 1).min(Some(draining.drain_ns + 5 * SECOND))
+        Some(w.now + 3 * SECOND + 1).min(Some(draining.deregistered_ns + 5 * SECOND))
     );
     // Heartbeats went on, acknowledgements did not.
     w.skip(5 * SECOND);

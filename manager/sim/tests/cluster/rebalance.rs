@@ -83,7 +83,7 @@ fn tasks_move_one_after_another_and_all_stay_in_service() {
         w.turn(500, 1);
         w.change_leader();
         let service = w.service("web");
-        assert!(service.moving.len() <= 1, "the parallelism of updates is one");
+        assert!(service.relocating.len() <= 1, "the parallelism of updates is one");
         assert!(w.ready("web").len() >= 6);
     }
     let mut counts: Vec<usize> = on_nodes(&w).into_values().collect();
@@ -123,7 +123,7 @@ fn all_services_together_even_out_the_load_of_nodes() {
         let ready = |w: &Stepper| names.iter().flat_map(|name| w.ready(name)).collect::<Vec<Task>>();
         let before = ready(&w);
         let (actions, services) = rebalance::all(&w.state, UnixTime::from_ns(w.now));
-        let moves: Vec<&TaskMove> = services.iter().flat_map(|service| &service.moves).collect();
+        let moves: Vec<&Relocation> = services.iter().flat_map(|service| &service.moves).collect();
         assert_eq!(moves.len(), expected, "{replicas:?}: {moves:?}");
         w.must(actions);
         for _ in 0..40 {

@@ -160,8 +160,8 @@ impl State {
         let Some(http) = service.spec().http() else { return Ok(()) };
         let mut wanted: BTreeSet<_> = http.addresses().collect();
         let earlier = old.into_iter().flat_map(|old| old.spec.iter().chain(&old.previous_spec));
-        for held in earlier.filter_map(|spec| spec.http()) {
-            wanted = &wanted - &held.addresses().collect();
+        for existing in earlier.filter_map(|spec| spec.http()) {
+            wanted = &wanted - &existing.addresses().collect();
         }
         let stack = service.spec().annotations().stack();
         let is_rival =

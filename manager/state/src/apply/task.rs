@@ -54,9 +54,9 @@ impl State {
             record_evidence(&old, &mut new, now);
         }
         new.withdrawn |= wanted.withdraw;
-        if wanted.drain && old.drain_version == 0 {
-            new.drain_version = now.index;
-            new.drain_ns = now.at.as_ns();
+        if wanted.deregister && old.deregistered_version == 0 {
+            new.deregistered_version = now.index;
+            new.deregistered_ns = now.at.as_ns();
         }
         // Clients do not see the proof, so it leaves the version and the time of the last change as they are.
         let (is_changed, is_proven) = (new != *old, wanted.proven && !new.proven && new.is_ready());
@@ -103,7 +103,7 @@ fn check_reporter(wanted: &TaskChange, node_id: Option<&NodeId>) -> Result<(), R
         return Err(invalid(KIND, &wanted.id, message));
     }
     let decides =
-        wanted.desired_state.is_some() || wanted.drain || wanted.proven || wanted.withdraw || wanted.wait != 0;
+        wanted.desired_state.is_some() || wanted.deregister || wanted.proven || wanted.withdraw || wanted.wait != 0;
     if decides || wanted.node_id.is_some() || !wanted.networks.is_empty() {
         return Err(invalid(KIND, &wanted.id, "a worker's report carries a status and nothing else"));
     }

@@ -48,7 +48,7 @@ enum Op {
         state: Option<u8>,
         desired: Option<u8>,
         address: Option<u8>,
-        drain: bool,
+        deregister: bool,
         reporter: Option<u8>,
     },
     Node {
@@ -84,8 +84,8 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (id.clone(), id.clone()).prop_map(|(id, name)| Op::PutSecret { id, name }),
         1 => (1..6_u8, 0..6_u8).prop_map(|(kind, id)| Op::Remove { kind, id }),
         4 => (0..6_u8, some(0..4_u8), some(0..10_u8), some(0..10_u8), some(0..6_u8), any::<bool>(), some(0..4_u8))
-            .prop_map(|(id, node, state, desired, address, drain, reporter)| {
-                Op::Task { id, node, state, desired, address, drain, reporter }
+            .prop_map(|(id, node, state, desired, address, deregister, reporter)| {
+                Op::Task { id, node, state, desired, address, deregister, reporter }
             }),
         1 => (id, some(0..6_u8), any::<bool>()).prop_map(|(id, attach, detach)| Op::Node { id, attach, detach }),
     ]
@@ -154,7 +154,7 @@ impl Op {
                 };
                 remove(kind, &format!("{letter}{id}"))
             }
-            Self::Task { id, node, state: to, desired, address: at, drain, reporter } => {
+            Self::Task { id, node, state: to, desired, address: at, deregister, reporter } => {
                 let quiet = reporter.is_some();
                 Action::new(TaskChange {
                     id: format!("t{id}"),
@@ -162,7 +162,7 @@ impl Op {
                     desired_state: desired.filter(|_| !quiet).map(|d| STATES[usize::from(d)].into()),
                     status: to.and_then(|s| status(STATES[usize::from(s)])),
                     networks: at.filter(|_| !quiet).map(|n| address("w0", &ip(n))).into_iter().collect(),
-                    drain: drain && !quiet,
+                    deregister: deregister && !quiet,
                     reporter_node_id: reporter.map(|n| format!("n{n}")).unwrap_or_default(),
                     ..TaskChange::default()
                 })
@@ -206,12 +206,12 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
     for s in state.secrets.values() {
         names.insert((ObjectKind::Secret, s.name().to_owned()), s.id.clone());
     }
-    let held: BTreeMap<_, _> = entries(ObjectKind::Service, &state.index.service_names)
+    let existing: BTreeMap<_, _> = entries(ObjectKind::Service, &state.index.service_names)
         .chain(entries(ObjectKind::Network, &state.index.network_names))
         .chain(entries(ObjectKind::Secret, &state.index.secret_names))
         .chain(entries(ObjectKind::Config, &state.index.config_names))
         .collect();
-    prop_assert_eq!(names, held);
+    prop_assert_eq!(names, existing);
 
     let mut addresses: BTreeMap<(String, u32), String> = BTreeMap::new();
     let mut hold = |network: &str, address: &str, owner: String| {
@@ -229,9 +229,9 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
         let ips = s.endpoint.iter().flat_map(|e| &e.virtual_ips);
         ips.into_iter().try_for_each(|v| hold(&v.network_id, &v.address, format!("service {}", s.id)))?;
     }
-    let held: BTreeMap<_, _> =
+    let existing: BTreeMap<_, _> =
         state.index.addresses.iter().map(|(k, o)| ((k.network.to_string(), k.address), o.to_string())).collect();
-    prop_assert_eq!(&addresses, &held);
+    prop_assert_eq!(&addresses, &existing);
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     addresses.keys().for_each(|(network, _)| *counts.entry(network.clone()).or_default() += 1);
     prop_assert_eq!(counts, state.index.used_addresses.iter().map(|(k, n)| (k.to_string(), *n)).collect());
@@ -249,9 +249,9 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
             ports.insert((port.published_port, port.protocol), s.id.clone());
         }
     }
-    let held: BTreeMap<_, _> =
+    let existing: BTreeMap<_, _> =
         state.index.ports.iter().map(|(k, id)| ((k.number, k.protocol.into()), id.to_string())).collect();
-    prop_assert_eq!(ports, held);
+    prop_assert_eq!(ports, existing);
 
     let mut specs: BTreeSet<(String, u64)> =
         state.tasks.values().map(|t| (t.service_id.clone(), t.spec_version)).collect();
@@ -261,8 +261,8 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
             specs.insert((s.id.clone(), s.previous_spec_version));
         }
     }
-    let held: BTreeSet<_> = state.specs.keys().map(|k| (k.0.to_string(), k.1)).collect();
-    prop_assert_eq!(specs, held);
+    let existing: BTreeSet<_> = state.specs.keys().map(|k| (k.0.to_string(), k.1)).collect();
+    prop_assert_eq!(specs, existing);
     for ((service, version), shared) in &state.specs {
         let count = state.tasks.values().filter(|t| *service == t.service_id() && t.spec_version == *version).count();
         prop_assert_eq!(count as u64, shared.tasks);
@@ -280,7 +280,7 @@ fn check_forward(before: &State, after: &State) -> Result<(), TestCaseError> {
         prop_assert!(new.observed() >= old.observed() && new.desired_state >= old.desired_state);
         prop_assert!(!old.observed().is_terminal() || new.status == old.status);
         prop_assert!(old.node_id.is_empty() || old.node_id == new.node_id);
-        prop_assert!(old.drain_version == 0 || old.drain_version == new.drain_version);
+        prop_assert!(old.deregistered_version == 0 || old.deregistered_version == new.deregistered_version);
     }
     Ok(())
 }

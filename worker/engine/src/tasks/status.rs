@@ -53,7 +53,7 @@ pub(super) fn status(
         (Container::Running, Readiness::Pending) => {
             "started, waiting until it is healthy and accepts connections on its published ports"
         }
-        (Container::Running, Readiness::Unhealthy | Readiness::Drained) => "started, and stopped: it is unhealthy",
+        (Container::Running, Readiness::Unhealthy | Readiness::Deregistered) => "started, and stopped: it is unhealthy",
         (Container::Running, Readiness::TimedOut) => {
             "started, did not accept connections on its published ports in time"
         }

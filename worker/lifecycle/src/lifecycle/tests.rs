@@ -81,7 +81,7 @@ fn how_a_task_ends_says_why() {
     assert_eq!(ended(Desired::Stopped, 1, false), TaskState::Failed, "it failed before it was asked to stop");
     let container = Container::Exited(Exit { code: 143, ..Exit::default() });
     let unhealthy =
-        Facts { stop_ordered: true, readiness: Readiness::Drained, ..facts(true, Sandbox::Closed, container) };
+        Facts { stop_ordered: true, readiness: Readiness::Deregistered, ..facts(true, Sandbox::Closed, container) };
     assert_eq!(next(Desired::Running, &unhealthy).state, TaskState::Failed, "its node stopped it, nobody else");
     let refused = |rejected| {
         let failure = Some(Failure { message: "no such image".into(), rejected, temporary: false });
@@ -195,7 +195,7 @@ fn carry_out(command: Command, container: &mut Lifecycle, fails: bool) {
         Command::AwaitExit if fails && container.is_task() && container.facts.restarts.count.is_multiple_of(2) => {
             container.facts.readiness = Readiness::Unhealthy;
         }
-        Command::AwaitDrained => container.facts.readiness = Readiness::Drained,
+        Command::AwaitDeregistered => container.facts.readiness = Readiness::Deregistered,
         Command::AwaitExit => container.exited(exit(i32::from(fails))),
         Command::StopContainer => {
             container.stopping();

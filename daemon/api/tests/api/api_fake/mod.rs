@@ -66,7 +66,7 @@ struct State {
     specs: BTreeMap<(String, u64), v1::TaskSpec>,
     networks: BTreeMap<String, v1::Network>,
     /// How often the removal of a secret or config is refused because tasks are still stopping.
-    draining: u32,
+    removal_refusals: u32,
     secrets: BTreeMap<String, v1::Secret>,
     configs: BTreeMap<String, v1::Config>,
 }

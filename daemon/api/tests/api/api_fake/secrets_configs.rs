@@ -8,15 +8,15 @@ use super::{Fake, annotations_name, find, fresh};
 impl Fake {
     /// Makes the next `attempts` removals fail because tasks are still stopping.
     pub(crate) fn refuse_removals(&self, attempts: u32) {
-        self.state().draining = attempts;
+        self.state().removal_refusals = attempts;
     }
 
-    fn check_draining(&self) -> Result<(), Status> {
+    fn check_removal_refusals(&self) -> Result<(), Status> {
         let mut state = self.state();
-        let Some(left) = state.draining.checked_sub(1) else { return Ok(()) };
-        state.draining = left;
+        let Some(left) = state.removal_refusals.checked_sub(1) else { return Ok(()) };
+        state.removal_refusals = left;
         let mut status = Status::failed_precondition("it is in use by a task that is stopping");
-        status.metadata_mut().insert(skep_proto::DRAINING, tonic::metadata::MetadataValue::from_static("1"));
+        status.metadata_mut().insert(skep_proto::REMOVAL_PENDING, tonic::metadata::MetadataValue::from_static("1"));
         Err(status)
     }
 }
@@ -55,7 +55,7 @@ macro_rules! resource_methods {
 
             pub(super) fn $remove(&self, request: v1::GetRequest) -> Result<v1::Empty, Status> {
                 let id = self.$get(request)?.id;
-                self.check_draining()?;
+                self.check_removal_refusals()?;
                 self.state().$table.remove(&id);
                 Ok(v1::Empty {})
             }

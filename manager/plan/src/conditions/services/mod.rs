@@ -60,7 +60,7 @@ pub(super) fn derive(
 fn slow_removal(state: &State, now: UnixTime, service: &Service) -> Option<Finding> {
     let mut tasks =
         state.tasks_of_service(service.id()).filter(|it| !it.observed().is_terminal() && !is_lost(state, it));
-    let task = tasks.find(|task| task.drain_version != 0 && now.since(task.deregistered_at()) > USUAL_STOP)?;
+    let task = tasks.find(|task| task.deregistered_version != 0 && now.since(task.deregistered_at()) > USUAL_STOP)?;
     let message =
         format!("service {} was removed, but a task still runs on {}", service.name(), node_name(state, task));
     let found =

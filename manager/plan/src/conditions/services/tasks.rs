@@ -59,7 +59,7 @@ impl<'a> SlotHistory<'a> {
         let version = tasks.first().map(|task| task.spec_version);
         let has_ended = |task: &&Task| {
             let by_itself = task.observed() == TaskState::Complete || task.has_failed();
-            by_itself && task.drain_version == 0 && Some(task.spec_version) == version
+            by_itself && task.deregistered_version == 0 && Some(task.spec_version) == version
         };
         let ended = tasks.iter().copied().skip_while(|task| is_live(task)).take_while(has_ended).collect();
         Self {
@@ -132,7 +132,7 @@ impl ExaminedService<'_> {
     /// its node.
     fn final_task<'t>(&self, slot: &SlotHistory<'t>) -> Option<&'t Task> {
         use TaskState::{Complete, Failed, Rejected};
-        let last = slot.newest.filter(|task| task.drain_version == 0 && slot.live.is_none())?;
+        let last = slot.newest.filter(|task| task.deregistered_version == 0 && slot.live.is_none())?;
         let has_ended = matches!(last.observed(), Complete | Failed | Rejected);
         (has_ended && delay_if_allowed(self.service.spec().task().restart(), last).is_none()).then_some(last)
     }

@@ -35,7 +35,7 @@ const LATE_PROBES: ExponentialBuilder = ExponentialBuilder::new()
 const LATE_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// How long balancers may take to remove an unhealthy task, before the task is stopped.
-const DRAIN_DELAY: Duration = Duration::from_secs(1);
+const DEREGISTRATION_DELAY: Duration = Duration::from_secs(1);
 
 /// Describes a command for errors and for a task's status; `None`: a long duration is normal, and needs no explanation.
 pub(crate) fn describe(command: Command) -> Option<&'static str> {
@@ -53,7 +53,7 @@ pub(crate) fn describe(command: Command) -> Option<&'static str> {
         | Command::ReportEnd(_)
         | Command::AwaitReady
         | Command::AwaitExit
-        | Command::AwaitDrained
+        | Command::AwaitDeregistered
         | Command::AwaitRestart(_)
         | Command::Rest
         | Command::Forget => return None,
@@ -193,7 +193,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             | (
                 Command::AwaitReady
                 | Command::AwaitExit
-                | Command::AwaitDrained
+                | Command::AwaitDeregistered
                 | Command::AwaitRestart(_)
                 | Command::Rest
                 | Command::Forget,
@@ -280,9 +280,9 @@ impl<S: Steps + TaskSteps> Executor<S> {
         let Some(task) = task else { return std::future::pending().await };
         match command {
             Command::AwaitReady => self.await_ready(task, started_ns).await,
-            Command::AwaitDrained => {
-                sleep(DRAIN_DELAY).await;
-                Readiness::Drained
+            Command::AwaitDeregistered => {
+                sleep(DEREGISTRATION_DELAY).await;
+                Readiness::Deregistered
             }
             _ => tokio::select! {
                 () = self.await_unhealthy() => Readiness::Unhealthy,
