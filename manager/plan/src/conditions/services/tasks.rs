@@ -131,9 +131,8 @@ impl ExaminedService<'_> {
     /// The last task of a slot, if the restart policy allows no other one. The policy also applies after a reboot of
     /// its node.
     fn final_task<'t>(&self, slot: &SlotHistory<'t>) -> Option<&'t Task> {
-        use TaskState::{Complete, Failed, Rejected};
         let last = slot.newest.filter(|task| task.deregistered_version == 0 && slot.live.is_none())?;
-        let has_ended = matches!(last.observed(), Complete | Failed | Rejected);
+        let has_ended = last.observed().is_terminal();
         (has_ended && delay_if_allowed(self.service.spec().task().restart(), last).is_none()).then_some(last)
     }
 
