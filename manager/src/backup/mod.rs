@@ -152,7 +152,7 @@ impl Backup {
         let actions = sole_manager(&self.state, &node_id, raft_id, address, control::now());
         self.apply(actions)?;
         self.apply(vec![Action::put(Cluster { restored: true, ..self.cluster()? })])?;
-        self.apply(skep_plan::facts::mark_restored(&self.state))?;
+        self.apply(skep_plan::volumes::after_restore(&self.state))?;
         Ok(self)
     }
 

@@ -49,16 +49,6 @@ pub fn change(state: &State, reported: &NodeFacts, now: UnixTime) -> Option<Acti
     (stored.as_deref() != Some(&next)).then(|| Action::put(next))
 }
 
-/// The actions for a state from a backup. Until its next report, a node may have volumes that this state does not know.
-pub fn mark_restored(state: &State) -> Vec<Action> {
-    let marked = state.nodes().filter_map(|node| {
-        let mut facts = Arc::unwrap_or_clone(state.node_facts(NodeFactsId::new(&node.id))?);
-        facts.volumes.as_mut()?.restored = true;
-        Some(Action::put(facts))
-    });
-    marked.collect()
-}
-
 /// The kind of a fault and its volume or container. A node has at most one fault for each subject.
 pub(crate) fn subject(fault: &NodeFault) -> Option<(u8, &str)> {
     Some(match fault.kind.as_ref()? {

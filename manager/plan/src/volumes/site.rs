@@ -11,7 +11,7 @@ use skep_state::State;
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
-use super::reports::{copies, is_absent, is_lost, keepers};
+use super::reports::{copies, is_absent, is_lost, keepers, read_report};
 use super::{SiteInput, mismatch};
 use crate::constraint::Class;
 use crate::nodes::{has_left, node_state};
@@ -242,8 +242,12 @@ impl<'a> SiteSearch<'a, '_> {
         let holders = holders(self.state, self.mounters, &name);
         if holders.is_empty() {
             self.inputs.insert(SiteInput::Unreported);
-            let is_away =
-                |node: &Node| matches!(node_state(node), NodeState::Down | NodeState::Disconnected) && !has_left(node);
+            let is_away = |node: &Node| {
+                // In a backup, a node may be ready.
+                let is_restored = read_report(self.state, &node.id, |report| report.restored) == Some(true);
+                (is_restored || matches!(node_state(node), NodeState::Down | NodeState::Disconnected))
+                    && !has_left(node)
+            };
             if let Some(node) = self.state.nodes_without_volume_report().find(|node| is_away(node)) {
                 return Err(explain::unreported(&name, node.name()));
             }
@@ -391,7 +395,7 @@ pub(super) fn is_shared(holders: &Holders) -> bool {
 
 /// Whether a task would get a new volume, while a node that may have its data is about to report its volumes.
 pub(crate) fn awaits_reports(state: &State, task: &Task) -> bool {
-    any_binding(state, task, |binding, volume| binding.reach == Reach::Cluster && volume.is_none())
+    any_binding(state, task, |binding, volume| binding.reach == Reach::Cluster && volume.is_none_or(|it| !it.has_data))
         && state.nodes_without_volume_report().any(|node| node_state(node) == NodeState::Ready)
 }
 

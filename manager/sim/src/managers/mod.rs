@@ -111,7 +111,7 @@ impl Managers {
         let cluster = self.log.state.cluster().ok_or("there is no cluster")?;
         let mut cluster = Cluster { restored: true, ..Cluster::clone(&cluster) };
         cluster.raise_generations(now);
-        self.write(facts::mark_restored(&self.log.state), now)?;
+        self.write(skep_plan::volumes::after_restore(&self.log.state), now)?;
         self.write(vec![Action::put(cluster)], now)
     }
 
