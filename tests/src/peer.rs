@@ -62,6 +62,8 @@ impl Peer {
             bail!("the peer could not be stopped");
         }
         self.process.wait()?;
+        // Below a private mount, Docker mounts its data on itself. If the root is a bind mount, it leaves that behind.
+        lab.exec("n1", "umount")?.args(["--lazy", "--quiet"]).arg(self.directory.join("data")).status()?;
         Ok(())
     }
 
