@@ -12,6 +12,7 @@ mod writers;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Command, CommandReply, Meta, ObjectKind, Refusal, RefusalReason, action};
 
+pub use self::remove::UsePeriod;
 use crate::change::Change;
 use crate::tables::State;
 

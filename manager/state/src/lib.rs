@@ -40,6 +40,7 @@ mod tables;
 mod volumes;
 mod workload;
 
+pub use apply::UsePeriod;
 pub use batch::CommandBatch;
 pub use change::{Change, Value};
 pub use find::FindError;

@@ -35,8 +35,8 @@ use skep_proto::v1::{
     Annotations, Availability, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Role, Secret,
     SecretSpec, Service, TaskSpec,
 };
-use skep_state::State;
 use skep_state::subnet::parse_subnet;
+use skep_state::{State, UsePeriod};
 
 use crate::access::squatting;
 pub(crate) use addresses::check_added_networks;
@@ -49,7 +49,7 @@ pub use ports::manager_address;
 pub use routes::warnings as route_warnings;
 pub use scaling::warning as scaling_warning;
 pub use service::service;
-use usage::{UsePeriod, check_unused, users};
+use usage::{check_unused, users};
 pub use valid::Valid;
 pub(crate) use valid::history;
 pub use warnings::{network_warnings, replica_limit_warning, warnings};

@@ -9,12 +9,12 @@ use skep_common::{Hinted, Ipv6Range, Subnet};
 use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::v1::{Annotations, Driver, IpamConfig, Ipv6, Network, NetworkSpec, Service};
 use skep_state::subnet::{parse_address, parse_subnet, subnets_of};
-use skep_state::{Owner, State};
+use skep_state::{Owner, State, UsePeriod};
 
 use super::error::{Error, invalid};
 use super::fields::{MAX_NAME, annotations, check_name};
 use super::labels;
-use super::usage::{UsePeriod, User, check_unused, users};
+use super::usage::{User, check_unused, users};
 use crate::allocate;
 
 /// Names of networks that exist on each node.

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use skep_common::Hinted;
 use skep_proto::id::NodeId;
-use skep_proto::v1::{Service, Task, TaskSpec, TaskState};
-use skep_state::State;
+use skep_proto::v1::{Service, TaskSpec};
+use skep_state::{State, UsePeriod};
 
 use super::error::Error;
 
@@ -57,23 +57,6 @@ pub(super) fn check_unused(
     }
 }
 
-/// How long a task needs an object.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum UsePeriod {
-    /// Until it has ended, as for an address.
-    WhileRunning,
-    /// As long as its node may start it, as for a secret.
-    ToStart,
-}
-
-impl UsePeriod {
-    fn applies_to(self, task: &Task, is_service_removed: bool) -> bool {
-        let may_start = task.desired_state() <= TaskState::Running
-            && !(is_service_removed && task.observed() == TaskState::Running);
-        !task.observed().is_terminal() && (may_start || matches!(self, Self::WhileRunning))
-    }
-}
-
 /// The services whose specification or tasks use an object.
 pub(super) fn users(state: &State, period: UsePeriod, uses: impl Fn(&TaskSpec) -> bool) -> Vec<User> {
     // Only the tasks of these services are read.
@@ -84,7 +67,7 @@ pub(super) fn users(state: &State, period: UsePeriod, uses: impl Fn(&TaskSpec) -
         let running = || {
             state
                 .tasks_of_service(service.id())
-                .filter(|t| period.applies_to(t, service.removing))
+                .filter(|t| state.is_in_use_period(t, period))
                 .any(|t| state.spec_of(t).is_some_and(|s| uses(&s)))
         };
         if current || (with_tasks.contains(service.id()) && running()) {
@@ -93,7 +76,7 @@ pub(super) fn users(state: &State, period: UsePeriod, uses: impl Fn(&TaskSpec) -
     }
     // A service is removed before its tasks on nodes that are down.
     let removed = with_tasks.into_iter().filter(|id| state.service(id).is_none());
-    for task in removed.flat_map(|id| state.tasks_of_service(id)).filter(|task| period.applies_to(task, true)) {
+    for task in removed.flat_map(|id| state.tasks_of_service(id)).filter(|task| state.is_in_use_period(task, period)) {
         if state.spec_of(task).is_some_and(|spec| uses(&spec)) {
             let name = task.name.split('.').next().unwrap_or_default();
             users.push(User {

@@ -369,6 +369,24 @@ fn files_of_a_container_have_a_bound_together() {
 }
 
 #[test]
+fn a_task_that_has_not_started_on_a_lost_node_keeps_no_config() {
+    let mut w = Stepper::new(1);
+    let data = ConfigSpec { annotations: annotations("c"), data: vec![1].into(), ..ConfigSpec::default() };
+    let config = Config { id: "c-id".into(), meta: None, spec: Some(data) };
+    w.must(vec![Action::put(config.clone())]);
+    let (mut user, file) = (spec("web", 1), Some(FileTarget { name: "/c".into(), ..FileTarget::default() }));
+    container(&mut user).configs = vec![ConfigReference { config_name: "c".into(), file, ..Default::default() }];
+    w.set_connected("node0", false);
+    w.create("web", user).unwrap();
+    w.rest(20);
+    w.remove("web");
+    w.rest(2);
+    assert_eq!(w.tasks("web")[0].observed(), TaskState::Assigned);
+    validate::config_removal(&w.state, &config).unwrap();
+    w.must(vec![Action::remove(config.id(), 0)]);
+}
+
+#[test]
 fn a_network_waits_for_tasks_of_removed_services_on_nodes_that_are_down() {
     let mut w = Stepper::new(2);
     w.create_network("net", "net", "");

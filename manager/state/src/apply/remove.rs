@@ -1,7 +1,7 @@
 //! Removes objects that nothing refers to.
 
 use skep_proto::id::{Id, NetworkId, NodeId, ServiceId};
-use skep_proto::v1::{Meta, ObjectKind, ObjectRef, Refusal, RefusalReason, TaskSpec, TaskState};
+use skep_proto::v1::{Meta, ObjectKind, ObjectRef, Refusal, RefusalReason, Task, TaskSpec, TaskState};
 
 use super::{CommandStamp, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
@@ -9,6 +9,15 @@ use crate::tables::{Owner, State};
 
 /// Advice for objects whose address is still in use.
 const RETRY_HINT: &str = "try again once that has ended";
+
+/// How long a task needs an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UsePeriod {
+    /// Until it has ended, as for a network.
+    WhileRunning,
+    /// As long as its node may start it, as for a secret.
+    ToStart,
+}
 
 impl State {
     pub(super) fn remove(&mut self, now: CommandStamp, reference: &ObjectRef) -> Result<Change, Refusal> {
@@ -97,7 +106,7 @@ impl State {
                 }
             }
             ObjectKind::Network => {
-                self.check_no_service(kind, id, TaskState::Complete, |spec| {
+                self.check_no_service(kind, id, UsePeriod::WhileRunning, |spec| {
                     spec.networks.iter().any(|n| n.target == id)
                 })?;
                 match self.addresses_of(NetworkId::new(id)).find(|(_, owner)| !matches!(owner, Owner::Node(_))) {
@@ -107,22 +116,29 @@ impl State {
                     None => Ok(()),
                 }
             }
-            ObjectKind::Secret => self.check_no_service(kind, id, TaskState::Running, |spec| {
+            ObjectKind::Secret => self.check_no_service(kind, id, UsePeriod::ToStart, |spec| {
                 spec.container.iter().flat_map(|c| &c.secrets).any(|s| s.secret_id == id)
             }),
-            ObjectKind::Config => self.check_no_service(kind, id, TaskState::Running, |spec| {
+            ObjectKind::Config => self.check_no_service(kind, id, UsePeriod::ToStart, |spec| {
                 spec.container.iter().flat_map(|c| &c.configs).any(|s| s.config_id == id)
             }),
         }
     }
 
-    /// Checks that no service and no running task uses an object. Tasks of a service that is being removed use it until
-    /// they reach the state `until`: a running task has already received its secrets and configs.
+    /// Whether a task still needs the objects of its specification that have this period.
+    pub fn is_in_use_period(&self, task: &Task, period: UsePeriod) -> bool {
+        let is_stopped = task.desired_state() > TaskState::Running && self.has_successors();
+        let is_last =
+            task.observed() == TaskState::Running && self.service(task.service_id()).is_none_or(|it| it.removing);
+        !task.observed().is_terminal() && (period == UsePeriod::WhileRunning || !(is_stopped || is_last))
+    }
+
+    /// Checks that no service and no task uses an object.
     fn check_no_service(
         &self,
         kind: ObjectKind,
         id: &str,
-        until: TaskState,
+        period: UsePeriod,
         uses: impl Fn(&TaskSpec) -> bool,
     ) -> Result<(), Refusal> {
         for ((service_id, version), shared) in &self.specs {
@@ -131,10 +147,9 @@ impl State {
             }
             let service = self.services.get(service_id);
             let current = service.filter(|s| s.spec_version == *version && !s.removing);
-            let ending = service.is_none_or(|s| s.removing);
             let running = || {
                 let mut tasks = self.tasks_of_service(service_id).filter(|t| t.spec_version == *version);
-                tasks.any(|t| !t.observed().is_terminal() && (!ending || t.observed() < until))
+                tasks.any(|t| self.is_in_use_period(t, period))
             };
             if current.is_some() || running() {
                 let name = service.map_or("", |s| s.name());
