@@ -17,8 +17,8 @@ use skep_net_kernel::link::{
     ALL_V4, Bridge, Change, Fdb, FdbTarget, IpNet, Mac, Neighbour, Port, Route, Rule as RoutingRule, VethEnd, Vxlan,
 };
 use skep_net_kernel::nft::{
-    Base, Batch, Chain, ChainType, CmpOp, CtKey, Element, Expr, Family, Field, Hook, Meta, Numgen, Reg, Rule, Set,
-    Socket, TableId, Type, Value, concatenate, ct_state,
+    Base, Batch, Chain, ChainType, CmpOp, CtDirection, CtKey, Element, Expr, Family, Field, Hook, Meta, Numgen, Reg,
+    Rule, Set, Socket, TableId, Type, Value, concatenate, ct_state,
 };
 use skep_net_testkit::{Answer, Canary, Node, Server, Topology, answers, eventually, http_get, udp_ask};
 
@@ -283,12 +283,19 @@ async fn task(host: &Node, balancer: &Node, index: usize) -> Result<Node> {
     Ok(task)
 }
 
-/// Rules of a task: three for replies, and one for packets through the gateway. They are the same for all containers
+/// Rules of a task: four for replies, and one for packets through the gateway. They are the same for all containers
 /// and never change.
 fn constant_rules() -> Batch {
     let mut batch = Batch::new();
     let inet = table(Family::Inet);
     batch.add_table(&inet);
+    // The client may use one source port for both hosts.
+    batch.add_chain(&inet, "raw", &Chain::base(ChainType::Filter, Hook::Prerouting, -300, Vec::new()));
+    let zone = Rule::tagged("a zone for each balancer")
+        .iif_name("eth0")
+        .expr(Expr::Payload { base: Base::Link, offset: 10, len: 2, to: Reg(0) })
+        .expr(Expr::CtZone { from: Reg(0), direction: CtDirection::Original });
+    batch.add_rule(&inet, "raw", &zone);
     batch.add_chain(&inet, "in", &Chain::base(ChainType::Filter, Hook::Prerouting, -150, Vec::new()));
     let store_balancer = Rule::tagged("store the balancer")
         .iif_name("eth0")
@@ -360,12 +367,18 @@ async fn tasks_see_the_address_of_the_client() -> Result<()> {
     mesh.expect_udp("client to host 2, UDP", client, at(h2.address, PUBLISHED), &both(client.address)).await?;
     mesh.expect_udp("task 1 to the virtual address, UDP", t1, at(VIRTUAL, TARGET), &hairpin).await?;
 
+    let socket = tokio::net::UdpSocket::from_std(client.namespace.udp_socket(at(Ipv4Addr::UNSPECIFIED, 5000))?)?;
+    for host in [h1, h2] {
+        socket.connect(at(host.address, PUBLISHED)).await?;
+        ask(&socket).await.context("one source port for both hosts")?;
+    }
+
     let outside = Server::http(&h1.namespace, OUTSIDE, "outside")?;
     let egress = [Answer::new("outside", TASK_ON_GATEWAY)];
     mesh.expect("task 1 to a server outside", t1, at(h1.address, OUTSIDE), &egress).await?;
 
     // Sockets also keep their namespace, so drop the servers too.
-    drop((mesh, outside));
+    drop((mesh, outside, socket));
     canary.all_gone().await
 }
 
