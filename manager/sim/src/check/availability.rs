@@ -11,7 +11,7 @@ use super::view::{has_host_port, is_withdrawn, update_configs};
 use super::{ClusterView, Violation, Violations};
 use crate::managers::Commit;
 use crate::script::{ScriptStep, UserRequest};
-use crate::world::{End, SlotId, TaskProcess};
+use crate::world::{End, SlotId, TaskProcess, reserved_memory};
 
 /// For so long after a fault, the managers may act on what was true before it.
 const REACTION_TIME: Duration = Duration::from_secs(5);
@@ -70,8 +70,12 @@ impl Availability {
             || !view.allows(service.spec().task(), process.node())
                 && (service.is_global() || self.placement_changed > process.started);
         let is_moved = process.workload.volume.is_some() && view.state.moving_volumes().next().is_some();
-        let is_orderly_drain =
-            view.is_drained(process.node()) && !service.is_global() && has_placed_successor(process, view);
+        let is_orderly_drain = view.is_drained(process.node())
+            && !service.is_global()
+            && (has_placed_successor(process, view) || fits_elsewhere(process, service, view));
+        if !is_evicted && !is_moved && placed_successors(process, view).any(|task| is_downloading(task, view)) {
+            violations.add(Violation::StoppedBeforeImage, process);
+        }
         let mut others = view.world.processes_of(service).filter(|it| it.task().id != process.task().id);
         let works = |it: &TaskProcess| !it.workload.is_broken() && (it.serves(view.now) || has_just_ended(it, view));
         if !is_evicted && must_start_first(process, service) && !others.any(works) {
@@ -202,8 +206,28 @@ fn has_just_ended(process: &TaskProcess, view: ClusterView<'_>) -> bool {
 }
 
 fn has_placed_successor(process: &TaskProcess, view: ClusterView<'_>) -> bool {
-    let mut tasks = view.state.tasks_of_service(process.task().service_id());
-    tasks.any(|it| SlotId::of(it) == process.slot() && !is_withdrawn(it) && it.observed() >= TaskState::Assigned)
+    placed_successors(process, view).next().is_some()
+}
+
+fn placed_successors<'a>(process: &'a TaskProcess, view: ClusterView<'a>) -> impl Iterator<Item = &'a Task> {
+    let tasks = view.state.tasks_of_service(process.task().service_id()).map(|task| &**task);
+    tasks.filter(|it| SlotId::of(it) == process.slot() && !is_withdrawn(it) && it.observed() >= TaskState::Assigned)
+}
+
+fn is_downloading(task: &Task, view: ClusterView<'_>) -> bool {
+    let images = &view.world.machines[&task.node_id].disk.images;
+    view.state.spec_of(task).is_some_and(|spec| images.get(&spec.container().image).is_some_and(|end| *end > view.now))
+}
+
+/// Whether another node is allowed, and the task needs nothing that it could lack.
+fn fits_elsewhere(process: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
+    let spec = service.spec().task();
+    process.task().spec_version == service.spec_version
+        && view.allowed_nodes(service).next().is_some()
+        && (reserved_memory(spec), spec.placement().max_replicas) == (0, 0)
+        && spec.networks.is_empty()
+        && spec.container().mounts.is_empty()
+        && process.task().host_ports.is_empty()
 }
 
 fn budget(service: &Service) -> usize {

@@ -45,6 +45,9 @@ pub enum Violation {
     /// A working task was stopped, and no other one starts in its place.
     #[strum(to_string = "availability/no-successor")]
     NoSuccessor,
+    /// A working task was stopped while the image of its successor was still on its way.
+    #[strum(to_string = "availability/stopped-before-image")]
+    StoppedBeforeImage,
     /// A replica without data is not replaced while its machine is gone.
     #[strum(to_string = "availability/no-failover")]
     NoFailover,

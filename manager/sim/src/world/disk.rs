@@ -29,7 +29,7 @@ pub(crate) struct Disk {
     /// The anonymous volumes of ended processes, each with the name of its service.
     pub(super) left: BTreeMap<String, String>,
     /// When the download of each image ends, or has ended.
-    pub(super) images: BTreeMap<String, UnixTime>,
+    pub(crate) images: BTreeMap<String, UnixTime>,
 }
 
 #[derive(Debug, Clone, Default)]
