@@ -51,7 +51,9 @@ pub(crate) fn read_env_files(files: &[impl AsRef<Path>]) -> anyhow::Result<Vec<S
 
 /// Reads a file that the user has not named, such as the `env_file` of a Compose file.
 pub(crate) fn read_referenced(path: &Path) -> io::Result<Vec<u8>> {
-    if path.metadata()?.is_file() {
+    let metadata = path.metadata()?;
+    // `/proc/kmsg` is a regular file of size 0, and reading it blocks.
+    if metadata.is_file() && metadata.len() > 0 {
         return read(path);
     }
     let (path, (sender, receiver)) = (path.to_owned(), mpsc::channel());
