@@ -164,16 +164,10 @@ fn without_room<'a>(
         {
             if budget.try_out(ReplacementOrder::StopFirst) { SlotStep::Stop(old, EVICTED) } else { SlotStep::Wait }
         }
-        // An evicted task can pass on its addresses, but not its node.
-        ReplacementCause::Eviction if new.wait() != Wait::Address => SlotStep::Wait,
-        ReplacementCause::Update | ReplacementCause::Eviction
-            if awaits_other_order(target, new) && budget.is_idle() =>
-        {
-            match schedule::opens_soon(target.state, new) {
-                true => SlotStep::Poll,
-                false => SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
-            }
-        }
+        _ if awaits_other_order(target, new) && budget.is_idle() => match schedule::opens_soon(target.state, new) {
+            true => SlotStep::Poll,
+            false => SlotStep::Create(successor(target, old, Intent { order: ReplacementOrder::Either, ..intent })),
+        },
         _ => SlotStep::Wait,
     }
 }
@@ -184,10 +178,12 @@ fn asks_to_start_first(service: &Service) -> bool {
 
 /// Whether the blocked successor of a start-first task is about to give up that order.
 pub(super) fn awaits_other_order(target: &Target<'_>, new: &Task) -> bool {
-    new.is_blocked()
-        && new.is_held()
-        && new.replaces().order() == ReplacementOrder::StartFirst
-        && may_stop_first(target)
+    let would_help = match new.replaces().cause() {
+        // An evicted task can pass on its addresses, but not its node.
+        ReplacementCause::Eviction => new.wait() == Wait::Address,
+        cause => cause == ReplacementCause::Update && new.is_blocked(),
+    };
+    would_help && new.is_held() && new.replaces().order() == ReplacementOrder::StartFirst && may_stop_first(target)
 }
 
 /// Whether other replicas serve meanwhile, or no free resources would ever let two tasks run on one node.
