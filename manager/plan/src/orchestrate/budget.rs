@@ -90,6 +90,7 @@ impl SlotBudget {
                 Share::Down
             }
             (_, Some(new)) if new.is_blocked() => Share::Blocked,
+            (Some(old), Some(new)) if proof::is_in_crash_loop(new) && is_available(target, old) => Share::None,
             (Some(old), Some(new)) if new.is_held() && is_available(target, old) => Share::Preparing,
             (_, Some(_)) => Share::Trial,
             (Some(task), None) if task.is_blocked() || is_lost(target.state, task) => Share::None,

@@ -90,7 +90,7 @@ fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> Sl
 /// Whether the task after this one gets its specification, because the rollout has not reached the slot.
 pub(super) fn keeps_spec(target: &Target<'_>, task: &Task) -> bool {
     let Target { state, service, .. } = *target;
-    Rollout::of(service) != Rollout::Done
+    (Rollout::of(service) != Rollout::Done || task.is_ready())
         && (task.in_service() || task.meta().updated_ns > service.spec_ns)
         && (target.is_outdated(task) || target.is_displaced(task))
         && state.spec_of(task).is_some_and(|own| {
