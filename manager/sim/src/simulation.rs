@@ -134,9 +134,12 @@ impl Simulation {
         for machine in self.world.machines.values_mut() {
             machine.apply(MachineEvent::Repair, &mut self.world.processes, self.now);
         }
-        let delays = self.managers.log.state.specs_of_tasks().filter_map(|(_, spec)| spec.restart().delay_ns);
-        let deadline = self.now + SETTLE_TIMEOUT + 2 * duration(delays.max().unwrap_or(0));
-        while self.now < deadline && !self.checkers.violations.kinds.contains(&Violation::Livelock) {
+        let (start, mut longest_delay) = (self.now, 0);
+        while self.now < start + SETTLE_TIMEOUT + 2 * duration(longest_delay)
+            && !self.checkers.violations.kinds.contains(&Violation::Livelock)
+        {
+            let delays = self.managers.log.state.specs_of_tasks().filter_map(|(_, spec)| spec.restart().delay_ns);
+            longest_delay = delays.fold(longest_delay, i64::max);
             self.run_for(SETTLE_INTERVAL);
             if self.checkers.has_converged(ClusterView::new(&self.world, &self.managers, self.now)) {
                 return;
