@@ -217,7 +217,9 @@ async fn tasks_of_the_swarm_are_listed_inspected_and_logged() {
 
     let (all, web) = (node.ok("task ls").await, node.ok("service ps web").await);
     assert!(web.starts_with("ID             NAME"), "{web}");
-    assert_eq!(all.lines().next(), web.lines().next(), "the columns are those of service ps");
+    // Their widths depend on the age of the tasks.
+    let columns = |table: &str| table.lines().next().map(|header| header.replace(' ', ""));
+    assert_eq!(columns(&all), columns(&web), "the columns are those of service ps");
     assert_eq!(node.args(&["task", "list", "--format", "{{.Name}} {{.Node}}"]).await.out, {
         "api.1 fake\nweb.1 fake\nweb.2 fake\n"
     });
