@@ -408,8 +408,7 @@ async fn calls_of_a_removed_manager_are_refused() {
     // A single member can't become leader with the vote of manager 4.
     cluster.kill(next).await;
     let last = cluster.running().find(|id| *id != 4).unwrap();
-    until("the loss shows", || cluster.raft(last).leadership().borrow().leader.is_none()).await;
-    let refused = cluster.raft(last).propose(put("no", "v"), 2 * SECOND).await.unwrap_err();
+    let refused = cluster.refusal_without_leader(last, 2 * SECOND).await;
     assert!(matches!(refused, Error::NoQuorum { reachable: 1, needed: 2, voters: 3, .. }), "{refused:?}");
     assert!(!cluster.leads(4) && !cluster.leads(last));
     cluster.stop().await;
@@ -423,9 +422,8 @@ async fn without_a_leader_the_first_call_fails_soon_and_later_ones_immediately()
     for id in others {
         cluster.kill(id).await;
     }
-    until("the loss shows", || cluster.raft(survivor).leadership().borrow().leader.is_none()).await;
     let started = Instant::now();
-    let refused = cluster.raft(survivor).propose(put("no", "v"), LONG).await.unwrap_err();
+    let refused = cluster.refusal_without_leader(survivor, LONG).await;
     assert!(matches!(refused, Error::NotLeader { leader: None } | Error::NoQuorum { .. }), "{refused:?}");
     let first = started.elapsed();
     assert!(first < LONG / 2, "{first:?}");

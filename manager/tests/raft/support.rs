@@ -382,6 +382,19 @@ impl Cluster {
         }
     }
 
+    /// The error of a proposal once a manager knows that its leader is gone. A message of that leader may still be on
+    /// its way when its port is found closed, so the manager can name it again for a moment.
+    pub async fn refusal_without_leader(&self, id: u64, within: Duration) -> Error {
+        let end = Instant::now() + 20 * SECOND;
+        loop {
+            until("the loss shows", || self.raft(id).leadership().borrow().leader.is_none()).await;
+            match self.raft(id).propose(put("no", "v"), within).await.unwrap_err() {
+                Error::NotLeader { leader: Some(_) } if Instant::now() < end => {}
+                error => return error,
+            }
+        }
+    }
+
     /// Disconnects a manager from all others. The connections remain open, but transfer no data.
     pub fn disconnect(&self, id: u64) {
         self.net.disconnected.lock().unwrap().insert(id);
