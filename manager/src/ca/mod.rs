@@ -48,6 +48,16 @@ pub fn has_state(authorities: &[CertificateDer<'_>], node_id: &NodeId, raft_id: 
     keys.any(|root| root.accepts(node_id, raft_id, proof))
 }
 
+/// The part of an announcement of node `node_id` that was signed with the key of one of these CAs. `None`: no part.
+pub fn verified_announcement(
+    authorities: &[CertificateDer<'_>],
+    node_id: &NodeId,
+    leader: &v1::AnnounceLeaderRequest,
+) -> Option<v1::AnnounceLeaderRequest> {
+    let mut keys = authorities.iter().filter_map(|certificate| proof::RootKey::of(certificate).ok());
+    keys.find_map(|root| root.verified(node_id, leader))
+}
+
 /// Creates a join token for a role. The token that it replaces in the cluster object is then invalid.
 ///
 /// # Errors

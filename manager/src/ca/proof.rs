@@ -7,6 +7,7 @@ use ring::signature::{
     VerificationAlgorithm,
 };
 use skep_proto::id::NodeId;
+use skep_proto::v1::AnnounceLeaderRequest;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::public_key::PublicKey;
 
@@ -17,6 +18,12 @@ fn statement(node_id: &NodeId, raft_id: u64) -> Vec<u8> {
     [b"skep raft member\0".as_slice(), &raft_id.to_be_bytes(), node_id.as_str().as_bytes()].concat()
 }
 
+/// The signed text of an announcement. Workers see the proof, so it must not be enough to announce anything else.
+fn announcement(node_id: &NodeId, leader: &AnnounceLeaderRequest) -> Vec<u8> {
+    let AnnounceLeaderRequest { address, raft_id, generation_base, restored, proof: _, signature: _ } = leader;
+    format!("skep announcement\0{node_id}\0{raft_id}\0{generation_base}\0{restored}\0{address}").into_bytes()
+}
+
 impl RootCa {
     /// Signs that node `node_id` has the Raft id `raft_id`.
     ///
@@ -24,6 +31,20 @@ impl RootCa {
     /// [`Error::Key`].
     pub(crate) fn prove_member(&self, node_id: &NodeId, raft_id: u64) -> Result<Vec<u8>, Error> {
         self.key()?.sign(&statement(node_id, raft_id)).map_err(|e| Error::Sign(e.to_string()))
+    }
+
+    /// Adds the proof and the signature to an announcement of node `node_id`.
+    ///
+    /// # Errors
+    /// [`Error::Key`].
+    pub(crate) fn sign_announcement(
+        &self,
+        node_id: &NodeId,
+        mut leader: AnnounceLeaderRequest,
+    ) -> Result<AnnounceLeaderRequest, Error> {
+        leader.proof = self.prove_member(node_id, leader.raft_id)?.into();
+        let signature = self.key()?.sign(&announcement(node_id, &leader)).map_err(|e| Error::Sign(e.to_string()))?;
+        Ok(AnnounceLeaderRequest { signature: signature.into(), ..leader })
     }
 }
 
@@ -49,7 +70,21 @@ impl RootKey {
 
     /// Whether `proof` is a result of [`RootCa::prove_member`] for these ids.
     pub(crate) fn accepts(&self, node_id: &NodeId, raft_id: u64, proof: &[u8]) -> bool {
-        UnparsedPublicKey::new(self.1, &self.0).verify(&statement(node_id, raft_id), proof).is_ok()
+        self.has_signed(&statement(node_id, raft_id), proof)
+    }
+
+    /// The part of an announcement that this key vouches for. Managers before wire version 6 send only their proof:
+    /// a node tries their address, but no manager yields to them.
+    pub(crate) fn verified(&self, node_id: &NodeId, leader: &AnnounceLeaderRequest) -> Option<AnnounceLeaderRequest> {
+        if self.has_signed(&announcement(node_id, leader), &leader.signature) {
+            return Some(leader.clone());
+        }
+        let address_only = || AnnounceLeaderRequest { address: leader.address.clone(), ..Default::default() };
+        self.accepts(node_id, leader.raft_id, &leader.proof).then(address_only)
+    }
+
+    fn has_signed(&self, text: &[u8], signature: &[u8]) -> bool {
+        UnparsedPublicKey::new(self.1, &self.0).verify(text, signature).is_ok()
     }
 }
 
@@ -70,5 +105,20 @@ mod tests {
         assert!(!key(&root).accepts(NodeId::new("a"), 8, &proof) && !key(&root).accepts(NodeId::new("b"), 7, &proof));
         assert!(!key(&root).accepts(NodeId::new("a"), 7, b"") && !key(&other).accepts(NodeId::new("a"), 7, &proof));
         assert!(RootKey::of(b"").is_err());
+    }
+
+    #[test]
+    fn a_proof_that_a_worker_has_seen_announces_no_other_swarm() {
+        let (root, node_id) = (RootCa::create(SystemTime::now()).unwrap(), NodeId::new("a"));
+        let key = RootKey::of(&certificates(root.certificate_pem()).unwrap()[0]).unwrap();
+        let own = AnnounceLeaderRequest { address: "a:1".into(), raft_id: 7, generation_base: 1, ..Default::default() };
+        let seen = root.sign_announcement(node_id, own).unwrap();
+        assert_eq!(key.verified(node_id, &seen), Some(seen.clone()));
+        assert_eq!(key.verified(NodeId::new("b"), &seen), None);
+        let forged = AnnounceLeaderRequest { generation_base: u64::MAX, restored: true, ..seen.clone() };
+        for forged in [forged.clone(), AnnounceLeaderRequest { signature: Default::default(), ..forged }] {
+            let verified = key.verified(node_id, &forged).unwrap();
+            assert_eq!((verified.generation_base, verified.restored), (0, false));
+        }
     }
 }

@@ -94,15 +94,8 @@ pub(crate) fn requests(control: &Control) -> Result<Vec<AnnounceLeaderRequest>, 
         Some((node.id().to_owned(), manager.address.clone()))
     });
     let (node_id, address) = own.ok_or(Error::NotListed)?;
-    let request = |root| {
-        let proof = RootCa::load(root).and_then(|root| root.prove_member(&node_id, raft_id));
-        Ok(AnnounceLeaderRequest {
-            address: address.clone(),
-            raft_id,
-            proof: proof?.into(),
-            generation_base: cluster.generation_base,
-            restored: cluster.restored,
-        })
-    };
+    let (generation_base, restored) = (cluster.generation_base, cluster.restored);
+    let unsigned = AnnounceLeaderRequest { address, raft_id, generation_base, restored, ..Default::default() };
+    let request = |root| Ok(RootCa::load(root)?.sign_announcement(&node_id, unsigned.clone())?);
     next.into_iter().chain(cluster.root_ca.as_ref()).map(request).collect()
 }
