@@ -242,7 +242,7 @@ impl Ownership<'_> {
         match self.namespace {
             NamespaceId::Host => self.config.owns(name) || self.is_named(name),
             NamespaceId::Balancer(_) => true,
-            // Only the tunnel's process changes this namespace.
+            // The link belongs to the tunnel's process.
             NamespaceId::Tunnel => false,
             // Removing the other end in the balancer or on the bridge removes this one.
             NamespaceId::Sandbox(_) => false,
@@ -279,7 +279,7 @@ impl NamespaceDiff<'_> {
     fn is_foreign(&self, op: &Op) -> bool {
         let Ownership { observed, cached, config, .. } = self.ownership;
         match (self.namespace, op) {
-            (NamespaceId::Tunnel, _) => true,
+            (NamespaceId::Tunnel, op) => !matches!(op, Op::Nft { .. }),
             (NamespaceId::Host, Op::DelLink { name }) => {
                 !config.owns(name)
                     && observed.links.get(name).is_none_or(|link| link.kind != ObservedLinkKind::NamedBridge)

@@ -25,7 +25,7 @@ pub enum NamespaceId {
     Balancer(String),
     /// The node's own namespace.
     Host,
-    /// The namespace of the encrypted tunnel between nodes. Only the tunnel's process changes it.
+    /// The namespace of the encrypted tunnel between nodes. The tunnel's process owns all but the nftables table.
     Tunnel,
 }
 

@@ -21,6 +21,7 @@ impl Reconciler {
             self.open_namespaces.insert(NamespaceId::Tunnel, opened.netns);
         } else if !wanted && (open || tunnel.namespace.exists()) {
             tunnel.stop().await;
+            self.cached.remove(&NamespaceId::Tunnel);
             pins::remove(tunnel.namespace.clone(), self.open_namespaces.remove(&NamespaceId::Tunnel)).await?;
         }
         Ok(())

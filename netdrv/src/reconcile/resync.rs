@@ -53,11 +53,7 @@ pub(crate) enum Resync {
 impl Reconciler {
     /// The namespaces for a scheduled resync: the node's own, and the next ones in turn.
     fn due(&mut self) -> BTreeSet<NamespaceId> {
-        let others: Vec<&NamespaceId> = self
-            .open_namespaces
-            .keys()
-            .filter(|namespace| !matches!(namespace, NamespaceId::Host | NamespaceId::Tunnel))
-            .collect();
+        let others: Vec<_> = self.open_namespaces.keys().filter(|id| **id != NamespaceId::Host).collect();
         let most = RESYNC_SHARE.0.max(others.len().div_ceil(RESYNC_SHARE.1)).min(others.len());
         let from = self
             .verification
@@ -97,9 +93,7 @@ impl Reconciler {
             due.append(&mut self.verification.notified);
         }
         self.verification.read = 0;
-        for (namespace, netns) in
-            self.open_namespaces.iter_mut().filter(|(namespace, _)| **namespace != NamespaceId::Tunnel)
-        {
+        for (namespace, netns) in &mut self.open_namespaces {
             let cached = self.cached.get(namespace);
             if let Some(cached) = cached.filter(|_| !due.contains(namespace)) {
                 observed.insert(namespace.clone(), cached.clone());

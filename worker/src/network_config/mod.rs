@@ -7,7 +7,7 @@
 mod confinement;
 mod groups;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -92,7 +92,7 @@ impl ConfigBuilder {
             generation: assignments.generation,
             swarm: Some(self.facts.node_id.to_string()),
             underlay: self.facts.underlay.clone(),
-            peer_sources: BTreeSet::new(),
+            peer_sources: BTreeMap::new(),
             gateway: self.facts.gateway,
             networks: networks.collect(),
             services: self.services.clone(),

@@ -6,7 +6,7 @@
 //! calls each node on its networks, and these call back. The certificate proves who calls, and TCP proves the source
 //! address. A source only opens the filter: it never decides where packets are sent. Without NAT, no node calls.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -84,9 +84,9 @@ pub(crate) fn peers(desired: &Desired) -> NodeAddresses {
 }
 
 /// The sources of these peers that differ from their data-path addresses.
-pub(crate) fn differing(peers: &NodeAddresses, sources: &NodeAddresses) -> BTreeSet<IpAddr> {
+pub(crate) fn differing(peers: &NodeAddresses, sources: &NodeAddresses) -> BTreeMap<String, IpAddr> {
     let differs = |(id, source): &(&OwnedNodeId, &IpAddr)| peers.get(*id).is_some_and(|address| address != *source);
-    sources.iter().filter(differs).map(|(_, source)| *source).collect()
+    sources.iter().filter(differs).map(|(id, source)| (id.to_string(), *source)).collect()
 }
 
 /// Calls all peers if the machine does not have its data-path address `own`, else those that have called.
@@ -143,7 +143,8 @@ mod tests {
             sources.set(NodeId::new(id), address(source));
         }
         let peers = NodeAddresses::from([("direct".into(), address(1)), ("translated".into(), address(2))]);
-        assert_eq!(differing(&peers, &PeerSources::load(file).subscribe().borrow()), BTreeSet::from([address(12)]));
+        let found = differing(&peers, &PeerSources::load(file).subscribe().borrow());
+        assert_eq!(found, BTreeMap::from([("translated".to_owned(), address(12))]));
         Ok(())
     }
 }

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use skep_common::{Mac, Subnet};
 use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Type, Value};
 
-use super::{Topology, bridge, ipv6_on, ports, set_element, substitute};
+use super::{Topology, bridge, ipv6_on, ports, senders, set_element, substitute};
 use crate::desired::{NodePort, Protocol, Sandbox, addresses};
 use crate::namespace::{FdbKey, Link, LinkKind, NamespaceId, NamespaceState, PeerEnd, PortFlags};
 use crate::nft::rules::host::{self as rules, BOUND_PORTS, HOST_PORTS, OPEN_PORTS, PEERS, PUBLISHED_PORTS};
@@ -205,7 +205,7 @@ pub(super) fn update_open_port(
     set_element(namespace, Family::of(address), OPEN_PORTS, key, open.then_some(Value::None));
 }
 
-/// Adds or removes a node from which VXLAN packets are accepted.
+/// Adds or removes a node whose datagrams may be fragmented.
 pub(super) fn update_peer(namespace: &mut NamespaceState, address: IpAddr, known: bool) {
     set_element(namespace, Family::of(address), PEERS, key::addr(address), known.then_some(Value::None));
 }
@@ -270,7 +270,6 @@ impl MemberRules {
         post.push(rules::egress(&bridge, from));
         let ingress = topology.ingress.iter().map(|(id, _)| topology.config.ingress_link(id));
         let links: Vec<_> = ingress.chain([bridge.clone()]).collect();
-        // The kernel accepts a VXLAN packet from any sender that knows the VNI.
         let networks = topology.bridges.values().map(|network| bridge::link_name(topology, network));
         let from_containers = links.iter().cloned().chain(networks).map(|link| rules::vxlan_from(&link, port));
         let input = from_containers.clone().chain([rules::vxlan_from_strangers(family, port)]).collect();
@@ -327,6 +326,7 @@ fn table(topology: &Topology, family: Family) -> Table {
         (HOST_PORTS.into(), Set::map(&[Type::Proto, Type::Port], &[address, Type::Port])),
         (BOUND_PORTS.into(), Set::map(&[address, Type::Proto, Type::Port], &[address, Type::Port])),
         (PEERS.into(), Set::keys(&[address])),
+        senders::set(family),
     ];
     let mut table = Table {
         sets: sets.into_iter().chain(open_ports).collect(),

@@ -14,6 +14,7 @@ mod planner;
 mod ports;
 mod router;
 mod sandbox;
+mod senders;
 mod substitute;
 
 use std::collections::BTreeMap;

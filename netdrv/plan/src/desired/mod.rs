@@ -30,8 +30,8 @@ pub struct Desired {
     pub generation: u64,
     /// The network between the nodes, which carries the overlay networks.
     pub underlay: Underlay,
-    /// Addresses from which other nodes' VXLAN packets arrive because of NAT, besides their data-path addresses.
-    pub peer_sources: BTreeSet<IpAddr>,
+    /// By node id: the address from which its VXLAN packets arrive because of NAT, besides its data-path address.
+    pub peer_sources: BTreeMap<String, IpAddr>,
     /// Id of the node's swarm; `None` = the node is in no swarm. Generations only increase within one swarm.
     pub swarm: Option<String>,
     /// Node-local subnet of the gateway bridge (for instance 172.19.0.0/16), with the address of the bridge, or without
@@ -123,7 +123,7 @@ impl Default for Desired {
         Self {
             generation: 0,
             underlay: Underlay { address: Ipv4Addr::UNSPECIFIED.into(), port: 4789, mtu: 0 },
-            peer_sources: BTreeSet::new(),
+            peer_sources: BTreeMap::new(),
             swarm: None,
             gateway: Ipv4Net::new_assert(Ipv4Addr::new(172, 19, 0, 0), 16),
             resolvers: Vec::new(),

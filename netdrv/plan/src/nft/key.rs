@@ -50,6 +50,12 @@ pub fn addr_slot(addr: IpAddr, slot: u32) -> Vec<u8> {
     concatenate(&[Address(addr), Mark(slot)])
 }
 
+/// `addr . vni`, with the four bytes that the VNI and its reserved byte have in a VXLAN header.
+#[must_use]
+pub fn addr_vni(addr: IpAddr, vni: u32) -> Vec<u8> {
+    concatenate(&[Address(addr), Mark((vni << 8).to_be())])
+}
+
 /// `addr . port`.
 #[must_use]
 pub fn addr_port(addr: IpAddr, port: u16) -> Vec<u8> {

@@ -324,6 +324,22 @@ fn encrypted_networks_neither_send_nor_accept_unencrypted_packets() -> Result<()
     let mut watching = watching.stderr(Stdio::null()).spawn()?;
     eventually("tcpdump listens", || Ok(std::fs::metadata(&capture)?))?;
 
+    // The command that sends a VXLAN packet to n1, for its container on a network.
+    let injection = |network: &str| -> Result<String> {
+        let field = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
+        let to: Ipv4Addr = on("n1", &["inspect", "-f", &field, &format!("{network}1")])?.trim().parse()?;
+        let vni = r#"{{index .Options "com.docker.network.driver.overlay.vxlanid_list"}}"#;
+        let vni: u32 = on("n1", &["network", "inspect", "-f", vni, network])?.trim().parse()?;
+        let packet = files.path().join(network);
+        std::fs::write(&packet, vxlan_packet(vni, Ipv4Addr::from(to.to_bits() + 100), to))?;
+        Ok(format!("cat {} > /dev/udp/{}/4789", packet.display(), lab.address("n1")?))
+    };
+    // The kernel counts datagrams for unused ports.
+    let arrived = |network: &str| -> Result<u32> {
+        let counted = shell("n1", &format!("{network}1"), "grep ^Udp: /proc/net/snmp | tail -n 1 | cut -d ' ' -f 3")?;
+        Ok(counted.trim().parse()?)
+    };
+
     // On each network, send a text between containers, and inject unencrypted packets from outside.
     for (network, option) in [("open", "com.docker.network.driver.mtu=1400"), ("sealed", "encrypted")] {
         on("n1", &["network", "create", "-d", "overlay", "--attachable", "--opt", option, network])?;
@@ -338,34 +354,39 @@ fn encrypted_networks_neither_send_nor_accept_unencrypted_packets() -> Result<()
             ensure!(said.contains(&mark), "{said}");
             Ok(())
         })?;
-        let field = format!("{{{{(index .NetworkSettings.Networks \"{network}\").IPAddress}}}}");
-        let address = |node: &str, name: String| -> Result<Ipv4Addr> {
-            Ok(on(node, &["inspect", "-f", &field, &name])?.trim().parse()?)
-        };
-        let vni = r#"{{index .Options "com.docker.network.driver.overlay.vxlanid_list"}}"#;
-        let vni: u32 = on("n1", &["network", "inspect", "-f", vni, network])?.trim().parse()?;
-        let (from, to) = (address("n2", format!("{network}2"))?, address("n1", format!("{network}1"))?);
-        let packet = files.path().join(network);
-        std::fs::write(&packet, vxlan_packet(vni, from, to))?;
-        // The kernel counts datagrams for unused ports.
-        let arrived = || -> Result<u32> {
-            let counted =
-                shell("n1", &format!("{network}1"), "grep ^Udp: /proc/net/snmp | tail -n 1 | cut -d ' ' -f 3")?;
-            Ok(counted.trim().parse()?)
-        };
-        let before = arrived()?;
-        let inject = format!("cat {} > /dev/udp/{}/4789", packet.display(), lab.address("n1")?);
+        let (before, inject) = (arrived(network)?, injection(network)?);
         for _ in 0..3 {
             ensure!(lab.exec("n2", "bash")?.args(["-c", &inject]).status()?.success());
         }
         if network == "open" {
             eventually("the packets arrive on the unencrypted network", || {
-                ensure!(arrived()? == before + 3);
+                ensure!(arrived(network)? == before + 3);
                 Ok(())
             })?;
         } else {
-            ensure!(arrived()? == before, "an unencrypted packet was accepted on an encrypted network");
+            ensure!(arrived(network)? == before, "an unencrypted packet was accepted on an encrypted network");
         }
+    }
+
+    // n2 has the networks above, and no container on these. A packet into one of its own shows that both have arrived.
+    let tunnel =
+        format!("--net={}/net/tunnel/ns", skep_lab::layout::Layout::new(cluster.name())?.node_run_dir("n2").display());
+    for (own, foreign, option) in
+        [("open", "apart", "com.docker.network.driver.mtu=1400"), ("sealed", "secret", "encrypted")]
+    {
+        on("n1", &["network", "create", "-d", "overlay", "--attachable", "--opt", option, foreign])?;
+        on("n1", &["run", "-d", "--network", foreign, "--name", &format!("{foreign}1"), "busybox", "sleep", "1000"])?;
+        let before = [arrived(foreign)?, arrived(own)?];
+        for network in [foreign, own] {
+            let inject = injection(network)?;
+            let namespace = if own == "sealed" { &tunnel } else { "--net=/proc/self/ns/net" };
+            ensure!(lab.exec("n2", "nsenter")?.args([namespace, "bash", "-c", &inject]).status()?.success());
+        }
+        eventually("the packet arrives on the sender's own network", || {
+            ensure!(arrived(own)? > before[1]);
+            Ok(())
+        })?;
+        ensure!(arrived(foreign)? == before[0], "a node has sent into network {foreign}, on which it has no container");
     }
 
     // Connections survive a restart of the daemon. After a crash of the tunnel process, new connections work.

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 
 use super::confinement::Confinement;
+use super::senders::{self, Sender};
 use super::{Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, host, ipvs, router};
 use crate::desired::{Desired, Network, NodePort, Overlay, Protocol, PublishedPort, Service};
 use crate::names::NameTable;
@@ -77,8 +78,9 @@ struct State {
     sandboxes: BTreeMap<String, Option<AttachedSandbox>>,
     /// By network: the VTEP of the node that has each address.
     vteps: BTreeMap<String, OwnerMap<Ipv4Addr, IpAddr>>,
-    /// Data-path addresses of other nodes.
+    /// Addresses of other nodes, owned by their networks.
     peers: OwnerMap<IpAddr, ()>,
+    senders: OwnerMap<Sender, ()>,
     /// Virtual addresses by network.
     vips: BTreeMap<String, OwnerMap<Ipv4Addr, ()>>,
     /// The endpoints of each frontend.
@@ -127,6 +129,7 @@ impl State {
     /// The state of a node without containers, services and peers.
     fn new(topology: Topology) -> Self {
         let mut edited = BTreeMap::from([(NamespaceId::Host, host::namespace(&topology))]);
+        edited.extend(senders::tunnel_namespace(&topology).map(|namespace| (NamespaceId::Tunnel, namespace)));
         for (id, network) in &topology.networks {
             edited.insert(NamespaceId::Balancer(id.clone()), balancer::namespace(&topology, network));
         }
@@ -139,6 +142,7 @@ impl State {
             vteps: topology.networks.keys().map(|id| (id.clone(), OwnerMap::default())).collect(),
             vips: topology.networks.keys().map(|id| (id.clone(), OwnerMap::default())).collect(),
             peers: OwnerMap::default(),
+            senders: OwnerMap::default(),
             topology: Arc::new(topology),
             desired: Arc::default(),
             sandboxes: BTreeMap::new(),
@@ -158,13 +162,7 @@ impl State {
         for (_, old, new) in changes(&last.networks, &desired.networks) {
             self.change_peers(old.and_then(|n| Network::overlay(n)), new.and_then(|n| Network::overlay(n)));
         }
-        let no_network = OwnerId::Peer(String::new());
-        for source in last.peer_sources.difference(&desired.peer_sources) {
-            self.peers.remove(source, &no_network);
-        }
-        for source in desired.peer_sources.difference(&last.peer_sources) {
-            self.peers.insert(*source, &no_network, ());
-        }
+        self.change_senders(&last, desired);
         for (_, old, new) in changes(&last.services, &desired.services) {
             self.change_service(old.map(Arc::as_ref), new.map(Arc::as_ref));
         }
@@ -176,6 +174,7 @@ impl State {
         self.write_networks();
         self.write_sandboxes(changed_sandboxes);
         self.write_host();
+        self.write_peers();
         self.write_confinement(desired, facts);
         if last.router != desired.router {
             for network in Arc::clone(&self.topology).networks.values().filter(|network| network.ingress) {
@@ -208,14 +207,34 @@ impl State {
             let peers = n.map(|n| n.peers.clone()).unwrap_or_default();
             peers.into_iter().filter(|(_, p)| p.balancer != network.balancer)
         };
-        let on_network = OwnerId::Peer(network.id.clone());
         for (id, peer) in others(old) {
             vteps.remove(&peer.balancer, &OwnerId::Peer(id));
-            self.peers.remove(&peer.underlay, &on_network);
         }
         for (id, peer) in others(new) {
             vteps.insert(peer.balancer, &OwnerId::Peer(id), peer.underlay);
-            self.peers.insert(peer.underlay, &on_network, ());
+        }
+    }
+
+    fn change_senders(&mut self, last: &Desired, desired: &Desired) {
+        let ids: BTreeSet<&String> = if last.peer_sources == desired.peer_sources {
+            changes(&last.networks, &desired.networks).into_iter().map(|(id, ..)| id).collect()
+        } else {
+            last.networks.keys().chain(desired.networks.keys()).collect()
+        };
+        for id in ids {
+            let [old, new] = [last, desired].map(|value| {
+                let network = value.networks.get(id).and_then(|network| network.overlay());
+                network.map(|network| Sender::all(network, &value.peer_sources)).unwrap_or_default()
+            });
+            let owner = OwnerId::Peer(id.clone());
+            for sender in old.difference(&new) {
+                self.senders.remove(sender, &owner);
+                self.peers.remove(&sender.address, &owner);
+            }
+            for sender in new.difference(&old) {
+                self.senders.insert(*sender, &owner, ());
+                self.peers.insert(sender.address, &owner, ());
+            }
         }
     }
 
@@ -384,7 +403,7 @@ impl State {
         }
     }
 
-    /// Writes forwarded ports and known peers into the node's own namespace. Ingress balancers get the peers, too.
+    /// Writes forwarded ports into the node's own namespace.
     fn write_host(&mut self) {
         for key in self.host_ports.take_changed() {
             let target = self.host_ports.values(&key).next_back().map(|(_, target)| target.clone());
@@ -394,6 +413,14 @@ impl State {
         for port in self.open_ports.take_changed() {
             let open = self.open_ports.has(&port);
             self.edit(&NamespaceId::Host, |host| host::update_open_port(host, port, open));
+        }
+    }
+
+    /// Writes the addresses of other nodes into the namespaces that their packets reach.
+    fn write_peers(&mut self) {
+        for sender in self.senders.take_changed() {
+            let is_allowed = self.senders.has(&sender);
+            self.edit(&sender.namespace(), |namespace| sender.update(namespace, is_allowed));
         }
         for address in self.peers.take_changed() {
             let known = self.peers.has(&address);

@@ -19,8 +19,10 @@ pub(crate) const HOST_PORTS: &str = "hostports";
 pub(crate) const BOUND_PORTS: &str = "boundports";
 /// Name of the set `container's address . proto . port` of ports that other machines reach at that address.
 pub(crate) const OPEN_PORTS: &str = "openports";
-/// Name of the set of nodes that may send VXLAN to this one.
+/// Name of the set of the other nodes' addresses.
 pub(crate) const PEERS: &str = "peers";
+/// Name of the set `node's address . VNI`: which node may send into which network.
+pub(crate) const SENDERS: &str = "senders";
 /// Prefix of the tag of [`drop_between_others`].
 pub(crate) const DROP_BETWEEN_OTHERS: &str = "drop-between-others";
 
@@ -208,11 +210,14 @@ pub(crate) fn vxlan_from(link: &str, port: u16) -> Rule {
     udp_to(Rule::tagged(format!("vxlan-from {link} {port}")).iif_name(link), port).verdict(Verdict::Drop)
 }
 
-/// UDP to the VXLAN `port` from an address that is not in set `peers`: drop.
+/// UDP to the VXLAN `port`, `source . VNI` not in set `senders`: drop.
 pub(crate) fn vxlan_from_strangers(family: Family, port: u16) -> Rule {
-    udp_to(Rule::tagged(format!("vxlan-from-strangers {port}")), port)
+    // After the UDP header, and the flags of the VXLAN header (RFC 7348).
+    let vni = Expr::Payload { base: Base::Transport, offset: 12, len: 4, to: after_address(family, 0) };
+    udp_to(Rule::tagged(format!("vxlan-senders {port}")), port)
         .load_source(family, Reg(0))
-        .not_in_set(PEERS, Reg(0))
+        .expr(vni)
+        .not_in_set(SENDERS, Reg(0))
         .verdict(Verdict::Drop)
 }
 
