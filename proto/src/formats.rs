@@ -8,8 +8,12 @@
 /// Version 6 adds quotas, the confinement of the stacks of tokens, and [`SUCCESSORS`].
 pub const WIRE: u32 = 6;
 
-/// The wire version from which volumes have stamps, and the state checks their writers.
+/// The wire version from which volumes have stamps, their plans for backups need a confirmation, and the state checks
+/// their writers.
 pub const VOLUME_CHECKS: u32 = 6;
+
+/// The wire version from which the entries of the audit log have an account.
+pub const AUDIT_ACCOUNTS: u32 = 6;
 
 /// The wire version from which tasks store their proof, and may share a node with the task that they replace.
 pub const SUCCESSORS: u32 = 6;

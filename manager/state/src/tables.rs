@@ -375,7 +375,12 @@ impl State {
 
     /// Whether all managers know the fields of [`skep_proto::formats::SUCCESSORS`].
     pub fn has_successors(&self) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.wire_version >= skep_proto::formats::SUCCESSORS)
+        self.knows(skep_proto::formats::SUCCESSORS)
+    }
+
+    /// Whether all managers know the fields of this wire version.
+    pub fn knows(&self, wire_version: u32) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.wire_version >= wire_version)
     }
 
     /// A network by id.

@@ -95,7 +95,8 @@ impl Caller {
     pub(crate) fn begin_audit(&self, begun: AuditEntry) {
         let mut entry = self.audit.lock();
         let AuditEntry { object, stack, .. } = std::mem::take(&mut *entry);
-        *entry = AuditEntry { actor: text::line(&self.name, MAX_NAME), object, stack, ..begun };
+        let [actor, account] = [&self.name, self.account().unwrap_or_default()].map(|name| text::line(name, MAX_NAME));
+        *entry = AuditEntry { actor, account, object, stack, ..begun };
     }
 
     /// The request's entry, without a result. `None`: the request is not recorded.

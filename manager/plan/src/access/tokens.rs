@@ -18,8 +18,8 @@ const MAX_STACKS: usize = 64;
 /// The longest name of a token, as of a stack.
 const MAX_NAME: usize = 63;
 /// How the name of a caller with a socket begins.
-pub(super) const SOCKET_PREFIX: &str = "service:";
-pub(super) const TOKEN_PREFIX: &str = "token:";
+const SOCKET_PREFIX: &str = "service:";
+const TOKEN_PREFIX: &str = "token:";
 
 /// Callers with the same result share a budget. The name of a token for some stacks does not count.
 /// A token chooses the roles of its sockets, so all of them count for the role `deploy`.

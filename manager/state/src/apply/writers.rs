@@ -19,7 +19,7 @@ impl State {
             return Ok(());
         }
         let data = self.data_of(new);
-        if data.is_empty() || self.cluster().is_none_or(|cluster| cluster.wire_version < VOLUME_CHECKS) {
+        if data.is_empty() || !self.knows(VOLUME_CHECKS) {
             return Ok(());
         }
         let refuse = |message: String| Err(in_use(ObjectKind::Task, &new.id, message));
