@@ -3,8 +3,8 @@
 use std::num::NonZeroUsize;
 
 use super::{
-    BACKUP_AFTER, BACKUP_BEFORE, BACKUP_CONTAINER, BACKUP_ENV_FILE, BACKUP_KEEP, BACKUP_SCHEDULE, BACKUP_TARGET,
-    BACKUP_TIME_ZONE, Error, Labels, Object, Timetable, check,
+    BACKUP_AFTER, BACKUP_BEFORE, BACKUP_CONTAINER, BACKUP_ENV_FILE, BACKUP_KEEP, BACKUP_SCHEDULE, BACKUP_SUSPENDED,
+    BACKUP_TARGET, BACKUP_TIME_ZONE, Error, Labels, Object, Timetable, check,
 };
 
 /// The beginning of the names of all labels about backups.
@@ -47,12 +47,16 @@ impl BackupPlan {
     /// Parses the labels of a volume. `None`: it has none about backups. An empty value counts as no label.
     ///
     /// # Errors
-    /// A label about backups is unknown or invalid. Defaults would hide that backups are not made as the user expects.
+    /// A label about backups is unknown or invalid, or the plan is suspended. Defaults would hide that backups are not
+    /// made as the user expects.
     pub fn parse(labels: &Labels) -> Result<Option<Self>, Error> {
         let own = labels.iter().filter(|(name, value)| name.starts_with(PREFIX) && !value.is_empty());
         let own: Labels = own.map(|(name, value)| (name.clone(), value.clone())).collect();
         check(Object::Volume, &own, &[])?;
         let Some(target) = BACKUP_TARGET.parse(&own)? else { return Ok(None) };
+        if BACKUP_SUSPENDED.parse(&own)? {
+            return Err(Error::Suspended);
+        }
         let zone = BACKUP_TIME_ZONE.parse(&own)?;
         Ok(Some(Self {
             target,
@@ -136,6 +140,7 @@ mod tests {
             (&[target, (BACKUP_SCHEDULE.name, "0 25 * * *")], "each night at three"),
             (&[target, (BACKUP_SCHEDULE.name, "0 0 30 2 *")], "no such day"),
             (&[target, (BACKUP_TIME_ZONE.name, "Berlin")], "use a name such as"),
+            (&[target, (BACKUP_SUSPENDED.name, "true")], "no manager has confirmed it"),
             (&[target, ("skep.backup.every", "1d")], "unknown label skep.backup.every"),
         ] {
             let error = BackupPlan::parse(&labels(wrong)).unwrap_err().to_string();

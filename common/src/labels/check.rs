@@ -48,6 +48,12 @@ pub enum Error {
     /// Only managers set the label.
     #[error("label {0} is set by Skep only: remove it")]
     Internal(&'static str),
+    /// The plan for backups has [`BACKUP_SUSPENDED`](super::BACKUP_SUSPENDED).
+    #[error(
+        "its schedule was set on another node, and no manager has confirmed it; check it with `skep volume inspect`, \
+         and set it again with a repository and --schedule"
+    )]
+    Suspended,
     /// The value is not valid.
     #[error(transparent)]
     Invalid(#[from] InvalidLabel),

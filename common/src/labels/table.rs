@@ -169,6 +169,9 @@ table! {
     /// A file of the node with the repository's password and the credentials for its bucket.
     BACKUP_ENV_FILE: String = "skep.backup.env-file", on [Volume],
         default String::from("/etc/skep/backup.env"), needs BACKUP_TARGET;
+    /// Set by Skep when a plan that only a worker has reported reaches another node. No backup starts until the plan
+    /// is replaced.
+    BACKUP_SUSPENDED: bool = "skep.backup.suspended", on [Volume], default false;
 
     /// A drain of the node stops tasks after their successors run, whatever their update order is, as with
     /// `skep node drain --wait`. Managers store it as a field of the node, and the API shows it as this label.

@@ -280,6 +280,9 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// Stores in the swarm what has happened to names of images on this node. Does nothing on workers.
     fn change_image_names(&self, changes: Vec<v1::ImageNameChange>) -> BoxFuture<'_, Result<(), ApiError>>;
 
+    /// Tells the leader that an administrator sends this plan for backups to a node. Does nothing on workers.
+    fn note_backup_plan(&self, plan: v1::BackupPlanRequest) -> BoxFuture<'_, Result<(), ApiError>>;
+
     /// Selects the digests and names of images that a service uses or a rollback needs. Empty outside of a swarm.
     fn used_images(&self, references: Vec<String>) -> BoxFuture<'_, Result<BTreeSet<String>, ApiError>>;
 }

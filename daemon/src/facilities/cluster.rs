@@ -5,11 +5,14 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use skep_image::Digest;
+use skep_proto::formats::VOLUME_CHECKS;
 use skep_proto::id::{NetworkId, OwnedNodeId};
-use skep_proto::v1::{ImageNameChange, NamedImage, NetworkAssignment, PortConfig};
+use skep_proto::v1::control_server::Control as _;
+use skep_proto::v1::{BackupPlanRequest, ImageNameChange, NamedImage, NetworkAssignment, PortConfig};
 use skep_registry::Distribution;
 use tokio_stream::wrappers::WatchStream;
 
+use super::swarm_images::in_process;
 use crate::node::Node;
 use skep_api::ApiError;
 use skep_api::facilities::{
@@ -130,6 +133,15 @@ impl OtherNodes for ClusterFacility {
 
     fn change_image_names(&self, changes: Vec<ImageNameChange>) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(super::swarm_images::change_names(&self.0, changes))
+    }
+
+    fn note_backup_plan(&self, plan: BackupPlanRequest) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            if let Some(manager) = self.0.manager().filter(|it| it.store().view().state.knows(VOLUME_CHECKS)) {
+                manager.control().note_backup_plan(in_process(plan)).await?;
+            }
+            Ok(())
+        })
     }
 
     fn used_images(&self, references: Vec<String>) -> BoxFuture<'_, Result<BTreeSet<String>, ApiError>> {

@@ -480,6 +480,7 @@ control_calls! {
         rebalance_all(RebalanceAllRequest) -> RebalanceAllResponse = services::rebalance_all;
         create_network(CreateNetworkRequest) -> Network = networks::create, creates id;
         remove_volume(GetRequest) -> Empty = volumes::remove;
+        note_backup_plan(BackupPlanRequest) -> Empty = volumes::note_backup_plan;
         remove_network(GetRequest) -> Empty = networks::remove;
         create_secret(CreateSecretRequest) -> Secret = secrets::create_secret, creates id;
         update_secret(UpdateSecretRequest) -> Secret = secrets::update_secret;

@@ -1,7 +1,7 @@
 //! Calls for the volumes that the cluster knows. Their data belongs to the nodes.
 
 use skep_plan::volumes::{self, RemovalError};
-use skep_proto::v1::{Empty, GetRequest, ListVolumesResponse};
+use skep_proto::v1::{BackupPlanRequest, Empty, GetRequest, ListVolumesResponse};
 use skep_state::State;
 use tonic::Status;
 
@@ -20,4 +20,9 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
         Err(error @ RemovalError::Refused(_)) => Err(Status::failed_precondition(error.to_string())),
     };
     control.change_current(call, plan).await
+}
+
+/// Notes that a plan for backups comes from an administrator.
+pub(super) async fn note_backup_plan(control: &Control, call: &Call, plan: BackupPlanRequest) -> Result<Empty, Status> {
+    control.change_current(call, |state: &State| Ok((Vec::from_iter(volumes::note_plan(state, &plan)), Empty {}))).await
 }

@@ -21,6 +21,8 @@ use http::{Method, StatusCode, Uri, header};
 use serde_json::Value;
 use skep_common::Hinted;
 use skep_engine::Engine;
+use skep_model::volume::BackupRequest;
+use skep_proto::v1::BackupPlanRequest;
 use tokio_util::sync::CancellationToken;
 
 use crate::facilities::{EngineNode, OtherNodes};
@@ -28,6 +30,7 @@ use crate::protocol::body::JsonBody;
 use crate::protocol::query::{parameter, set_parameter, take_filter, with_path};
 use crate::routes::route::{Forwarding, Merged, Reply, Route};
 use crate::routes::target::{Target, split_container};
+use crate::volumes::backups;
 use crate::{ApiError, ApiVersion};
 use connection::forward;
 use entries::is_id;
@@ -96,6 +99,9 @@ async fn answer(
             Ok(forwarder.here(request).await)
         }
         Destination::Node(node, renamed) => {
+            if request.method() == Method::POST && target.route.path == backups::PATH {
+                request = note_backup_plan(forwarder, &target.name, request).await?;
+            }
             let response = forward(forwarder, &node, version, &renamed, request).await?;
             let describes_volume =
                 is_get && matches!(target.route.forwarding, Forwarding::Volume(Reply::VolumeDetails, _));
@@ -108,6 +114,18 @@ async fn answer(
             Ok(axum::Json(volume).into_response())
         }
     }
+}
+
+/// Tells the leader which plan a request for a backup saves, and returns the request. The node's own report of that
+/// plan would not be enough for another node to run it.
+async fn note_backup_plan(forwarder: &Forwarder, volume: &str, request: Request) -> Result<Request, ApiError> {
+    let (mut parts, body) = request.into_parts();
+    let JsonBody::<BackupRequest>(body) = JsonBody::from_request(Request::from_parts(parts.clone(), body), &()).await?;
+    if let Some(labels) = backups::saved_labels(&body)? {
+        forwarder.others.note_backup_plan(BackupPlanRequest { volume: volume.to_owned(), labels }).await?;
+    }
+    parts.headers.remove(header::CONTENT_LENGTH);
+    Ok(Request::from_parts(parts, serde_json::json!(body).to_string().into()))
 }
 
 /// Answers a request for a list or for events with those of the nodes that it selects.

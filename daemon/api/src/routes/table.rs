@@ -227,8 +227,8 @@ pub(super) fn engine() -> Vec<Row<SharedContext<EngineContext>>> {
         docker(Post, "/volumes/prune", volumes::prune, Change(On::Machine), Node(Details, Work)),
         docker(Get, "/volumes/{name}", volumes::inspect, Read(On::Listed), Volume(VolumeDetails, Quick)),
         docker(Delete, "/volumes/{name}", volumes::remove, Change(On::Machine), Volume(Details, Work)),
-        skep(Post, "/volumes/{name}/backup", backups::back_up, ExecAndFiles(On::Machine), Volume(ReportLines, Work)),
-        skep(Delete, "/volumes/{name}/backup", backups::remove_plan, Change(On::Machine), Volume(Report, Work)),
+        skep(Post, backups::PATH, backups::back_up, ExecAndFiles(On::Machine), Volume(ReportLines, Work)),
+        skep(Delete, backups::PATH, backups::remove_plan, Change(On::Machine), Volume(Report, Work)),
         // The node connects to the repository that the request names, with credentials from its own files.
         skep(Post, "/volumes/{name}/backups", backups::list, ExecAndFiles(On::Machine), Volume(Report, Work)),
         skep(Post, "/volumes/{name}/restore", backups::restore, ExecAndFiles(On::Machine), Volume(ReportLines, Work)),

@@ -12,7 +12,7 @@ use futures::{FutureExt as _, future, stream};
 use http::StatusCode;
 use serde::Serialize;
 use skep_backup::{Backups, Choice, Run, Secrets, Work};
-use skep_common::labels::{self, BackupPlan, Timetable};
+use skep_common::labels::{self, BackupPlan, Labels, Timetable};
 use skep_engine::{Engine, Error};
 use skep_model::volume::{
     BackupMessage, BackupProgress, BackupRequest, BackupRun, BackupStatus, RestoredVolume, Snapshot, VolumeStatus,
@@ -26,6 +26,8 @@ use crate::protocol::params::{Params, Path};
 use crate::protocol::stream::json_stream;
 use crate::{ApiError, Swarm};
 
+/// The route that starts a backup, or ends its schedule.
+pub(crate) const PATH: &str = "/volumes/{name}/backup";
 /// Time between two messages about the progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 
@@ -60,6 +62,20 @@ fn plan(Job { engine, volume, request, .. }: &Job) -> Result<BackupPlan, ApiErro
         let missing = format!("volume {volume} has no target for backups: give a directory, or s3://BUCKET/PATH");
         return plan.ok_or_else(|| ApiError::bad_request(missing));
     }
+    given_plan(request)
+}
+
+/// The labels that a request saves as the volume's plan. `None`: it saves no new one.
+pub(crate) fn saved_labels(request: &BackupRequest) -> Result<Option<Labels>, ApiError> {
+    if request.target.is_empty() || request.schedule.is_empty() {
+        return Ok(None);
+    }
+    let mut labels = Labels::new();
+    given_plan(request)?.write(&mut labels);
+    Ok(Some(labels))
+}
+
+fn given_plan(request: &BackupRequest) -> Result<BackupPlan, ApiError> {
     let keep = |count| NonZeroUsize::new(count).ok_or_else(|| ApiError::bad_request("keep at least one snapshot"));
     let zone = parse("time zone", &request.time_zone)?.unwrap_or_else(|| labels::BACKUP_TIME_ZONE.default_value());
     Ok(BackupPlan {

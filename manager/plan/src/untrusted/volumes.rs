@@ -46,7 +46,7 @@ pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> N
             is_plain,
             stamp,
         } = facts;
-        // The next node of the volume gets these labels. Their commands run only in containers that have the volume.
+        // `volumes::backups` decides whether the next node of the volume runs this plan.
         let backup_labels = BackupPlan::labels(&backup_labels);
         let size = name.len()
             + stack.len()

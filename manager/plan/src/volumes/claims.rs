@@ -38,8 +38,9 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
             claim.named = true;
             claim.stamp = stamps::expected(volume);
             claim.used_backup_target.clone_from(&volume.used_backup_target);
-            claim.backup_pending = volume.backup_pending;
-            if volume.backup_pending {
+            // A new node gets the plan only when `backups::follow` has judged it.
+            claim.backup_pending = volume.backup_pending && volume.backup_node_id == volume.node_id;
+            if claim.backup_pending {
                 claim.backup_labels.clone_from(&volume.backup_labels);
             }
         }

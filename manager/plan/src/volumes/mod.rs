@@ -23,6 +23,7 @@
 //!    If it is gone without that, it is missing, and tasks wait. So they do if the stamp of the node's copy shows other
 //!    or older data (`manager/plan/src/volumes/stamps.rs`).
 
+mod backups;
 mod binding;
 mod check;
 mod claims;
@@ -44,6 +45,7 @@ use skep_common::template;
 use skep_proto::v1::{MountType, Task, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
+pub use backups::note_plan;
 pub use binding::is_of_global;
 pub(crate) use binding::{Reach, follows_data, has_numbered_volumes, reads_node_files};
 pub use check::{Finding, Findings, check};

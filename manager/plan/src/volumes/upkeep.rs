@@ -9,7 +9,7 @@ use skep_state::State;
 use super::binding::is_of_global;
 use super::mounters::{Mounter, Mounters};
 use super::reports::{copy_on, is_absent, is_lost, kept_on, read_report};
-use super::{stamps, tasks_with};
+use super::{backups, stamps, tasks_with};
 
 /// The volume as it should be stored. `None`: it has ended.
 pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume) -> Option<Volume> {
@@ -39,7 +39,7 @@ pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume)
     if volume.kind() == VolumeKind::Named {
         let has_same_users = next.services == volume.services;
         take_labels(state, &mut next, &users, has_same_users);
-        follow_backup(state, &mut next, copy.as_ref());
+        backups::follow(state, &mut next, copy.as_ref());
     }
     Some(next)
 }
@@ -96,29 +96,7 @@ fn take_labels(state: &State, volume: &mut Volume, users: &[Mounter<'_>], has_sa
     // A service that only names the volume ends no plan by coming, or by staying when the others go.
     if plan != BackupPlan::labels(&volume.labels) && (has_same_users || !labels.is_empty()) {
         volume.backup_labels = plan;
-        volume.backup_pending = true;
+        (volume.backup_pending, volume.backup_unconfirmed) = (true, false);
     }
     volume.labels = labels;
-}
-
-/// Keeps the plan of the backups with the volume. Once its node has applied the plan, changes that users make there
-/// count.
-fn follow_backup(state: &State, volume: &mut Volume, copy: Option<&VolumeFacts>) {
-    let has_moved = volume.backup_node_id != volume.node_id;
-    if (has_moved || is_lost(state, volume)) && !volume.backup_labels.is_empty() {
-        volume.backup_pending = true;
-    }
-    volume.backup_node_id = volume.node_id.clone();
-    match copy {
-        Some(copy) if copy.backup_labels == volume.backup_labels => volume.backup_pending = false,
-        Some(copy) if !volume.backup_pending => volume.backup_labels.clone_from(&copy.backup_labels),
-        _ => {}
-    }
-    // The results of backups stay on their node. The next one must not begin a repository where it lacks the disk of
-    // the old one.
-    if let Some(copy) = copy.filter(|copy| copy.backup_ns != 0 && !copy.backup_failed)
-        && let Ok(Some(plan)) = BackupPlan::parse(&copy.backup_labels)
-    {
-        volume.used_backup_target = plan.target;
-    }
 }

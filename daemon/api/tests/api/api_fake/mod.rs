@@ -253,6 +253,7 @@ control! {
     list_tasks(ListTasksRequest) -> ListTasksResponse;
     list_volumes(Empty) -> ListVolumesResponse;
     remove_volume(GetRequest) -> Empty;
+    note_backup_plan(BackupPlanRequest) -> Empty;
     create_network(CreateNetworkRequest) -> Network;
     get_network(GetRequest) -> Network;
     list_networks(ListNetworksRequest) -> ListNetworksResponse;

@@ -10,6 +10,10 @@ impl Fake {
         Ok(v1::ListVolumesResponse::default())
     }
 
+    pub(super) fn note_backup_plan(&self, _: v1::BackupPlanRequest) -> Result<v1::Empty, Status> {
+        Ok(v1::Empty {})
+    }
+
     pub(super) fn remove_volume(&self, request: v1::GetRequest) -> Result<v1::Empty, Status> {
         Err(Status::not_found(format!("get {}: no such volume", request.reference)))
     }

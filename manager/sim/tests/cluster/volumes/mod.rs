@@ -596,6 +596,8 @@ fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
     w.start("tool", mounting("tool", 1, &["data"]));
     w.remove("db");
     assert_eq!(ordered(&mut w, "node0"), None, "a service that only names the volume has ended the schedule");
+    let request = BackupPlanRequest { volume: "data".into(), labels: plan("/by-hand") };
+    w.must(Vec::from_iter(volumes::note_plan(&w.state, &request)));
     set(&mut w, "node0", plan("/by-hand"));
     assert_eq!(ordered(&mut w, "node0"), None);
     w.remove_node("node0");
@@ -603,6 +605,20 @@ fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
     adopt(&mut w, "data", "node1");
     assert_eq!(ordered(&mut w, "node1"), Some(plan("/by-hand")));
     assert_eq!(claims(&w, "node1")[0].used_backup_target, "/by-hand");
+}
+
+#[test]
+fn a_plan_for_backups_that_only_a_worker_has_reported_runs_on_no_other_node() {
+    let (mut w, hostile, other) = (Stepper::new(2), "node0", "node1");
+    w.start("db", mounting("db", 1, &["data"]));
+    let backup_labels = fixtures::map(&[("skep.backup.target", "/etc"), ("skep.backup.env-file", "/root/keys")]);
+    report_volume(&mut w, hostile, "data", VolumeFacts { backup_labels, ..VolumeFacts::default() });
+    w.rest(3);
+    w.remove_node(hostile);
+    has(&mut w, other, "data");
+    adopt(&mut w, "data", other);
+    w.rest(3);
+    assert_eq!(claims(&w, other)[0].backup_labels["skep.backup.suspended"], "true");
 }
 
 #[test]

@@ -1,0 +1,60 @@
+//! Keeps the plan of a volume's backups with the volume when that gets another node.
+//!
+//! Users change a plan on the volume's node, which reports it. But a plan names a repository, commands and a file of
+//! the node, so the word of a worker must not make another node run it. A plan is confirmed if it comes from a service,
+//! from a manager, or from a request that has passed a manager. Any other one arrives with a label that suspends it.
+
+use skep_common::labels::{BACKUP_SUSPENDED, BackupPlan, Labels};
+use skep_proto::formats::VOLUME_CHECKS;
+use skep_proto::id::VolumeId;
+use skep_proto::v1::{Action, BackupPlanRequest, Role, Volume, VolumeFacts};
+use skep_state::State;
+
+use super::reports::is_lost;
+
+/// The action that notes an administrator's request. `None`: no service uses such a volume.
+pub fn note_plan(state: &State, request: &BackupPlanRequest) -> Option<Action> {
+    let volume = state.volume(VolumeId::new(&request.volume))?;
+    let mut next = Volume::clone(&volume);
+    if volume.backup_labels == request.labels {
+        // Its node will report no change.
+        next.backup_unconfirmed = false;
+    } else {
+        next.requested_backup_labels.clone_from(&request.labels);
+    }
+    Some(Action::put(next))
+}
+
+/// Orders the plan for a new node. Once a node has applied it, changes that users make there count.
+pub(super) fn follow(state: &State, volume: &mut Volume, copy: Option<&VolumeFacts>) {
+    let has_moved = volume.backup_node_id != volume.node_id;
+    if (has_moved || is_lost(state, volume)) && !volume.backup_labels.is_empty() {
+        volume.backup_pending = true;
+        if has_moved && volume.backup_unconfirmed {
+            BACKUP_SUSPENDED.set(&mut volume.backup_labels, true);
+        }
+    }
+    volume.backup_node_id = volume.node_id.clone();
+    match copy {
+        Some(copy) if copy.backup_labels == volume.backup_labels => volume.backup_pending = false,
+        Some(copy) if !volume.backup_pending => adopt(state, volume, &copy.backup_labels),
+        _ => {}
+    }
+    // The results of backups stay on their node. The next one must not begin a repository where it lacks the disk of
+    // the old one.
+    if let Some(copy) = copy.filter(|copy| copy.backup_ns != 0 && !copy.backup_failed)
+        && let Ok(Some(plan)) = BackupPlan::parse(&copy.backup_labels)
+    {
+        volume.used_backup_target = plan.target;
+    }
+}
+
+/// Takes the plan that a user has changed on the volume's node.
+fn adopt(state: &State, volume: &mut Volume, plan: &Labels) {
+    let is_on_manager = state.node(volume.node_id()).is_some_and(|node| node.spec().role() == Role::Manager);
+    let requested = std::mem::take(&mut volume.requested_backup_labels);
+    let is_confirmed =
+        is_on_manager || plan.is_empty() || [requested, BackupPlan::labels(&volume.labels)].contains(plan);
+    volume.backup_unconfirmed = !is_confirmed && state.knows(VOLUME_CHECKS);
+    volume.backup_labels.clone_from(plan);
+}
