@@ -15,9 +15,6 @@ use super::permit::{Permit, socket_rights};
 use super::records::missing;
 use super::{fields, images};
 
-/// The most mounts of a service. Each is compared with those of other services.
-const MAX_MOUNTS: usize = 64;
-
 impl Permit {
     /// Whether the caller's stacks still have all grants that they had in an earlier state.
     pub fn keeps_grants_of(&self, earlier: &Self) -> bool {
@@ -69,9 +66,7 @@ impl Permit {
             spec.annotations(),
             existing.as_ref().map(|it| it.spec().annotations()),
         )?;
-        if spec.task().container().mounts.len() > MAX_MOUNTS {
-            return Err(Denial::reserved(format_args!("a service with more than {MAX_MOUNTS} mounts"), "use fewer"));
-        }
+        fields::lengths(spec)?;
         fields::service(spec, owners.stack)?;
         self.check_socket(&spec.annotations().labels, owners.stack)?;
         self.check_socket(&spec.task().container().labels, owners.stack)?;

@@ -5,15 +5,16 @@
 
 use std::fmt::Display;
 
-use skep_common::labels::{self, Labels};
+use skep_common::labels::{self, Labels, ServiceSettings};
 use skep_common::reach::is_node_only;
 use skep_proto::v1::{
     ContainerSpec, DnsConfig, Driver, EndpointSpec, Ipam, Mount, MountType, NetworkAttachmentConfig, NetworkSpec,
-    PortConfig, Privileges, ResourceRequirements, ServiceSpec, TaskSpec, VolumeOptions,
+    Placement, PortConfig, Privileges, ResourceRequirements, ServiceSpec, TaskSpec, VolumeOptions,
 };
 use skep_proto::{HOST_NETWORK, STACK_LABEL, network};
 
 use super::denial::Denial;
+use crate::defaults::MAX_PREFERENCES;
 
 const LABELS: &[&str] = &[
     labels::SCHEDULE.name,
@@ -63,6 +64,28 @@ fn allow(is_allowed: bool, what: impl Display) -> Result<(), Denial> {
         Ok(())
     } else {
         Err(Denial::reserved(what, "leave it out, or let an administrator deploy it in another stack"))
+    }
+}
+
+/// Limits the lists that managers or nodes process for each node, service or name. The quota of bytes counts them only
+/// once, and the planner and the resolver have no budget.
+pub(super) fn lengths(spec: &ServiceSpec) -> Result<(), Denial> {
+    let (task, groups) = (spec.task(), ServiceSettings::read(&spec.annotations().labels).groups);
+    let Placement { constraints, spread, platforms, max_replicas: _ } = task.placement();
+    let lists = [
+        ("mounts", task.container().mounts.len(), 64),
+        ("aliases", task.networks.iter().map(|network| network.aliases.len()).sum(), 64),
+        ("groups", groups.len(), 64),
+        ("constraints", constraints.len(), 64),
+        ("platforms", platforms.len(), 64),
+        ("generic resources", task.generic_resources.len(), 64),
+        ("placement preferences", spread.len(), MAX_PREFERENCES),
+    ];
+    match lists.into_iter().find(|(_, length, most)| length > most) {
+        Some((items, _, most)) => {
+            Err(Denial::reserved(format_args!("a service with more than {most} {items}"), "use fewer"))
+        }
+        None => Ok(()),
     }
 }
 

@@ -14,6 +14,8 @@ use x509_parser::public_key::PublicKey;
 
 /// The largest chain with its key. Each router gets it once for each name.
 const MAX_PEM: usize = 32 * 1024;
+/// The largest list of users; about 800. Each router gets it once for each service.
+const MAX_USERS_BYTES: usize = 64 * 1024;
 /// The costs of bcrypt that routers accept. The highest one takes a second for each wrong password.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u8> = 4..=14;
 
@@ -34,6 +36,8 @@ pub(crate) enum Unusable {
     OtherNames(HostName),
     #[error("needs lines of `htpasswd -nB USER`, with a cost of 14 at most: line {0} is none")]
     NoUser(usize),
+    #[error("has more than 64 KiB of users: use skep.http.forward-auth for so many")]
+    TooManyUsers,
 }
 
 /// The current version of the secret with exactly this name.
@@ -94,9 +98,14 @@ pub(super) fn is_bundle(pem: &str) -> bool {
 /// The hashes of passwords by user.
 pub(super) fn users(data: &[u8]) -> Result<BTreeMap<String, String>, Unusable> {
     let text = String::from_utf8_lossy(data);
+    if text.len() > MAX_USERS_BYTES {
+        return Err(Unusable::TooManyUsers);
+    }
     let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
     let user = |(line, number): (&str, usize)| match line.split_once(':') {
-        Some((user, hash)) if !user.is_empty() && is_bcrypt(hash) => Ok((user.to_owned(), hash.to_owned())),
+        Some((user, hash)) if !user.is_empty() && !line.chars().any(char::is_control) && is_bcrypt(hash) => {
+            Ok((user.to_owned(), hash.to_owned()))
+        }
         _ => Err(Unusable::NoUser(number)),
     };
     lines.map(user).collect()
@@ -105,4 +114,17 @@ pub(super) fn users(data: &[u8]) -> Result<BTreeMap<String, String>, Unusable> {
 fn is_bcrypt(hash: &str) -> bool {
     let ["", "2a" | "2b" | "2y", cost, digest] = hash.split('$').collect::<Vec<_>>()[..] else { return false };
     digest.len() == 53 && cost.parse().is_ok_and(|cost| BCRYPT_COSTS.contains(&cost))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_of_users_stays_small_on_its_way_to_the_routers() {
+        let count = |name: &str| users(format!("{name}:$2y$05${}", "a".repeat(53)).as_bytes()).map(|all| all.len());
+        assert_eq!(count("ada"), Ok(1));
+        assert_eq!(count("a\u{1}a"), Err(Unusable::NoUser(1)));
+        assert_eq!(count(&"a".repeat(MAX_USERS_BYTES)), Err(Unusable::TooManyUsers));
+    }
 }

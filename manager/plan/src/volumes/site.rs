@@ -14,6 +14,7 @@ use super::mounters::{Mounter, Mounters};
 use super::reports::{copies, is_absent, is_lost, keepers, read_report};
 use super::{SiteInput, mismatch};
 use crate::constraint::Class;
+use crate::defaults::MAX_PREFERENCES;
 use crate::nodes::{has_left, node_state};
 
 /// Where a task may run.
@@ -354,7 +355,7 @@ impl<'a> SiteSearch<'a, '_> {
                     reserved.memory_bytes = reserved.memory_bytes.saturating_add(one.memory_bytes);
                 }
                 let placements = self.members.iter().map(|(member, ..)| member.spec.task().placement());
-                let spread = placements.flat_map(|placement| placement.spread.iter().cloned()).collect();
+                let spread = placements.flat_map(|it| &it.spread).take(MAX_PREFERENCES).cloned().collect();
                 Site::First(FirstPlacement { nodes, preferred: self.preferred, spread, reserved })
             }
         }

@@ -125,6 +125,9 @@ fn a_deploy_token_gets_nothing_of_a_node() {
         ("skep.backup.target", |it| {
             mount(it, "shop_x", VolumeOptions { labels: map(&[("skep.backup.target", "/etc")]), ..Default::default() })
         }),
+        ("8 placement preferences", |it| {
+            it.task.get_or_insert_default().placement.get_or_insert_default().spread = vec!["node.id".into(); 9]
+        }),
         ("volume shop_root", |it| container(it).mounts.push(volume("shop_root"))),
         ("capability", |it| container(it).capability_add.push("ALL".into())),
         ("sysctl", |it| container(it).sysctls = map(&[("net.core.somaxconn", "1")])),
@@ -513,9 +516,16 @@ fn a_flood_displaces_only_its_own_entries_of_the_audit_log() {
     shop.commit((7000..8000).filter_map(|number| audit::put(&shop.w.state, entry(number))).collect());
     shop.w.settle();
     assert!(shop.w.state.audit_entries().count() <= audit::MAX_ENTRIES);
-    let of_socket = |number: i64| AuditEntry { actor: format!("service:shop_{number}"), ..entry(number) };
-    for batch in 8..13 {
-        shop.commit(audit::append(&shop.w.state, (batch * 1000..(batch + 1) * 1000).map(of_socket).collect()));
+    let of_bank = |number| AuditEntry { actor: "token:bank".into(), account: "bank".into(), ..entry(number) };
+    shop.commit(audit::append(&shop.w.state, (8000..8100).map(of_bank).collect()));
+    // Each entry of this flood is a group of its own.
+    let varied = |number: i64| {
+        let actor = format!("{}:shop_{number}", if number % 2 == 0 { "service" } else { "token" });
+        AuditEntry { actor, account: "shop".into(), request: number.to_string(), ..entry(number) }
+    };
+    for batch in 9..16 {
+        shop.commit(audit::append(&shop.w.state, (batch * 1000..(batch + 1) * 1000).map(varied).collect()));
     }
     assert_eq!(shop.w.state.audit_entries().filter(|entry| entry.status == 200).count(), 10);
+    assert_eq!(shop.w.state.audit_entries().filter(|entry| entry.account == "bank").count(), 100);
 }
