@@ -70,9 +70,9 @@ pub struct TaskContainer {
 }
 
 impl TaskContainer {
-    /// Whether it has to leave the last part of the disk to others.
-    fn spares_disk(&self) -> bool {
-        self.disk.as_ref().is_some_and(|limit| limit.of_tokens)
+    /// Its stack, if that has to leave the last part of the disk to others.
+    fn limited_stack(&self) -> Option<&str> {
+        self.disk.as_ref().filter(|limit| limit.of_tokens).map(|limit| limit.stack.as_str())
     }
 
     /// [`Self::routed_at`] with its port. `None` also if that needs the image, and `record` does not expose exactly one

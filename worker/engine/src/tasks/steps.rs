@@ -35,6 +35,9 @@ use crate::volumes::{self, VOLUMES_LABEL};
 /// the container may leave it without an answer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// The most volumes that the image of a task declares. Each becomes a mount, a directory and a record.
+const MAX_IMAGE_VOLUMES: usize = 64;
+
 /// Label of the runtime's record that lists the task's exclusive resources, one per line.
 const EXCLUSIVE_LABEL: &str = "io.skep.exclusive";
 
@@ -138,6 +141,10 @@ impl TaskSteps for NodeSteps {
                 .await?;
         }
         let image = self.0.fetch_image(task, &spec).await?;
+        if image.config.volumes.len() > MAX_IMAGE_VOLUMES {
+            let why = format!("image {} declares more than {MAX_IMAGE_VOLUMES} volumes", spec.image);
+            return Err(Error::Invalid(Hinted::new(why, "build it with fewer").into()));
+        }
         let http_address = || task.container.http_address(&self.0.task_record(&task.container, &image.config));
         if task.container.routed_at.is_some() && http_address().is_none() {
             let why = "the port for its host name is not known, because the image does not expose exactly one TCP port";
@@ -227,7 +234,7 @@ impl Containers {
         if is_missing {
             tokio::select! {
                 biased;
-                error = self.disk_shortage(), if task.container.spares_disk() => return Err(error),
+                error = self.disk_shortage(), if task.container.limited_stack().is_some() => return Err(error),
                 fetched = task.agent().image(spec) => fetched.map_err(|why| Error::Invalid(why.to_string()))?,
             }
             found = self.image(by_source(&name)).await;
@@ -312,13 +319,13 @@ impl Containers {
         }
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         let service = container.name.split('.').next().unwrap_or_default();
-        volumes::mark_for_task(&container.id, service, task.container.spares_disk(), &mut mounts);
+        volumes::mark_for_task(&container.id, service, task.container.limited_stack(), &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
         self.0.volumes.wait_until_thawed(&volumes).await;
         self.0.volumes.create_for_task(&container.id, service, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;
         spec.filesystem.files = files;
-        spec.security.sparse_allocation = task.container.spares_disk();
+        spec.security.sparse_allocation = task.container.limited_stack().is_some();
         if !volumes.is_empty() {
             spec.labels.push((VOLUMES_LABEL.to_owned(), volumes.join(",")));
         }

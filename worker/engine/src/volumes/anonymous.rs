@@ -2,6 +2,7 @@
 //! managers learn of the former one, and warn.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use skep_lifecycle::volume::keeps_anonymous;
@@ -9,12 +10,26 @@ use skep_proto::time::{NS_PER_SECOND, duration, unix_ns};
 use skep_proto::v1::LocalVolume;
 use tokio::task::spawn_blocking;
 
-use super::{Volumes, task_container_of};
+use super::{MAX_VOLUMES, Volumes, task_container_of};
+use crate::error::{Error, Result};
 
 /// The name of the service for whose task an anonymous volume was created.
 pub(super) const SERVICE_LABEL: &str = "io.skep.task-service";
 /// Marks a volume that never outlives its container: the limits for the disk of a token's stack would not count it.
+/// The value is that stack.
 pub(super) const TRANSIENT_LABEL: &str = "io.skep.transient";
+
+/// Refuses another anonymous volume if the stack would have more than a quarter of the number that it leaves to
+/// others. No quota counts those that an image declares.
+pub(super) fn require_share<'a>(stack: &str, all: impl ExactSizeIterator<Item = &'a Arc<LocalVolume>>) -> Result<()> {
+    let share = MAX_VOLUMES.saturating_sub(all.len()) / 4;
+    let of_stack = all.filter(|volume| volume.labels.get(TRANSIENT_LABEL).is_some_and(|owner| owner == stack));
+    if of_stack.filter(|volume| task_container_of(volume).is_some()).count() < share {
+        return Ok(());
+    }
+    let message = format!("stack {stack} has its share of this node's volumes");
+    Err(Error::conflict(message, "use fewer anonymous volumes, also in images"))
+}
 
 impl Volumes {
     /// Finds the data that ended tasks have left, and removes what has expired.

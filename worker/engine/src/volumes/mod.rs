@@ -287,6 +287,9 @@ impl Volumes {
         if table.volumes.len() >= MAX_VOLUMES {
             return Err(Error::conflict(format!("this node has {MAX_VOLUMES} volumes"), "remove some first"));
         }
+        if let Some(stack) = new.labels.get(anonymous::TRANSIENT_LABEL) {
+            anonymous::require_share(stack, table.volumes.values())?;
+        }
         let (created_ns, name) = (unix_ns(SystemTime::now()), new.name);
         let path = self.mountpoint(&name);
         let created = std::fs::create_dir_all(&path);
@@ -462,14 +465,14 @@ fn anonymous_name(container: &str, target: &str) -> String {
 }
 
 /// Marks the anonymous volumes among the mounts of a task's container, so that a later daemon can remove them without
-/// the container. `is_transient`: also if they have data.
-pub(crate) fn mark_for_task(container: &str, service: &str, is_transient: bool, mounts: &mut [v1::Mount]) {
+/// the container. `limited_stack`: the task's stack, if it has to spare the disk; its volumes then go with their data.
+pub(crate) fn mark_for_task(container: &str, service: &str, limited_stack: Option<&str>, mounts: &mut [v1::Mount]) {
     for mount in mounts.iter_mut().filter(|mount| mount.source == anonymous_name(container, &mount.target)) {
         let value = format!("{container} {}", mount.target);
         let labels = &mut mount.volume.get_or_insert_default().labels;
         labels.insert(TASK_MOUNT_LABEL.to_owned(), value);
         labels.insert(anonymous::SERVICE_LABEL.to_owned(), service.to_owned());
-        labels.extend(is_transient.then(|| (anonymous::TRANSIENT_LABEL.to_owned(), String::new())));
+        labels.extend(limited_stack.map(|stack| (anonymous::TRANSIENT_LABEL.to_owned(), stack.to_owned())));
     }
 }
 

@@ -153,13 +153,28 @@ async fn a_task_starts_on_older_data_only_after_a_restore() {
     assert_eq!(open(dir.path()).unwrap().find("data").unwrap().stamp.unwrap().generation, 6);
 }
 
+#[test]
+fn the_anonymous_volumes_of_a_stack_leave_room_for_others() {
+    let taken: Vec<_> = (0..MAX_VOLUMES / 5)
+        .map(|number| {
+            let mut mounts = all_mounts("c1", &v1::ContainerSpec::default(), [&format!("/{number}")]);
+            mark_for_task("c1", "db", Some("shop"), &mut mounts);
+            let NewVolume { name, labels, .. } = wanted(&mounts[0]);
+            Arc::new(LocalVolume { name, labels, ..LocalVolume::default() })
+        })
+        .collect();
+    assert!(anonymous::require_share("shop", taken[1..].iter()).is_ok());
+    assert!(anonymous::require_share("shop", taken.iter()).is_err());
+    assert!(anonymous::require_share("bank", taken.iter()).is_ok());
+}
+
 #[tokio::test]
 async fn an_anonymous_volume_with_data_outlives_its_task() {
     for (content, is_transient, left) in [("rows", false, 1), ("", false, 0), ("rows", true, 0)] {
         let dir = tempfile::tempdir().unwrap();
         let volumes = open(dir.path()).unwrap();
         let mut mounts = all_mounts("c1", &v1::ContainerSpec::default(), [&"/data".to_owned()]);
-        mark_for_task("c1", "db", is_transient, &mut mounts);
+        mark_for_task("c1", "db", is_transient.then_some("shop"), &mut mounts);
         volumes.create_for_task("c1", "db", mounts).await.unwrap();
         let record = volumes.list().remove(0);
         std::fs::write(volumes.mountpoint(&record.name).join("file"), content).unwrap();

@@ -16,7 +16,7 @@ use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MountPropagationFlags, OpenTreeFlags, UnmountFlags, fsconfig_create,
     fsconfig_set_string, fsmount, fsopen, mount_change, open_tree, unmount,
 };
-use rustix::process::{Resource, Rlimit, fchdir, pivot_root, setrlimit};
+use rustix::process::{Resource, Rlimit, fchdir, getrlimit, pivot_root, setrlimit};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 use skep_common::container::{NodeNamespaces, ulimit};
 use skep_tree::user::Identity;
@@ -501,13 +501,26 @@ fn protect_paths(root: &Root, masked: &[PathBuf], read_only: &[PathBuf]) -> Resu
     Ok(())
 }
 
+/// The kernel counts these for each user of the whole machine, and compares that with the limit of the process that wants
+/// more. With half of the limit, a token leaves the rest to the other processes of its user. `Nofile` also limits the
+/// descriptors that wait in sockets.
+const COUNTED_PER_USER: [Resource; 3] = [Resource::Sigpending, Resource::Msgqueue, Resource::Nofile];
+
 pub(super) fn set_limits(spec: &ContainerSpec) -> Result<(), Error> {
+    let shared = COUNTED_PER_USER.into_iter().filter(|_| spec.resources.token_stack.is_some());
+    let halves: Vec<_> = shared.filter_map(|resource| Some((resource, getrlimit(resource).maximum? / 2))).collect();
     for limit in &spec.process.ulimits {
         let Some(resource) = ulimit(&limit.name).and_then(resource) else { continue };
         let bound = |value: u64| (value != u64::MAX).then_some(value);
         let wanted = Rlimit { current: bound(limit.soft), maximum: bound(limit.hard) };
         let failed = |errno| Error::Container(format!("ulimit {}: {errno}", limit.name));
         setrlimit(resource, wanted).map_err(failed)?;
+    }
+    for (resource, half) in halves {
+        let Rlimit { current, maximum } = getrlimit(resource);
+        let [current, maximum] = [current, maximum].map(|value| Some(value.unwrap_or(half).min(half)));
+        let failed = |errno| Error::Container(format!("ulimit {resource:?}: {errno}"));
+        setrlimit(resource, Rlimit { current, maximum }).map_err(failed)?;
     }
     Ok(())
 }

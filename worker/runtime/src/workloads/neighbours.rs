@@ -23,9 +23,10 @@ pub(crate) struct SmallNeighbourTable {
     needed: usize,
 }
 
-/// The size at which the `own` shares of a stack take a third of a table, and `all` shares three quarters, at most.
+/// The smallest table for `all` shares of tokens, which have three quarters of it. The stack with the `own` shares among
+/// them may take only as many as it leaves free, so large stacks never take the room of a small one.
 pub(super) fn needed_entries(own: usize, all: usize) -> usize {
-    (own * SHARE * 3).max((all * SHARE * 4).div_ceil(3))
+    ((all + own) * SHARE * 4).div_ceil(3)
 }
 
 /// Checks the tables in `sysctls`, which is `/proc/sys/net`. One that is too small gets the size that the systemd unit
@@ -59,10 +60,12 @@ mod tests {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         for (before, own, all, is_admitted, after) in [
             ("1024", 2, 2, true, "65536"),
-            ("65536", 42, 96, true, "65536"),
-            ("65536", 43, 43, false, "65536"),
-            ("65536", 2, 97, false, "65536"),
-            ("100000", 43, 97, true, "100000"),
+            ("65536", 48, 48, true, "65536"),
+            ("65536", 49, 49, false, "65536"),
+            // Three stacks have taken all that they can.
+            ("65536", 13, 48 + 24 + 13, false, "65536"),
+            ("65536", 2, 48 + 24 + 12 + 2, true, "65536"),
+            ("100000", 49, 97, true, "100000"),
         ] {
             fs::write(&path, before).unwrap();
             let result = ensure_room(root.path(), needed_entries(own, all), 1 << 30);

@@ -122,6 +122,21 @@ async fn the_reservation_of_a_token_without_a_quota_takes_nothing_from_others() 
 }
 
 #[tokio::test]
+async fn a_token_gets_half_of_what_the_kernel_counts_for_each_user() -> Result<()> {
+    let Some(fixture) = small_node().await? else { return Ok(()) };
+    let mut limits = Vec::new();
+    for (id, stack) in [("plain", None), ("token", Some("shop".to_owned()))] {
+        let mut spec = fixture.shell(id, "ulimit -Hn; ulimit -Hi; ulimit -Hq");
+        spec.resources.token_stack = stack;
+        let output = fixture.run(&spec).await?.1;
+        limits.push(output.iter().map(|line| line.trim().parse()).collect::<Result<Vec<u64>, _>>()?);
+    }
+    assert_eq!(limits[0].len(), 3);
+    assert_eq!(Vec::from_iter(limits[0].iter().map(|limit| limit / 2)), limits[1]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn containers_of_an_earlier_version_get_a_ceiling_and_keep_their_own_limits() -> Result<()> {
     let Some(fixture) = small_node().await? else { return Ok(()) };
     let parent = &fixture.config.cgroup_parent;
