@@ -1,7 +1,8 @@
 //! Runs scripts of the simulator with real daemons and containers, and expects the output that the simulator gives.
 //!
 //! The times of a script are ignored: `create` and `deploy` wait for convergence, and `show services` waits for its
-//! output. Each image of a script is `whoami`, with the name of that image in a label of the container.
+//! output. Other tables name what only the simulator has, and are not compared. Each image of a script is `whoami`,
+//! with the name of that image in a label of the container.
 
 use std::fs;
 use std::path::Path;
@@ -30,7 +31,7 @@ impl Interpreter {
     fn step(&self, line: &str) -> Result<()> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let command = match words[..] {
-            ["nodes" | "run", _] | ["settle"] | ["show", "status"] => return Ok(()),
+            ["nodes" | "run", _] | ["settle"] | ["show", "status" | "tasks"] => return Ok(()),
             ["create", name, ref settings @ ..] => {
                 format!("service create --name {name} --container-label image=good:1 {} whoami", self.flags(settings)?)
             }
