@@ -8,7 +8,7 @@ use skep_state::{Difference, State};
 
 use super::records::{ActiveMove, active};
 use crate::nodes::is_lost;
-use crate::volumes;
+use crate::{orchestrate, volumes};
 
 /// The orders of a node. `None`: it has none.
 pub fn orders(state: &State, node_id: &NodeId) -> Option<MoveOrders> {
@@ -74,10 +74,13 @@ fn images(state: &State, running: &ActiveMove<'_>) -> Vec<ContainerSpec> {
     let mut users = running.users(state);
     // An adoption may be the repair of a service that is down, so only tasks that work make it wait.
     users.retain(|task| !running.record.adopt || (task.is_ready() && !is_lost(state, task)));
-    let services: BTreeSet<_> = users.into_iter().map(|task| task.service_id()).collect();
     let mut images = Vec::new();
-    for service in services.into_iter().filter_map(|id| state.service(id)) {
-        images.extend(skep_proto::image::all(service.spec().task().container()));
+    for spec in users.into_iter().flat_map(|task| orchestrate::next_specs(state, task)) {
+        for image in skep_proto::image::all(spec.container()) {
+            if !images.contains(&image) {
+                images.push(image);
+            }
+        }
     }
     images
 }
