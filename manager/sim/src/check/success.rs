@@ -52,8 +52,11 @@ fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Viola
     let update = service.update_status();
     let is_its_task =
         |it: &&TaskProcess| (update.started_ns..update.completed_ns).contains(&it.task().meta().created_ns);
-    // The update of a service without slots has nothing to prove.
-    let had_slot = |task: &Task| task.meta().created_ns < update.completed_ns && task.deregistered_version == 0;
+    // The update of a service without slots has nothing to prove. A task that had failed before it shows no slot.
+    let had_slot = |task: &Task| {
+        let had_ended = task.observed().is_terminal() && task.meta().updated_ns < update.started_ns;
+        task.meta().created_ns < update.completed_ns && task.deregistered_version == 0 && !had_ended
+    };
     if update.state() == UpdateState::Completed
         && view.wanted(service) > 0
         && view.state.tasks_of_service(service.id()).any(|task| had_slot(task))
