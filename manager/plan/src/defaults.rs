@@ -19,8 +19,8 @@ pub const MONITOR: Duration = Duration::from_secs(5);
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of tasks on a node: each has a port on the gateway bridge, and a bridge has at most 1,023 ports.
 pub(crate) const TASKS_PER_NODE: u32 = 1000;
-/// The most placement preferences of a token's service, and of the services that share a new volume. The scheduler keeps
-/// a table for each.
+/// The most placement preferences of a token's service, and of the services that share a new volume. The scheduler
+/// keeps a table for each.
 pub(crate) const MAX_PREFERENCES: usize = 8;
 /// VXLAN port.
 const DATA_PATH_PORT: u32 = 4789;

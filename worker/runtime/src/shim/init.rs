@@ -501,9 +501,9 @@ fn protect_paths(root: &Root, masked: &[PathBuf], read_only: &[PathBuf]) -> Resu
     Ok(())
 }
 
-/// The kernel counts these for each user of the whole machine, and compares that with the limit of the process that wants
-/// more. With half of the limit, a token leaves the rest to the other processes of its user. `Nofile` also limits the
-/// descriptors that wait in sockets.
+/// The kernel counts these for each user of the whole machine, and compares that with the limit of the process that
+/// wants more. With half of the limit, a token leaves the rest to the other processes of its user. `Nofile` also limits
+/// the descriptors that wait in sockets.
 const COUNTED_PER_USER: [Resource; 3] = [Resource::Sigpending, Resource::Msgqueue, Resource::Nofile];
 
 pub(super) fn set_limits(spec: &ContainerSpec) -> Result<(), Error> {

@@ -23,8 +23,8 @@ pub(crate) struct SmallNeighbourTable {
     needed: usize,
 }
 
-/// The smallest table for `all` shares of tokens, which have three quarters of it. The stack with the `own` shares among
-/// them may take only as many as it leaves free, so large stacks never take the room of a small one.
+/// The smallest table for `all` shares of tokens, which have three quarters of it. The stack with the `own` shares
+/// among them may take only as many as it leaves free, so large stacks never take the room of a small one.
 pub(super) fn needed_entries(own: usize, all: usize) -> usize {
     ((all + own) * SHARE * 4).div_ceil(3)
 }
