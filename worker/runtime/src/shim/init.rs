@@ -509,18 +509,18 @@ const COUNTED_PER_USER: [Resource; 3] = [Resource::Sigpending, Resource::Msgqueu
 pub(super) fn set_limits(spec: &ContainerSpec) -> Result<(), Error> {
     let shared = COUNTED_PER_USER.into_iter().filter(|_| spec.resources.token_stack.is_some());
     let halves: Vec<_> = shared.filter_map(|resource| Some((resource, getrlimit(resource).maximum? / 2))).collect();
-    for limit in &spec.process.ulimits {
-        let Some(resource) = ulimit(&limit.name).and_then(resource) else { continue };
-        let bound = |value: u64| (value != u64::MAX).then_some(value);
-        let wanted = Rlimit { current: bound(limit.soft), maximum: bound(limit.hard) };
-        let failed = |errno| Error::Container(format!("ulimit {}: {errno}", limit.name));
-        setrlimit(resource, wanted).map_err(failed)?;
-    }
-    for (resource, half) in halves {
-        let Rlimit { current, maximum } = getrlimit(resource);
-        let [current, maximum] = [current, maximum].map(|value| Some(value.unwrap_or(half).min(half)));
-        let failed = |errno| Error::Container(format!("ulimit {resource:?}: {errno}"));
-        setrlimit(resource, Rlimit { current, maximum }).map_err(failed)?;
+    let inherited = halves.iter().map(|(resource, _)| (*resource, getrlimit(*resource)));
+    let given = spec.process.ulimits.iter().filter_map(|limit| {
+        let [current, maximum] = [limit.soft, limit.hard].map(|value| (value != u64::MAX).then_some(value));
+        Some((ulimit(&limit.name).and_then(resource)?, Rlimit { current, maximum }))
+    });
+    for (resource, Rlimit { current, maximum }) in inherited.chain(given) {
+        let half = halves.iter().find(|(halved, _)| *halved == resource).map(|(_, half)| *half);
+        let [current, maximum] = [current, maximum].map(|value| value.into_iter().chain(half).min());
+        setrlimit(resource, Rlimit { current, maximum }).map_err(|errno| {
+            let name = format!("{resource:?}").to_lowercase();
+            Error::Container(format!("ulimit {name}: {errno}"))
+        })?;
     }
     Ok(())
 }

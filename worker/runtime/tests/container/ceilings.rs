@@ -127,6 +127,8 @@ async fn a_token_gets_half_of_what_the_kernel_counts_for_each_user() -> Result<(
     let mut limits = Vec::new();
     for (id, stack) in [("plain", None), ("token", Some("shop".to_owned()))] {
         let mut spec = fixture.shell(id, "ulimit -Hn; ulimit -Hi; ulimit -Hq");
+        let unlimited = skep_runtime::Ulimit { name: "nofile".into(), soft: u64::MAX, hard: u64::MAX };
+        spec.process.ulimits.extend(stack.is_some().then_some(unlimited));
         spec.resources.token_stack = stack;
         let output = fixture.run(&spec).await?.1;
         limits.push(output.iter().map(|line| line.trim().parse()).collect::<Result<Vec<u64>, _>>()?);
