@@ -18,6 +18,7 @@ const MAY_USE: &[&str] = &[
     "rangemap",
     "serde",
     "serde_json",
+    "shlex",
     "thiserror",
     "x509-parser",
     "zstd",

@@ -15,7 +15,7 @@ const SLACK: usize = 250;
 
 /// The actions that add entries. Those that the log has already are skipped.
 ///
-/// A full log loses the oldest entries of its largest group, see [`groups`]. So a flood of requests displaces its own
+/// A full log loses the oldest entries of its largest group, see `groups`. So a flood of requests displaces its own
 /// entries, and not those of other callers or of the change that it is meant to hide.
 pub fn append(state: &State, entries: Vec<AuditEntry>) -> Vec<Action> {
     let puts: Vec<Action> = entries.into_iter().filter_map(|entry| put(state, entry)).collect();

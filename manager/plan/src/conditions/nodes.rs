@@ -352,12 +352,15 @@ fn add_fault(
             let message = format!("volume {} on {} is not backed up: {}", backup.volume, node.name(), backup.error);
             let found = Finding::new(&subjects::volume(state, &backup.volume), ConditionKind::BackupFailed, message);
             let command = format!("skep volume backup {} --node {}", backup.volume, node.name());
-            let hint = match state.volume(VolumeId::new(&backup.volume)).filter(|used| used.node_id != node.id) {
-                Some(used) => format!(
+            let hint = match state.volume(VolumeId::new(&backup.volume)) {
+                Some(used) if used.node_id != node.id => format!(
                     "services use the volume on {}; to end the backups of this copy: {command} --no-schedule",
                     used.hostname
                 ),
-                None => command,
+                used => match used.and_then(|volume| crate::volumes::arguments_to_resume(&volume)) {
+                    Some(arguments) => format!("{command} {arguments}"),
+                    None => command,
+                },
             };
             (found.hint(hint), None)
         }

@@ -4,7 +4,7 @@
 //! the node, so the word of a worker must not make another node run it. A plan is confirmed if it comes from a service,
 //! from a manager, or from a request that has passed a manager. Any other one arrives with a label that suspends it.
 
-use skep_common::labels::{BACKUP_SUSPENDED, BackupPlan, Labels};
+use skep_common::labels::{BACKUP_SUSPENDED, BACKUP_TARGET, BackupPlan, Labels};
 use skep_proto::formats::VOLUME_CHECKS;
 use skep_proto::id::VolumeId;
 use skep_proto::v1::{Action, BackupPlanRequest, Role, Volume, VolumeFacts};
@@ -23,6 +23,18 @@ pub fn note_plan(state: &State, request: &BackupPlanRequest) -> Option<Action> {
         next.requested_backup_labels.clone_from(&request.labels);
     }
     Some(Action::put(next))
+}
+
+/// The arguments of `skep volume backup` that set a suspended plan again, with all its options. `None`: the plan is not
+/// suspended, or it has characters that a user could not check.
+pub(crate) fn arguments_to_resume(volume: &Volume) -> Option<String> {
+    let plan = Some(&volume.backup_labels).filter(|plan| plan.contains_key(BACKUP_SUSPENDED.name))?;
+    let flags = ["schedule", "time-zone", "keep", "before", "after", "container", "env-file"];
+    let given = flags.into_iter().filter_map(|flag| Some((flag, plan.get(&format!("skep.backup.{flag}"))?)));
+    let quote =
+        |value: &str| shlex::try_quote(value).ok().map(String::from).filter(|it| !it.contains(char::is_control));
+    let flags: Option<String> = given.map(|(flag, value)| Some(format!("--{flag}={} ", quote(value)?))).collect();
+    Some(format!("{}-- {}", flags?, quote(plan.get(BACKUP_TARGET.name)?)?))
 }
 
 /// Orders the plan for a new node. Once a node has applied it, changes that users make there count.

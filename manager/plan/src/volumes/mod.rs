@@ -45,6 +45,7 @@ use skep_common::template;
 use skep_proto::v1::{MountType, Task, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
+pub(crate) use backups::arguments_to_resume;
 pub use backups::note_plan;
 pub use binding::is_of_global;
 pub(crate) use binding::{Reach, follows_data, has_numbered_volumes, reads_node_files};

@@ -97,6 +97,43 @@ fn volumes_are_backed_up_and_restored() -> Result<()> {
 }
 
 #[test]
+fn a_schedule_follows_its_volume_if_a_manager_has_seen_it() -> Result<()> {
+    let cluster = Cluster::up("backup-follows", 3, 1)?;
+    let skep = |node: &str, line: &str| cluster.skep(node, &line.split(' ').collect::<Vec<_>>());
+    let temp = tempfile::tempdir()?;
+    let path = |name: &str| temp.path().join(name).display().to_string();
+    let (target, env) = (path("repository"), path("backup.env"));
+    fs::write(&env, "RESTIC_PASSWORD=password\n")?;
+    let labels_on = |node: &str, expected: &str| {
+        eventually("the plan on the volume's node", || {
+            let labels = skep(node, "volume inspect --format {{.Labels}} data")?;
+            ensure!(labels.contains(expected), "{labels}");
+            Ok(labels)
+        })
+    };
+    skep("n1", "service create --name db --constraint node.role==worker --mount source=data,target=/data whoami")?;
+    let first = cluster.wait_for_tasks("n1", "db", 1)?.into_values().next().unwrap_or_default();
+    let second = if first == "n2" { "n3" } else { "n2" };
+    let schedule = ["volume", "backup", "data", &target, "--env-file", &env, "--schedule", "0 3 * * *"];
+
+    cluster.skep("n1", &[&schedule[..], &["--keep", "2", "--node", &first]].concat())?;
+    skep("n1", &format!("volume move data {second}"))?;
+    ensure!(!labels_on(second, "keep:2")?.contains("suspended"));
+
+    cluster.skep(second, &[&schedule[..], &["--keep", "3"]].concat())?;
+    skep("n1", &format!("volume move data {first}"))?;
+    labels_on(&first, "suspended")?;
+    let advice = eventually("the command that resumes the plan", || {
+        let status = String::from_utf8(cluster.lab.skep("n1", &["status"])?.stdout)?;
+        let line = status.lines().find(|line| line.contains("--schedule=")).map(str::to_owned);
+        line.ok_or_else(|| anyhow::anyhow!("{status}"))
+    })?;
+    ensure!(cluster.lab.exec("n1", "sh")?.args(["-c", &advice]).status()?.success());
+    ensure!(!labels_on(&first, "keep:3")?.contains("suspended"));
+    cluster.down()
+}
+
+#[test]
 fn a_killed_daemon_and_a_pipe_leave_nothing_behind() -> Result<()> {
     let cluster = Cluster::up("backup-killed", 1, 1)?;
     cluster.load_shell("n1")?;
