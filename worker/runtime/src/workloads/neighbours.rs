@@ -23,8 +23,8 @@ pub(crate) struct SmallNeighbourTable {
     needed: usize,
 }
 
-/// The smallest table for `all` shares of tokens, which have three quarters of it. The stack with the `own` shares
-/// among them may take only as many as it leaves free, so large stacks never take the room of a small one.
+/// The smallest table that admits a stack with `own` shares, when all tokens together have `all` shares. Tokens get
+/// three quarters of the table, and a stack must leave as many of these entries free as it uses.
 pub(super) fn needed_entries(own: usize, all: usize) -> usize {
     ((all + own) * SHARE * 4).div_ceil(3)
 }
