@@ -12,6 +12,7 @@ use super::apply::{self, Goal, runs_once};
 use super::batch::{StepBatch, Stop};
 use super::content;
 use crate::nodes::is_lost;
+use crate::orchestrate::unplaced::unplaced_tasks;
 
 /// The job for whose run the change of a service waits. `started`: when the deployment began.
 pub(super) fn before_change(
@@ -49,11 +50,18 @@ fn dependencies(state: &State, goal: Goal<'_>, job: &str) -> BTreeSet<String> {
     found
 }
 
-/// Describes the runs that began before a deployment, and have failed during it. Their own deployment has ended, and
-/// can't say so.
+/// Describes the runs that began before a deployment, and have failed or lost their node. Their own deployment has
+/// ended, and can't say so.
 pub(super) fn failed_runs(state: &State, stack: &str, started: UnixTime) -> Vec<String> {
     let earlier = of_stack(state, stack).filter(|job| job.spec_ns < started.as_ns());
     let notes = earlier.filter_map(|job| {
+        if let Some(task) = is_half_done(state, job).then(|| unplaced_tasks(state, job).pop()).flatten() {
+            return Some(format!(
+                "the earlier run of job {} is unfinished, and has no node: {}",
+                job.name(),
+                task.error
+            ));
+        }
         let failed =
             state.failed_tasks(job.id()).find(|task| job.is_in_run(task) && task.meta().updated_at() > started)?;
         Some(format!("the earlier run of job {} has failed: {}", job.name(), failed.status().error))
@@ -71,19 +79,21 @@ pub(super) fn before_removals(state: &State, goal: Goal<'_>) -> Option<Arc<Servi
     services.find_map(|service| running(state, goal.stack, &service.name))
 }
 
-/// The job with this name, if it runs. A run that has failed a deployment, for example by its timeout, does not count.
+/// The job with this name, if it runs. A run does not count if it has failed a deployment, for example by its timeout,
+/// or if it would fail one because it has no node.
 pub(super) fn running(state: &State, stack: &str, name: &str) -> Option<Arc<Service>> {
     let job = content::service(state, name).filter(|service| runs_once(service.spec()))?;
     let stack = state.stack(StackId::new(stack)).unwrap_or_default();
     let has_failed = stack.deployments.iter().any(|it| it.failed_service == name && it.ended_ns >= job.spec_ns);
+    (!has_failed && is_half_done(state, &job) && unplaced_tasks(state, &job).is_empty()).then_some(job)
+}
+
+fn is_half_done(state: &State, job: &Service) -> bool {
     let tasks = || state.tasks_of_service(job.id()).filter(|task| job.is_in_run(task));
     // A task that has lost its node has left half of its work to a successor, which may not run yet.
     let has_begun =
         |task: &Task| task.node_id().is_some() && matches!(task.observed(), TaskState::Running | TaskState::Shutdown);
-    let is_running = !has_failed
-        && tasks().any(|task| task.in_service() && !task.observed().is_terminal())
-        && tasks().any(|task| has_begun(task));
-    is_running.then_some(job)
+    tasks().any(|task| task.in_service() && !task.observed().is_terminal()) && tasks().any(|task| has_begun(task))
 }
 
 /// Keeps the former jobs that are between two attempts from starting another one. They may never succeed.
