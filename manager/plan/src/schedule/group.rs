@@ -11,6 +11,7 @@ use skep_state::State;
 
 use crate::allocate::{Pools, host_ports};
 use crate::constraint::Class;
+use crate::rollout::Rollout;
 
 /// Pending tasks with the same requirements.
 #[derive(Clone)]
@@ -167,18 +168,31 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
 }
 
 /// The placement for a task whose slot a rollout has not reached. All others have the current one of their service.
+///
+/// That is the placement of its own specification, unless a completed update has changed it without replacing the task.
 fn former_placement(view: &State, task: &Task) -> Option<Placement> {
     let service = task.replaces.as_ref().and_then(|_| view.service(task.service_id()))?;
     let keeps_spec = task.spec_version != service.spec_version && task.meta().created_ns > service.spec_ns;
-    service.former_placements.first().filter(|_| keeps_spec).cloned()
+    let (oldest, own) = (service.former_placements.first().filter(|_| keeps_spec)?, view.spec_of(task)?);
+    let mut since = service.former_placements.iter().chain([service.spec().task().placement()]);
+    Some(since.find(|it| *it == own.placement()).unwrap_or(oldest).clone())
 }
 
 /// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other
 /// one.
 pub(super) fn next_task(view: &State, service: &Service, slot: u64) -> Task {
-    // A rollout with another placement may wait for the very move that is being checked.
-    let may_await_move = crate::volumes::follows_data(service.spec()) && !service.former_placements.is_empty();
-    let kept = crate::orchestrate::kept_task(view, service, slot).filter(|_| !may_await_move);
+    task_like(crate::orchestrate::kept_task(view, service, slot), service, slot)
+}
+
+/// Like [`next_task`], but a rollout that waits for the move of the slot's data has continued.
+pub(super) fn next_task_after_move(view: &State, service: &Service, slot: u64) -> Task {
+    match crate::volumes::follows_data(service.spec()) && Rollout::of(service) != Rollout::Paused {
+        true => task_like(None, service, slot),
+        false => next_task(view, service, slot),
+    }
+}
+
+fn task_like(kept: Option<&Task>, service: &Service, slot: u64) -> Task {
     Task {
         service_id: service.id.clone(),
         meta: Some(Meta { created_ns: i64::MAX, ..Meta::default() }),

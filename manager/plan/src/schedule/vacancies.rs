@@ -7,7 +7,7 @@ use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::{NetworkAttachmentConfig, Node, PortConfig, Resources, Service, Task};
 use skep_state::State;
 
-use super::group::{Group, group_of, next_task};
+use super::group::{Group, group_of, next_task, next_task_after_move};
 use super::table::{Booking, Bookings, NodeTable, fits_without};
 use super::{data, explain};
 use crate::allocate::{networks_of, shortage};
@@ -35,14 +35,25 @@ impl<'v> Vacancies<'v> {
         Self { view, table: booked_table(view, own) }
     }
 
-    /// Takes room for the next tasks of these slots on one node: the allowed one with the fewest tasks.
+    /// Takes room for the next tasks of these slots on one node: the allowed one with the fewest tasks. A node on which
+    /// a blocked rollout continues comes first. On another one, the slots go on with the specifications that they have.
     pub(crate) fn take(
         &mut self,
         slots: &[(&Service, u64)],
         is_allowed: impl Fn(&Node) -> bool,
     ) -> Result<Arc<Node>, NoVacancy> {
+        self.take_for(slots, next_task_after_move, &is_allowed)
+            .or_else(|none| self.take_for(slots, next_task, &is_allowed).map_err(|_| none))
+    }
+
+    fn take_for(
+        &mut self,
+        slots: &[(&Service, u64)],
+        next: fn(&State, &Service, u64) -> Task,
+        is_allowed: &dyn Fn(&Node) -> bool,
+    ) -> Result<Arc<Node>, NoVacancy> {
         let view = self.view;
-        let tasks: Vec<Task> = slots.iter().map(|(service, slot)| next_task(view, service, *slot)).collect();
+        let tasks: Vec<Task> = slots.iter().map(|(service, slot)| next(view, service, *slot)).collect();
         let mut groups: Vec<Group<'_>> = tasks.iter().filter_map(|task| group_for(view, task)).collect();
         let mut total = Resources::default();
         for group in &groups {
