@@ -1,5 +1,5 @@
 //! Checks that no files of the planner import each other in a circle. An import counts for the file that defines the
-//! item. Re-exports, tests, calls of methods and paths outside of `use` lines do not count.
+//! item. So does a path in the code. Re-exports, tests and calls of methods do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::world::World;
 const FOLDER: &str = "manager/plan/src/";
 
 type ItemPath = Vec<String>;
-/// The paths in the `use` lines of each module, and whether each is a re-export.
+/// The paths in each module, and whether each is a re-export.
 type Imports = BTreeMap<ItemPath, Vec<(ItemPath, bool)>>;
 
 pub(super) fn check(world: &World) -> Vec<String> {
@@ -45,7 +45,18 @@ fn imports(code: &str) -> Vec<(ItemPath, bool)> {
             }
         }
     }
-    paths
+    let product = code.split("#[cfg(test)]").next().unwrap_or_default();
+    let statements = product.split(';').filter(|statement| !statement.split_whitespace().any(|word| word == "use"));
+    let words = statements.flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && !matches!(c, '_' | ':')));
+    let mut inline = Vec::new();
+    for (first, rest) in words.filter_map(|word| word.split_once("::")) {
+        let imported =
+            paths.iter().map(|(path, _): &(ItemPath, _)| path).find(|it| it.last().is_some_and(|it| it == first));
+        let mut path = imported.cloned().unwrap_or_else(|| vec![first.to_owned()]);
+        path.extend(rest.split("::").map(str::to_owned));
+        inline.push((path, false));
+    }
+    [paths, inline].concat()
 }
 
 /// The module that defines what `path` names in `module`. For items of other crates, that is `module`.
@@ -75,7 +86,7 @@ mod tests {
 
     #[test]
     fn a_circle_is_found_through_a_re_export() {
-        for (text, errors) in [("\nuse crate::{A, B};", 2), ("\nuse std::fmt;", 0)] {
+        for (text, errors) in [("\nuse crate::{A, B};", 2), ("\nfn f(a: crate::A) {}", 2), ("\nuse std::fmt;", 0)] {
             let files = [
                 ("manager/plan/src/lib.rs", "\npub use a::A;"),
                 ("manager/plan/src/a.rs", "\nuse super::b::C;"),

@@ -75,7 +75,7 @@ fn images(state: &State, running: &ActiveMove<'_>) -> Vec<ContainerSpec> {
     // An adoption may be the repair of a service that is down, so only tasks that work make it wait.
     users.retain(|task| !running.record.adopt || (task.is_ready() && !is_lost(state, task)));
     let mut images = Vec::new();
-    for spec in users.into_iter().flat_map(|task| orchestrate::next_specs(state, task)) {
+    for spec in users.into_iter().flat_map(|task| orchestrate::target::next_specs(state, task)) {
         for image in skep_proto::image::all(spec.container()) {
             if !images.contains(&image) {
                 images.push(image);

@@ -36,7 +36,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_proto::id::OwnedServiceId;
-use skep_proto::v1::{Service, Task, TaskSpec, service_spec::Mode};
+use skep_proto::v1::{Service, service_spec::Mode};
 use skep_state::State;
 
 use crate::facts::hindrance;
@@ -85,25 +85,6 @@ pub(crate) fn run(draft: &mut Draft<'_>, memory: &mut Orchestrator, ids: &mut Id
         }
     }
     memory.timers.earliest().into_iter().for_each(|at| draft.wake_at(at));
-}
-
-/// The task whose specification the next one in its slot gets, because a rollout has halted before that slot.
-pub(crate) fn kept_task<'a>(view: &'a State, service: &Service, slot: u64) -> Option<&'a Task> {
-    let tasks: Vec<&Arc<Task>> = view.tasks_of_slot(service.id(), slot).collect();
-    let slot = slots::group(&tasks).into_values().next()?;
-    let task = slot.current.or(slot.last())?;
-    (Rollout::of(service) != Rollout::Running && step::keeps_spec(&Target::new(view, service), task)).then_some(task)
-}
-
-/// The specifications that the slot of a task may get when that task is dismissed. A rollout that runs can halt until
-/// then, or reach the slot.
-pub(crate) fn next_specs(view: &State, task: &Task) -> Vec<Arc<TaskSpec>> {
-    let Some(service) = view.service(task.service_id()) else { return Vec::new() };
-    if let Some(kept) = kept_task(view, &service, task.slot) {
-        return Vec::from_iter(view.spec_of(kept));
-    }
-    let own = view.spec_of(task).filter(|_| step::keeps_spec(&Target::new(view, &service), task));
-    own.into_iter().chain([Arc::new(service.spec().task().clone())]).collect()
 }
 
 /// Returns whether the service is steady.

@@ -9,7 +9,6 @@ use super::effects;
 use super::intent::is_unsuitable;
 use super::settle::EVICTED;
 use super::slots::{Slot, SlotState, Slots, is_tied};
-use super::step::keeps_spec;
 use super::target::Target;
 use crate::constraint::{Class, spread_value};
 use crate::nodes::node_state;
@@ -43,7 +42,7 @@ pub(super) fn to_replicas(draft: &mut Draft<'_>, target: &Target<'_>, replicas: 
     }
     // Another number would get the specification that the rollout has not brought to these slots.
     let is_kept =
-        |slot: &Slot<'_>| slot.last().is_some_and(|last| keeps_spec(target, last)) && !has_numbered_volumes(service);
+        |slot: &Slot<'_>| slot.last().is_some_and(|last| target.keeps_spec(last)) && !has_numbered_volumes(service);
     let kept = vacant.values().filter(|slot| is_kept(slot)).map(|slot| slot.key);
     let is_free = |key: &SlotKey<'_>| !slots.contains_key(key) && !vacant.get(key).is_some_and(is_kept);
     let free = kept.chain((1..).map(SlotKey::Number).filter(is_free));

@@ -2,7 +2,7 @@
 //! only when its successor has a node, its addresses and the image.
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, ServiceSpec, Task, UpdateOrder, Wait};
+use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, Task, UpdateOrder, Wait};
 
 use super::budget::{SlotBudget, failure, is_available};
 use super::effects::NewTask;
@@ -11,7 +11,6 @@ use super::restart;
 use super::settle::{EVICTED, OUTDATED};
 use super::slots::{Slot, SlotState};
 use super::target::Target;
-use crate::access::revoked;
 use crate::allocate::host_ports;
 use crate::images::requests::is_prepared;
 use crate::nodes::{is_silent, node_state};
@@ -68,7 +67,7 @@ pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBu
 /// The step of a slot without a task in service.
 fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> SlotStep<'a> {
     let last = slot.last();
-    let like = last.filter(|last| keeps_spec(target, last));
+    let like = last.filter(|last| target.keeps_spec(last));
     match slot.state {
         SlotState::Empty => SlotStep::Create(NewTask { like, ..NewTask::default() }),
         SlotState::Restart { not_before } => {
@@ -87,21 +86,9 @@ fn fill<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget) -> Sl
     }
 }
 
-/// Whether the task after this one gets its specification, because the rollout has not reached the slot.
-pub(super) fn keeps_spec(target: &Target<'_>, task: &Task) -> bool {
-    let Target { state, service, .. } = *target;
-    (Rollout::of(service) != Rollout::Done || task.is_ready())
-        && (task.in_service() || task.meta().updated_ns > service.spec_ns)
-        && (target.is_outdated(task) || target.is_displaced(task))
-        && state.spec_of(task).is_some_and(|own| {
-            let spec = ServiceSpec { task: Some(own.as_ref().clone()), ..service.spec().clone() };
-            state.check_references(service.id(), &own).is_ok() && revoked::check(state, &spec).is_ok()
-        })
-}
-
 /// The successor that an intent asks for.
 fn successor<'a>(target: &Target<'_>, old: &'a Task, intent: Intent) -> NewTask<'a> {
-    let like = Some(old).filter(|old| intent.cause != ReplacementCause::Update && keeps_spec(target, old));
+    let like = Some(old).filter(|old| intent.cause != ReplacementCause::Update && target.keeps_spec(old));
     NewTask { intent: Some(intent), like, not_before: None }
 }
 

@@ -8,10 +8,12 @@ use skep_proto::id::{NetworkId, OwnedNetworkId};
 use skep_proto::v1::{Service, ServiceSpec, Task, TaskSpec, TaskState};
 use skep_state::State;
 
+use crate::access::revoked;
 use crate::allocate::{host_ports, networks_of, uses_ingress};
 use crate::constraint::Class;
 use crate::orchestrate::canonical::{needs_new_task, replaces_tasks};
 use crate::orchestrate::slots::{self, Slot};
+use crate::rollout::Rollout;
 use crate::round::draft::PROVISIONAL;
 
 /// The specification that tasks of a service should have.
@@ -77,6 +79,37 @@ impl<'a> Target<'a> {
                     && (!self.state.has_successors() || former.any(|it| Class::of(it).check(&node).is_ok()))
             })
     }
+
+    /// Whether the task after this one gets its specification, because the rollout has not reached the slot.
+    pub(super) fn keeps_spec(&self, task: &Task) -> bool {
+        let Self { state, service, .. } = *self;
+        (Rollout::of(service) != Rollout::Done || task.is_ready())
+            && (task.in_service() || task.meta().updated_ns > service.spec_ns)
+            && (self.is_outdated(task) || self.is_displaced(task))
+            && state.spec_of(task).is_some_and(|own| {
+                let spec = ServiceSpec { task: Some(own.as_ref().clone()), ..service.spec().clone() };
+                state.check_references(service.id(), &own).is_ok() && revoked::check(state, &spec).is_ok()
+            })
+    }
+}
+
+/// The task whose specification the next one in its slot gets, because a rollout has halted before that slot.
+pub(crate) fn kept_task<'a>(view: &'a State, service: &Service, slot: u64) -> Option<&'a Task> {
+    let tasks: Vec<&Arc<Task>> = view.tasks_of_slot(service.id(), slot).collect();
+    let slot = slots::group(&tasks).into_values().next()?;
+    let task = slot.current.or(slot.last())?;
+    (Rollout::of(service) != Rollout::Running && Target::new(view, service).keeps_spec(task)).then_some(task)
+}
+
+/// The specifications that the slot of a task may get when that task is dismissed. A rollout that runs can halt until
+/// then, or reach the slot.
+pub(crate) fn next_specs(view: &State, task: &Task) -> Vec<Arc<TaskSpec>> {
+    let Some(service) = view.service(task.service_id()) else { return Vec::new() };
+    if let Some(kept) = kept_task(view, &service, task.slot) {
+        return Vec::from_iter(view.spec_of(kept));
+    }
+    let own = view.spec_of(task).filter(|_| Target::new(view, &service).keeps_spec(task));
+    own.into_iter().chain([Arc::new(service.spec().task().clone())]).collect()
 }
 
 /// Whether a task has the host ports of its service and addresses on these networks. It must not be on an ingress

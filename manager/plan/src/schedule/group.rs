@@ -11,6 +11,7 @@ use skep_state::State;
 
 use crate::allocate::{Pools, host_ports};
 use crate::constraint::Class;
+use crate::orchestrate::target::kept_task;
 use crate::rollout::Rollout;
 
 /// Pending tasks with the same requirements.
@@ -181,7 +182,7 @@ fn former_placement(view: &State, task: &Task) -> Option<Placement> {
 /// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other
 /// one.
 pub(super) fn next_task(view: &State, service: &Service, slot: u64) -> Task {
-    task_like(crate::orchestrate::kept_task(view, service, slot), service, slot)
+    task_like(kept_task(view, service, slot), service, slot)
 }
 
 /// Like [`next_task`], but a rollout that waits for the move of the slot's data has continued.

@@ -11,7 +11,7 @@ use super::group::{Group, group_of, next_task, next_task_after_move};
 use super::table::{Booking, Bookings, NodeTable, fits_without};
 use super::{data, explain};
 use crate::allocate::{networks_of, shortage};
-use crate::moves;
+use crate::moves::arrivals;
 use crate::volumes::{Mounters, Site};
 
 /// The room that nodes have left, after the tasks that were given a node so far.
@@ -101,7 +101,7 @@ pub(super) fn booked_table(view: &State, except: &[(&Service, u64)]) -> NodeTabl
 /// it would keep the target's own tasks from restarting.
 pub(super) fn bookings_of_moves(view: &State, except: &[(&Service, u64)]) -> Bookings {
     let mut bookings = Bookings::new();
-    for (task, target) in moves::arrivals(view) {
+    for (task, target) in arrivals(view) {
         if !is_in_slots(&task, except)
             && let Some(group) = group_of(view, &task)
             && let Some(booking) = Booking::of(&group)
