@@ -21,6 +21,8 @@ pub(crate) struct Target<'a> {
     pub(super) state: &'a State,
     pub(super) service: &'a Service,
     pub(super) class: Class,
+    /// The placement may have changed since all tasks were current. If not, no node has to be read.
+    has_other_placement: bool,
     /// Ids of networks to which each task has to be attached.
     networks: Vec<OwnedNetworkId>,
     /// Id of the ingress network, if the service publishes no port there.
@@ -43,6 +45,7 @@ impl<'a> Target<'a> {
             state,
             service,
             class: Class::of(spec.task().placement()),
+            has_other_placement: !service.former_placements.is_empty() || !state.has_successors(),
             networks,
             unused_ingress,
             versions: RefCell::default(),
@@ -73,6 +76,7 @@ impl<'a> Target<'a> {
     pub(super) fn is_displaced(&self, task: &Task) -> bool {
         let is_candidate = task.spec_version != self.service.spec_version && task.slot != 0 && !task.job;
         is_candidate
+            && self.has_other_placement
             && self.state.node_of(task).is_some_and(|node| {
                 let mut former = self.service.former_placements.iter();
                 self.class.check(&node).is_err()
