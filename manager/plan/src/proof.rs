@@ -10,7 +10,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{FailureAction, Node, NodeState, Service, Task, TaskChange, TaskState, TaskStatus};
 use skep_state::State;
 
-use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_silent, node_state};
+use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_lost, is_silent, node_state};
 use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
 
@@ -82,6 +82,11 @@ pub fn is_proven(task: &Task) -> bool {
 /// Whether a task does its work now.
 pub(crate) fn serves(task: &Task) -> bool {
     task.is_ready() && !(task.has_closed_ports() && task.replaces().needs_ports && !task.proven)
+}
+
+/// Whether the stop of a task would take a replica away. Unlike [`serves`], this doubts the last report of a lost node.
+pub(crate) fn is_available(state: &State, task: &Task) -> bool {
+    task.is_ready() && !is_lost(state, task)
 }
 
 /// Whether a task runs, and is ready or has become unhealthy since.

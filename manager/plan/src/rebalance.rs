@@ -16,6 +16,7 @@ use skep_proto::v1::{Action, Node, Relocation, Service, ServiceRelocations, Task
 use skep_state::State;
 
 use crate::defaults;
+use crate::orchestrate::slots::is_live;
 use crate::orchestrate::target::is_current;
 use crate::rollout::Rollout;
 use crate::round::dirty::{DirtyObjects, affects_tasks};
@@ -127,7 +128,7 @@ fn relocatable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a 
         Rollout::Blocked | Rollout::Paused => return Err(Obstacle::UpdatePaused),
         Rollout::Done => {}
     }
-    let in_service = |task: &&Arc<Task>| task.in_service() && !task.observed().is_terminal();
+    let in_service = |task: &&Arc<Task>| is_live(task);
     let tasks: Vec<&Arc<Task>> = state.tasks_of_service(service.id()).filter(in_service).collect();
     if tasks.iter().any(|task| !task.host_ports.is_empty()) {
         return Err(Obstacle::HostPorts);
@@ -186,9 +187,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) -> Option<Uni
     if service.spec_version == PROVISIONAL {
         return None;
     }
-    let remains = |id: &String| {
-        view.task(TaskId::new(id)).is_some_and(|task| task.in_service() && !task.observed().is_terminal())
-    };
+    let remains = |id: &String| view.task(TaskId::new(id)).is_some_and(|task| is_live(&task));
     let mut next = service.clone();
     next.relocating.retain(remains);
     let is_next_step = next.relocating.is_empty() && is_complete(view, service);

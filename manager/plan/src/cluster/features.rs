@@ -3,9 +3,9 @@
 use skep_state::State;
 
 /// The version that adds quotas, and the confinement of the stacks of tokens.
-pub const ISOLATION: u32 = 6;
+pub(crate) const ISOLATION: u32 = 6;
 
 /// Whether all managers know the fields of [`ISOLATION`].
-pub fn has_isolation(state: &State) -> bool {
+pub(crate) fn has_isolation(state: &State) -> bool {
     state.cluster().is_some_and(|cluster| cluster.wire_version >= ISOLATION)
 }

@@ -7,7 +7,7 @@
 use skep_proto::formats;
 use skep_proto::v1::{Cluster, Service};
 
-pub use super::features::{ISOLATION, has_isolation};
+use super::features::ISOLATION;
 use crate::rollout::Rollout;
 use crate::round::draft::Draft;
 

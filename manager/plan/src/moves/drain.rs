@@ -19,6 +19,7 @@ use super::records::{MAX_MOVES, active, node_name};
 use super::request::{for_group, is_being_emptied, new_record, put, require_usable, running_move};
 use super::views::shortfall;
 use crate::facts::hindrance;
+use crate::orchestrate::slots::is_live;
 use crate::schedule::Vacancies;
 use crate::volumes::{self, Mounters, Site};
 
@@ -91,7 +92,7 @@ impl<'a> DrainPlan<'a> {
             matches!(site, Site::Node(id, _) if id == node.id())
         };
         let tasks = state.tasks_of_node(node.id()).chain(state.pending_tasks().filter(waits_for_node));
-        let tasks = tasks.filter(|task| task.in_service() && !task.observed().is_terminal());
+        let tasks = tasks.filter(|task| is_live(task));
         // By service, because the room for its replicas is counted for one service at a time.
         for task in tasks.map(|task| ((task.service_id(), task.slot), task)).collect::<BTreeMap<_, _>>().into_values() {
             plan.add_task(task);
@@ -224,8 +225,7 @@ fn stays(other: &Node, node: &Node, others: &[OwnedNodeId]) -> bool {
 
 /// Whether a slot has a task, or will get one without a change of its service.
 fn needs_node(state: &State, service: &Service, slot: u64) -> bool {
-    let has_task =
-        state.tasks_of_slot(service.id(), slot).any(|task| task.in_service() && !task.observed().is_terminal());
+    let has_task = state.tasks_of_slot(service.id(), slot).any(|task| is_live(task));
     let is_replica = matches!(service.spec().mode, Some(Mode::Replicated(replicated)) if slot <= replicated.replicas);
     has_task || is_replica || state.settings(service).schedule.is_some()
 }

@@ -7,7 +7,7 @@ use skep_proto::v1::{ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolum
 use skep_state::{Difference, State};
 
 use super::records::{ActiveMove, active};
-use crate::nodes::is_lost;
+use crate::proof::is_available;
 use crate::{orchestrate, volumes};
 
 /// The orders of a node. `None`: it has none.
@@ -73,7 +73,7 @@ fn images(state: &State, running: &ActiveMove<'_>) -> Vec<ContainerSpec> {
     }
     let mut users = running.users(state);
     // An adoption may be the repair of a service that is down, so only tasks that work make it wait.
-    users.retain(|task| !running.record.adopt || (task.is_ready() && !is_lost(state, task)));
+    users.retain(|task| !running.record.adopt || is_available(state, task));
     let mut images = Vec::new();
     for spec in users.into_iter().flat_map(|task| orchestrate::target::next_specs(state, task)) {
         for image in skep_proto::image::all(spec.container()) {

@@ -8,7 +8,8 @@ use skep_state::State;
 use super::error::MoveError;
 use super::group::{VolumeGroup, locate};
 use super::records::{ActiveMove, MAX_MOVES, absence, active, node_name, with_record};
-use crate::nodes::{is_lost, node_state};
+use crate::nodes::node_state;
+use crate::proof::is_available;
 use crate::schedule::{NoVacancy, Vacancies};
 use crate::volumes::{self, Mounters};
 
@@ -190,8 +191,7 @@ pub(super) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMo
     if record.adopt {
         // A service that is down has nothing to lose. Its constraints may still name the node that was lost.
         let mut tasks = group.slots().into_iter().flat_map(|(service, slot)| state.tasks_of_slot(service.id(), slot));
-        let stops_task =
-            tasks.any(|task| task.is_ready() && !is_lost(state, task) && task.node_id != record.target_node_id);
+        let stops_task = tasks.any(|task| is_available(state, task) && task.node_id != record.target_node_id);
         return require_place(state, &group, &record.target_node_id).err().filter(|_| stops_task);
     }
     let check = || {

@@ -13,7 +13,7 @@ use super::restart;
 use super::slots::{Slot, SlotState, Slots};
 use super::target::Target;
 use crate::nodes::is_lost;
-use crate::proof::{self, Proof};
+use crate::proof::{self, Proof, is_available};
 use crate::rollout::{self, Rollout};
 
 /// How long other slots wait for a task that is neither on trial nor ready. A drain must not wait for ever.
@@ -90,8 +90,8 @@ impl SlotBudget {
                 Share::Down
             }
             (_, Some(new)) if new.is_blocked() => Share::Blocked,
-            (Some(old), Some(new)) if proof::is_in_crash_loop(new) && is_available(target, old) => Share::None,
-            (Some(old), Some(new)) if new.is_held() && is_available(target, old) => Share::Preparing,
+            (Some(old), Some(new)) if proof::is_in_crash_loop(new) && is_available(target.state, old) => Share::None,
+            (Some(old), Some(new)) if new.is_held() && is_available(target.state, old) => Share::Preparing,
             (_, Some(_)) => Share::Trial,
             (Some(task), None) if task.is_blocked() || is_lost(target.state, task) => Share::None,
             (Some(task), None) if is_new(task) && self.accepts(task) => {
@@ -167,11 +167,6 @@ impl SlotBudget {
     pub(super) fn is_idle(&self) -> bool {
         self.trial + self.preparing == 0
     }
-}
-
-/// Whether the stop of a task would take a replica away.
-pub(super) fn is_available(target: &Target<'_>, task: &Task) -> bool {
-    task.is_ready() && !is_lost(target.state, task)
 }
 
 /// If a task of the slot has failed in the current rollout: its newest task with that specification, and the time.

@@ -26,7 +26,7 @@ pub(crate) mod restart;
 pub mod runs;
 mod scale;
 pub(crate) mod settle;
-mod slots;
+pub(crate) mod slots;
 mod step;
 pub(crate) mod target;
 pub(crate) mod unplaced;
@@ -40,11 +40,12 @@ use skep_proto::v1::{Service, service_spec::Mode};
 use skep_state::State;
 
 use crate::facts::hindrance;
+use crate::proof::is_available;
 use crate::rollout::Rollout;
 use crate::round::dirty::{Dirty, DirtyServices};
 use crate::round::draft::{Draft, PROVISIONAL, StepResult};
 use crate::round::timers::ServiceTimers;
-use budget::{SlotBudget, is_available};
+use budget::SlotBudget;
 pub use canonical::{canonical, replaces_tasks, same_meaning};
 use effects::Ids;
 use intent::Intent;
@@ -138,7 +139,7 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
     let mut slots: Vec<_> = slots.values_mut().filter(|slot| !is_steady || slot.current.is_none()).collect();
     // Slots that do not serve have nothing to lose. A node with a fault may fail the rollout, so its slots are last.
     slots.sort_by_cached_key(|slot| {
-        let serving = slot.current.filter(|task| is_available(target, task));
+        let serving = slot.current.filter(|task| is_available(target.state, task));
         serving.map(|task| task.node_id().and_then(|id| hindrance(target.state, id)).is_some())
     });
     for slot in slots {

@@ -12,6 +12,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{JobRun, JobRunState, JobRuns, Service, Task, TaskState, service_spec::Mode};
 use skep_state::State;
 
+use super::slots::is_live;
 use crate::nodes::is_lost;
 use crate::orchestrate::cron;
 use crate::orchestrate::effects::Ids;
@@ -127,7 +128,7 @@ fn put(draft: &mut Draft<'_>, service: &Service, runs: Option<JobRuns>) {
 /// The runs of a service that has just got its schedule. Tasks that run already become a run.
 fn first(service: &Service, tasks: &[&Arc<Task>]) -> JobRuns {
     let number = tasks.iter().map(|task| task.run).max().unwrap_or(0);
-    let present = tasks.iter().find(|task| task.in_service() && !task.observed().is_terminal());
+    let present = tasks.iter().find(|task| is_live(task));
     let present = present.map(|task| JobRun {
         number: task.run,
         started_ns: task.meta().created_ns,

@@ -4,7 +4,7 @@
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, Task, UpdateOrder, Wait};
 
-use super::budget::{SlotBudget, failure, is_available};
+use super::budget::{SlotBudget, failure};
 use super::effects::NewTask;
 use super::intent::Intent;
 use super::restart;
@@ -14,6 +14,7 @@ use super::target::Target;
 use crate::allocate::host_ports;
 use crate::images::requests::is_prepared;
 use crate::nodes::{is_silent, node_state};
+use crate::proof::is_available;
 use crate::rollout::{self, Rollout};
 use crate::{proof, schedule};
 
@@ -116,7 +117,7 @@ fn begin<'a>(
     let is_dispensable = Rollout::of(service) == Rollout::Running
         && (old.meta().created_ns <= service.revision_ns || (old.history.is_some() && !old.replaces().worked));
     match old.occupies_node() {
-        true if is_available(target, old) => {
+        true if is_available(target.state, old) => {
             if budget.prepare() {
                 SlotStep::Create(new)
             } else {
@@ -187,13 +188,13 @@ fn hand_over<'a>(target: &Target<'_>, old: &'a Task, new: &'a Task, budget: &mut
     let answers = target.state.node_of(new).is_some_and(|it| node_state(&it) == NodeState::Ready && !is_silent(&it));
     let order = match new.replaces().order() {
         ReplacementOrder::Either if !shares => ReplacementOrder::StartFirst,
-        ReplacementOrder::Either if budget.is_calm() && is_available(target, old) && !may_stop_first(target) => {
+        ReplacementOrder::Either if budget.is_calm() && is_available(target.state, old) && !may_stop_first(target) => {
             return SlotStep::Withdraw(new, "no other replica would serve meanwhile");
         }
         order => order,
     };
     // A slot that does not serve has taken its share with its successor.
-    if !is_prepared(target.state, new) || !answers || (is_available(target, old) && !budget.try_out(order)) {
+    if !is_prepared(target.state, new) || !answers || (is_available(target.state, old) && !budget.try_out(order)) {
         return SlotStep::Wait;
     }
     match (order, new.replaces().cause()) {

@@ -15,6 +15,7 @@ use super::surplus;
 use crate::defaults;
 use crate::nodes::is_lost;
 use crate::orchestrate::settle::STOP_TIMEOUT;
+use crate::orchestrate::slots::is_live;
 use crate::proof::{self, CRASH_LOOP, PORTS_TIMEOUT, Proof};
 use crate::rollout::{self, Rollout};
 use crate::round::slot_key::SlotKey;
@@ -137,7 +138,7 @@ pub(crate) fn last_event(task: &Task) -> UnixTime {
 /// The tasks in service. A successor that a drain prepares says nothing about a change.
 pub(crate) fn live<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
     let tasks = state.tasks_of_service(service.id()).map(Arc::as_ref);
-    let tasks = tasks.filter(|task| task.in_service() && !task.observed().is_terminal());
+    let tasks = tasks.filter(|task| is_live(task));
     tasks.filter(|task| !task.is_held() || task.replaces().cause() == ReplacementCause::Update)
 }
 

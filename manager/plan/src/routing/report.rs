@@ -16,7 +16,8 @@ use skep_state::State;
 use super::secrets::{self, OwnCertificate};
 use super::table::{AppliedRoutes, RouteTable, RoutedService, Signer, routers, runs_router, unattended_routers};
 use super::{certificates, claims, record};
-use crate::nodes::{has_left, is_lost, is_unreachable, node_state};
+use crate::nodes::{has_left, is_unreachable, node_state};
+use crate::proof::is_available;
 use crate::round::inputs::Inputs;
 
 /// How long a first certificate, or the confirmation of a ready node, may take before its absence is a problem.
@@ -255,9 +256,7 @@ impl<'a> RouteReport<'a> {
     fn ready_tasks(&self, service: &Service) -> u64 {
         let tasks = self.state.tasks_of_service(service.id());
         tasks
-            .filter(|task| {
-                task.http_port.is_some() && task.is_ready() && !task.has_closed_ports() && !is_lost(self.state, task)
-            })
+            .filter(|task| task.http_port.is_some() && is_available(self.state, task) && !task.has_closed_ports())
             .count() as u64
     }
 

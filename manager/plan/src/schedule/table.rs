@@ -15,6 +15,7 @@ use super::group::{Group, reservation};
 use crate::defaults::TASKS_PER_NODE;
 use crate::facts::{Hindrance, hindrance};
 use crate::nodes::{machine_answers, node_state};
+use crate::orchestrate::slots::is_live;
 
 /// Number of failures of a service on a node within [`FAILURE_WINDOW`] after which the scheduler avoids the node.
 pub(super) const FAILURES: usize = 5;
@@ -540,7 +541,7 @@ fn ports(host_ports: &[PortConfig]) -> impl Iterator<Item = PublishedPort> {
 
 /// The tasks of a slot that a newer task replaces and that still use resources of a node.
 fn replaced<'v>(view: &'v State, service_id: &ServiceId, slot: u64) -> Vec<&'v Arc<Task>> {
-    let in_service = |task: &&Arc<Task>| task.in_service() && !task.observed().is_terminal();
+    let in_service = |task: &&Arc<Task>| is_live(task);
     let mut tasks: Vec<_> = view.tasks_of_slot(service_id, slot).filter(in_service).collect();
     tasks.sort_by(|a, b| (a.meta().created_ns, &a.id).cmp(&(b.meta().created_ns, &b.id)));
     tasks.pop();

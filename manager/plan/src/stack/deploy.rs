@@ -21,10 +21,10 @@ use super::{content, history, jobs};
 use crate::constraint::Class;
 use crate::defaults;
 use crate::images::requests;
-use crate::nodes::is_lost;
 use crate::orchestrate::replaces_tasks;
 use crate::orchestrate::settle::STOP_TIMEOUT;
 use crate::progress::change::STALL_TIMEOUT;
+use crate::proof::is_available;
 
 /// The author of what the managers do without a request.
 const MANAGERS: &str = "managers";
@@ -227,7 +227,7 @@ fn wait_for_images(
     let (displaced, class) = (goal.displaced(state, wanted), Class::of(wanted.task().placement()));
     let tasks =
         displaced.iter().filter(|it| !it.removing && !it.is_job()).flat_map(|it| state.tasks_of_service(it.id()));
-    let nodes = tasks.filter(|task| task.is_ready() && !is_lost(state, task)).filter_map(|task| state.node_of(task));
+    let nodes = tasks.filter(|task| is_available(state, task)).filter_map(|task| state.node_of(task));
     let node_ids: BTreeSet<String> =
         nodes.filter(|node| class.check(node).is_ok()).map(|node| node.id.clone()).collect();
     if node_ids.is_empty() {

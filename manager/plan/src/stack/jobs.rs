@@ -12,6 +12,7 @@ use super::apply::{self, Goal, runs_once};
 use super::batch::{StepBatch, Stop};
 use super::content;
 use crate::nodes::is_lost;
+use crate::orchestrate::slots::is_live;
 use crate::orchestrate::unplaced::unplaced_tasks;
 
 /// The job for whose run the change of a service waits. `started`: when the deployment began.
@@ -93,7 +94,7 @@ fn is_half_done(state: &State, job: &Service) -> bool {
     // A task that has lost its node has left half of its work to a successor, which may not run yet.
     let has_begun =
         |task: &Task| task.node_id().is_some() && matches!(task.observed(), TaskState::Running | TaskState::Shutdown);
-    tasks().any(|task| task.in_service() && !task.observed().is_terminal()) && tasks().any(|task| has_begun(task))
+    tasks().any(|task| is_live(task)) && tasks().any(|task| has_begun(task))
 }
 
 /// Keeps the former jobs that are between two attempts from starting another one. They may never succeed.

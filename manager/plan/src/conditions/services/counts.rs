@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::v1::{Service, Task, TaskState, service_spec};
+use skep_proto::v1::{Service, TaskState, service_spec};
 use skep_state::State;
 
-use crate::nodes::is_lost;
+use crate::proof::is_available;
 
 /// The numbers of tasks that lists show for a service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub fn count_tasks(state: &State, service: &Service) -> TaskCounts {
     let mut counts = TaskCounts::default();
     if service.is_job() {
         for task in state.tasks_of_service(service.id()).filter(|task| !task.job || service.is_in_run(task)) {
-            counts.running += u64::from(serves(state, task));
+            counts.running += u64::from(is_available(state, task));
             counts.completed += u64::from(task.observed() == TaskState::Complete);
             counts.desired += u64::from(task.in_service());
         }
@@ -50,8 +50,4 @@ pub fn count_tasks(state: &State, service: &Service) -> TaskCounts {
         _ => {}
     }
     counts
-}
-
-pub(super) fn serves(state: &State, task: &Task) -> bool {
-    task.is_ready() && !is_lost(state, task)
 }

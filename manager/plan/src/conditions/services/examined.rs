@@ -6,7 +6,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, ConditionSubject, JobRunState, Service, ServiceSpec, Task, service_spec};
 use skep_state::State;
 
-use super::counts::{TaskCounts, serves};
+use super::counts::TaskCounts;
 use crate::conditions::failures;
 use crate::conditions::finding::{Finding, FindingId, explained};
 use crate::conditions::nodes::{Danger, NodeCauses};
@@ -14,6 +14,7 @@ use crate::conditions::observations::RECENT;
 use crate::conditions::subjects::{node_name, task_name};
 use crate::conditions::volumes::VolumeCauses;
 use crate::orchestrate::handover;
+use crate::proof::is_available;
 use crate::rollout::{self, Rollout};
 
 /// A service, with all that its conditions depend on.
@@ -157,7 +158,7 @@ impl ExaminedService<'_> {
             return None;
         }
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let task = tasks.find(|task| serves(self.state, task) && task.has_closed_ports())?;
+        let task = tasks.find(|task| is_available(self.state, task) && task.has_closed_ports())?;
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
         let predicate = explained(&format!("may lose requests in task {name} on {node}"), &task.status().error);
         Some(self.finding(ConditionKind::AtRisk, &predicate).hint(self.command("logs")))
@@ -167,7 +168,7 @@ impl ExaminedService<'_> {
     pub(super) fn without_data(&self) -> Option<Finding> {
         let (cause, node) = self.volumes.loss(self.service)?;
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let task = tasks.find(|task| serves(self.state, task) && task.node_id == node.as_str())?;
+        let task = tasks.find(|task| is_available(self.state, task) && task.node_id == node.as_str())?;
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
         let found = self.finding(ConditionKind::AtRisk, &format!("has lost its data: task {name} runs on {node}"));
         Some(found.critical().caused_by(Some(*cause)))
@@ -176,7 +177,7 @@ impl ExaminedService<'_> {
     /// One finding for each kind of danger to tasks which still count as running.
     pub(super) fn dangers(&self) -> Vec<Finding> {
         let mut found: BTreeMap<&Danger, Finding> = BTreeMap::new();
-        for task in self.state.tasks_of_service(self.service.id()).filter(|task| serves(self.state, task)) {
+        for task in self.state.tasks_of_service(self.service.id()).filter(|task| is_available(self.state, task)) {
             for (cause, danger) in task.node_id().into_iter().flat_map(|node| self.nodes.dangers(node)) {
                 if !found.contains_key(danger) {
                     found.extend(self.danger(task, danger).map(|finding| (danger, finding.caused_by(Some(*cause)))));

@@ -7,14 +7,15 @@ use std::time::Duration;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, RestartCondition, Task, TaskState};
 
-use super::counts::serves;
 use super::examined::ExaminedService;
 use crate::conditions::finding::{Finding, FindingId, explained};
 use crate::conditions::subjects::{node_name, task_name};
 use crate::constraint::Class;
 use crate::nodes::{is_lost, node_problem};
 use crate::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
+use crate::orchestrate::slots::is_live;
 use crate::progress::{long_delay, shown_state};
+use crate::proof::is_available;
 use crate::rollout::Rollout;
 use crate::round::slot_key::SlotKey;
 
@@ -238,7 +239,8 @@ impl ExaminedService<'_> {
             slots.iter().filter_map(|slot| self.final_task(slot)).filter(|task| task.slot != 0).count() as u64;
         let is_short = self.counts.running + finished < self.counts.desired;
         let is_expected = self.service.is_job() || (self.is_updating() && !self.is_out());
-        let absent = slots.iter().filter_map(|slot| Some((slot, slot.live.filter(|task| !serves(self.state, task))?)));
+        let absent =
+            slots.iter().filter_map(|slot| Some((slot, slot.live.filter(|task| !is_available(self.state, task))?)));
         let is_overdue =
             |task: &Task| self.cause_on_node(task).is_some() || self.now.since(start_of(task)) > START_GRACE;
         let worst = absent.min_by_key(|(slot, task)| (!is_overdue(task), slot.ended.is_empty()));
@@ -285,10 +287,6 @@ impl ExaminedService<'_> {
         let separator = if progress.is_empty() { "" } else { "; " };
         self.finding(ConditionKind::Starting, &format!("is starting: {}{separator}{progress}", self.count()))
     }
-}
-
-fn is_live(task: &Task) -> bool {
-    task.in_service() && !task.observed().is_terminal()
 }
 
 fn is_unplaced(task: &Task) -> bool {
