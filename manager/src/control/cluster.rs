@@ -1,10 +1,8 @@
 //! Calls for the cluster's settings, join tokens and unlock key.
 
-use std::time::SystemTime;
-
 use skep_common::Hinted;
 use skep_plan::validate;
-use skep_proto::v1::{Action, Cluster, GetClusterRequest, Node, Role, RootCa, UpdateClusterRequest};
+use skep_proto::v1::{Action, Cluster, GetClusterRequest, Role, RootCa, UpdateClusterRequest};
 use skep_state::State;
 use tonic::Status;
 
@@ -44,7 +42,8 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
         next.unlock_key = rand::random::<[u8; 32]>().to_vec().into();
     }
     let forced = next.spec().force_rotate != force_rotate;
-    change_ca(&call.view.state, &mut next, forced, request.root_ca.as_ref(), control.clocks.now())?;
+    ca::rotation::change(&mut next, forced, request.root_ca.as_ref(), control.clocks.now())
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let root = next.root_ca.clone().unwrap_or_default();
     let tokens = next.join_tokens.get_or_insert_default();
     if request.rotate_worker_token {
@@ -55,28 +54,6 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
     }
     let answer = Cluster { id: next.id.clone(), ..Cluster::default() };
     control.change(call, vec![Action::put(next)], answer).await
-}
-
-/// Starts a rotation of the root CA if the request wants one.
-fn change_ca(
-    state: &State,
-    next: &mut Cluster,
-    forced: bool,
-    given: Option<&RootCa>,
-    now: SystemTime,
-) -> Result<(), Status> {
-    let started =
-        ca::rotation::change(next, forced, given, now).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let is_old = |node: &&std::sync::Arc<Node>| {
-        let description = node.description();
-        !description.root_ca_pem.is_empty() && description.certificate_issuer.is_none()
-    };
-    if started && let Some(manager) = state.managers().find(is_old) {
-        let name = &manager.description().hostname;
-        let text = format!("manager {name} has a version of Skep that can't rotate the root CA");
-        return Err(Status::failed_precondition(Hinted::new(text, "upgrade all managers first")));
-    }
-    Ok(())
 }
 
 fn token(root: &RootCa, role: Role) -> Result<String, Status> {

@@ -572,7 +572,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_repeated_call_gets_the_first_answer_and_changes_nothing() {
-        let cluster = Cluster { id: "c".into(), ..Cluster::default() };
+        let cluster = Cluster { id: "c".into(), wire_version: skep_proto::formats::WIRE, ..Cluster::default() };
         let first = vec![Action::put(Node { id: "n".into(), ..Node::default() }), Action::put(cluster)];
         let (_dir, manager) = start_single_manager(first).await;
         let control = manager.control();

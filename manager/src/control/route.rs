@@ -81,7 +81,7 @@ impl CallMetadata {
         Ok((request.into_inner(), Self { hops, call, author, rights, audit, creates: false }))
     }
 
-    /// Gives a new object and the call the same id. Managers of an earlier version send only the object's id.
+    /// Gives a new object and the call the same id. An id that the caller has chosen wins.
     pub(super) fn set_object_id(&mut self, object_id: &mut String) {
         if object_id.is_empty() {
             object_id.clone_from(&self.call);

@@ -437,7 +437,7 @@ mod tests {
             ("expired", Some(91), 91, false, expired),
             ("expired by both clocks", Some(91), 95, true, expired),
             ("expired, and behind", Some(10), 91, false, expired),
-            ("expired, an earlier version", None, 91, false, expired),
+            ("expired, and tells no time", None, 91, false, expired),
             ("the leader may be ahead", Some(10), 91, true, None),
             ("ahead of its certificate", Some(91), 10, true, ahead),
             ("ahead of the managers' certificates", Some(60), 10, false, ahead),

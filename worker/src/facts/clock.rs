@@ -19,8 +19,8 @@ pub(super) fn judge(
     manager: UnixTime,
     received: UnixTime,
 ) -> Option<ClockFault> {
-    // Managers of earlier versions send no time. A clock that is set between the two readings can go back.
-    let round_trip = received.checked_since(sent).filter(|time| *time <= MAX_ROUND_TRIP && manager != UnixTime::EPOCH);
+    // A clock that is set between the two readings can go back.
+    let round_trip = received.checked_since(sent).filter(|time| *time <= MAX_ROUND_TRIP);
     let Some(round_trip) = round_trip else { return known };
     let ahead_ns = (sent + round_trip / 2).as_ns().saturating_sub(manager.as_ns());
     let exceeds = |ns: i64, limit: Duration| ns.saturating_abs() > duration_ns(limit);
@@ -47,7 +47,6 @@ mod tests {
             ("ahead", None, [1099, 1000, 1101], Some(100)),
             ("behind", None, [900, 1000, 900], Some(-100)),
             ("a starved daemon", None, [1000, 1000, 1300], None),
-            ("an earlier version", None, [1000, 0, 1000], None),
             ("drifts", Some(100), [1130, 1000, 1130], Some(100)),
             ("near the limit", Some(61), [1050, 1000, 1050], Some(61)),
             ("was set wrong again", Some(100), [1500, 1000, 1500], Some(500)),

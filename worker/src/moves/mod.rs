@@ -138,7 +138,7 @@ impl Moves {
             let expired = self.on_disk(move |volumes| {
                 let may_be_last = |name: &str| {
                     let claim = current.node().and_then(|node| node.volumes.iter().find(|claim| claim.name == name));
-                    // Older managers set only `needed`.
+                    // The volume may be gone before the managers know that.
                     !is_informed || claim.is_some_and(|it| it.may_be_lost || (it.needed && !volumes.is_present(name)))
                 };
                 Ok(volumes.expire_kept(SystemTime::now(), may_be_last))

@@ -167,7 +167,7 @@ async fn update_with_retry(
             Err(error) => return Err(error),
             Ok(Updated { warnings, revision }) => {
                 warn(warnings);
-                // Revisions start at 1, and an older daemon reports none.
+                // Revisions start at 1, and Docker's daemon reports none.
                 return Ok(Changed { id: service.id, revision: (revision > 0).then_some(revision) });
             }
         }

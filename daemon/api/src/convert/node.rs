@@ -115,7 +115,7 @@ fn tls_out(description: &v1::NodeDescription) -> models::TlsInfo {
             cert_issuer_subject: Some(STANDARD.encode(&issuer.subject)),
             cert_issuer_public_key: Some(STANDARD.encode(&issuer.public_key)),
         },
-        // A node with an earlier version of Skep reports no issuer. The root CA has signed its certificate.
+        // The node has reported no issuer, so the root CA stands for it.
         None => cluster::tls_out(&description.root_ca_pem, &description.root_ca_pem),
     }
 }

@@ -107,9 +107,9 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     Ok(Valid(spec))
 }
 
-/// Refuses a change that needs successors while some managers can't store them. A new cluster has no version yet.
+/// Refuses a change that needs successors while some managers can't store them.
 fn check_managers(state: &State, spec: &ServiceSpec, old: &Service) -> Result<(), Error> {
-    let is_upgrading = !state.has_successors() && state.cluster().is_some_and(|cluster| cluster.wire_version != 0);
+    let is_upgrading = state.cluster().is_some() && !state.has_successors();
     let displaces =
         || old.spec().task().placement() != spec.task().placement() && tasks_to_replace(state, old, spec) > 0;
     if is_upgrading && !spec.is_job() && (replaces_tasks(old.spec(), spec) || displaces()) {
