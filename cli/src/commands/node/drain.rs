@@ -19,8 +19,8 @@ use crate::ui::prompt;
 
 /// Interval between two requests for the tasks of a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long no task may leave a node. A successor may have to fetch a large image.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// How long no task may leave a node. The managers give a successor 30 minutes for its image.
+const TIMEOUT: Duration = Duration::from_mins(35);
 /// How long a task without another node may go on before it is clear that the managers keep it.
 const KEPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// While no task leaves a node, the reasons are read at this interval.
@@ -221,7 +221,8 @@ async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> 
             bail!(Hinted::new(message, "make room for them, or scale their services down; the drain continues"));
         }
         if since.elapsed() > TIMEOUT {
-            let message = format!("no task has left node {node} for {TIMEOUT:?}; the drain continues");
+            let message =
+                format!("no task has left node {node} for {} minutes; the drain continues", TIMEOUT.as_secs() / 60);
             bail!(Hinted::new(message, "\"skep task ls\" shows why their successors do not run"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
