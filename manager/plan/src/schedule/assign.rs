@@ -82,16 +82,19 @@ fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a
     earlier_in_slot(view, task, node_id).or_else(|| former_writer(view, task, node_id))
 }
 
-/// A task with the same data whose service has given that up. Removals and deployments do not wait for a node that is
-/// down, so it may return with such a task.
+/// A task with the same data whose service has given that up, or has one replica now. Removals and deployments do not
+/// wait for a node that is down, so it may return with such a task.
 fn former_writer<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
     let own = view.spec_of(task).filter(|spec| written(spec.container()).next().is_some())?;
     let shares = |spec: &TaskSpec| written(spec.container()).any(|it| written(own.container()).any(|own| own == it));
-    let keeps_data =
-        |service: Arc<Service>| !service.removing && !service.is_yielding() && shares(service.spec().task());
+    let keeps_data = |service: Arc<Service>, other: &Task| {
+        let is_surplus =
+            service.id == task.service_id && service.spec().replicas() == Some(1) && other.slot != task.slot;
+        !service.removing && !service.is_yielding() && !is_surplus && shares(service.spec().task())
+    };
     view.tasks_of_node(node_id).filter(|other| other.occupies_node() && !other.in_service()).find(|other| {
         view.spec_of(other).is_some_and(|spec| shares(&spec))
-            && !view.service(other.service_id()).is_some_and(keeps_data)
+            && !view.service(other.service_id()).is_some_and(|service| keeps_data(service, other))
     })
 }
 

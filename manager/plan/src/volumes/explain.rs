@@ -30,7 +30,8 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         }
     };
     if volume.kind() == VolumeKind::Slot {
-        let hint = format!("restore it on that node, or let the replica start without this data: skep volume rm {id}");
+        let restore = if state.node(volume.node_id()).is_some() { "restore it on that node, or " } else { "" };
+        let hint = format!("{restore}let the replica start without this data: skep volume rm {id}");
         return Hinted::new(format!("volume {id} is missing: {why}"), hint);
     }
     if volume.kind() == VolumeKind::Directory {

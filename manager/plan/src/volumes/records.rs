@@ -214,7 +214,14 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
         (Reach::Slot, Some(known)) if used.node_id == known.node_id() => return,
         (Reach::Slot, _) => (VolumeKind::Slot, slot_id(consumer.name(), used.slot, source)),
         (Reach::Cluster, Some(known)) if known.kind() == VolumeKind::Named && used.node_id == known.node_id() => {
-            return release_slots(draft, consumer, used.slot, &known);
+            release_slots(draft, consumer, used.slot, &known);
+            // With more replicas, the slot stays with this data. Slot 1 does so without an object.
+            let id = slot_id(consumer.name(), used.slot, source);
+            match draft.state.volume(VolumeId::new(&id)) {
+                Some(own) if own.node_id == known.node_id => return,
+                None if used.slot == 1 || used.binding.by_slot || consumer.spec.is_job() => return,
+                _ => (VolumeKind::Slot, id),
+            }
         }
         (_, Some(known)) if known.kind() != VolumeKind::Slot => return,
         (Reach::Directory, _) => (VolumeKind::Directory, own_id(consumer.name(), source)),
@@ -224,6 +231,7 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
         }
         (Reach::Cluster, _) => (VolumeKind::Named, source.clone()),
     };
+    let state = &draft.state;
     let volume = Volume {
         meta: state.volume(VolumeId::new(&id)).and_then(|replaced| replaced.meta),
         id,
@@ -238,8 +246,7 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
     }
 }
 
-/// An adopted copy belongs to the slot that uses it now. That slot does not return to its former copy, and the slots
-/// that had the adopted one do not return to it.
+/// An adopted copy belongs to the slot that uses it now. The other slots that had it do not return to it.
 fn release_slots(draft: &mut Draft<'_>, consumer: Consumer<'_>, slot: u64, volume: &Volume) {
     let Some(adoption) = volume.last_move.as_ref().filter(|it| it.adopt && it.phase() == MovePhase::Done) else {
         return;
@@ -247,7 +254,7 @@ fn release_slots(draft: &mut Draft<'_>, consumer: Consumer<'_>, slot: u64, volum
     let (view, own) = (draft.state.clone(), slot_id(consumer.name(), slot, volume.name()));
     for other in view.volumes_with_prefix(volume.name()).take_while(|other| other.name() == volume.name()) {
         let is_earlier = other.service() == Some(consumer.name()) && other.meta().created_ns < adoption.started_ns;
-        if is_earlier && (other.id == own) != (other.node_id == volume.node_id) {
+        if is_earlier && other.id != own && other.node_id == volume.node_id {
             draft.remove(other.id());
         }
     }

@@ -187,14 +187,14 @@ impl<'a> SiteSearch<'a, '_> {
             }
             for binding in bindings {
                 match (self.volume(consumer, &binding, slot), binding.reach) {
-                    (Some(volume), Reach::Slot) if next == 0 => {
-                        self.require_data(&volume)?;
-                        self.former = Some((volume.node_id().to_owned(), volume.id.clone()));
-                    }
+                    (Some(volume), Reach::Slot) if next == 0 => self.return_to(&volume)?,
                     // The service had one replica before.
                     (None, Reach::Slot) if next == 0 && slot == 1 => {
-                        let named = self.state.volume(VolumeId::new(&binding.source));
-                        self.preferred = named.map(|volume| volume.node_id().to_owned()).or(self.preferred.take());
+                        match self.state.volume(VolumeId::new(&binding.source)) {
+                            Some(named) if named.has_data => self.return_to(&named)?,
+                            Some(named) => self.preferred = Some(named.node_id().to_owned()),
+                            None => {}
+                        }
                     }
                     (_, Reach::Slot | Reach::Node) => {}
                     (Some(volume), _) => self.follow(&volume)?,
@@ -227,6 +227,12 @@ impl<'a> SiteSearch<'a, '_> {
                 return Err(explain::missing(self.state, volume, &others));
             }
         }
+        Ok(())
+    }
+
+    fn return_to(&mut self, volume: &Volume) -> Result<(), Hinted> {
+        self.require_data(volume)?;
+        self.former = Some((volume.node_id().to_owned(), volume.id.clone()));
         Ok(())
     }
 
@@ -398,6 +404,12 @@ pub(super) fn is_shared(holders: &Holders) -> bool {
 pub(crate) fn awaits_reports(state: &State, task: &Task) -> bool {
     any_binding(state, task, |binding, volume| binding.reach == Reach::Cluster && volume.is_none_or(|it| !it.has_data))
         && state.nodes_without_volume_report().any(|node| node_state(node) == NodeState::Ready)
+}
+
+/// Whether some data of a task is on a node that the class excludes.
+pub(crate) fn is_outside(state: &State, task: &Task, class: &Class) -> bool {
+    let node = |volume: Option<&Volume>| state.node(volume?.node_id());
+    any_binding(state, task, |_, volume| node(volume).is_some_and(|node| class.check(&node).is_err()))
 }
 
 /// Whether the data of a task keeps its successor on the same node.

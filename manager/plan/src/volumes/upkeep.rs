@@ -21,7 +21,7 @@ pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume)
     // No task would wait for this data, or it has moved away while its service had one replica.
     if volume.kind() == VolumeKind::Slot
         && is_lost(state, volume)
-        && (!volume.has_data || users.is_empty() || kept_on(state, &volume.node_id, volume.name()).is_some())
+        && (!volume.has_data || kept_on(state, &volume.node_id, volume.name()).is_some())
     {
         return None;
     }
