@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::id::{OwnedServiceId, ServiceId, VolumeId};
-use skep_proto::v1::{Service, Volume, VolumeKind};
+use skep_proto::v1::{ContainerSpec, Service, Volume, VolumeKind};
 use skep_state::State;
 
 use super::MoveError;
 use super::records::{MAX_VOLUMES, node_name};
-use crate::volumes::{self, Mounters, Reach};
+use crate::volumes::{self, Binding, Consumer, Mounters, Reach};
 
 /// Volumes of one node, and the slots that mount them.
 #[derive(Debug, Default)]
@@ -33,13 +33,12 @@ impl VolumeGroup {
             if group.volumes.insert(name.clone(), volume).is_some() {
                 continue;
             }
-            for user in mounters.of(&name) {
-                let Some(service) = state.service(ServiceId::new(user.consumer.id)) else { continue };
-                if user.binding.reach != Reach::Cluster {
+            for VolumeUser { service, slot, reach, bindings } in users(state, mounters, &name) {
+                if reach != Reach::Cluster {
                     return Err(MoveError::OnEachNode { volume: name, service: service.name().to_owned() });
                 }
-                for binding in user.consumer.bindings(user.consumer.container(), user.slot) {
-                    let other = match user.consumer.volume(state, &binding, user.slot) {
+                for binding in bindings {
+                    let other = match Consumer::of(&service).volume(state, &binding, slot) {
                         Some(stored) => Some(Volume::clone(&stored)),
                         None if binding.reach == Reach::Cluster => locate(state, &binding.source).ok(),
                         None => None,
@@ -53,7 +52,7 @@ impl VolumeGroup {
                         None => {}
                     }
                 }
-                group.users.insert((service.id().to_owned(), user.slot), service);
+                group.users.insert((service.id().to_owned(), slot), service);
             }
             if group.volumes.len() > MAX_VOLUMES {
                 return Err(MoveError::TooManyVolumes(name));
@@ -64,11 +63,9 @@ impl VolumeGroup {
 
     /// Only these volumes, with the slots that follow them.
     pub(super) fn exactly(state: &State, mounters: &Mounters<'_>, names: &[String]) -> Self {
-        let followers = names.iter().flat_map(|name| mounters.followers(name));
-        let users = followers.filter_map(|user| {
-            let service = state.service(ServiceId::new(user.consumer.id))?;
-            Some(((service.id().to_owned(), user.slot), service))
-        });
+        let followers =
+            names.iter().flat_map(|name| users(state, mounters, name)).filter(|it| it.reach == Reach::Cluster);
+        let users = followers.map(|user| ((user.service.id().to_owned(), user.slot), user.service));
         let volumes = names.iter().filter_map(|name| Some((name.clone(), locate(state, name).ok()?)));
         Self { volumes: volumes.collect(), users: users.collect() }
     }
@@ -77,6 +74,34 @@ impl VolumeGroup {
     pub(super) fn slots(&self) -> Vec<(&Service, u64)> {
         self.users.iter().map(|((_, slot), service)| (service.as_ref(), *slot)).collect()
     }
+}
+
+/// A slot that mounts a volume.
+struct VolumeUser {
+    service: Arc<Service>,
+    slot: u64,
+    /// What the volume ties it to.
+    reach: Reach,
+    /// All its data.
+    bindings: Vec<Binding>,
+}
+
+/// The slots that mount a volume by the specification of their service, or by the one that they have kept.
+fn users(state: &State, mounters: &Mounters<'_>, name: &str) -> Vec<VolumeUser> {
+    let user = |service: Arc<Service>, container: &ContainerSpec, slot| {
+        let bindings = Consumer::of(&service).bindings(container, slot);
+        let reach = bindings.iter().find(|binding| binding.source == name)?.reach;
+        Some(VolumeUser { service, slot, reach, bindings })
+    };
+    let wanted = mounters.of(name).into_iter();
+    let wanted =
+        wanted.filter_map(|it| user(state.service(ServiceId::new(it.consumer.id))?, it.consumer.container(), it.slot));
+    let running = state.volume(VolumeId::new(name)).map(|volume| volumes::users(state, &volume)).unwrap_or_default();
+    let kept = running.into_iter().filter(|task| task.in_service()).filter_map(|task| {
+        let service = state.service(task.service_id()).filter(|it| it.spec_version != task.spec_version)?;
+        user(service, state.spec_of(task)?.container(), task.slot)
+    });
+    wanted.chain(kept).collect()
 }
 
 /// The volume with a name: its object, or a new one for the only node that reports it.

@@ -97,23 +97,24 @@ impl<'a> Target<'a> {
     }
 }
 
-/// The task whose specification the next one in its slot gets, because a rollout has halted before that slot.
+/// The task whose specification the next one in its slot gets, because a rollout has not reached that slot. While a
+/// rollout runs, it replaces a task that has to leave its node, unless that task has to wait for its data.
 pub(crate) fn kept_task<'a>(view: &'a State, service: &Service, slot: u64) -> Option<&'a Task> {
     let tasks: Vec<&Arc<Task>> = view.tasks_of_slot(service.id(), slot).collect();
     let slot = slots::group(&tasks).into_values().next()?;
     let task = slot.current.or(slot.last())?;
-    (Rollout::of(service) != Rollout::Running && Target::new(view, service).keeps_spec(task)).then_some(task)
+    let has_data = || view.spec_of(task).is_some_and(|spec| spec.container().exclusive_mounts().next().is_some());
+    let is_left = Rollout::of(service) != Rollout::Running || has_data();
+    (is_left && Target::new(view, service).keeps_spec(task)).then_some(task)
 }
 
-/// The specifications that the slot of a task may get when that task is dismissed. A rollout that runs can halt until
-/// then, or reach the slot.
+/// The specifications that the slot of a task may get when its volume has moved. A rollout that runs can reach the slot
+/// until then.
 pub(crate) fn next_specs(view: &State, task: &Task) -> Vec<Arc<TaskSpec>> {
     let Some(service) = view.service(task.service_id()) else { return Vec::new() };
-    if let Some(kept) = kept_task(view, &service, task.slot) {
-        return Vec::from_iter(view.spec_of(kept));
-    }
-    let own = view.spec_of(task).filter(|_| Target::new(view, &service).keeps_spec(task));
-    own.into_iter().chain([Arc::new(service.spec().task().clone())]).collect()
+    let kept = kept_task(view, &service, task.slot).and_then(|kept| view.spec_of(kept));
+    let may_change = kept.is_none() || Rollout::of(&service) == Rollout::Running;
+    kept.into_iter().chain(may_change.then(|| Arc::new(service.spec().task().clone()))).collect()
 }
 
 /// Whether a task has the host ports of its service and addresses on these networks. It must not be on an ingress

@@ -15,7 +15,7 @@ use crate::nodes::is_lost;
 use crate::proof::{self, IMAGE_TIMEOUT, Proof, ProofFailure};
 use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
-use crate::{schedule, validate};
+use crate::{schedule, validate, volumes};
 
 /// How often a service looks whether others have left the room that it waits for.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,10 +57,11 @@ pub(super) fn next(draft: &mut Draft<'_>, target: &Target<'_>, slots: &Slots<'_>
                 poll(draft);
                 return None;
             }
-            let count = blocked().count();
+            let (count, failed) = (blocked().count(), slots.values().filter_map(|it| failure(target, it, now)).count());
             let tasks = format!("{count} new {}", if count == 1 { "task" } else { "tasks" });
             match count {
-                0 => enter(Rollout::Done, ""),
+                0 if failed == 0 => enter(Rollout::Done, ""),
+                0 => enter(Rollout::Done, &format!(", but new tasks have failed in {failed} of {} slots", slots.len())),
                 _ if is_unfinished() => {
                     enter(Rollout::Blocked, &format!(": no node is suitable for {tasks}; it continues when one is"))
                 }
@@ -143,13 +144,15 @@ fn rolled_back(target: &Target<'_>, cause: &str, now: UnixTime) -> Option<Servic
     let previous = service.previous_spec.as_ref().filter(|spec| {
         is_wanted && revoked::check(state, spec).is_ok() && state.check_references(service.id(), spec.task()).is_ok()
     })?;
+    let mut previous = previous.clone();
+    volumes::stay_with_data(state, service.spec(), &mut previous);
     let status = rollout::new_rollback(format!("update rolled back {cause}"), now);
     let mut history = validate::history(service);
     history.first_mut()?.result = Some(status.clone());
     Some(Service {
         revision: service.revision + 1,
         history,
-        spec: Some(previous.clone()),
+        spec: Some(previous),
         previous_spec: None,
         previous_spec_version: service.spec_version,
         update_status: Some(status),

@@ -12,7 +12,6 @@ use skep_state::State;
 use crate::allocate::{Pools, host_ports};
 use crate::constraint::Class;
 use crate::orchestrate::target::kept_task;
-use crate::rollout::Rollout;
 
 /// Pending tasks with the same requirements.
 #[derive(Clone)]
@@ -171,29 +170,20 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
 /// The placement for a task whose slot a rollout has not reached. All others have the current one of their service.
 ///
 /// That is the placement of its own specification, unless a completed update has changed it without replacing the task.
+/// A slot whose data has moved beyond that placement has reached the current one.
 fn former_placement(view: &State, task: &Task) -> Option<Placement> {
     let service = task.replaces.as_ref().and_then(|_| view.service(task.service_id()))?;
     let keeps_spec = task.spec_version != service.spec_version && task.meta().created_ns > service.spec_ns;
     let (oldest, own) = (service.former_placements.first().filter(|_| keeps_spec)?, view.spec_of(task)?);
     let mut since = service.former_placements.iter().chain([service.spec().task().placement()]);
-    Some(since.find(|it| *it == own.placement()).unwrap_or(oldest).clone())
+    let former = since.find(|it| *it == own.placement()).unwrap_or(oldest);
+    (!crate::volumes::is_outside(view, task, &Class::of(former))).then(|| former.clone())
 }
 
 /// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other
 /// one.
 pub(super) fn next_task(view: &State, service: &Service, slot: u64) -> Task {
-    task_like(kept_task(view, service, slot), service, slot)
-}
-
-/// Like [`next_task`], but a rollout that waits for the move of the slot's data has continued.
-pub(super) fn next_task_after_move(view: &State, service: &Service, slot: u64) -> Task {
-    match crate::volumes::follows_data(service.spec()) && Rollout::of(service) != Rollout::Paused {
-        true => task_like(None, service, slot),
-        false => next_task(view, service, slot),
-    }
-}
-
-fn task_like(kept: Option<&Task>, service: &Service, slot: u64) -> Task {
+    let kept = kept_task(view, service, slot);
     Task {
         service_id: service.id.clone(),
         meta: Some(Meta { created_ns: i64::MAX, ..Meta::default() }),
@@ -203,6 +193,13 @@ fn task_like(kept: Option<&Task>, service: &Service, slot: u64) -> Task {
         host_ports: kept.map_or_else(|| host_ports::in_spec(service).cloned().collect(), |it| it.host_ports.clone()),
         ..Task::default()
     }
+}
+
+/// Like [`next_task`], after a move of the slot's data to a node that suits the current placement of its service.
+pub(super) fn next_task_after_move(view: &State, service: &Service, slot: u64) -> Task {
+    let next = next_task(view, service, slot);
+    let has_data = view.spec_of(&next).is_some_and(|spec| spec.container().exclusive_mounts().next().is_some());
+    if has_data { Task { replaces: None, ..next } } else { next }
 }
 
 pub(super) fn reservation(spec: &TaskSpec) -> Resources {

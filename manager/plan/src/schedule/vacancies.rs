@@ -35,8 +35,8 @@ impl<'v> Vacancies<'v> {
         Self { view, table: booked_table(view, own) }
     }
 
-    /// Takes room for the next tasks of these slots on one node: the allowed one with the fewest tasks. A node on which
-    /// a blocked rollout continues comes first. On another one, the slots go on with the specifications that they have.
+    /// Takes room for the next tasks of these slots on one node: the allowed one with the fewest tasks. A node that
+    /// suits the current placement comes first, because a rollout may wait for this very move.
     pub(crate) fn take(
         &mut self,
         slots: &[(&Service, u64)],

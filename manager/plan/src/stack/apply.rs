@@ -123,7 +123,7 @@ impl Goal<'_> {
             check_mode(&object, old.spec(), &spec)?;
             inherit(old.spec(), &mut spec);
             if self.is_rollback {
-                stay_with_data(&batch.state, old.spec(), &mut spec);
+                volumes::stay_with_data(&batch.state, old.spec(), &mut spec);
             }
         }
         self.free_ports(batch, wanted)?;
@@ -393,21 +393,6 @@ fn inherit(old: &ServiceSpec, spec: &mut ServiceSpec) {
         if let Some(before) = before.find(|it| it.source == mount.source && it.target == mount.target) {
             mount.create_source |= before.create_source;
         }
-    }
-}
-
-/// Keeps the present constraints in a rollback if the former ones exclude the node to which the service's data has
-/// moved since.
-fn stay_with_data(state: &State, old: &ServiceSpec, spec: &mut ServiceSpec) {
-    let present = &old.task().placement().constraints;
-    let has_node = |spec: &ServiceSpec| volumes::check(state, &[spec]).refusals.is_empty();
-    if spec.task().placement().constraints == *present || has_node(spec) {
-        return;
-    }
-    let mut staying = spec.clone();
-    staying.task.get_or_insert_default().placement.get_or_insert_default().constraints.clone_from(present);
-    if has_node(&staying) {
-        *spec = staying;
     }
 }
 

@@ -43,6 +43,21 @@ pub struct Findings {
     pub refusals: Vec<Finding>,
 }
 
+/// Keeps the present constraints in a rollback if the former ones exclude the node to which the service's data has
+/// moved since.
+pub(crate) fn stay_with_data(state: &State, old: &ServiceSpec, spec: &mut ServiceSpec) {
+    let present = &old.task().placement().constraints;
+    let has_node = |spec: &ServiceSpec| check(state, &[spec]).refusals.is_empty();
+    if spec.task().placement().constraints == *present || has_node(spec) {
+        return;
+    }
+    let mut staying = spec.clone();
+    staying.task.get_or_insert_default().placement.get_or_insert_default().constraints.clone_from(present);
+    if has_node(&staying) {
+        *spec = staying;
+    }
+}
+
 /// What the scheduler would do about volumes if these services were created, or replaced those with their names.
 pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
     let mut findings = Findings::default();
