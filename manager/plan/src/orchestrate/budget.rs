@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ReplacementOrder, Task};
+use skep_proto::v1::{ReplacementOrder, Task, Wait};
 
 use super::restart;
 use super::slots::{Slot, SlotState, Slots};
@@ -69,8 +69,11 @@ impl SlotBudget {
 
     fn share(&mut self, target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Share {
         let rollout = Rollout::of(target.service);
-        // The failure ratio decides what becomes of the rollout.
-        if let Some((_, at)) = failure(target, slot, now).filter(|_| rollout != Rollout::Done) {
+        // The failure ratio decides what becomes of the rollout. The old version may be replaced for another cause.
+        let is_renewed = slot.successor.or(slot.current).is_some_and(|task| {
+            task.spec_version != target.service.spec_version && (task.is_held() || !task.is_ready())
+        });
+        if let Some((_, at)) = failure(target, slot, now).filter(|_| rollout != Rollout::Done && !is_renewed) {
             return self.after_delay(target, at, now);
         }
         let is_new = |task: &Task| rollout.is_active() && !target.is_outdated(task);
@@ -93,7 +96,9 @@ impl SlotBudget {
             (Some(old), Some(new)) if proof::is_in_crash_loop(new) && is_available(target.state, old) => Share::None,
             (Some(old), Some(new)) if new.is_held() && is_available(target.state, old) => Share::Preparing,
             (_, Some(_)) => Share::Trial,
-            (Some(task), None) if task.is_blocked() || is_lost(target.state, task) => Share::None,
+            // The end of a move is near, and then the task starts.
+            (Some(task), None) if task.is_blocked() && task.wait() != Wait::Move => Share::None,
+            (Some(task), None) if is_lost(target.state, task) => Share::None,
             (Some(task), None) if is_new(task) && self.accepts(task) => {
                 self.after_delay(target, task.serving_since(), now)
             }

@@ -38,9 +38,16 @@ pub(super) enum SlotStep<'a> {
 /// Decides the next step of a slot.
 pub(super) fn step<'a>(target: &Target<'_>, slot: &Slot<'a>, budget: &mut SlotBudget, now: UnixTime) -> SlotStep<'a> {
     let Some(old) = slot.current else { return fill(target, slot, budget) };
+    let is_paused = Rollout::of(target.service) == Rollout::Paused;
     match (slot.successor, Intent::of(target, old)) {
         (Some(new), _) if new.replaces().cause() == ReplacementCause::Update && target.is_outdated(new) => {
             SlotStep::Withdraw(new, OUTDATED)
+        }
+        // A paused rollout waits for the user, and must not keep the slot from other replacements.
+        (Some(new), Some(_))
+            if new.replaces().cause() == ReplacementCause::Update && is_paused && !budget.accepts(new) =>
+        {
+            SlotStep::Withdraw(new, "its predecessor has to leave its node")
         }
         (Some(new), _) if !new.is_held() => {
             let is_known = new.replaces().cause() != ReplacementCause::Update;
