@@ -40,6 +40,7 @@ pub enum Feature {
     LostVolumes,
     Snapshots,
     Restores,
+    ChangedData,
 }
 
 /// Templates by the feature that enables them. `a|b` is one of the alternatives, `;` separates lines, and words in
@@ -89,8 +90,16 @@ const STEPS: &Templates = &[
     (Feature::Scaling, "update web replicas=COUNT|update web replicas=COUNT|update web replicas=0"),
     (Feature::Autoscaling, "load pool 200;run 40s|load pool 200|load pool 10"),
     (Feature::Drains, "drain NODE|evacuate NODE|activate NODE|drain NODE;PAUSE;activate NODE"),
+    (Feature::Drains, "update SERVICE IMAGE;run 3m;drain NODE|update SERVICE IMAGE;PAUSE;evacuate NODE"),
     (Feature::Rebalancing, "rebalance SERVICE|drain NODE;run 20s;activate NODE;rebalance web"),
     (Feature::Moves, "move VOLUME NODE|move VOLUME NODE|adopt VOLUME NODE"),
+    (
+        Feature::Moves,
+        "update db IMAGE on=NODE;PAUSE;move data NODE|update shard IMAGE SETTINGS;PAUSE;move shard-2 NODE",
+    ),
+    (Feature::Moves, "move shard-1 NODE;update shard IMAGE|move data NODE;update db IMAGE SETTINGS"),
+    (Feature::ChangedData, "update db replicas=2|update db replicas=2 IMAGE|update db replicas=1"),
+    (Feature::ChangedData, "update db volume=other IMAGE|update db volume=data|update db replicas=1"),
     (Feature::Kills, "kill SERVICE 1|kill SERVICE 1|kill web COUNT|kill agent 0"),
     (Feature::Reboots, "reboot NODE|power-off NODE|power-off NODE;PAUSE;repair NODE"),
     (Feature::DaemonStops, "stop-daemon NODE|stop-daemon NODE;PAUSE;repair NODE"),
@@ -129,7 +138,8 @@ impl Generator {
     fn choose_features(&mut self, allowed: &[Feature]) {
         let rarity = if allowed.len() <= 5 { 1 } else { 2 + self.below(4) };
         let mut features: Vec<_> = Feature::VARIANTS.iter().copied().filter(|_| self.below(rarity) == 0).collect();
-        if features.iter().any(|it| matches!(it, Feature::Moves | Feature::LostVolumes | Feature::Snapshots)) {
+        let need_volumes = [Feature::Moves, Feature::LostVolumes, Feature::Snapshots, Feature::ChangedData];
+        if features.iter().any(|it| need_volumes.contains(it)) {
             features.push(Feature::Volumes);
         }
         features.retain(|it| allowed.contains(it));

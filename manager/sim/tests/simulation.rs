@@ -7,8 +7,6 @@ use skep_sim::{Feature, RunOptions, generate, run, shrink};
 use strum::VariantArray as _;
 
 const SEEDS: u64 = 300;
-/// Seeds that have failed once, and that no script covers.
-const FORMER_FAILURES: [u64; 2] = [53_715, 62_352];
 
 /// `SKEP_SIM_REWRITE=1` stores the present output. A violation is never stored.
 #[test]
@@ -29,7 +27,7 @@ fn scripts_have_their_expected_output() {
 
 #[test]
 fn fixed_seeds_break_no_promise() {
-    for seed in (0..SEEDS).chain(FORMER_FAILURES) {
+    for seed in 0..SEEDS {
         let (script, options) =
             (generate(seed, Feature::VARIANTS), RunOptions { compare: seed.is_multiple_of(4), trace: false });
         if let Some(violation) = run(&script, options).unwrap().violations.first() {

@@ -1,6 +1,7 @@
 //! After the faults have ended, everything converges. Each plan equals its outcome.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use skep_proto::id::NetworkId;
 use skep_proto::time::UnixTime;
@@ -14,6 +15,9 @@ use crate::world::{End, MEMORY_BYTES, TaskProcess, reserved_memory};
 
 /// The small network has 13 addresses. A task may need three: for itself, its node and its service.
 const MAX_USED_ADDRESSES: u32 = 10;
+
+/// The longest time from a decision to its commit.
+const COMMIT_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Convergence {
@@ -71,6 +75,8 @@ impl Convergence {
                 && last_intervention <= deployment.started_at()
                 && view.world.is_calm_since(deployment.started_at())
                 && !self.was_disk_full
+                // The managers have decided before they learned that a job has left its room.
+                && !view.world.processes.iter().any(|it| it.has_ended_as(End::Succeeded) && it.has_ended_after(view.now - COMMIT_TIME))
                 && let Some(service) = view.services().find(|service| service.name() == deployment.failed_service)
                 && service.failed_revision == 0
                 && service.spec_ns >= deployment.started_ns
@@ -133,7 +139,11 @@ fn check_service(service: &Service, view: ClusterView<'_>, violations: &mut Viol
 fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     let Some(service) = view.service_of(process) else { return true };
     let node = process.node();
-    let is_allowed = [service.spec().task(), &process.workload.spec].iter().any(|spec| view.allows(spec, node));
+    // A task stays with its volume, which an earlier version may have brought there.
+    let earlier =
+        service.history.iter().filter_map(|it| it.spec.as_ref()).filter(|_| process.workload.volume.is_some());
+    let mut specs = earlier.map(|spec| spec.task()).chain([service.spec().task(), &process.workload.spec]);
+    let is_allowed = specs.any(|spec| view.allows(spec, node));
     // A service that asks for start-first keeps its task until another node has room.
     let starts_first = service.spec().update.is_some_and(|it| it.order() == UpdateOrder::StartFirst);
     let mut slot = view.state.tasks_of_slot(service.id(), process.task().slot);

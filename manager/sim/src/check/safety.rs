@@ -17,6 +17,8 @@ pub(super) struct Safety {
     companions: BTreeSet<(String, String)>,
     /// The names under which each node has its own volume.
     per_node: BTreeSet<String>,
+    /// The processes whose tasks were created as the one replica of their service.
+    single: BTreeSet<usize>,
     /// By volume: the user has given up the writes of all processes before this one.
     adoptions: BTreeMap<String, usize>,
     was_disk_reset: bool,
@@ -64,12 +66,15 @@ impl Safety {
     }
 
     pub(super) fn check_start(
-        &self,
+        &mut self,
         new: &TaskProcess,
         earlier: &[TaskProcess],
         view: ClusterView<'_>,
         violations: &mut Violations,
     ) {
+        let service = view.service_of(new).filter(|service| service.spec().replicas() == Some(1));
+        let is_single = service.is_some_and(|service| new.task().meta().created_ns > service.revision_ns);
+        self.single.extend(is_single.then_some(earlier.len()));
         let mut memory = reserved_memory(&new.workload.spec);
         for (_, other) in earlier.iter().enumerate().filter(|(pid, it)| it.runs() && !self.forgotten.contains(pid)) {
             if have_same_address(new, other) {
@@ -77,7 +82,7 @@ impl Safety {
             }
             if other.node() == new.node() {
                 memory += reserved_memory(&other.workload.spec);
-                if self.are_rival_writers(new, other) {
+                if self.are_rival_writers(new, other, is_single) {
                     violations.add(Violation::TwoWriters, format_args!("{new} and {other}"));
                 }
             }
@@ -87,26 +92,36 @@ impl Safety {
         if memory > capacity {
             violations.add(Violation::Overbooked, format_args!("{new} makes it {} %", memory * 100 / capacity));
         }
-        self.check_data(new, earlier, violations);
+        self.check_data(new, earlier, view, violations);
     }
 
-    fn are_rival_writers(&self, a: &TaskProcess, b: &TaskProcess) -> bool {
+    fn are_rival_writers(&self, a: &TaskProcess, b: &TaskProcess, is_single: bool) -> bool {
         let services = (a.workload.service.clone(), b.workload.service.clone());
-        let may_share = a.slot() != b.slot() && self.companions.contains(&services);
+        let is_own = a.slot() == b.slot() || is_single && services.0 == services.1;
+        let may_share = !is_own && self.companions.contains(&services);
         a.workload.volume.is_some() && a.workload.volume == b.workload.volume && !may_share
     }
 
     /// A process has to find the writes of the last one that had its data, if the managers know of that one.
-    fn check_data(&self, new: &TaskProcess, earlier: &[TaskProcess], violations: &mut Violations) {
+    fn check_data(
+        &self,
+        new: &TaskProcess,
+        earlier: &[TaskProcess],
+        view: ClusterView<'_>,
+        violations: &mut Violations,
+    ) {
         let Some(volume) = &new.workload.volume else { return };
-        let had_same_data = |it: &TaskProcess| {
-            it.workload.volume == new.workload.volume && (it.slot() == new.slot() || !self.per_node.contains(volume))
+        // One replica gets the data that one replica has had before, whatever its slot has used in between.
+        let is_single = view.service_of(new).is_some_and(|service| service.spec().replicas() == Some(1));
+        let had_same_data = |pid: &usize, it: &TaskProcess| {
+            let is_own = if is_single { self.single.contains(pid) } else { it.slot() == new.slot() };
+            it.workload.volume == new.workload.volume && (is_own || !self.per_node.contains(volume))
         };
         let adopted = self.adoptions.get(volume).copied().unwrap_or(0);
         // Only the managers know which slot has used the volume of which node.
         let forgotten = if self.per_node.contains(volume) { self.first_after_restore } else { 0 };
         let mut writers = earlier.iter().enumerate().skip(adopted.max(forgotten));
-        let Some((pid, last)) = writers.rfind(|(_, it)| it.is_reported && had_same_data(it)) else { return };
+        let Some((pid, last)) = writers.rfind(|(pid, it)| it.is_reported && had_same_data(pid, it)) else { return };
         let was_stopped = last.end.is_some_and(|(at, end)| end == End::Stopped && at < new.started);
         // Managers learn of starts, and not of each write. So they can't notice a reset to a moment of the last run.
         let writes = if was_stopped && !self.was_disk_reset { 2 } else { 1 };
