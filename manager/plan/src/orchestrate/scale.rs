@@ -106,6 +106,13 @@ fn to_remove<'a>(state: &State, service: &Service, slots: &Slots<'a>, surplus: u
     let running: Vec<_> = running.iter().map(|(key, node)| (*key, node.as_deref())).collect();
     removed.append(&mut disconnected);
     removed.extend(fullest_first(&running, &service.spec().task().placement().spread));
+    if !only_by_number && removed.len() as u64 == surplus + 1 {
+        // One replica has to use the volume of its service, so a slot on another node could not stay there.
+        let has_data = |key: &SlotKey<'_>| {
+            slots[key].tasks.iter().rfind(|it| it.node_id().is_some()).is_some_and(|it| is_tied(state, it))
+        };
+        removed.sort_by_cached_key(has_data);
+    }
     removed.truncate(usize::try_from(surplus).unwrap_or(usize::MAX));
     removed
 }

@@ -9,7 +9,7 @@ use skep_state::{Difference, State};
 
 use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
 use super::mounters::{Mounters, name_prefixes, numbers};
-use super::reports::copy_on;
+use super::reports::{copy_on, is_lost};
 use super::{mismatch, upkeep};
 use crate::round::dirty::{Dirty, DirtyObjects, DirtyServices, add_slot, changed_in, nodes_of_tasks, versions};
 use crate::round::draft::Draft;
@@ -296,7 +296,9 @@ fn dismiss_strays(draft: &mut Draft<'_>, view: &State, service: &Service, part: 
                 }
                 // A task that works is not stopped for data that its successor would not find.
                 let exists = match volume.kind() {
-                    VolumeKind::Slot => false,
+                    VolumeKind::Slot => {
+                        return task.is_held() && volume.node_id == task.node_id && is_lost(view, &volume);
+                    }
                     VolumeKind::Directory => volume.has_data,
                     VolumeKind::Named | VolumeKind::Copy => copy_on(view, &volume.node_id, volume.name()).is_some(),
                 };

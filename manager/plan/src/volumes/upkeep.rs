@@ -19,10 +19,10 @@ pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume)
     }
     let (mut next, users) = (volume.clone(), mounters.of_volume(volume));
     // No task would wait for this data, or it has moved away while its service had one replica.
-    if volume.kind() == VolumeKind::Slot
-        && is_lost(state, volume)
-        && (!volume.has_data || kept_on(state, &volume.node_id, volume.name()).is_some())
-    {
+    let has_moved = || {
+        kept_on(state, &volume.node_id, volume.name()).is_some() && users.iter().all(|user| user.consumer.is_single())
+    };
+    if volume.kind() == VolumeKind::Slot && is_lost(state, volume) && (!volume.has_data || has_moved()) {
         return None;
     }
     next.stamp = stamps::followed(volume, copy.as_ref().and_then(|copy| copy.stamp));
@@ -36,12 +36,23 @@ pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume)
     }
     next.has_data =
         volume.has_data || copy.is_some() || volume.kind() == VolumeKind::Directory && has_run(state, volume);
+    next.has_data = next.has_data || awaits_lost_copy(state, volume);
     if volume.kind() == VolumeKind::Named {
         let has_same_users = next.services == volume.services;
         take_labels(state, &mut next, &users, has_same_users);
         backups::follow(state, &mut next, copy.as_ref());
     }
     Some(next)
+}
+
+/// Whether a held task is to share the volume of another slot, which its node has lost. The node would refuse to start
+/// it, and by then its predecessor would have stopped.
+fn awaits_lost_copy(state: &State, volume: &Volume) -> bool {
+    volume.kind() == VolumeKind::Slot
+        && super::users(state, volume).iter().any(|task| task.is_held())
+        && state
+            .volumes_of_node(volume.node_id())
+            .any(|it| it.name() == volume.name() && it.has_data && is_lost(state, it))
 }
 
 fn has_ended(state: &State, volume: &Volume, copy: Option<&VolumeFacts>) -> bool {
