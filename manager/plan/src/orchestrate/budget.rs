@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ReplacementOrder, Task, Wait};
+use skep_proto::v1::{ReplacementCause, ReplacementOrder, Task, Wait};
 
 use super::restart;
 use super::slots::{Slot, SlotState, Slots};
@@ -113,7 +113,9 @@ impl SlotBudget {
 
     /// Whether other slots wait until this task is ready.
     fn is_expected(&mut self, target: &Target<'_>, task: &Task, now: UnixTime) -> bool {
-        !(task.is_ready() || proof::is_in_crash_loop(task) || is_lost(target.state, task))
+        // Earlier attempts may have failed, but only this one has taken the place of a task that worked.
+        let takes_over = task.replaces().worked && task.replaces().cause() != ReplacementCause::Restart;
+        !(task.is_ready() || (proof::is_in_crash_loop(task) && !takes_over) || is_lost(target.state, task))
             && self.until(task.meta().created_at() + DOWN_TIMEOUT, Share::Down, now) == Share::Down
     }
 
