@@ -236,8 +236,9 @@ fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
         let Some(spec) = view.spec_of(task) else { continue };
         let obstacle = obstacles.entry(task.service_id()).or_insert_with(|| lack_of_endpoint(&view, &service, pools));
         let mut allocate = |pools: &mut Pools, claim, predecessor: Option<&Task>| match obstacle {
-            Some(why) => Err(Arc::clone(why)),
-            None => addresses(&view, &service, &spec, pools, &mut nodes, claim, predecessor),
+            // A slot that keeps its former specification does not need what only the new one lacks.
+            Some(why) if task.spec_version == service.spec_version => Err(Arc::clone(why)),
+            _ => addresses(&view, &service, &spec, pools, &mut nodes, claim, predecessor),
         };
         match allocate(pools, Claim::Additional, None) {
             Ok(networks) => {
