@@ -100,8 +100,9 @@ fn standing<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Standing<'a> {
         };
     };
     match (is_outdated(task), task.is_blocked()) {
+        // The successor may also be that of a drain, with the former specification.
+        (_, true) if slot.successor.is_some() && slot.current.is_some_and(is_outdated) => Standing::Kept(task),
         (true, _) => Standing::Changing,
-        (false, true) if slot.current.is_some_and(is_outdated) => Standing::Kept(task),
         (false, true) => Standing::Refused(task),
         _ if is_lost(state, task) && is_global && task.counts_as_running() => Standing::Unused,
         _ if is_lost(state, task) => Standing::Lost(task),
