@@ -24,7 +24,11 @@ pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violatio
     for machine in view.world.machines.values().filter(|machine| machine.last_event < since) {
         check_machine(machine, &kinds_of(&machine.name), violations);
     }
-    let is_steady = |process: &TaskProcess| process.started < since && !process.has_ended_after(since);
+    let has_just_left = |process: &TaskProcess| {
+        view.state.task(process.task().id()).is_some_and(|task| process.runs() && task.deregistered_at() > since)
+    };
+    let is_steady =
+        |process: &TaskProcess| process.started < since && !process.has_ended_after(since) && !has_just_left(process);
     for service in view.services().filter(|it| !it.is_job() && it.meta().updated_at() < since) {
         if view.world.is_calm_since(since) && view.world.processes_of(service).all(is_steady) {
             check_service(service, &kinds_of(service.name()), view, violations);

@@ -155,7 +155,9 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
 fn has_room(service: &Service, node: &str, view: ClusterView<'_>) -> bool {
     let spec = service.spec().task();
     let takes_room = |task: &Task| match task.observed() {
-        TaskState::New | TaskState::Pending => task.service_id != service.id && task.not_before() >= view.now,
+        TaskState::New | TaskState::Pending => {
+            task.service_id != service.id && task.not_before() + COMMIT_TIME >= view.now
+        }
         state => task.node_id == node && state <= TaskState::Running,
     };
     let tasks: Vec<_> = view.state.tasks().filter(|task| takes_room(task)).collect();
