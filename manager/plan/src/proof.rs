@@ -84,7 +84,7 @@ pub(crate) fn serves(task: &Task) -> bool {
     task.is_ready() && !(task.has_closed_ports() && task.replaces().needs_ports && !task.proven)
 }
 
-/// Whether the stop of a task would take a replica away. Unlike [`serves`], this doubts the last report of a lost node.
+/// Whether the stop of a task would take a replica away. Unlike [`serves`], this is false if its node is down.
 pub(crate) fn is_available(state: &State, task: &Task) -> bool {
     task.is_ready() && !is_lost(state, task)
 }

@@ -128,8 +128,7 @@ fn relocatable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a 
         Rollout::Blocked | Rollout::Paused => return Err(Obstacle::UpdatePaused),
         Rollout::Done => {}
     }
-    let in_service = |task: &&Arc<Task>| is_live(task);
-    let tasks: Vec<&Arc<Task>> = state.tasks_of_service(service.id()).filter(in_service).collect();
+    let tasks: Vec<&Arc<Task>> = state.tasks_of_service(service.id()).filter(|task| is_live(task)).collect();
     if tasks.iter().any(|task| !task.host_ports.is_empty()) {
         return Err(Obstacle::HostPorts);
     }

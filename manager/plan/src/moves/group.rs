@@ -80,9 +80,9 @@ impl VolumeGroup {
 struct VolumeUser {
     service: Arc<Service>,
     slot: u64,
-    /// What the volume ties it to.
+    /// How the volume restricts the slot's node.
     reach: Reach,
-    /// All its data.
+    /// The bindings of all mounts of the slot.
     bindings: Vec<Binding>,
 }
 

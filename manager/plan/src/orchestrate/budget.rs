@@ -69,11 +69,12 @@ impl SlotBudget {
 
     fn share(&mut self, target: &Target<'_>, slot: &Slot<'_>, now: UnixTime) -> Share {
         let rollout = Rollout::of(target.service);
-        // The failure ratio decides what becomes of the rollout. The old version may be replaced for another cause.
-        let is_renewed = slot.successor.or(slot.current).is_some_and(|task| {
+        // A failed slot returns its share, because the failure ratio decides whether the rollout continues. It takes a
+        // share again while a drain or restart gives it another task of the old version.
+        let starts_old_version = slot.successor.or(slot.current).is_some_and(|task| {
             task.spec_version != target.service.spec_version && (task.is_held() || !task.is_ready())
         });
-        if let Some((_, at)) = failure(target, slot, now).filter(|_| rollout != Rollout::Done && !is_renewed) {
+        if let Some((_, at)) = failure(target, slot, now).filter(|_| rollout != Rollout::Done && !starts_old_version) {
             return self.after_delay(target, at, now);
         }
         let is_new = |task: &Task| rollout.is_active() && !target.is_outdated(task);
@@ -96,7 +97,7 @@ impl SlotBudget {
             (Some(old), Some(new)) if proof::is_in_crash_loop(new) && is_available(target.state, old) => Share::None,
             (Some(old), Some(new)) if new.is_held() && is_available(target.state, old) => Share::Preparing,
             (_, Some(_)) => Share::Trial,
-            // The end of a move is near, and then the task starts.
+            // A task that waits for a move starts soon, so it keeps its share.
             (Some(task), None) if task.is_blocked() && task.wait() != Wait::Move => Share::None,
             (Some(task), None) if is_lost(target.state, task) => Share::None,
             (Some(task), None) if is_new(task) && self.accepts(task) => {
@@ -113,7 +114,7 @@ impl SlotBudget {
 
     /// Whether other slots wait until this task is ready.
     fn is_expected(&mut self, target: &Target<'_>, task: &Task, now: UnixTime) -> bool {
-        // Earlier attempts may have failed, but only this one has taken the place of a task that worked.
+        // A task that has replaced a working one is awaited, even if earlier successors have failed.
         let takes_over = task.replaces().worked && task.replaces().cause() != ReplacementCause::Restart;
         !(task.is_ready() || (proof::is_in_crash_loop(task) && !takes_over) || is_lost(target.state, task))
             && self.until(task.meta().created_at() + DOWN_TIMEOUT, Share::Down, now) == Share::Down

@@ -97,15 +97,15 @@ impl<'a> Target<'a> {
     }
 }
 
-/// The task whose specification the next one in its slot gets, because a rollout has not reached that slot. While a
-/// rollout runs, it replaces a task that has to leave its node, unless that task has to wait for its data.
+/// The task whose specification the next one in its slot gets, because a rollout has not reached that slot. A running
+/// rollout gives the new specification to a task that leaves its node, unless the task has data there.
 pub(crate) fn kept_task<'a>(view: &'a State, service: &Service, slot: u64) -> Option<&'a Task> {
     let tasks: Vec<&Arc<Task>> = view.tasks_of_slot(service.id(), slot).collect();
     let slot = slots::group(&tasks).into_values().next()?;
     let task = slot.current.or(slot.last())?;
     let has_data = || view.spec_of(task).is_some_and(|spec| spec.container().exclusive_mounts().next().is_some());
-    let is_left = Rollout::of(service) != Rollout::Running || has_data();
-    (is_left && Target::new(view, service).keeps_spec(task)).then_some(task)
+    let may_keep = Rollout::of(service) != Rollout::Running || has_data();
+    (may_keep && Target::new(view, service).keeps_spec(task)).then_some(task)
 }
 
 /// The specifications that the slot of a task may get when its volume has moved. A rollout that runs can reach the slot

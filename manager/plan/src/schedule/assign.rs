@@ -82,8 +82,9 @@ fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a
     earlier_in_slot(view, task, node_id).or_else(|| former_writer(view, task, node_id))
 }
 
-/// A task with the same data whose service has given that up, or has one replica now. Removals and deployments do not
-/// wait for a node that is down, so it may return with such a task.
+/// A stopping task that writes to the same data, although its service no longer uses that data or its slot was removed
+/// by a scale-down to one replica. Removals and deployments do not wait for a node that is down, so it may return with
+/// such a task.
 fn former_writer<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
     let own = view.spec_of(task).filter(|spec| written(spec.container()).next().is_some())?;
     let shares = |spec: &TaskSpec| written(spec.container()).any(|it| written(own.container()).any(|own| own == it));

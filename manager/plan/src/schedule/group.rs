@@ -170,14 +170,14 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
 /// The placement for a task whose slot a rollout has not reached. All others have the current one of their service.
 ///
 /// That is the placement of its own specification, unless a completed update has changed it without replacing the task.
-/// A slot whose data has moved beyond that placement has reached the current one.
+/// If that placement excludes the node of the slot's data, the current one applies.
 fn former_placement(view: &State, task: &Task) -> Option<Placement> {
     let service = task.replaces.as_ref().and_then(|_| view.service(task.service_id()))?;
     let keeps_spec = task.spec_version != service.spec_version && task.meta().created_ns > service.spec_ns;
     let (oldest, own) = (service.former_placements.first().filter(|_| keeps_spec)?, view.spec_of(task)?);
     let mut since = service.former_placements.iter().chain([service.spec().task().placement()]);
     let former = since.find(|it| *it == own.placement()).unwrap_or(oldest);
-    (!crate::volumes::is_outside(view, task, &Class::of(former))).then(|| former.clone())
+    (!crate::volumes::has_data_outside(view, task, &Class::of(former))).then(|| former.clone())
 }
 
 /// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other

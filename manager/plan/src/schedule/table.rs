@@ -541,8 +541,7 @@ fn ports(host_ports: &[PortConfig]) -> impl Iterator<Item = PublishedPort> {
 
 /// The tasks of a slot that a newer task replaces and that still use resources of a node.
 fn replaced<'v>(view: &'v State, service_id: &ServiceId, slot: u64) -> Vec<&'v Arc<Task>> {
-    let in_service = |task: &&Arc<Task>| is_live(task);
-    let mut tasks: Vec<_> = view.tasks_of_slot(service_id, slot).filter(in_service).collect();
+    let mut tasks: Vec<_> = view.tasks_of_slot(service_id, slot).filter(|task| is_live(task)).collect();
     tasks.sort_by(|a, b| (a.meta().created_ns, &a.id).cmp(&(b.meta().created_ns, &b.id)));
     tasks.pop();
     tasks.retain(|task| task.occupies_node());

@@ -35,8 +35,8 @@ impl<'v> Vacancies<'v> {
         Self { view, table: booked_table(view, own) }
     }
 
-    /// Takes room for the next tasks of these slots on one node: the allowed one with the fewest tasks. A node that
-    /// suits the current placement comes first, because a rollout may wait for this very move.
+    /// Chooses the allowed node with the fewest tasks, and reserves capacity there for the next tasks of these slots.
+    /// Nodes that satisfy the current placement are tried first, because a blocked rollout can continue there.
     pub(crate) fn take(
         &mut self,
         slots: &[(&Service, u64)],

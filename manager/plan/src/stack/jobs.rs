@@ -89,6 +89,7 @@ pub(super) fn running(state: &State, stack: &str, name: &str) -> Option<Arc<Serv
     (!has_failed && is_half_done(state, &job) && unplaced_tasks(state, &job).is_empty()).then_some(job)
 }
 
+/// Whether the run of a job has begun, and has not ended.
 fn is_half_done(state: &State, job: &Service) -> bool {
     let tasks = || state.tasks_of_service(job.id()).filter(|task| job.is_in_run(task));
     // A task that has lost its node has left half of its work to a successor, which may not run yet.

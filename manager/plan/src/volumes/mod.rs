@@ -59,7 +59,7 @@ pub use reports::copies;
 use reports::is_lost;
 pub(crate) use reports::{copy_on, free_bytes, is_absent, keepers, kept_on};
 pub use restore::after_restore;
-pub(crate) use site::{FirstPlacement, Site, awaits_reports, is_outside, is_tied};
+pub(crate) use site::{FirstPlacement, Site, awaits_reports, has_data_outside, is_tied};
 pub(crate) use site_inputs::{SiteInput, changed_inputs};
 pub(crate) use stamps::mismatch;
 pub use views::{RemovalError, VolumeProblem, list, problems, removal};

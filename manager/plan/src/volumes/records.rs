@@ -215,7 +215,7 @@ fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>
         (Reach::Slot, _) => (VolumeKind::Slot, slot_id(consumer.name(), used.slot, source)),
         (Reach::Cluster, Some(known)) if known.kind() == VolumeKind::Named && used.node_id == known.node_id() => {
             release_slots(draft, consumer, used.slot, &known);
-            // With more replicas, the slot stays with this data. Slot 1 does so without an object.
+            // The object keeps the slot on this node after a scale-up. Slot 1 follows the named volume without one.
             let id = slot_id(consumer.name(), used.slot, source);
             match draft.state.volume(VolumeId::new(&id)) {
                 Some(own) if own.node_id == known.node_id => return,
@@ -294,11 +294,12 @@ fn dismiss_strays(draft: &mut Draft<'_>, view: &State, service: &Service, part: 
                     return volume.moving.is_none()
                         && (volume.node_id != task.node_id || mismatch(view, &volume).is_some());
                 }
+                if task.is_held() {
+                    return volume.node_id == task.node_id && is_lost(view, &volume);
+                }
                 // A task that works is not stopped for data that its successor would not find.
                 let exists = match volume.kind() {
-                    VolumeKind::Slot => {
-                        return task.is_held() && volume.node_id == task.node_id && is_lost(view, &volume);
-                    }
+                    VolumeKind::Slot => false,
                     VolumeKind::Directory => volume.has_data,
                     VolumeKind::Named | VolumeKind::Copy => copy_on(view, &volume.node_id, volume.name()).is_some(),
                 };

@@ -230,6 +230,7 @@ impl<'a> SiteSearch<'a, '_> {
         Ok(())
     }
 
+    /// Keeps the task on the node of the volume that its slot has used.
     fn return_to(&mut self, volume: &Volume) -> Result<(), Hinted> {
         self.require_data(volume)?;
         self.former = Some((volume.node_id().to_owned(), volume.id.clone()));
@@ -407,7 +408,7 @@ pub(crate) fn awaits_reports(state: &State, task: &Task) -> bool {
 }
 
 /// Whether some data of a task is on a node that the class excludes.
-pub(crate) fn is_outside(state: &State, task: &Task, class: &Class) -> bool {
+pub(crate) fn has_data_outside(state: &State, task: &Task, class: &Class) -> bool {
     let node = |volume: Option<&Volume>| state.node(volume?.node_id());
     any_binding(state, task, |_, volume| node(volume).is_some_and(|node| class.check(&node).is_err()))
 }

@@ -69,14 +69,16 @@ impl Convergence {
         view: ClusterView<'_>,
         violations: &mut Violations,
     ) {
+        let has_just_succeeded =
+            |it: &TaskProcess| it.has_ended_as(End::Succeeded) && it.has_ended_after(view.now - COMMIT_TIME);
         for deployment in view.state.stacks().flat_map(|stack| &stack.deployments) {
             if deployment.result() == DeploymentResult::Failed
                 && self.failed_deployments.insert(deployment.started_ns)
                 && last_intervention <= deployment.started_at()
                 && view.world.is_calm_since(deployment.started_at())
                 && !self.was_disk_full
-                // The managers have decided before they learned that a job has left its room.
-                && !view.world.processes.iter().any(|it| it.has_ended_as(End::Succeeded) && it.has_ended_after(view.now - COMMIT_TIME))
+                // The managers may have decided while the job still used its resources.
+                && !view.world.processes.iter().any(has_just_succeeded)
                 && let Some(service) = view.services().find(|service| service.name() == deployment.failed_service)
                 && service.failed_revision == 0
                 && service.spec_ns >= deployment.started_ns
