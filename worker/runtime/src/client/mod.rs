@@ -265,7 +265,7 @@ impl Runtime {
         if !(matches!(liveness, Liveness::Alive) && directly.await?) {
             self.command(id, Request::Signal(signal)).await?;
         }
-        if signal == libc::SIGKILL { self.unpause_killed(id).await } else { Ok(()) }
+        if signal == libc::SIGKILL { self.unpause_signalled(id).await } else { Ok(()) }
     }
 
     /// Sends the stop signal, and kills the container after `grace`. Returns how the container ended. Afterwards
@@ -287,8 +287,8 @@ impl Runtime {
             Err(error) => return Err(error),
         };
         // Paused processes don't handle signals.
-        if left.is_some() && self.is_paused(id) {
-            self.unpause(id).await?;
+        if left.is_some() {
+            self.unpause_signalled(id).await?;
         }
         if let Some(left) = left
             && let Ok(exit) = tokio::time::timeout(left, self.wait(id)).await

@@ -85,8 +85,8 @@ impl Runtime {
         self.freeze(id, false).await
     }
 
-    /// Lets the processes of a killed container continue: paused processes end only then.
-    pub(super) async fn unpause_killed(&self, id: &str) -> Result<()> {
+    /// Lets the processes of a container continue after a signal: paused processes end only then.
+    pub(super) async fn unpause_signalled(&self, id: &str) -> Result<()> {
         if !self.is_paused(id) {
             return Ok(());
         }
