@@ -9,8 +9,8 @@ use ipnet::IpNet;
 use super::value::expected;
 use super::{
     ALLOW_FROM, HTTP, HTTP_BASIC_AUTH, HTTP_CERTIFICATE, HTTP_COMPRESS, HTTP_DRAIN_TIMEOUT, HTTP_FORWARD_AUTH,
-    HTTP_FORWARD_AUTH_HEADERS, HTTP_H2C, HTTP_MAX_BODY, HTTP_PORT, HTTP_REDIRECT, HTTP_STICKY, HTTP_STRIP_PREFIX,
-    HTTP_TLS, Invalid, Labels, Value,
+    HTTP_FORWARD_AUTH_HEADERS, HTTP_H2C, HTTP_HOLD_TIMEOUT, HTTP_MAX_BODY, HTTP_PORT, HTTP_READY, HTTP_REDIRECT,
+    HTTP_STICKY, HTTP_STRIP_PREFIX, HTTP_TLS, Invalid, Labels, Value,
 };
 
 /// The domains for which no public CA signs (RFC 6761, RFC 6762, RFC 8375). The local CA signs for these only.
@@ -55,6 +55,8 @@ pub struct HttpSettings {
     pub forward_auth_headers: Vec<FieldName>,
     /// How long open requests delay the stop of a task.
     pub drain_timeout: Duration,
+    /// For how long after the loss of the last task requests wait for the next one.
+    pub hold_timeout: Duration,
 }
 
 impl HttpSettings {
@@ -77,6 +79,7 @@ impl HttpSettings {
             forward_auth: HTTP_FORWARD_AUTH.read(labels),
             forward_auth_headers: HTTP_FORWARD_AUTH_HEADERS.read(labels).unwrap_or_default(),
             drain_timeout: HTTP_DRAIN_TIMEOUT.read(labels).0,
+            hold_timeout: HTTP_HOLD_TIMEOUT.read(labels).0,
         })
     }
 
@@ -103,6 +106,50 @@ impl HttpSettings {
     /// The URL of one of its addresses.
     pub fn url(&self, address: &HttpAddress) -> String {
         format!("{}://{address}", if self.tls { "https" } else { "http" })
+    }
+}
+
+/// The request with which a node finds out whether a new task serves its route. It looks like that of a visitor.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpProbe {
+    /// The value of the header `Host`.
+    pub host: String,
+    /// Path and query.
+    pub path: String,
+    /// Whether visitors use HTTPS.
+    pub tls: bool,
+    /// Whether the user has chosen the path, so that no error is normal there.
+    pub is_chosen: bool,
+}
+
+impl HttpProbe {
+    /// Reads the stored labels of a service. `None`: its tasks are not asked.
+    pub fn read(labels: &Labels) -> Option<Self> {
+        let HttpAddress { host, prefix } = HTTP.read(labels)?.into_iter().next()?;
+        let (path, is_chosen) = match HTTP_READY.read(labels) {
+            Some(ProbePath(path)) => (path?, true),
+            None if prefix.is_empty() || HTTP_STRIP_PREFIX.read(labels) => ("/".to_owned(), false),
+            None => (prefix, false),
+        };
+        Some(Self { host: host.0.replace('*', "www"), path, tls: HTTP_TLS.read(labels), is_chosen })
+    }
+}
+
+/// The path of an [`HttpProbe`]; `None`: there is no probe.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbePath(Option<String>);
+
+impl Value for ProbePath {
+    fn syntax() -> String {
+        "a path, such as /health, or off".to_owned()
+    }
+
+    fn parse(text: &str) -> Result<Self, Invalid> {
+        match text {
+            "off" => Ok(Self(None)),
+            path if is_target(path) => Ok(Self(Some(path.to_owned()))),
+            _ => Err(expected::<Self>()),
+        }
     }
 }
 
@@ -201,7 +248,7 @@ impl Value for Verifier {
     fn parse(text: &str) -> Result<Self, Invalid> {
         let (service, path) = split_path(text);
         let path = if path.is_empty() { "/" } else { path };
-        let is_valid = is_word(service, "-_") && path.len() <= MAX_PATH && is_word(path, "-._~/?&=%:+,@");
+        let is_valid = is_word(service, "-_") && is_target(path);
         is_valid.then(|| Self { service: service.to_owned(), path: path.to_owned() }).ok_or_else(expected::<Self>)
     }
 }
@@ -247,6 +294,11 @@ lists!(HostName, HttpAddress, FieldName);
 /// Whether a text has letters, digits and the characters of `more` only, and at least one.
 fn is_word(text: &str, more: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+}
+
+/// Whether a text is a path with an optional query that can be a part of a request line.
+fn is_target(text: &str) -> bool {
+    text.starts_with('/') && text.len() <= MAX_PATH && is_word(text, "-._~/?&=%:+,@")
 }
 
 fn split_path(text: &str) -> (&str, &str) {

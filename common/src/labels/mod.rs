@@ -30,7 +30,7 @@ mod value;
 pub use backup::BackupPlan;
 pub use callers::{Callers, Names, of_attachment};
 pub use check::{Error, check, limits_access, without_copies};
-pub use http::{FieldName, HostName, HttpAddress, HttpSettings, LOCAL_DOMAINS, Verifier};
+pub use http::{FieldName, HostName, HttpAddress, HttpProbe, HttpSettings, LOCAL_DOMAINS, ProbePath, Verifier};
 pub use label::{Definition, InvalidLabel, Label, Labels, Object};
 pub use scaling::{Autoscaling, LoadGoals, ReplicaRange};
 pub use schedule::{Cron, Schedule, Timetable, Zone};
@@ -38,7 +38,8 @@ pub use settings::{ContainerSettings, ServiceSettings, TaskSettings};
 pub use socket::{PROGRAM_PATH, SOCKET_PATH, SocketRights};
 pub use table::*;
 pub use value::{
-    CpuSet, Device, DrainOrder, Invalid, Missed, Namespace, Overlap, Period, ReadinessTimeout, Rebalance, Size, Value,
+    CpuSet, Device, DrainOrder, Invalid, Missed, Namespace, Overlap, Period, ReadinessTimeout, Rebalance, Size,
+    UpdatePace, Value,
 };
 
 #[cfg(test)]

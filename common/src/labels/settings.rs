@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    Autoscaling, CPU_SHARES, CPUSET_CPUS, Callers, CpuSet, DEVICES, Device, GROUPS, HttpSettings, IPC, InvalidLabel,
-    Labels, Namespace, PID, PRIVILEGED, READINESS_TIMEOUT, REBALANCE, Rebalance, SHM_SIZE, Schedule, Size,
+    Autoscaling, CPU_SHARES, CPUSET_CPUS, Callers, CpuSet, DEVICES, Device, GROUPS, HttpProbe, HttpSettings, IPC,
+    InvalidLabel, Labels, Namespace, PID, PRIVILEGED, READINESS_TIMEOUT, REBALANCE, Rebalance, SHM_SIZE, Schedule,
+    Size, UPDATE,
 };
 
 /// The settings of a service that managers apply.
@@ -18,6 +19,8 @@ pub struct ServiceSettings {
     pub rebalance: Rebalance,
     /// How the number of replicas follows the load; `None`: it is fixed.
     pub autoscaling: Option<Autoscaling>,
+    /// Whether an update begins with one task, and stops first where there is no room.
+    pub has_automatic_updates: bool,
     /// The groups of callers that the service is in.
     pub groups: BTreeSet<String>,
     /// How routers treat its requests; `None`: they don't connect to it.
@@ -31,6 +34,7 @@ impl ServiceSettings {
             schedule: Schedule::read(labels),
             rebalance: REBALANCE.read(labels),
             autoscaling: Autoscaling::read(labels),
+            has_automatic_updates: UPDATE.read(labels).is_some(),
             groups: GROUPS.read(labels).unwrap_or_default().0,
             http: HttpSettings::read(labels).map(Arc::new),
         }
@@ -50,12 +54,18 @@ pub struct TaskSettings {
     pub callers: Option<Callers>,
     /// How long balancers wait for the task to accept connections; `None`: they don't wait.
     pub readiness_timeout: Option<Duration>,
+    /// The request that the task has to answer in that time.
+    pub http_probe: Option<HttpProbe>,
 }
 
 impl TaskSettings {
     /// Reads the stored labels of a service.
     pub fn read(labels: &Labels) -> Self {
-        Self { callers: Callers::read(labels), readiness_timeout: READINESS_TIMEOUT.read(labels).0 }
+        Self {
+            callers: Callers::read(labels),
+            readiness_timeout: READINESS_TIMEOUT.read(labels).0,
+            http_probe: HttpProbe::read(labels),
+        }
     }
 }
 

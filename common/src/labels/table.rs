@@ -7,7 +7,8 @@ use super::ports::{Addresses, Subnets};
 use super::socket::SocketRights;
 use super::{
     CpuSet, Cron, Definition, Device, DrainOrder, FieldName, HostName, HttpAddress, Label, LoadGoals, Missed, Names,
-    Namespace, Object, Overlap, Period, ReadinessTimeout, Rebalance, ReplicaRange, Size, Value, Verifier, Zone,
+    Namespace, Object, Overlap, Period, ProbePath, ReadinessTimeout, Rebalance, ReplicaRange, Size, UpdatePace, Value,
+    Verifier, Zone,
 };
 
 /// Defines a [`Label`] for each row, and [`ALL`].
@@ -67,9 +68,12 @@ table! {
     /// The load that each task should have: percent of its CPU limit, or of one CPU without a limit; or requests per
     /// second to the service's host names. Flag: `--scale-on`.
     SCALE_ON: Option<LoadGoals> = "skep.scale-on", on [Service], needs REPLICAS;
-    /// How long balancers wait until a new task accepts connections on its published TCP ports. After this time the
-    /// task gets traffic, unless it has opened none of them and an update would replace tasks that work. With `off`, it
-    /// gets traffic as soon as its process has started.
+    /// With `auto`, an update proves one new task before it starts further ones, and a start-first update stops the old
+    /// task first if no node has room for both. `skep stack deploy` sets it together with that order.
+    UPDATE: Option<UpdatePace> = "skep.update", on [Service];
+    /// How long balancers wait until a new task accepts connections on its published TCP ports, and answers at
+    /// `skep.http.ready`. After this time the task gets traffic, unless it fails these probes and an update would replace
+    /// tasks that work. With `off`, it gets traffic as soon as its process has started.
     READINESS_TIMEOUT: ReadinessTimeout = "skep.readiness.timeout", on [Service],
         default ReadinessTimeout(Some(Duration::from_secs(10)));
 
@@ -117,6 +121,11 @@ table! {
     HTTP_FORWARD_AUTH: Option<Verifier> = "skep.http.forward-auth", on [Service], needs HTTP;
     /// The headers of that service's response that the task gets with the request.
     HTTP_FORWARD_AUTH_HEADERS: Option<Vec<FieldName>> = "skep.http.forward-auth.headers", on [Service], needs HTTP_FORWARD_AUTH;
+    /// The path at which a new task has to answer with a status below 500, or `off`. Without this label, the path is that
+    /// of the first host name, and a task with a health check is not asked.
+    HTTP_READY: Option<ProbePath> = "skep.http.ready", on [Service], needs HTTP;
+    /// For how long after the loss of its last task the requests of a service wait for the next one; ten minutes at most.
+    HTTP_HOLD_TIMEOUT: Period = "skep.http.hold-timeout", on [Service], default Period(Duration::from_secs(60)), needs HTTP;
     /// How long open requests delay the stop signal of a task; ten minutes at most.
     HTTP_DRAIN_TIMEOUT: Period = "skep.http.drain-timeout", on [Service], default Period(Duration::from_secs(30)), needs HTTP;
     /// Whether the node serves host names, and gets their private keys. Without this label,

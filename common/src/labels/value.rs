@@ -155,6 +155,12 @@ keywords! {
         Off = "off",
     }
 
+    /// Who chooses the details of an update.
+    UpdatePace {
+        /// The managers.
+        Auto = "auto",
+    }
+
     /// How a drain replaces the tasks of a node, if not in the update order of their services.
     DrainOrder {
         /// A task stops after its successor runs.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_common::labels::{
-    HTTP, HTTP_CERTIFICATE, HTTP_DRAIN_TIMEOUT, HTTP_REDIRECT, HTTP_TLS, HostName, HttpAddress, HttpSettings,
+    HTTP, HTTP_CERTIFICATE, HTTP_DRAIN_TIMEOUT, HTTP_HOLD_TIMEOUT, HTTP_REDIRECT, HTTP_TLS, HostName, HttpAddress,
+    HttpSettings,
 };
 use skep_proto::v1::{Protocol, Service, ServiceSpec};
 use skep_state::State;
@@ -17,7 +18,7 @@ use crate::rollout::{self, Rollout};
 /// The ports on which routers listen.
 const PORTS: [u32; 2] = [80, 443];
 /// A deployment fails after 15 minutes without progress.
-const MAX_DRAIN_TIMEOUT: Duration = Duration::from_mins(10);
+const MAX_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Why routes are refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,8 +45,8 @@ pub(crate) enum ClaimError {
     WithoutTls,
     #[error("{HTTP_REDIRECT} leads to the first name of {HTTP}, which can't be a wildcard")]
     RedirectToWildcard,
-    #[error("{HTTP_DRAIN_TIMEOUT} is ten minutes at most")]
-    DrainTimeout,
+    #[error("{HTTP_DRAIN_TIMEOUT} and {HTTP_HOLD_TIMEOUT} are ten minutes at most")]
+    Timeout,
 }
 
 /// Checks a specification against the other services. `old`: the service to update.
@@ -89,8 +90,8 @@ fn check_settings(http: &HttpSettings) -> Result<BTreeSet<HttpAddress>, ClaimErr
     if !http.tls && http.certificate.is_some() {
         return Err(ClaimError::WithoutTls);
     }
-    if http.drain_timeout > MAX_DRAIN_TIMEOUT {
-        return Err(ClaimError::DrainTimeout);
+    if http.drain_timeout.max(http.hold_timeout) > MAX_TIMEOUT {
+        return Err(ClaimError::Timeout);
     }
     if !http.redirects.is_empty() && http.routes.first().is_some_and(|first| first.host.is_wildcard()) {
         return Err(ClaimError::RedirectToWildcard);
