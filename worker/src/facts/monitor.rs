@@ -49,7 +49,14 @@ impl Monitor {
     /// Runs until it is dropped.
     pub(crate) async fn run(self) {
         let overlay = watch_overlay(self.facts.clone(), self.engine.network().driver().peer_probe());
-        tokio::join!(self.watch_machine(), overlay);
+        let (facts, engine) = (self.facts.clone(), self.engine.clone());
+        let limits = async {
+            loop {
+                engine.runtime().next_limit_hit().await;
+                report_limits(&facts, &engine);
+            }
+        };
+        tokio::join!(self.watch_machine(), overlay, limits);
     }
 
     async fn watch_machine(mut self) {
@@ -61,7 +68,7 @@ impl Monitor {
             facts.set_faults(FaultSource::Disks, disks.into_iter().map(Kind::Disk));
             drop(self.hold.take());
             facts.set_faults(FaultSource::Memory, memory.observe(super::memory::shortage().map(Kind::Memory)));
-            facts.set_faults(FaultSource::Limits, self.engine.runtime().limit_hits().into_iter().map(limit_fault));
+            report_limits(facts, &self.engine);
             let error = driver.borrow().last_error.clone().map(|error| Kind::Network(NetworkFault { error }));
             facts.set_faults(FaultSource::Network, network.observe(error));
             let expiry = self.connector.overdue_certificate().map(|at| CertificateFault { expires_ns: unix_ns(at) });
@@ -70,6 +77,10 @@ impl Monitor {
             pause(started, if is_calm { INTERVAL } else { FAULT_INTERVAL }).await;
         }
     }
+}
+
+fn report_limits(facts: &Facts, engine: &Engine) {
+    facts.set_faults(FaultSource::Limits, engine.runtime().limit_hits().into_iter().map(limit_fault));
 }
 
 fn limit_fault(hit: LimitHit) -> Kind {

@@ -45,6 +45,7 @@ pub(super) struct Inner {
     pub(super) workloads: Workloads,
     /// The newest first.
     pub(super) hits: Mutex<Vec<LimitHit>>,
+    pub(super) new_hit: tokio::sync::Notify,
     /// Whether cgroups can limit access to devices.
     pub(super) filters_devices: bool,
     /// The shim's binary on a detached read-only mount.

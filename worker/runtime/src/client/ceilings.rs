@@ -52,18 +52,24 @@ impl Runtime {
 
     /// Adjusts the limits that containers share to their usage. Runs until it is dropped.
     pub async fn adjust_ceilings(&self) {
+        let mut known_kills = None;
         for round in (0..FULL_ROUND).cycle() {
             if !self.inner.workloads.is_empty() {
                 let adjusted = self.blocking(move |inner| {
                     inner.workloads.balance(round == 0);
                     if round == 0 {
                         inner.workloads.release_ended();
+                    }
+                    // A kill has to be known before its task is proven.
+                    let kills = memory_kills();
+                    if round == 0 || kills != known_kills {
                         inner.workloads.new_hits().iter().for_each(|(id, resource)| inner.note_hit(id, *resource));
                     }
-                    Ok(())
+                    Ok(kills)
                 });
-                if let Err(error) = adjusted.await {
-                    tracing::warn!(%error, "the limits that containers share were not adjusted");
+                match adjusted.await {
+                    Ok(kills) => known_kills = kills,
+                    Err(error) => tracing::warn!(%error, "the limits that containers share were not adjusted"),
                 }
             }
             tokio::time::sleep_until(timer::aligned(timer::epoch(), Instant::now(), INTERVAL).into()).await;
@@ -77,13 +83,29 @@ impl Runtime {
         hits.sort_by(|a, b| (&a.group, a.resource).cmp(&(&b.group, b.resource)));
         hits
     }
+
+    /// Waits until there is a new hit since the last call. Only one caller may wait.
+    pub async fn next_limit_hit(&self) {
+        self.inner.new_hit.notified().await;
+    }
+}
+
+/// How many processes the kernel has killed for lack of memory, in any cgroup.
+fn memory_kills() -> Option<u64> {
+    let counters = std::fs::read_to_string("/proc/vmstat").ok()?;
+    counters.lines().find_map(|line| line.strip_prefix("oom_kill "))?.parse().ok()
 }
 
 impl Inner {
-    /// An exit at the container's own limit is an ordinary failure, and no hit.
+    /// The exit of a user's container at its own limit is an ordinary failure, and no hit.
     pub(super) fn note_exit(&self, id: &str, exit: &Exit) {
         let record = || self.dirs(id).read_record().ok().flatten();
-        if exit.oom_killed && record().is_some_and(|record| record.spec.resources.memory_bytes.is_none()) {
+        if exit.oom_killed
+            && record().is_some_and(|record| {
+                let resources = record.spec.resources;
+                resources.memory_bytes.is_none() || !resources.service.is_empty()
+            })
+        {
             self.note_hit(id, Resource::Memory);
         }
     }
@@ -101,5 +123,6 @@ impl Inner {
         hits.retain(|hit| (&hit.group, hit.resource) != (&group, resource));
         hits.insert(0, LimitHit { id: record.id, labels: record.labels, resource, group, at: Instant::now() });
         hits.truncate(MAX_HITS);
+        self.new_hit.notify_one();
     }
 }

@@ -148,6 +148,7 @@ impl Runtime {
         let inner = Arc::new(Inner {
             workloads: Workloads::new(cgroups.clone(), cgroup_parent.clone(), config.run_dir.clone(), config.reserve),
             hits: Mutex::default(),
+            new_hit: tokio::sync::Notify::new(),
             config,
             cgroup_parent,
             filters_devices: cgroups.filters_devices(),
