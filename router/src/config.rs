@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,10 @@ pub struct Site {
     pub redirects: Vec<String>,
     /// Its ready tasks, by task id.
     pub tasks: BTreeMap<String, SocketAddr>,
+    /// The standing of those that are not regular.
+    pub standings: BTreeMap<String, Standing>,
+    /// For how long after the loss of its last task requests wait for the next one.
+    pub hold: Duration,
     /// Whether the route's prefix is removed from the path.
     pub strip_prefix: bool,
     /// Whether requests without TLS are served instead of redirected.
@@ -56,6 +61,31 @@ pub struct Site {
     pub basic_auth: Option<BTreeMap<String, Confidential>>,
     /// The service that decides about each request.
     pub forward_auth: Option<ForwardAuth>,
+}
+
+/// Which requests a task gets, the best first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Standing {
+    /// All.
+    #[default]
+    Regular,
+    /// Those that can be repeated at a regular task; all, if there is none.
+    Trial,
+    /// Those that no other task has taken while they were held.
+    Flawed,
+}
+
+impl Site {
+    /// The standing of one of its tasks.
+    pub fn standing(&self, task: &str) -> Standing {
+        self.standings.get(task).copied().unwrap_or_default()
+    }
+
+    /// The tasks with the best standing, for a process that knows no standings.
+    pub(crate) fn best_tasks(&self) -> BTreeMap<String, SocketAddr> {
+        let best = self.tasks.keys().map(|id| self.standing(id)).min();
+        self.tasks.iter().filter(|(id, _)| Some(self.standing(id)) == best).map(|(id, at)| (id.clone(), *at)).collect()
+    }
 }
 
 /// A host name with a path prefix.
@@ -114,4 +144,18 @@ pub struct RouterStatus {
     pub busy: BTreeSet<String>,
     /// Why no router serves, in one sentence for users; `None`: one serves, or none is wanted.
     pub problem: Option<String>,
+    /// The services and tasks whose requests fail.
+    pub failures: Vec<RequestFailure>,
+}
+
+/// Requests that fail.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestFailure {
+    /// A key of [`RouterConfig::sites`].
+    pub site: String,
+    /// They fail at this task, and not at the others. `None`: most requests of the service fail.
+    pub task: Option<String>,
+    /// What tasks answer; 0: nothing.
+    pub status: u16,
 }

@@ -16,7 +16,9 @@
 //!    have it (`worker/src/router/mod.rs`); stops of tasks, orders and deployments wait for that.
 //! 4. The router accepts on the node's ports, and connects from the namespace of the ingress balancer, to routed tasks
 //!    only (`netdrv/plan/src/build/router.rs`).
-//! 5. `manager/plan/src/routing/report.rs` tells lists, conditions and deployments whether a route works.
+//! 5. It repeats what fails at a task on trial, and holds requests while a service has no task
+//!    (`router/src/tasks/send.rs`). Services and tasks that fail (`router/src/tasks/evidence.rs`) become facts of its node.
+//! 6. `manager/plan/src/routing/report.rs` tells lists, conditions and deployments whether a route works.
 
 #![forbid(unsafe_code)]
 
@@ -30,7 +32,9 @@ mod tasks;
 mod tests;
 mod traffic;
 
-pub use config::{Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RouterConfig, RouterStatus, Site};
+pub use config::{
+    Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RequestFailure, RouterConfig, RouterStatus, Site, Standing,
+};
 pub use control::process::{COMMAND, USER, run};
 pub use control::supervisor::{Error, Places, Wanted, stop, supervise};
 pub use skep_resolver::Host;

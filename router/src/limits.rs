@@ -36,6 +36,8 @@ pub(crate) struct Limits {
     pub(crate) task_stall: Duration,
     /// For a connection to a task, if another task can be tried. It permits one lost packet.
     pub(crate) connect: Duration,
+    /// For the response of a task on trial, after which a regular one gets the request.
+    pub(crate) trial: Duration,
 }
 
 impl Limits {
@@ -57,6 +59,7 @@ impl Limits {
             client_stall: Duration::from_secs(60),
             task_stall: Duration::from_secs(600),
             connect: Duration::from_millis(1200),
+            trial: Duration::from_secs(3),
         }
     }
 }

@@ -111,7 +111,7 @@ async fn serve_daemon(mut connection: Connection, server: &mut HttpServer) -> io
                 return Ok(());
             }
         }
-        (answer.busy, answer.traffic) = (server.busy(), server.take_traffic());
+        (answer.busy, answer.traffic, answer.failures) = (server.busy(), server.take_traffic(), server.failures());
         connection.send(&answer, &attached).await?;
     }
 }

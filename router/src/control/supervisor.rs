@@ -21,13 +21,15 @@ use tokio::time::{sleep, timeout};
 use super::messages::{Answer, MAX_ANSWER, Order};
 use super::ports;
 use super::process::{self, COMMAND, USER};
-use crate::config::{RouterConfig, RouterStatus};
+use crate::config::{RequestFailure, RouterConfig, RouterStatus};
 use crate::traffic::TrafficTotals;
 
 /// How often processes are asked while a removed task is busy. The task's stop signal waits for the answer.
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often everything is checked, and a failed step is repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A router that is silent for this time has a problem. It may only be starved, so it is replaced much later.
+const SILENCE: Duration = Duration::from_secs(8);
 
 /// What the node's router should do.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,7 +102,17 @@ pub async fn supervise(places: Places, mut wanted: watch::Receiver<Wanted>, stat
             }
         }
         let mut interval = CHECK_INTERVAL;
-        if let Some(now) = supervisor.reconcile(&target).await {
+        let report_silence = async {
+            sleep(SILENCE).await;
+            status.send_modify(|known| known.problem = Some(Error::Silent(io::ErrorKind::TimedOut.into()).to_string()));
+            std::future::pending().await
+        };
+        let reconciled = tokio::select! {
+            biased;
+            reconciled = supervisor.reconcile(&target) => reconciled,
+            never = report_silence => never,
+        };
+        if let Some(now) = reconciled {
             if !now.busy.is_empty() {
                 interval = BUSY_INTERVAL;
             }
@@ -189,7 +201,13 @@ impl Supervisor {
             }
         }
         let busy = self.current.iter().chain(&self.others).flat_map(|process| process.busy.clone()).collect();
-        Some(RouterStatus { applied: self.applied, busy, problem: result.err().map(|error| error.to_string()) })
+        let failures = self.current.iter().flat_map(|process| process.failures.clone()).collect();
+        Some(RouterStatus {
+            applied: self.applied,
+            busy,
+            failures,
+            problem: result.err().map(|error| error.to_string()),
+        })
     }
 
     /// Connects to the processes of earlier daemons.
@@ -279,7 +297,7 @@ impl Supervisor {
             } else {
                 (process.accepts, process.config) = (false, Some(config.clone()));
                 Order::Retire {
-                    tasks: config.sites.iter().map(|(name, site)| (name.clone(), site.tasks.clone())).collect(),
+                    tasks: config.sites.iter().map(|(name, site)| (name.clone(), site.best_tasks())).collect(),
                 }
             };
             match process.ask(&order, &[]).await {
@@ -305,6 +323,7 @@ struct RouterProcess {
     /// `None`: it has none, or that of an earlier daemon.
     config: Option<Arc<RouterConfig>>,
     busy: BTreeSet<String>,
+    failures: Vec<RequestFailure>,
     traffic: TrafficTotals,
     has_answered: bool,
 }
@@ -312,7 +331,15 @@ struct RouterProcess {
 impl RouterProcess {
     fn new(child: Detached, traffic: &TrafficTotals) -> Self {
         let traffic = traffic.clone();
-        Self { child, accepts: false, config: None, busy: BTreeSet::new(), traffic, has_answered: false }
+        Self {
+            child,
+            accepts: false,
+            config: None,
+            busy: BTreeSet::new(),
+            failures: Vec::new(),
+            traffic,
+            has_answered: false,
+        }
     }
 
     /// Whether its configuration differs from `config` at most in the generation.
@@ -360,7 +387,7 @@ impl RouterProcess {
         if !answer.unusable.is_empty() {
             tracing::error!(names = ?answer.unusable, "the router can't use the certificates of these names");
         }
-        self.busy = answer.busy;
+        (self.busy, self.failures) = (answer.busy, answer.failures);
         // The first answer has all requests of the time without a daemon, which would look like a peak.
         if std::mem::replace(&mut self.has_answered, true) {
             self.traffic.add(answer.traffic);

@@ -12,13 +12,14 @@ use http_body_util::{BodyExt, Limited};
 use tokio::time::timeout;
 
 use super::passwords::Passwords;
+use super::quota::subscriber;
 use super::reply::Payload;
 use super::state::Routing;
 use crate::config::{Confidential, ForwardAuth};
 use crate::limits::{Limits, MAX_BUFFER};
 use crate::rules::headers::{FORWARDED_HOST, are_twins, remove_hop_by_hop, remove_if, value};
 use crate::rules::rejection::Rejection;
-use crate::tasks::{Delivery, Upload, deliver};
+use crate::tasks::{Choice, Delivery, Upload, Visit, deliver};
 
 /// Checks the password. The task gets the name of the user instead of it.
 pub(super) async fn basic(
@@ -49,6 +50,7 @@ pub(super) async fn forward(
     auth: &ForwardAuth,
     request: &mut Parts,
     target: &str,
+    client: IpAddr,
 ) -> Result<Option<Response<Payload>>, Rejection> {
     let index = routing.routes.position(&auth.site).ok_or(Rejection::NoTask)?;
     let is_replaced = |name: &str| auth.headers.iter().any(|replaced| are_twins(name, replaced));
@@ -64,8 +66,13 @@ pub(super) async fn forward(
     headers.insert("x-forwarded-method", value(request.method.as_str()));
     headers.insert("x-forwarded-uri", value(target));
     let is_http2 = routing.routes.sites[index].1.h2c;
-    let how = Delivery { balancer: &routing.balancers[index], limits, thread, is_http2, preferred: None };
-    let lease = how.balancer.lease(thread, None, &[]).ok_or(Rejection::NoTask)?;
+    let (balancer, choice) = (&routing.balancers[index], Choice { thread, preferred: None, is_safe: true });
+    let visit = Visit::new(subscriber(client), question.method(), question.uri());
+    let how = Delivery { balancer, limits, is_http2, choice, visit };
+    let lease = match balancer.lease(choice, &[]) {
+        Some(lease) => lease,
+        None => balancer.hold(choice, &[]).await.ok_or(Rejection::NoTask)?,
+    };
     let (mut response, mut lease) = timeout(limits.client_stall, deliver(how, lease, question, |_, _| {}))
         .await
         .map_err(|_| Rejection::SlowTask)??;

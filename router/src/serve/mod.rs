@@ -33,7 +33,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use self::state::{Routing, ServerState};
-use crate::config::RouterConfig;
+use crate::config::{RequestFailure, RouterConfig, Site};
 use crate::limits::Limits;
 use crate::rules::routes::Routes;
 use crate::tasks::ReadyTasks;
@@ -57,7 +57,7 @@ struct ServingThread {
 impl HttpServer {
     /// Starts all threads that the router will ever have.
     pub(crate) fn start(limits: Limits) -> io::Result<Self> {
-        let (stop, ready) = (CancellationToken::new(), Arc::<Mutex<ReadyTasks>>::default());
+        let (stop, ready) = (CancellationToken::new(), Arc::new(Mutex::new(ReadyTasks::new(&limits))));
         let _stop = stop.clone().drop_guard();
         let start_thread = |_| {
             let (runtime, stopped) =
@@ -81,21 +81,24 @@ impl HttpServer {
 
     /// Applies `config`, and keeps the certificates of the names in `kept`. No connection of a client is closed.
     /// Returns the names whose certificates can't be used.
-    pub(crate) fn configure(&self, mut config: RouterConfig, kept: &[String]) -> Vec<String> {
+    pub(crate) fn configure(&self, config: RouterConfig, kept: &[String]) -> Vec<String> {
         let unusable = self.state.certificates.replace(&config, kept);
-        let tasks =
-            config.sites.iter_mut().map(|(name, site)| (name.clone(), std::mem::take(&mut site.tasks))).collect();
         let routes = Routes::new(config);
         // The lock comes first: a route that moves to another service must not lead to one without tasks.
         let mut routing = self.state.routing.write();
-        let balancers = self.ready.lock().replace(tasks, self.threads.len());
+        let balancers = self.ready.lock().replace(routes.sites.iter().map(|(name, site)| (&**name, site)));
         *routing = Arc::new(Routing { routes, balancers });
         unusable
     }
 
     /// Changes the tasks, by service and id, and keeps the routes.
     pub(crate) fn replace_tasks(&self, tasks: BTreeMap<String, BTreeMap<String, SocketAddr>>) {
-        self.ready.lock().replace(tasks, self.threads.len());
+        let routing = self.state.routing.read();
+        let hold =
+            |name: &str| routing.routes.position(name).map(|at| routing.routes.sites[at].1.hold).unwrap_or_default();
+        let site = |(name, tasks): (String, _)| (Site { tasks, hold: hold(&name), ..Site::default() }, name);
+        let sites: Vec<(Site, String)> = tasks.into_iter().map(site).collect();
+        self.ready.lock().replace(sites.iter().map(|(site, name)| (name.as_str(), site)));
     }
 
     /// Sets the access log and the file for its older lines.
@@ -106,6 +109,10 @@ impl HttpServer {
     /// The ids of removed tasks that still answer a request.
     pub(crate) fn busy(&self) -> BTreeSet<String> {
         self.ready.lock().busy()
+    }
+
+    pub(crate) fn failures(&self) -> Vec<RequestFailure> {
+        self.ready.lock().failures()
     }
 
     /// The requests since the last call, by service.

@@ -19,13 +19,14 @@ use tokio_util::task::AbortOnDropHandle;
 use super::activity::Activity;
 use super::authenticate;
 use super::compress::{self, Compressor};
+use super::quota::subscriber;
 use super::reply::{OpenRequest, Payload, ReplyBody, page, rejection_page};
 use super::state::{Routing, ServerState};
 use crate::rules::decide::{Decision, Passage, decide, is_grpc};
 use crate::rules::framing::Framing;
 use crate::rules::headers::{self, Provenance, Sender, has_item, media_type, value};
 use crate::rules::rejection::Rejection;
-use crate::tasks::{Balancer, Delivery, Lease, Upload, deliver};
+use crate::tasks::{Balancer, Choice, Delivery, Download, Lease, Upload, Visit, deliver};
 
 /// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has
 /// the response.
@@ -190,6 +191,7 @@ impl Visitor {
                 auth,
                 &mut head,
                 passage.target.as_str(),
+                from.client,
             ))
             .await?
         {
@@ -205,7 +207,14 @@ impl Visitor {
             *upload = Some(Upload::new(body, head.version, max_body, stall).await?);
         }
         let preferred = sticky.then(|| headers::cookie(&head.headers, &balancer.cookie)).flatten().map(Vec::from);
-        let lease = balancer.lease(self.thread, preferred.as_deref(), &[]).ok_or(Rejection::NoTask)?;
+        let is_safe = matches!(head.method, Method::GET | Method::HEAD)
+            && matches!(upload, Some(Upload::Kept(_)))
+            && !passage.is_websocket;
+        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe };
+        let lease = match balancer.lease(choice, &[]) {
+            Some(lease) => lease,
+            None => Box::pin(balancer.hold(choice, &[])).await.ok_or(Rejection::NoTask)?,
+        };
         Ok(Continue(AdmittedRequest { head, passage, from, balancer, lease, preferred, sticky, compress, h2c }))
     }
 
@@ -222,8 +231,9 @@ impl Visitor {
             set_upgrade(&mut head.headers);
         }
         let (limits, is_http2) = (&self.state.limits, (h2c || passage.is_grpc) && !passage.is_websocket);
-        let how =
-            Delivery { balancer: &balancer, limits, thread: self.thread, is_http2, preferred: preferred.as_deref() };
+        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe: false };
+        let visit = Visit::new(subscriber(from.client), &head.method, &head.uri);
+        let how = Delivery { balancer: &balancer, limits, is_http2, choice, visit };
         let note = |task: &str, error: &dyn Error| open.line.iter_mut().for_each(|line| line.note_failure(task, error));
         let (mut response, lease) = deliver(how, lease, Request::from_parts(head, upload), note).await?;
         if let Some(line) = &mut open.line {
@@ -246,7 +256,7 @@ impl Visitor {
     /// Turns the response of a task into that for the client.
     fn prepare(
         &self,
-        mut response: Response<Incoming>,
+        mut response: Response<Download>,
         mut lease: Lease,
         compresses: bool,
         accepts_gzip: bool,
@@ -270,7 +280,7 @@ impl Visitor {
     }
 
     /// Takes the connection of a task that has accepted a WebSocket.
-    async fn switch(&self, mut response: Response<Incoming>, request: u64) -> Result<Response<Payload>, Rejection> {
+    async fn switch(&self, mut response: Response<Download>, request: u64) -> Result<Response<Payload>, Rejection> {
         if !has_item(response.headers(), &UPGRADE, "websocket") {
             return Err(Rejection::TaskFailed);
         }

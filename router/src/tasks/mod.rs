@@ -1,11 +1,15 @@
 //! The side of the tasks: chooses one, keeps connections to it, and repeats a request that another task can answer.
 
+mod download;
+mod evidence;
 mod link;
 mod pace;
 mod ready;
 mod send;
 mod upload;
 
-pub(crate) use ready::{Balancer, Lease, ReadyTasks};
+pub(crate) use download::Download;
+pub(crate) use evidence::Visit;
+pub(crate) use ready::{Balancer, Choice, Lease, ReadyTasks};
 pub(crate) use send::{Delivery, deliver};
 pub(crate) use upload::{Stall, Upload};

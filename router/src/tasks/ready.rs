@@ -1,21 +1,34 @@
 //! The ready tasks of each service, and the requests that each task is answering.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use ring::digest::{SHA256, digest};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 
+use super::evidence::{ServiceEvidence, Sibling, Tally, TaskEvidence, compare};
 use super::link::{Link, LinkPool};
+use crate::config::{RequestFailure, Site, Standing};
+use crate::limits::Limits;
 
 /// A task that accepted no connection is the last choice for this many calls of [`ReadyTasks::maintain`].
 const AVOIDED_SECONDS: u8 = 5;
+/// A task that fails gets a safe request each second, to find out whether it has recovered. If none arrives for this
+/// time, it gets any other.
+const UNCHECKED_SECONDS: u8 = 10;
+/// How often the first held request of a service looks for a task.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The time between two held requests that go to a task. All at once would overflow its queue of connections.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(2);
+/// The most failures that are reported. Each is a fault in the facts of the node.
+const MAX_FAILURES: usize = 24;
 
 /// A task.
 pub(crate) struct ReadyTask {
@@ -30,9 +43,19 @@ pub(crate) struct ReadyTask {
     avoided_seconds: AtomicU8,
     /// The time and the result of the last check that its node answers.
     probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    pub(super) tally: Tally,
+    evidence: Mutex<TaskEvidence>,
+    /// 0: it does not fail. Otherwise one more than the seconds since it got its last request.
+    unchecked_seconds: AtomicU8,
 }
 
 impl ReadyTask {
+    /// Whether a task that fails gets this request.
+    fn takes_check(&self, is_safe: bool) -> bool {
+        let limit = if is_safe { 1 } else { UNCHECKED_SECONDS };
+        self.unchecked_seconds.fetch_update(Relaxed, Relaxed, |seconds| (seconds > limit).then_some(1)).is_ok()
+    }
+
     pub(super) fn avoid(&self) {
         self.avoided_seconds.store(AVOIDED_SECONDS, Relaxed);
     }
@@ -58,6 +81,9 @@ impl ReadyTask {
 /// The use of a task by one request. While it exists, the task is busy.
 pub(crate) struct Lease {
     pub(crate) task: Arc<ReadyTask>,
+    standing: Standing,
+    /// The task is on trial or fails, and a regular one can get the request afterwards.
+    pub(super) is_trial: bool,
     thread: usize,
     is_counted: bool,
     link: Option<Link>,
@@ -105,80 +131,241 @@ impl Drop for Lease {
 }
 
 /// The tasks of a service. It outlives a configuration, so that a request that has waited sees the current tasks.
-#[derive(Default)]
 pub(crate) struct Balancer {
     /// The name of the cookie for sticky sessions. Services under one host name have different ones.
     pub(crate) cookie: String,
-    tasks: RwLock<Vec<Arc<ReadyTask>>>,
+    tasks: RwLock<Vec<(Arc<ReadyTask>, Standing)>>,
     turn: AtomicUsize,
+    /// Created by the first request, because a router may have very many services without any.
+    evidence: OnceLock<Box<ServiceEvidence>>,
+    /// See [`Site::hold`].
+    hold_seconds: AtomicU32,
+    /// For how long no task has taken requests; 0: one does.
+    outage_seconds: AtomicU32,
+    /// The held requests, in the order of their arrival.
+    queue: tokio::sync::Mutex<()>,
+    /// The places for held requests, which all services share.
+    room: Arc<Semaphore>,
+}
+
+/// What decides about the task of a request.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Choice<'a> {
+    /// The number of the calling thread.
+    pub(crate) thread: usize,
+    /// The tag of the task that the client's cookie names.
+    pub(crate) preferred: Option<&'a [u8]>,
+    /// The request changes nothing, so it may fail at one task and be repeated at another.
+    pub(crate) is_safe: bool,
+}
+
+/// How good a task is for a request, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Regular,
+    Trial,
+    Failing,
+    Avoided,
+    Flawed,
+}
+
+impl Rank {
+    fn of((task, standing): &(Arc<ReadyTask>, Standing)) -> Self {
+        match standing {
+            Standing::Flawed => Self::Flawed,
+            _ if task.is_avoided() => Self::Avoided,
+            Standing::Trial => Self::Trial,
+            Standing::Regular if task.unchecked_seconds.load(Relaxed) > 0 => Self::Failing,
+            Standing::Regular => Self::Regular,
+        }
+    }
 }
 
 impl Balancer {
-    /// Chooses the task with the tag `preferred`, or else the next in turn.
-    pub(crate) fn lease(&self, thread: usize, preferred: Option<&[u8]>, failed: &[SocketAddr]) -> Option<Lease> {
+    /// Chooses a task that is not in `failed`. If there is none, the request should be held.
+    pub(crate) fn lease(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
+        self.choose(choice, failed, Rank::Avoided)
+    }
+
+    /// Chooses among the best tasks: the preferred one, or else the next in turn.
+    fn choose(&self, choice: Choice<'_>, failed: &[SocketAddr], worst: Rank) -> Option<Lease> {
         // The lock is held until the request is counted, so a removed task can't become busy later.
         let tasks = self.tasks.read();
-        let mut untried = tasks.iter().filter(|task| !failed.contains(&task.address));
-        let good = untried.clone().filter(|task| !task.is_avoided());
-        let task = preferred
-            .and_then(|tag| good.clone().find(|task| task.tag.as_bytes() == tag))
+        let untried = tasks.iter().filter(|(task, _)| !failed.contains(&task.address));
+        let (best, last) = untried
+            .clone()
+            .map(Rank::of)
+            .fold((Rank::Flawed, Rank::Regular), |(best, last), rank| (best.min(rank), last.max(rank)));
+        let may_try_out = choice.is_safe && best == Rank::Regular;
+        let is_due =
+            |entry: &&(Arc<ReadyTask>, Standing)| Rank::of(entry) == Rank::Failing && entry.0.takes_check(may_try_out);
+        let limit = if may_try_out { Rank::Trial } else { best.min(worst) };
+        let good = untried.clone().filter(|entry| Rank::of(entry) <= limit);
+        let entry = choice
+            .preferred
+            .and_then(|tag| good.clone().find(|(task, _)| task.tag.as_bytes() == tag))
+            .or_else(|| untried.clone().filter(|_| last >= Rank::Failing).find(is_due))
             .or_else(|| good.clone().nth(self.turn.fetch_add(1, Relaxed).checked_rem(good.clone().count())?))
-            .or_else(|| untried.next())?;
-        task.requests.fetch_add(1, SeqCst);
-        Some(Lease { task: task.clone(), thread, is_counted: true, link: None })
+            // Another thread may have changed a rank meanwhile.
+            .or_else(|| untried.clone().find(|entry| Rank::of(entry) <= worst))?;
+        entry.0.requests.fetch_add(1, SeqCst);
+        let (task, is_trial) = (entry.0.clone(), may_try_out && Rank::of(entry) != Rank::Regular);
+        Some(Lease { task, standing: entry.1, is_trial, thread: choice.thread, is_counted: true, link: None })
+    }
+
+    /// Waits for a task while the service has been without one for less than its limit. A flawed task is the last choice.
+    pub(crate) async fn hold(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
+        let elapsed = self.outage_seconds.fetch_max(1, Relaxed);
+        let left = Duration::from_secs(self.hold_seconds.load(Relaxed).saturating_sub(elapsed).into());
+        let wait = async {
+            let (_place, _turn) = (self.room.try_acquire().ok()?, self.queue.lock().await);
+            while self.hold_seconds.load(Relaxed) > 0 {
+                if self.tasks.read().iter().any(|entry| Rank::of(entry) <= Rank::Failing) {
+                    sleep(RELEASE_INTERVAL).await;
+                    if let Some(lease) = self.choose(choice, &[], Rank::Failing) {
+                        return Some(lease);
+                    }
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+            None
+        };
+        let held = if left.is_zero() { None } else { timeout(left, wait).await.ok().flatten() };
+        held.or_else(|| self.choose(choice, failed, Rank::Flawed))
+    }
+
+    /// Records that a task has answered.
+    pub(super) fn end_outage(&self, lease: &Lease) {
+        if self.outage_seconds.load(Relaxed) > 0 && lease.standing != Standing::Flawed {
+            self.outage_seconds.store(0, Relaxed);
+            lease.task.avoided_seconds.store(0, Relaxed);
+        }
+    }
+
+    pub(super) fn evidence(&self) -> &ServiceEvidence {
+        self.evidence.get_or_init(|| Box::new(ServiceEvidence::new()))
     }
 
     /// Whether a task other than `current` is likely to answer.
     pub(super) fn has_alternative(&self, current: &ReadyTask, failed: &[SocketAddr]) -> bool {
-        self.tasks
-            .read()
-            .iter()
-            .any(|task| task.address != current.address && !task.is_avoided() && !failed.contains(&task.address))
+        let is_other = |task: &ReadyTask| task.address != current.address && !failed.contains(&task.address);
+        self.tasks.read().iter().any(|entry| is_other(&entry.0) && Rank::of(entry) < Rank::Avoided)
+    }
+
+    fn maintain(&self) {
+        let tasks = self.tasks.read();
+        for (task, _) in tasks.iter() {
+            task.pools.iter().for_each(|pool| pool.lock().close_idle());
+            let _ = task.avoided_seconds.fetch_update(Relaxed, Relaxed, |seconds| seconds.checked_sub(1));
+        }
+        let usable = || tasks.iter().filter(|(_, standing)| *standing != Standing::Flawed);
+        let goes_on = |seconds: u32| (seconds > 0 || usable().next().is_none()).then(|| seconds.saturating_add(1));
+        let _ = self.outage_seconds.fetch_update(Relaxed, Relaxed, goes_on);
+        let Some(evidence) = self.evidence.get() else { return };
+        evidence.tick();
+        let mut locked: Vec<_> = usable().map(|(task, standing)| (task.evidence.lock(), task, *standing)).collect();
+        let siblings = locked.iter_mut().map(|(evidence, task, standing)| Sibling {
+            evidence,
+            tally: &task.tally,
+            is_on_trial: *standing == Standing::Trial,
+        });
+        compare(&mut siblings.collect::<Vec<_>>());
+        for (evidence, task, _) in locked {
+            let next = |seconds: u8| Some(if evidence.failing.is_some() { seconds.saturating_add(1) } else { 0 });
+            let _ = task.unchecked_seconds.fetch_update(Relaxed, Relaxed, next);
+        }
     }
 }
 
 /// The tasks of all services.
-#[derive(Default)]
 pub(crate) struct ReadyTasks {
-    balancers: HashMap<String, Arc<Balancer>>,
+    threads: usize,
+    room: Arc<Semaphore>,
+    balancers: BTreeMap<String, Arc<Balancer>>,
     /// Removed tasks that may still be busy.
     removed: Vec<Arc<ReadyTask>>,
 }
 
 impl ReadyTasks {
-    /// Sets the tasks by service and id. Returns the balancers in the order of `wanted`.
-    pub(crate) fn replace(
-        &mut self,
-        wanted: BTreeMap<String, BTreeMap<String, SocketAddr>>,
-        threads: usize,
-    ) -> Vec<Arc<Balancer>> {
+    pub(crate) fn new(limits: &Limits) -> Self {
+        // The other half is for the services that have tasks.
+        let room = Arc::new(Semaphore::new(limits.requests / 2));
+        Self { threads: limits.threads, room, balancers: BTreeMap::new(), removed: Vec::new() }
+    }
+
+    /// Sets the tasks of all services. Returns the balancers in the order of `wanted`.
+    pub(crate) fn replace<'a>(&mut self, wanted: impl Iterator<Item = (&'a str, &'a Site)>) -> Vec<Arc<Balancer>> {
         let (mut known, mut ordered) = (std::mem::take(&mut self.balancers), Vec::new());
-        for (name, tasks) in wanted {
-            let new = || Arc::new(Balancer { cookie: format!("skep_{}", tag(&name)), ..Balancer::default() });
-            let balancer = known.remove(&name).unwrap_or_else(new);
-            self.update(&balancer, tasks, threads);
+        for (name, site) in wanted {
+            let balancer = known.remove(name).unwrap_or_else(|| {
+                let (tasks, turn, evidence, hold_seconds, outage_seconds, queue) = Default::default();
+                let (cookie, room) = (format!("skep_{}", tag(name)), self.room.clone());
+                Arc::new(Balancer { cookie, tasks, turn, evidence, hold_seconds, outage_seconds, queue, room })
+            });
+            self.update(&balancer, site);
             ordered.push(balancer.clone());
-            self.balancers.insert(name, balancer);
+            self.balancers.insert(name.to_owned(), balancer);
         }
-        known.values().for_each(|balancer| self.update(balancer, BTreeMap::new(), threads));
+        known.values().for_each(|balancer| self.update(balancer, &Site::default()));
         ordered
     }
 
-    fn update(&mut self, balancer: &Balancer, mut wanted: BTreeMap<String, SocketAddr>, threads: usize) {
+    fn update(&mut self, balancer: &Balancer, site: &Site) {
+        balancer.hold_seconds.store(site.hold.as_secs().try_into().unwrap_or(u32::MAX), Relaxed);
+        let usable = |tasks: &[(Arc<ReadyTask>, Standing)]| -> Vec<SocketAddr> {
+            tasks.iter().filter(|(_, standing)| *standing != Standing::Flawed).map(|(task, _)| task.address).collect()
+        };
         let mut tasks = balancer.tasks.write();
-        for task in tasks.extract_if(.., |task| wanted.get(&task.id) != Some(&task.address)) {
+        let (before, mut new) = (usable(&tasks), site.tasks.clone());
+        for (task, _) in tasks.extract_if(.., |(task, _)| new.get(&task.id) != Some(&task.address)) {
             task.is_removed.store(true, SeqCst);
             task.pools.iter().for_each(|pool| *pool.lock() = LinkPool::default());
             self.removed.push(task);
         }
-        for task in tasks.iter() {
-            wanted.remove(&task.id);
+        for (task, standing) in tasks.iter_mut() {
+            new.remove(&task.id);
+            *standing = site.standing(&task.id);
         }
-        tasks.extend(wanted.into_iter().map(|(id, address)| {
-            let pools = (0..threads).map(|_| Mutex::default()).collect();
-            let (requests, is_removed, avoided_seconds, probe) = Default::default();
-            Arc::new(ReadyTask { tag: tag(&id), id, address, pools, requests, is_removed, avoided_seconds, probe })
+        tasks.extend(new.into_iter().map(|(id, address)| {
+            let (standing, pools) = (site.standing(&id), (0..self.threads).map(|_| Mutex::default()).collect());
+            let (requests, is_removed, avoided_seconds, probe, tally, evidence, unchecked_seconds) = Default::default();
+            let tag = tag(&id);
+            let task = ReadyTask {
+                id,
+                tag,
+                address,
+                pools,
+                requests,
+                is_removed,
+                avoided_seconds,
+                probe,
+                tally,
+                evidence,
+                unchecked_seconds,
+            };
+            (Arc::new(task), standing)
         }));
+        // A service that gets its first replicas has not been waited for yet.
+        if usable(&tasks) != before || site.hold.is_zero() {
+            balancer.outage_seconds.store(0, Relaxed);
+        }
+    }
+
+    /// The services and tasks whose requests fail. Those on trial come first, because their proofs depend on it.
+    pub(crate) fn failures(&self) -> Vec<RequestFailure> {
+        let mut found = Vec::new();
+        for (name, balancer) in &self.balancers {
+            let Some(evidence) = balancer.evidence.get() else { continue };
+            let failure =
+                |task: Option<&String>, status| RequestFailure { site: name.clone(), task: task.cloned(), status };
+            found.extend(evidence.failing().map(|status| (1, failure(None, status))));
+            for (task, standing) in balancer.tasks.read().iter().filter(|(_, standing)| *standing != Standing::Flawed) {
+                let order = if *standing == Standing::Trial { 0 } else { 2 };
+                found.extend(task.evidence.lock().failing.map(|status| (order, failure(Some(&task.id), status))));
+            }
+        }
+        found.sort_by_key(|(order, _)| *order);
+        found.into_iter().map(|(_, failure)| failure).take(MAX_FAILURES).collect()
     }
 
     /// The ids of removed tasks that still answer a request.
@@ -187,14 +374,9 @@ impl ReadyTasks {
         self.removed.iter().map(|task| task.id.clone()).collect()
     }
 
-    /// Closes idle connections, and lets avoided tasks be tried again. Call once a second.
+    /// Closes idle connections, lets avoided tasks be tried again, and judges the requests. Call once a second.
     pub(crate) fn maintain(&self) {
-        for balancer in self.balancers.values() {
-            for task in balancer.tasks.read().iter() {
-                task.pools.iter().for_each(|pool| pool.lock().close_idle());
-                let _ = task.avoided_seconds.fetch_update(Relaxed, Relaxed, |seconds| seconds.checked_sub(1));
-            }
-        }
+        self.balancers.values().for_each(|balancer| balancer.maintain());
     }
 }
 

@@ -1,91 +1,221 @@
 //! Sends a request to a task. It is sent again only if no task has received it, or if its method is idempotent.
+//!
+//! A task on trial gets only a copy of a safe request. If it fails, a regular task answers the client.
 
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
-use http::{HeaderValue, Request, Response, Uri, Version};
-use hyper::body::{Body, Incoming};
+use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
+use hyper::body::Body;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::download::Download;
+use super::evidence::Visit;
 use super::link::Link;
-use super::ready::{Balancer, Lease, ReadyTask};
+use super::ready::{Balancer, Choice, Lease, ReadyTask};
 use super::upload::{Upload, UploadProgress};
 use crate::limits::Limits;
 use crate::rules::rejection::Rejection;
 
-/// The most attempts for one request: enough to pass the tasks of a dead node.
-const MAX_ATTEMPTS: usize = 8;
+/// The most attempts for one request: enough to pass the tasks of a dead node, and for those while it is held.
+const MAX_ATTEMPTS: usize = 24;
 /// How often tasks may receive one request. A request that crashes its task must not crash all of them.
 const MAX_SENT: usize = 3;
+/// A request counts as failed if its task answers neither it nor any other for this time, or for the shorter one if its
+/// client gives up.
+const LATE: Duration = Duration::from_secs(10);
+const LATE_FOR_CLIENT: Duration = Duration::from_secs(2);
 
 /// Where and how a request is sent.
 pub(crate) struct Delivery<'a> {
     pub(crate) balancer: &'a Balancer,
     pub(crate) limits: &'a Limits,
-    /// The number of the calling thread.
-    pub(crate) thread: usize,
     pub(crate) is_http2: bool,
-    /// The tag of the task that the client's cookie names.
-    pub(crate) preferred: Option<&'a [u8]>,
+    pub(crate) choice: Choice<'a>,
+    pub(crate) visit: Visit,
 }
 
-/// Returns the head of the response. Keep the lease until its body has ended. `on_failure` gets the id of each task
-/// that gives no response, and the reason.
+/// The head of a response. Keep the lease until its body has ended.
+type Delivered = (Response<Download>, Lease);
+
+/// Sends a request. `on_failure` gets the id of each task that gives no response, and the reason.
 pub(crate) async fn deliver(
     how: Delivery<'_>,
     first: Lease,
     mut request: Request<Upload>,
-    mut on_failure: impl FnMut(&str, &dyn Error),
-) -> Result<(Response<Incoming>, Lease), Rejection> {
+    on_failure: impl FnMut(&str, &dyn Error),
+) -> Result<Delivered, Rejection> {
     set_protocol(&mut request, how.is_http2).ok_or(Rejection::Host)?;
-    let (progress, mut failed, mut sent) = (request.body().progress(), Vec::new(), 0);
-    let is_repeatable = request.method().is_idempotent() && progress.is_none();
-    let mut first = Some(first);
-    for attempt in 0..MAX_ATTEMPTS {
-        let next = || how.balancer.lease(how.thread, how.preferred, &failed);
-        let mut lease = first.take().or_else(next).ok_or(Rejection::TaskFailed)?;
-        // A task that has closed one idle connection has often closed all.
-        let pooled = if attempt == 0 { lease.pooled(how.is_http2, is_repeatable) } else { None };
-        let is_new = pooled.is_none();
-        let link = match pooled {
-            Some(link) => Ok(link),
-            None => Box::pin(how.connect(&lease.task, &failed)).await,
-        };
-        let Ok(link) = link.map_err(|error| on_failure(&lease.task.id, &error)) else {
-            failed.push(lease.task.address);
-            continue;
-        };
-        let copy = if is_repeatable && sent + 1 < MAX_SENT { copy(&request) } else { None };
-        let response = lease.hold(link).send(request);
-        let abandoned = async {
-            sleep(how.limits.connect).await;
-            Box::pin(how.watch(&lease.task, progress.as_deref(), &failed, copy.is_some())).await
-        };
-        let unsent = tokio::select! {
-            biased;
-            response = response => match response {
-                Ok(response) => return Ok((response, lease)),
-                Err(mut error) => {
-                    on_failure(&lease.task.id, error.error());
-                    error.take_message()
-                }
-            },
-            result = abandoned => result.map(|()| None)?,
-        };
-        if is_new {
-            failed.push(lease.task.address);
-        }
-        sent += usize::from(unsent.is_none());
-        let failure = progress.as_ref().and_then(|progress| progress.failure.get().copied());
-        request = unsent.or(copy).ok_or(failure.unwrap_or(Rejection::TaskFailed))?;
+    match first.is_trial.then(|| copy(&request)).flatten() {
+        Some(copy) => Box::pin(how.try_out(first, copy, request, on_failure)).await,
+        None => how.send(Some(first), request, on_failure).await,
     }
-    Err(Rejection::TaskFailed)
+}
+
+/// A request that a task has got, and not answered yet.
+struct Unanswered<'a> {
+    how: &'a Delivery<'a>,
+    task: Arc<ReadyTask>,
+    since: Instant,
+    /// The successes of the task at that time. `None`: the request can't be late.
+    successes: Option<u32>,
+}
+
+impl Unanswered<'_> {
+    fn count_if_late(&mut self, limit: Duration) {
+        if self
+            .successes
+            .take_if(|before| *before == self.task.tally.successes() && self.since.elapsed() >= limit)
+            .is_some()
+        {
+            self.how.count_failure(&self.task, 0);
+        }
+    }
+}
+
+impl Drop for Unanswered<'_> {
+    fn drop(&mut self) {
+        self.count_if_late(LATE_FOR_CLIENT);
+    }
 }
 
 impl Delivery<'_> {
+    /// Sends `copy` to a task that is on trial or fails. Unless that succeeds, a regular task gets the request.
+    async fn try_out(
+        &self,
+        mut lease: Lease,
+        copy: Request<Upload>,
+        request: Request<Upload>,
+        mut on_failure: impl FnMut(&str, &dyn Error),
+    ) -> Result<Delivered, Rejection> {
+        let (task, mut status) = (lease.task.clone(), 0);
+        let attempt = async {
+            let link = match lease.pooled(self.is_http2, false) {
+                Some(link) => link,
+                None => self.connect(&task, &[]).await?,
+            };
+            let response = lease.hold(link).send(copy).await.map_err(|error| io::Error::other(error.into_error()))?;
+            let (head, body) = response.into_parts();
+            if head.status.is_server_error() {
+                status = head.status.as_u16();
+                return Err(io::Error::other(head.status.to_string()));
+            }
+            Ok(Response::from_parts(head, Download::read_ahead(body).await.map_err(io::Error::other)?))
+        };
+        let result = timeout(self.limits.trial, attempt).await;
+        let was_late = result.is_err();
+        match result.map_err(io::Error::from).flatten() {
+            Ok(response) => {
+                self.count_response(&lease, response.status());
+                return Ok((response, lease));
+            }
+            Err(error) => on_failure(&task.id, &error),
+        }
+        drop(lease);
+        let began = Instant::now();
+        let (response, lease) = self.send(None, request, on_failure).await?;
+        // A page that is broken or slow at both tasks says nothing against the first.
+        if !response.status().is_server_error() && (!was_late || began.elapsed() < self.limits.trial / 3) {
+            task.tally.add_fault(status);
+        }
+        Ok((response, lease))
+    }
+
+    /// Sends a request to one task after the other. If none is left, it is held until the service has another.
+    async fn send(
+        &self,
+        mut first: Option<Lease>,
+        mut request: Request<Upload>,
+        mut on_failure: impl FnMut(&str, &dyn Error),
+    ) -> Result<Delivered, Rejection> {
+        let (progress, mut failed, mut sent) = (request.body().progress(), Vec::new(), 0);
+        let is_repeatable = request.method().is_idempotent() && progress.is_none();
+        let choice = Choice { is_safe: false, ..self.choice };
+        for attempt in 0..MAX_ATTEMPTS {
+            let mut lease = match first.take().or_else(|| self.balancer.lease(choice, &failed)) {
+                Some(lease) => lease,
+                None => {
+                    let evidence = self.balancer.evidence();
+                    evidence.add_failure(self.visit, 0, sent == 0 || evidence.is_fault(self.visit, 0));
+                    // A task that has got the request must not get it again.
+                    let lease = Box::pin(self.balancer.hold(choice, &failed)).await;
+                    lease.filter(|it| sent == 0 || !failed.contains(&it.task.address)).ok_or(Rejection::TaskFailed)?
+                }
+            };
+            let task = lease.task.clone();
+            // A task that has closed one idle connection has often closed all.
+            let pooled = if attempt == 0 { lease.pooled(self.is_http2, is_repeatable) } else { None };
+            let is_new = pooled.is_none();
+            let link = match pooled {
+                Some(link) => Ok(link),
+                None => Box::pin(self.connect(&task, &failed)).await,
+            };
+            let Ok(link) = link.map_err(|error| on_failure(&task.id, &error)) else {
+                task.tally.add_fault(0);
+                failed.push(task.address);
+                continue;
+            };
+            let copy = if is_repeatable && sent + 1 < MAX_SENT { copy(&request) } else { None };
+            let response = lease.hold(link).send(request);
+            let successes = progress.is_none().then(|| task.tally.successes());
+            let mut unanswered = Unanswered { how: self, task, since: Instant::now(), successes };
+            let abandoned = async {
+                sleep(self.limits.connect).await;
+                Box::pin(self.watch(&mut unanswered, progress.as_deref(), &failed, copy.is_some())).await
+            };
+            let result = tokio::select! {
+                biased;
+                response = response => response.map_err(|mut error| {
+                    on_failure(&lease.task.id, error.error());
+                    error.take_message()
+                }),
+                result = abandoned => Err(result.map(|()| None)?),
+            };
+            unanswered.successes = None;
+            let unsent = match result {
+                Ok(response) => {
+                    self.count_response(&lease, response.status());
+                    return Ok((response.map(Download::from), lease));
+                }
+                Err(unsent) => unsent,
+            };
+            if let Some(failure) = progress.as_ref().and_then(|progress| progress.failure.get()) {
+                return Err(*failure);
+            }
+            sent += usize::from(unsent.is_none());
+            let next = unsent.or(copy);
+            if is_new || next.is_none() {
+                self.count_failure(&lease.task, 0);
+                failed.push(lease.task.address);
+            }
+            request = next.ok_or(Rejection::TaskFailed)?;
+        }
+        Err(Rejection::TaskFailed)
+    }
+
+    fn count_response(&self, lease: &Lease, status: StatusCode) {
+        self.balancer.end_outage(lease);
+        if status.is_server_error() {
+            return self.count_failure(&lease.task, status.as_u16());
+        }
+        lease.task.tally.add_success();
+        self.balancer.evidence().add_success(self.visit, status.as_u16());
+    }
+
+    /// `status`: 0 if there is no answer.
+    fn count_failure(&self, task: &ReadyTask, status: u16) {
+        let is_fault = self.balancer.evidence().is_fault(self.visit, status);
+        self.balancer.evidence().add_failure(self.visit, status, is_fault);
+        if is_fault {
+            task.tally.add_fault(status);
+        }
+    }
+
     async fn connect(&self, task: &ReadyTask, failed: &[SocketAddr]) -> io::Result<Link> {
         // The last task gets the time for three lost packets: its queue of connections may be full.
         let is_last = !task.is_avoided() && !self.balancer.has_alternative(task, failed);
@@ -97,13 +227,14 @@ impl Delivery<'_> {
     /// Runs while a response is late. Returns `Ok` if the task's node does not answer, and another task should.
     async fn watch(
         &self,
-        task: &ReadyTask,
+        request: &mut Unanswered<'_>,
         upload: Option<&UploadProgress>,
         failed: &[SocketAddr],
         is_repeatable: bool,
     ) -> Result<(), Rejection> {
-        let (mut moved, mut lost_probes) = (Instant::now(), 0);
+        let (task, mut moved, mut lost_probes) = (request.task.clone(), Instant::now(), 0);
         loop {
+            request.count_if_late(LATE);
             if upload.is_some_and(|upload| upload.has_moved.swap(false, Relaxed)) {
                 (moved, lost_probes) = (Instant::now(), 0);
             } else if moved.elapsed() >= self.limits.task_stall {
@@ -111,7 +242,7 @@ impl Delivery<'_> {
             } else if task.is_unreachable(self.limits.connect).await {
                 task.avoid();
                 lost_probes += 1;
-                if is_repeatable && self.balancer.has_alternative(task, failed) {
+                if is_repeatable && self.balancer.has_alternative(&task, failed) {
                     return Ok(());
                 }
                 // About 30 s. The kernel would repeat the request's packets for 15 minutes.

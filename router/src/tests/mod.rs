@@ -4,6 +4,7 @@ mod access;
 mod failures;
 mod http2;
 mod long;
+mod releases;
 mod requests;
 mod rig;
 mod streams;

@@ -80,5 +80,6 @@ fn site(assigned: &SiteAssignment, tasks: BTreeMap<String, SocketAddr>) -> Optio
             path: verifier.path,
             headers,
         }),
+        ..Site::default()
     })
 }

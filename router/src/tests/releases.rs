@@ -1,0 +1,116 @@
+//! Tasks on trial, tasks that fail beside others, and services without a task.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use skep_net_testkit::{DEADLINE, eventually};
+
+use super::rig::{ManualTask, Rig, config, get, has, head, limits, mirror, site};
+use crate::limits::Limits;
+use crate::{RequestFailure, Site, Standing};
+
+const ERROR: &str = "HTTP/1.1 500 Error\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+
+/// Starts a task that answers each request with these bytes, and closes the connection. `None`: it never answers.
+async fn broken(response: Option<&'static str>) -> Result<SocketAddr> {
+    let task = ManualTask::new().await?;
+    let address = task.address;
+    tokio::spawn(async move {
+        let mut open = Vec::new();
+        while let Ok(wire) = task.answer(response.unwrap_or_default()).await {
+            open.extend(response.is_none().then_some(wire));
+        }
+    });
+    Ok(address)
+}
+
+/// A service whose first task has this standing.
+fn with(standing: Standing, tasks: &[SocketAddr]) -> Site {
+    Site { standings: [(tasks[0].to_string(), standing)].into(), hold: DEADLINE, ..site("a", tasks) }
+}
+
+fn post() -> String {
+    head("POST", "a", "Content-Length: 4\r\n") + "body"
+}
+
+#[tokio::test]
+async fn no_visitor_notices_a_task_that_fails_on_trial() -> Result<()> {
+    let half = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf";
+    for (response, status) in [(Some(ERROR), 500), (Some(""), 0), (Some(half), 0), (None, 0)] {
+        let (new, old) = (broken(response).await?, mirror("old").await?.0);
+        let trial = if response.is_some() { DEADLINE } else { Duration::from_millis(300) };
+        let rig = Rig::with(Limits { trial, ..limits() }, config([with(Standing::Trial, &[new, old])]))?;
+        let expected = [RequestFailure { site: "0".into(), task: Some(new.to_string()), status }];
+        eventually("the verdict", async || {
+            for request in [get("a", ""), get("a", ""), post()] {
+                has(&rig.ask(request).await?, "1.1 200|old: ");
+            }
+            ensure!(rig.server.failures() == expected);
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_task_on_trial_gets_only_safe_requests_while_there_is_another() -> Result<()> {
+    let ((new, seen), old) = (mirror("new").await?, mirror("old").await?.0);
+    let rig = Rig::new(config([with(Standing::Trial, &[new, old])]))?;
+    for request in [post(), post(), get("a", ""), get("a", "")] {
+        has(&rig.ask(request).await?, "1.1 200");
+    }
+    assert!(matches!(&seen.lock()[..], [only] if only.starts_with("GET")));
+    rig.server.configure(config([with(Standing::Trial, &[new])]), &[]);
+    has(&rig.ask(post()).await?, "new: ");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_task_that_fails_beside_a_working_one_gets_no_more_requests() -> Result<()> {
+    let rig = Rig::new(config([site("a", &[broken(Some(ERROR)).await?, mirror("good").await?.0])]))?;
+    eventually("the verdict", async || {
+        for _ in 0..10 {
+            rig.ask(get("a", "")).await?;
+        }
+        ensure!(rig.server.failures().iter().any(|failure| failure.task.is_some()));
+        Ok(())
+    })
+    .await?;
+    for request in [get("a", ""), get("a", ""), post(), post()] {
+        has(&rig.ask(request).await?, "good: ");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn requests_wait_for_the_next_task() -> Result<()> {
+    let (refusing, flawed) = (ManualTask::new().await?.address, broken(Some(ERROR)).await?);
+    let empty = Site { hold: DEADLINE, ..site("a", &[]) };
+    for before in [empty, with(Standing::Regular, &[refusing]), with(Standing::Flawed, &[flawed])] {
+        let rig = Rig::new(config([before]))?;
+        let mut client = rig.send(head("POST", "a", "Content-Length: 4\r\nExpect: 100-continue\r\n")).await?;
+        has(&client.message().await?, "1.1 100");
+        client.send("body").await?;
+        // One thread serves both connections.
+        has(&rig.ask(get("other", "")).await?, "1.1 404");
+        rig.server.configure(config([with(Standing::Trial, &[mirror("new").await?.0])]), &[]);
+        has(&client.message().await?, "new: |body");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn held_requests_are_limited_in_time_and_number() -> Result<()> {
+    let short = |site| Site { hold: Duration::from_secs(1), ..site };
+    let rig = Rig::new(config([short(site("b", &[])), short(with(Standing::Flawed, &[broken(Some(ERROR)).await?]))]))?;
+    has(&rig.ask(get("b", "")).await?, "1.1 503|no ready task");
+    has(&rig.ask(get("a", "")).await?, "1.1 500");
+
+    let rig = Rig::with(Limits { requests: 3, ..limits() }, config([Site { hold: 2 * DEADLINE, ..site("a", &[]) }]))?;
+    let (mut one, mut other) = (rig.send(get("a", "")).await?, rig.send(get("a", "")).await?);
+    let refused = tokio::select! { answer = one.message() => answer, answer = other.message() => answer };
+    has(&refused?, "1.1 503");
+    Ok(())
+}
