@@ -1,6 +1,6 @@
 //! The order of task states.
 
-use crate::v1::{Task, TaskNetwork, TaskState, Wait};
+use crate::v1::{Flaw, Objection, Task, TaskNetwork, TaskState, Wait};
 
 impl TaskState {
     /// Whether the task has ended.
@@ -82,15 +82,40 @@ impl Task {
         self.in_service() && self.counts_as_running()
     }
 
-    /// Whether the task runs, and has opened no port within its readiness timeout, or is paused.
-    pub fn has_closed_ports(&self) -> bool {
-        self.closed_ports.or_else(|| self.status().closed_ports()).unwrap_or_default()
+    /// What the node of a running task says against it: its probes fail after the readiness timeout, or it is paused.
+    pub fn reported_flaw(&self) -> Flaw {
+        if self.flaw.is_some() { self.flaw() } else { self.status().flaw().unwrap_or_default() }
+    }
+
+    /// The objection to the proof of a running task, unless it has ended.
+    pub fn open_objection(&self) -> Option<&Objection> {
+        self.objection.as_deref().filter(|objection| !objection.has_ended && self.observed() == TaskState::Running)
+    }
+
+    /// Whether the task runs, and something shows that it does not do its work.
+    pub fn is_flawed(&self) -> bool {
+        self.reported_flaw() != Flaw::None || self.open_objection().is_some()
+    }
+
+    /// What is wrong with the task, for people. Empty: nothing is.
+    pub fn error(&self) -> &str {
+        self.open_objection().map_or(&self.status().error, |objection| &objection.error)
     }
 }
 
 impl crate::v1::TaskStatus {
-    /// Converts a report to `Task.closed_ports`. Nodes send it as the error of a healthy task.
-    pub fn closed_ports(&self) -> Option<bool> {
-        (self.state() == TaskState::Running).then_some(!self.unhealthy && !self.error.is_empty())
+    /// Converts a report to `Task.flaw`. Nodes send it as the error of a healthy task.
+    pub fn flaw(&self) -> Option<Flaw> {
+        let is_flawed = !self.unhealthy && !self.error.is_empty();
+        (self.state() == TaskState::Running)
+            .then(|| if is_flawed { Flaw::of_status(self.http_status) } else { Flaw::None })
+    }
+}
+
+impl Flaw {
+    /// The flaw of a task that fails requests with this status of HTTP; 0: it gives no answer. A server answers 502 to
+    /// 504 while the application behind it starts.
+    pub fn of_status(status: u32) -> Self {
+        if matches!(status, 0 | 502..=504) { Self::Unresponsive } else { Self::Errors }
     }
 }

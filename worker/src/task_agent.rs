@@ -1,5 +1,6 @@
 //! What the engine's supervisors of tasks get from the worker: images, secrets and configs, and a place for statuses.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +29,11 @@ pub(crate) struct TaskAgent {
 impl skep_engine::Agent for TaskAgent {
     fn report(&self, task_id: &TaskId, status: TaskStatus) {
         self.statuses.set(task_id, status);
+    }
+
+    fn siblings(&self, task_id: &TaskId) -> Option<(String, Vec<SocketAddr>)> {
+        let assignments = Arc::clone(&self.assigned.borrow());
+        crate::router::config::siblings(&assignments, task_id)
     }
 
     fn forget(&self, task_id: &TaskId) {

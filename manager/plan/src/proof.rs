@@ -3,21 +3,32 @@
 //! A task *serves* from the report that it is ready. It is *proven* when it has served for the monitoring period, and
 //! its node has sent a heartbeat after that: a node that has just died reports no failure. The proof is stored, so it
 //! outlasts the leader and the task.
+//!
+//! A *flaw* shows that a running task does not do its work: it fails the probes of its node, routers see more errors
+//! there than at the old tasks, or one of its processes is killed for memory. The successor of a flawless task does not
+//! serve while it has a flaw, and has failed if the flaw lasts.
 
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FailureAction, Node, NodeState, Service, Task, TaskChange, TaskState, TaskStatus};
+use skep_proto::v1::{
+    FailureAction, Flaw, Node, NodeState, Objection, Service, Standing, Task, TaskChange, TaskState, TaskStatus,
+};
 use skep_state::State;
 
+use crate::facts::{are_credible, failed_requests, has_memory_kill};
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, REPORT_DELAY, first_reports_within, is_lost, is_silent, node_state};
 use crate::rollout::{self, Rollout};
 use crate::round::draft::Draft;
 
 /// How long a node may take to get the images: 10 GB at 50 Mbit/s. The old task serves meanwhile.
 pub(crate) const IMAGE_TIMEOUT: Duration = Duration::from_mins(30);
-/// How long a task may take to open a port, after its readiness timeout.
-pub(crate) const PORTS_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long a task may have a flaw that a slow start explains.
+const START_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long a task may answer with errors where its predecessor does not. Other services may still be updated.
+const ERRORS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The error of a task with [`Flaw::Memory`].
+pub(crate) const MEMORY_KILL: &str = "task: one of its processes was killed for lack of memory";
 /// How long a change waits for the reports of a node. A node can stay slow for ever.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(15);
 /// So many failures in a row are a crash loop. The first ones may only show that a dependency was not ready.
@@ -45,8 +56,8 @@ pub enum Proof {
 pub enum ProofFailure {
     /// Its node has not got the image.
     Image,
-    /// It runs, and has opened none of its ports.
-    Ports,
+    /// It runs, and has had a flaw for too long.
+    Flawed,
     /// It has ended by itself.
     Ended,
 }
@@ -54,7 +65,7 @@ pub enum ProofFailure {
 /// The proof of a task.
 pub fn of(task: &Task, now: UnixTime) -> Proof {
     let changed_at = task.meta().updated_at();
-    let within = |since: UnixTime, timeout: Duration, failure| match since + timeout {
+    let until = |deadline: UnixTime, failure| match deadline {
         deadline if now < deadline => Proof::Starting(Some(deadline)),
         deadline => Proof::Failed(failure, deadline),
     };
@@ -65,10 +76,10 @@ pub fn of(task: &Task, now: UnixTime) -> Proof {
         state if task.has_failed() || state == TaskState::Complete => Proof::Failed(ProofFailure::Ended, changed_at),
         state if state.is_terminal() => Proof::Lost,
         _ if serves(task) => Proof::Serving,
-        _ if task.has_closed_ports() => within(closed_since(task), PORTS_TIMEOUT, ProofFailure::Ports),
+        _ if task.is_flawed() => until(flaw_deadline(task, None), ProofFailure::Flawed),
         state if task.is_held() && task.occupies_node() && state < TaskState::Ready => {
             let placed_at = UnixTime::from_ns(task.replaces().placed_ns).max(task.meta().created_at());
-            within(placed_at, IMAGE_TIMEOUT, ProofFailure::Image)
+            until(placed_at + IMAGE_TIMEOUT, ProofFailure::Image)
         }
         _ => Proof::Starting(None),
     }
@@ -81,7 +92,12 @@ pub fn is_proven(task: &Task) -> bool {
 
 /// Whether a task does its work now.
 pub(crate) fn serves(task: &Task) -> bool {
-    task.is_ready() && !(task.has_closed_ports() && task.replaces().needs_ports && !task.proven)
+    task.is_ready() && !(task.is_flawed() && must_be_flawless(task) && !task.proven)
+}
+
+/// Whether a task is compared with one that has worked: its predecessor, or one in another slot.
+fn must_be_flawless(task: &Task) -> bool {
+    task.replaces().must_be_flawless || task.on_trial
 }
 
 /// Whether the stop of a task would take a replica away. Unlike [`serves`], this is false if its node is down.
@@ -94,9 +110,29 @@ pub(crate) fn has_been_ready(task: &Task) -> bool {
     task.observed() == TaskState::Running && (!task.status().unready || task.status().unhealthy)
 }
 
-/// When [`PORTS_TIMEOUT`] begins for a task with closed ports.
-pub(crate) fn closed_since(task: &Task) -> UnixTime {
-    if task.serving_ns == 0 { task.meta().updated_at() } else { task.serving_since() }
+/// When the flaw of a task has lasted for too long. `timeout`: the user's own time for a start.
+pub(crate) fn flaw_deadline(task: &Task, timeout: Option<Duration>) -> UnixTime {
+    let (flaw, since) = match task.open_objection() {
+        Some(objection) => (objection.flaw(), UnixTime::from_ns(objection.since_ns)),
+        None if task.serving_ns != 0 => (task.reported_flaw(), task.serving_since()),
+        None if task.flawed_ns != 0 => (task.reported_flaw(), UnixTime::from_ns(task.flawed_ns)),
+        None => (task.reported_flaw(), task.meta().updated_at()),
+    };
+    match flaw {
+        Flaw::Memory => since,
+        // Without a predecessor to compare with, its database may only be starting.
+        Flaw::Errors if must_be_flawless(task) => since + ERRORS_TIMEOUT,
+        Flaw::Errors | Flaw::Unresponsive | Flaw::None => since + timeout.unwrap_or(START_TIMEOUT),
+    }
+}
+
+/// Which requests a ready task gets. An objection does not change that: only further requests can end it.
+pub(crate) fn standing(task: &Task) -> Standing {
+    match task.http_port {
+        Some(_) if task.reported_flaw() != Flaw::None => Standing::Flawed,
+        Some(_) if task.on_trial && !task.proven => Standing::Trial,
+        _ => Standing::Regular,
+    }
 }
 
 /// How many tasks have failed in the slot before this one. A health check may need longer than a short run to fail.
@@ -117,16 +153,16 @@ pub(crate) fn silence_deadline(state: &State, service: &Service, task: &Task) ->
 }
 
 /// Whether a new task stays out of the balancers although its node reports that its readiness timeout has ended: it has
-/// opened no port, and other tasks of its service work. Otherwise it would get requests, and take the place of a task
+/// a flaw, and other tasks of its service work. Otherwise it would get requests, and take the place of a task
 /// that answers them.
 pub fn stays_unready(state: &State, task: &Task, reported: &TaskStatus) -> bool {
-    if task.is_ready() || reported.closed_ports() != Some(true) {
+    if task.is_ready() || reported.flaw().unwrap_or_default() == Flaw::None {
         return false;
     }
     state.service(task.service_id()).is_some_and(|service| {
         Rollout::of(&service) != Rollout::Done
             && rollout::config(&service).failure_action() != FailureAction::Continue
-            && state.tasks_of_service(service.id()).any(|other| other.is_ready() && !other.has_closed_ports())
+            && state.tasks_of_service(service.id()).any(|other| other.is_ready() && !other.is_flawed())
     })
 }
 
@@ -136,9 +172,17 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
     for (id, tasks) in view.unproven_tasks() {
         let Some(service) = view.service(id) else { continue };
         let monitor = rollout::config(&service).monitor();
-        for task in tasks.filter(|task| serves(task)) {
+        for task in tasks {
+            if let Some(objection) = next_objection(&view, task, draft.now) {
+                draft.change_task(TaskChange {
+                    id: task.id.clone(),
+                    objection: Some(objection.into()),
+                    ..TaskChange::default()
+                });
+                continue;
+            }
             let reporting = view.node_of(task).filter(|node| node_state(node) == NodeState::Ready && !is_silent(node));
-            let Some(node) = reporting else { continue };
+            let Some(node) = reporting.filter(|_| serves(task)) else { continue };
             let due = reported_at(draft, &node, task.serving_since(), monitor);
             let heard = draft.inputs.heartbeats.get(node.id()).map(|beat| draft.now - draft.inputs.now.since(beat.at));
             if heard < Some(due) {
@@ -148,6 +192,33 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
             draft.change_task(TaskChange { id: task.id.clone(), proven: true, ..TaskChange::default() });
         }
     }
+}
+
+/// The objection to a task that the facts of nodes lead to. `None`: it stays as it is.
+fn next_objection(state: &State, task: &Task, now: UnixTime) -> Option<Objection> {
+    let found = must_be_flawless(task).then(|| flaw_in_facts(state, task)).flatten();
+    let next = match (found, task.objection.as_deref()) {
+        (Some((flaw, error)), Some(last)) if last.flaw() == flaw => {
+            Objection { error, has_ended: false, ..last.clone() }
+        }
+        (Some((flaw, error)), _) => Objection { flaw: flaw.into(), error, since_ns: now.as_ns(), has_ended: false },
+        // A later kill in another task replaces the report, and does not undo it.
+        (None, last) => Objection { has_ended: last?.flaw() != Flaw::Memory, ..last?.clone() },
+    };
+    (task.objection.as_deref() != Some(&next)).then_some(next)
+}
+
+fn flaw_in_facts(state: &State, task: &Task) -> Option<(Flaw, String)> {
+    if has_memory_kill(state, task) {
+        return Some((Flaw::Memory, MEMORY_KILL.to_owned()));
+    }
+    let reports =
+        (standing(task) == Standing::Trial).then(|| failed_requests(state).filter(|it| it.fault.task_id == task.id))?;
+    let reports: Vec<_> = reports.collect();
+    let credible = are_credible(state, &reports, |node| task.node_id() == Some(node));
+    let worst = reports.iter().filter(|_| credible).max_by_key(|it| Flaw::of_status(it.fault.status))?;
+    let error = format!("task: requests that the old tasks answer fail there {}", worst.outcome());
+    Some((Flaw::of_status(worst.fault.status), error))
 }
 
 /// A heartbeat from this time on shows that a task has served for `monitor`. After a time without a session or without

@@ -41,6 +41,8 @@ pub enum Feature {
     Snapshots,
     Restores,
     ChangedData,
+    HostNames,
+    Outages,
 }
 
 /// Templates by the feature that enables them. `a|b` is one of the alternatives, `;` separates lines, and words in
@@ -50,12 +52,14 @@ type Templates = [(Feature, &'static str)];
 const PROGRAMS: &Templates = &[
     (Feature::BrokenImages, "exits|exits|crashes-early|crashes-late|closed|missing"),
     (Feature::SlowImages, "slow|large"),
+    (Feature::HostNames, "errors|broken-page|leaks|api|warming"),
 ];
 
 const SETTINGS: &Templates = &[
     (Feature::Memory, "memory=30|memory=50|memory=70"),
     (Feature::Ports, "port=ingress|port=ingress|port=host"),
     (Feature::Networks, "network=small"),
+    (Feature::HostNames, "host=name|host=name|host=name late=rollback"),
     (Feature::StartFirst, "order=start-first"),
     (Feature::UpdatePolicies, "parallelism=2|parallelism=0|failure=rollback|failure=rollback|failure=continue"),
     (Feature::RestartPolicies, "restart-delay=0s|restart-delay=1m|restart-delay=10m|restart=none"),
@@ -105,6 +109,7 @@ const STEPS: &Templates = &[
     (Feature::DaemonStops, "stop-daemon NODE|stop-daemon NODE;PAUSE;repair NODE"),
     (Feature::Partitions, "partition NODE|partition NODE;PAUSE;repair NODE"),
     (Feature::FullDisks, "fill-disk NODE|repair NODE"),
+    (Feature::Outages, "outage true|outage true;PAUSE;outage false|visit NODE|visit none"),
     (Feature::Elections, "elect"),
     (Feature::SlowLog, "delay 50ms|delay 300ms|refuse COUNT"),
     (Feature::LostVolumes, "lose-volumes NODE"),

@@ -66,7 +66,7 @@ fn task(state: &State, task: &Task) -> String {
         if task.status().unready { " (not ready)" } else { "" },
         task.desired_state().word(),
         if task.deregistered_version == 0 { "" } else { " (out of service)" },
-        task.status().error,
+        task.error(),
     )
 }
 

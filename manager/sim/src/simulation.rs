@@ -97,6 +97,11 @@ impl Simulation {
             }
             ScriptStep::Request(request) => self.managers.handle(request, now)?,
             ScriptStep::Load(service, percent) => _ = self.world.visitors.load.insert(service.clone(), *percent),
+            ScriptStep::Visit(node) => self.world.routers.entry = Some(node.clone()),
+            ScriptStep::Outage(begins) => {
+                self.world.routers.outage = begins.then_some(now);
+                self.world.routers.had_outage |= begins;
+            }
             ScriptStep::Kill(service, slot) => self.world.kill(service, *slot, now),
             ScriptStep::Machine(event, name) => {
                 let machine = self.world.machines.get_mut(name).ok_or("no such machine")?;
@@ -131,6 +136,7 @@ impl Simulation {
 
     fn settle(&mut self) {
         (self.managers.log.delay, self.managers.log.refusals) = (Duration::ZERO, 0);
+        self.world.routers.outage = None;
         for machine in self.world.machines.values_mut() {
             machine.apply(MachineEvent::Repair, &mut self.world.processes, self.now);
         }

@@ -286,7 +286,7 @@ impl TaskTotals {
         let (observed, status, history) = (task.observed(), task.status(), task.history());
         let is_up = matches!(observed, TaskState::Assigned | TaskState::Running) && is_node_up;
         let is_ready = is_up && task.is_ready();
-        let has_flaw = !status.error.is_empty() || status.unhealthy || history.restarts > 1 || history.short_runs > 1;
+        let has_flaw = !task.error().is_empty() || status.unhealthy || history.restarts > 1 || history.short_runs > 1;
         Self {
             ready: u64::from(is_ready),
             running: u64::from(is_up && observed == TaskState::Running && (!status.unready || status.unhealthy)),

@@ -1,8 +1,9 @@
 //! The observed state of a container.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::Probe;
+use crate::{Answer, Probe};
 
 /// How a container's main process ended.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -67,7 +68,7 @@ impl Sandbox {
     }
 }
 
-/// Whether a running process accepts connections on the ports that its service publishes.
+/// Whether a running process accepts connections on the ports that its service publishes, and answers at its route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Readiness {
     /// It does not accept connections yet, so the balancers send it none.
@@ -75,12 +76,23 @@ pub enum Readiness {
     Pending,
     /// It accepts connections, or its service does not require that.
     Ready,
-    /// Its time is over, and none of its ports accepts connections. It receives traffic anyway.
-    TimedOut,
+    /// Its time is over, and it fails its probes. The managers decide whether it receives traffic anyway.
+    Flawed(Flaw),
     /// The health check failed, and the balancers must remove the task.
     Unhealthy,
     /// The health check failed, and the balancers have had time to remove the task. It can be stopped.
     Deregistered,
+}
+
+/// How a task fails its probes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Flaw {
+    /// None of its ports accepts connections. It may listen at this address instead.
+    ClosedPorts(Option<SocketAddr>),
+    /// It answers with this status of HTTP.
+    Error(u16),
+    /// It does not answer.
+    Silence,
 }
 
 /// Why a container could not be started.
@@ -122,6 +134,8 @@ pub struct Facts {
     pub process: Process,
     /// Whether the process of a task accepts connections.
     pub readiness: Readiness,
+    /// The last answer of the tasks that served before this one. They may have stopped since.
+    pub former_answer: Option<Answer>,
     /// The last failed probe of a task that is unhealthy.
     pub failed_probe: Option<Probe>,
     /// The owner or a failed health check has caused the stop of the process. A user's stop of a task does not count,

@@ -11,6 +11,7 @@
 //! - [`Check`] and [`Health`]: when its health check runs, and what the results mean.
 #![forbid(unsafe_code)]
 
+mod answer;
 mod command;
 mod exclusive;
 mod facts;
@@ -23,9 +24,10 @@ mod restart;
 mod task;
 pub mod volume;
 
+pub use answer::Answer;
 pub use command::{AfterRun, Command};
 pub use exclusive::{Exclusive, conflict};
-pub use facts::{Container, Exit, Facts, Failure, Process, Readiness, Restarts, Sandbox};
+pub use facts::{Container, Exit, Facts, Failure, Flaw, Process, Readiness, Restarts, Sandbox};
 pub use goal::{Desired, Goal, Owner};
 pub use health::{Check, Health, HealthStatus, Probe};
 pub use lifecycle::{Lifecycle, RECONNECT_GRACE};

@@ -52,6 +52,7 @@ pub(crate) enum FaultSource {
     Backups,
     Images,
     Router,
+    Requests,
 }
 
 impl Facts {

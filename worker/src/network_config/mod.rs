@@ -298,12 +298,18 @@ fn service(id: &ServiceId, group: &ServiceGroup, own: IpAddr) -> Option<Service>
         let reached = ServiceNetwork { vip: on.virtual_ip.parse().ok(), aliases: on.aliases.clone() };
         (network.to_string(), reached)
     };
+    // Balancers can't repeat a request, so they use only the ready tasks with the best standing.
+    let best = group.endpoints.values().flat_map(BTreeMap::values).filter_map(|item| match &item.kind {
+        Some(Kind::Endpoint(endpoint)) if endpoint.ready => Some(endpoint.standing),
+        _ => None,
+    });
+    let best = best.min().unwrap_or_default();
     Some(Service {
         id: id.to_string(),
         name: first.name.clone(),
         networks: assigned.iter().map(reached).collect(),
         ports: first.all_ports().filter(|p| p.mode() == PublishMode::Ingress).flat_map(on_each_address).collect(),
-        endpoints: group.endpoints.values().filter_map(|networks| endpoint(networks, own)).collect(),
+        endpoints: group.endpoints.values().filter_map(|networks| endpoint(networks, best, own)).collect(),
     })
 }
 
@@ -341,14 +347,14 @@ fn ranges(port: &v1::PortConfig) -> Vec<IpNet> {
     port.sources.iter().filter_map(|range| range.parse().ok()).collect()
 }
 
-/// Combines the endpoints of one task on all its networks.
-fn endpoint(networks: &ById<v1::Network>, own: IpAddr) -> Option<Endpoint> {
+/// Combines the endpoints of one task on all its networks. It is ready only if it has this standing.
+fn endpoint(networks: &ById<v1::Network>, standing: i32, own: IpAddr) -> Option<Endpoint> {
     let mut found: Option<Endpoint> = None;
     for (network, item) in networks {
         let Some(Kind::Endpoint(assigned)) = &item.kind else { continue };
         let endpoint = match &mut found {
             Some(endpoint) => endpoint,
-            None => found.insert(endpoint_without_addresses(assigned, own)?),
+            None => found.insert(endpoint_without_addresses(assigned, standing, own)?),
         };
         if let Ok(address) = assigned.address.parse::<Ipv4Addr>() {
             endpoint.addresses.insert(network.to_string(), address);
@@ -357,14 +363,14 @@ fn endpoint(networks: &ById<v1::Network>, own: IpAddr) -> Option<Endpoint> {
     found
 }
 
-fn endpoint_without_addresses(assigned: &ServiceEndpoint, own: IpAddr) -> Option<Endpoint> {
+fn endpoint_without_addresses(assigned: &ServiceEndpoint, standing: i32, own: IpAddr) -> Option<Endpoint> {
     Some(Endpoint {
         task_id: assigned.task_id.clone(),
         name: assigned.name.clone(),
         hostname: assigned.hostname.clone(),
         node_id: assigned.node_id.clone(),
         underlay: underlay_address(&assigned.data_path_address, own)?,
-        ready: assigned.ready,
+        ready: assigned.ready && assigned.standing == standing,
         addresses: BTreeMap::new(),
     })
 }

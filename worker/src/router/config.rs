@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use skep_common::labels::{HttpAddress, HttpSettings};
+use skep_proto::id::TaskId;
 use skep_proto::network::shown;
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{AcmeChallenge, NetworkAssignment, RouterSettings, ServiceEndpoint, SiteAssignment};
-use skep_router::{Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RouterConfig, Site};
+use skep_proto::v1::{self, AcmeChallenge, NetworkAssignment, RouterSettings, ServiceEndpoint, SiteAssignment};
+use skep_router::{Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RouterConfig, Site, Standing};
 
 use crate::assignments::Assignments;
 
@@ -18,13 +20,15 @@ pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: 
         access_log: settings.access_log,
         ..RouterConfig::default()
     };
-    let (mut sites, mut tasks) = (Vec::new(), BTreeMap::<&str, BTreeMap<_, _>>::new());
+    let (mut sites, mut tasks) = (Vec::new(), BTreeMap::<&str, Site>::new());
     for kind in assignments.kinds() {
         match kind {
             Kind::Site(site) => sites.push(site),
             Kind::Endpoint(endpoint) => {
                 if let Some(address) = ready_at(endpoint, ingress) {
-                    tasks.entry(&endpoint.service_id).or_default().insert(endpoint.task_id.clone(), address);
+                    let site = tasks.entry(&endpoint.service_id).or_default();
+                    site.tasks.insert(endpoint.task_id.clone(), address);
+                    site.standings.extend(standing(endpoint).map(|standing| (endpoint.task_id.clone(), standing)));
                 }
             }
             Kind::Host(host) => {
@@ -52,12 +56,40 @@ pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: 
     config
 }
 
+pub(super) fn ingress(assignments: &Assignments) -> Option<&NetworkAssignment> {
+    assignments.kinds().find_map(|kind| match kind {
+        Kind::Network(network) if network.ingress => Some(network),
+        _ => None,
+    })
+}
+
+/// See [`skep_engine::Agent::siblings`].
+pub(crate) fn siblings(assignments: &Assignments, id: &TaskId) -> Option<(String, Vec<SocketAddr>)> {
+    let (task, ingress) = (assignments.task(id)?.task.as_ref()?, ingress(assignments)?);
+    let addresses = assignments.kinds().filter_map(|kind| match kind {
+        Kind::Endpoint(other) if other.service_id == task.service_id && other.task_id != task.id => {
+            ready_at(other, ingress).filter(|_| standing(other).is_none())
+        }
+        _ => None,
+    });
+    Some((ingress.id.clone(), addresses.collect()))
+}
+
+/// `None`: it is regular.
+fn standing(endpoint: &ServiceEndpoint) -> Option<Standing> {
+    match endpoint.standing() {
+        v1::Standing::Regular => None,
+        v1::Standing::Trial => Some(Standing::Trial),
+        v1::Standing::Flawed => Some(Standing::Flawed),
+    }
+}
+
 fn ready_at(endpoint: &ServiceEndpoint, ingress: &NetworkAssignment) -> Option<SocketAddr> {
     let port = endpoint.http_port.filter(|port| endpoint.ready && *port != 0)?.try_into().ok()?;
     Some(SocketAddr::new(shown(ingress.ipv6.as_ref(), &ingress.subnet, &endpoint.address).first()?.addr(), port))
 }
 
-fn site(assigned: &SiteAssignment, tasks: BTreeMap<String, SocketAddr>) -> Option<Site> {
+fn site(assigned: &SiteAssignment, Site { tasks, standings, .. }: Site) -> Option<Site> {
     let http = HttpSettings::read(&assigned.labels)?;
     let is_own = |address: &String| !assigned.shadowed.contains(address);
     let routes = http.routes.into_iter().filter(|route| is_own(&route.to_string()));
@@ -67,6 +99,8 @@ fn site(assigned: &SiteAssignment, tasks: BTreeMap<String, SocketAddr>) -> Optio
         routes: routes.map(|HttpAddress { host, prefix }| HostPath { host: host.to_string(), prefix }).collect(),
         redirects: http.redirects.iter().map(ToString::to_string).filter(is_own).collect(),
         tasks,
+        standings,
+        hold: if assigned.is_stopped { Duration::ZERO } else { http.hold_timeout },
         strip_prefix: http.strip_prefix,
         plain_http: !http.tls,
         h2c: http.h2c,
@@ -80,6 +114,5 @@ fn site(assigned: &SiteAssignment, tasks: BTreeMap<String, SocketAddr>) -> Optio
             path: verifier.path,
             headers,
         }),
-        ..Site::default()
     })
 }

@@ -4,17 +4,17 @@
 //! The managers stop a task, and let a CA validate, after that acknowledgement. So what they have to know besides is in
 //! the facts before it: the tasks that still answer a request, and why the router does not serve.
 
-mod config;
+pub(crate) mod config;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_engine::Engine;
-use skep_proto::id::OwnedNodeId;
+use skep_proto::id::{OwnedNodeId, is_id};
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{PortConfig, RouterFault, node_fault};
-use skep_router::{Places, RouterStatus, Wanted};
+use skep_proto::v1::{PortConfig, RequestFault, RouterFault, node_fault};
+use skep_router::{Places, RequestFailure, RouterStatus, Wanted};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -26,6 +26,9 @@ use crate::facts::{Facts, FaultSource};
 const SHORT_REQUEST: Duration = Duration::from_millis(250);
 /// How long an acknowledgement waits for the facts before it. The managers wait five seconds for it.
 const FACTS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The most failures of requests in the facts. The router's process is not trusted.
+const MAX_FAILURES: usize = 24;
 
 /// Connects the router with the other parts of the worker.
 pub(crate) struct RouterLoop {
@@ -68,13 +71,9 @@ impl RouterLoop {
         if !assignments.is_confirmed() {
             return Wanted::Unknown;
         }
-        let ingress = || {
-            assignments.kinds().find_map(|kind| match kind {
-                Kind::Network(network) if network.ingress => Some(network),
-                _ => None,
-            })
-        };
-        let Some((settings, ingress)) = assignments.router().and_then(|settings| Some((settings, ingress()?))) else {
+        let Some((settings, ingress)) =
+            assignments.router().and_then(|settings| Some((settings, config::ingress(assignments)?)))
+        else {
             return Wanted::Stopped { generation: assignments.generation };
         };
         match self.engine.network().driver().balancer(&ingress.id) {
@@ -94,6 +93,7 @@ impl RouterLoop {
             let in_kernel = if network.swarm.as_deref() == Some(self.node_id.as_str()) { network.applied } else { 0 };
             // A router that does not serve uses no task.
             let generation = if status.problem.is_some() { in_kernel } else { in_kernel.min(status.applied) };
+            self.report_failures(&status.failures);
             let problem = self.taken_port().or(status.problem);
             let is_needed_first = !status.busy.is_subset(&busy) || problem != fault;
             if (&status.busy, &problem) != (&busy, &fault) {
@@ -111,6 +111,19 @@ impl RouterLoop {
                 changed = router.changed() => if changed.is_err() { return },
             }
         }
+    }
+
+    fn report_failures(&self, failures: &[RequestFailure]) {
+        let assignments = Arc::clone(&self.assigned.borrow());
+        let fault = |RequestFailure { site, task, status }: &RequestFailure| {
+            let service_id = assignments.kinds().find_map(|kind| match kind {
+                Kind::Site(assigned) if assigned.name == *site => Some(assigned.service_id.clone()),
+                _ => None,
+            })?;
+            let (task_id, status) = (task.clone().filter(|id| is_id(id)).unwrap_or_default(), (*status).into());
+            Some(node_fault::Kind::Requests(RequestFault { service_id, task_id, status }))
+        };
+        self.facts.set_faults(FaultSource::Requests, failures.iter().take(MAX_FAILURES).filter_map(fault));
     }
 
     /// The kernel forwards the published port of a container before the router can accept a connection.

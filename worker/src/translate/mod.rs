@@ -103,7 +103,7 @@ fn translate(
         }
         Err(why) => (TaskContainer::unknown(task.id()).container, Some(why.to_string())),
     };
-    let known = task.observed();
+    let (known, settings) = (task.observed(), assignments.settings(task));
     TaskContainer {
         task_id: task.id().to_owned(),
         desired: Desired::from_state(task.desired_state()),
@@ -114,7 +114,11 @@ fn translate(
         restart: restart(assigned),
         ready_at: readiness::targets(assignments, task, &assigned.bound_ports),
         routed_at: readiness::routed_at(assignments, task),
-        ready_within: assignments.settings(task).and_then(|settings| settings.readiness_timeout),
+        // A task that serves is not asked again after a restart of the daemon.
+        http_probe: settings
+            .and_then(|it| it.http_probe.clone())
+            .filter(|_| !task.counts_as_running() || task.is_flawed()),
+        ready_within: settings.and_then(|settings| settings.readiness_timeout),
         was_started: known >= TaskState::Starting && !known.is_terminal(),
     }
 }

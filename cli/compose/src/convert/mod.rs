@@ -64,7 +64,11 @@ pub(crate) fn stack(project: &Project, stack: &str, access: &dyn ProjectFiles) -
         written: binds::written_sources(file),
         place: String::new(),
         notes: project.notes.clone(),
-        document: Document { on_failure: file.extension.on_failure.unwrap_or_default(), ..Document::default() },
+        document: Document {
+            on_failure: file.extension.on_failure.unwrap_or_default(),
+            on_late_failure: file.extension.on_late_failure,
+            ..Document::default()
+        },
         builds: BTreeMap::new(),
     };
     let mut errors = Vec::new();

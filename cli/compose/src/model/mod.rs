@@ -72,6 +72,7 @@ mappings! {
     /// Settings of a stack for which Compose has no key.
     struct SkepExtension ["x-skep"] {
         on_failure: Option<skep_model::stack::OnFailure>,
+        on_late_failure: Option<skep_model::stack::OnFailure>,
     }
 
     struct ComposeNetwork ["a network"] {

@@ -86,6 +86,9 @@ pub(crate) struct DeployFlags {
     /// What follows a failure (default: x-skep.on_failure of the files, or else rollback)
     #[arg(long, value_name = "ACTION")]
     on_failure: Option<AfterFailure>,
+    /// What follows a failure in the five minutes after the deployment (default: x-skep.on_late_failure, or else keep)
+    #[arg(long, value_name = "ACTION")]
+    on_late_failure: Option<AfterFailure>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -94,6 +97,15 @@ enum AfterFailure {
     Rollback,
     /// The stack stays as it is
     Keep,
+}
+
+impl From<AfterFailure> for OnFailure {
+    fn from(flag: AfterFailure) -> Self {
+        match flag {
+            AfterFailure::Rollback => Self::Rollback,
+            AfterFailure::Keep => Self::Keep,
+        }
+    }
 }
 
 /// Flags of `rollback`.
@@ -146,11 +158,9 @@ pub(super) async fn diff(client: &Client, flags: &DocumentFlags) -> Result<()> {
 pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
     let (stack, mut request) = (&flags.document.stack, flags.document.request(client).await?);
     (request.confirmed, request.options) = (flags.yes, flags.revision.options());
-    match flags.on_failure {
-        Some(AfterFailure::Rollback) => request.document.on_failure = OnFailure::Rollback,
-        Some(AfterFailure::Keep) => request.document.on_failure = OnFailure::Keep,
-        None => {}
-    }
+    let document = &mut request.document;
+    document.on_failure = flags.on_failure.map_or(document.on_failure, OnFailure::from);
+    document.on_late_failure = flags.on_late_failure.map(OnFailure::from).or(document.on_late_failure);
     let mut answer = client.stacks().deploy(stack, &request).await.map_err(|error| unanswered(stack, error))?;
     if answer.decision == DeployDecision::Unchanged && !answer.problems.is_empty() && !flags.revision.detach {
         // Its tasks may only be starting.

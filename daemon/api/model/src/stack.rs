@@ -30,6 +30,8 @@ pub struct Document {
     pub external_volumes: Vec<String>,
     /// What happens if the deployment fails.
     pub on_failure: OnFailure,
+    /// What happens if the revision fails in the five minutes after its deployment. Absent: it is kept.
+    pub on_late_failure: Option<OnFailure>,
     /// Sentences for the plan about what differs from the user's files, such as a bridge network that becomes an
     /// overlay.
     pub notes: Vec<String>,
@@ -282,6 +284,12 @@ pub struct RevisionDetails {
     pub restores: Option<u64>,
     /// For a rollback by the managers: the revision that has failed.
     pub undoes: Option<u64>,
+    /// Until when a failure counts against the deployed revision. Absent: it is not watched any more.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub watched_until: Option<String>,
+    /// It was deployed, and has failed while it was watched.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub failed_late: bool,
     /// Why the deployment has failed or was replaced.
     pub cause: String,
     /// The id of the task that has failed. Empty: there is none.
@@ -308,7 +316,7 @@ pub enum DeploymentResult {
     Deploying,
     /// The stack has the content of the revision.
     Deployed,
-    /// It has stopped, and was not rolled back so far.
+    /// It has stopped, or its revision has failed soon afterwards. It was not rolled back so far.
     Failed,
     /// It has failed, and the stack has returned to the last good revision.
     RolledBack,

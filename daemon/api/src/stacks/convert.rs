@@ -122,6 +122,8 @@ fn revision_out(deployment: v1::StackDeployment) -> RevisionDetails {
         ended_at: (deployment.ended_ns != 0).then(|| rfc3339(deployment.ended_ns)),
         restores: number(deployment.restores),
         undoes: number(deployment.undoes),
+        watched_until: (deployment.watched_until_ns != 0).then(|| rfc3339(deployment.watched_until_ns)),
+        failed_late: deployment.failed_late,
         cause: deployment.cause,
         failed_task_id: deployment.failed_task_id,
         failed_task_log: Vec::new(),

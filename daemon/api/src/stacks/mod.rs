@@ -79,6 +79,7 @@ pub(crate) async fn deploy(
         prune,
         confirmed,
         keeps_failure: document.on_failure == skep_model::stack::OnFailure::Keep,
+        undoes_late_failure: document.on_late_failure == Some(skep_model::stack::OnFailure::Rollback),
         document: Some(convert::document_in(document, services)?),
         ..convert::request_in(name, options)
     };
@@ -103,6 +104,7 @@ async fn complete(
 ) -> Result<(v1::StackService, Vec<String>), ApiError> {
     let name = spec.name.clone().unwrap_or_default();
     let named = |error: ApiError| ApiError::new(error.status, format!("service {name}: {}", error.message));
+    let has_no_update_order = spec.update_config.as_ref().is_none_or(|config| config.order.is_none());
     let mut spec = crate::convert::service::spec_in(spec).map_err(|error| named(error.into()))?;
     let before = existing.get(&name);
     // The managers keep the counter. Another value would ask for a new resolution.
@@ -122,7 +124,7 @@ async fn complete(
     let warnings = of_ports.into_iter().chain(of_image.map_err(named)?);
     let warnings = warnings.map(|warning| format!("service {name}: {warning}")).collect();
     let depends_on = depends_on.into_iter().map(convert::dependency_in).collect();
-    Ok((v1::StackService { spec: Some(spec), depends_on, is_leftover: false }, warnings))
+    Ok((v1::StackService { spec: Some(spec), depends_on, is_leftover: false, has_no_update_order }, warnings))
 }
 
 /// Deploys the content of an earlier revision as a new one, or only returns the plan for that.

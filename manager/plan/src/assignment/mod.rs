@@ -151,7 +151,10 @@ fn task_assignment(state: &State, task: &Task) -> Assignment {
             serving_ns: 0,
             proven: false,
             unprepared: false,
-            closed_ports: None,
+            flaw: None,
+            flawed_ns: 0,
+            objection: None,
+            on_trial: false,
             withdrawn: false,
             replaces: None,
             ..task.clone()

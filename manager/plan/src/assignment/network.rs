@@ -170,6 +170,7 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
         address: attached.address.clone(),
         ipv6_address: attached.ipv6_address.clone(),
         ready,
+        standing: crate::proof::standing(task).into(),
         http_port: task
             .http_port
             .filter(|_| is_ingress)

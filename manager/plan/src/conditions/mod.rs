@@ -22,6 +22,7 @@ pub mod failures;
 mod finding;
 mod nodes;
 mod observations;
+mod requests;
 mod routes;
 mod select;
 mod services;
@@ -97,6 +98,7 @@ fn derive(state: &State, observed: &Observations) -> Findings {
     swarm::derive(state, observed, &nodes, &mut findings);
     let volumes = volumes::derive(state, observed.now, &nodes, &mut findings);
     services::derive(state, observed.now, &nodes, &volumes, &mut findings);
+    requests::derive(state, &nodes, &mut findings);
     stacks::derive(state, observed.now, &mut findings);
     routes::derive(state, observed.now, &nodes, &mut findings);
     findings

@@ -69,6 +69,11 @@ impl NodeCauses {
         self.0.get(node).map(|causes| causes.dangers.as_slice()).unwrap_or_default()
     }
 
+    /// Why packets of the node are lost.
+    pub(super) fn network_fault(&self, node: &NodeId) -> Option<FindingId> {
+        self.dangers(node).iter().find(|(_, danger)| *danger == Danger::Network).map(|(id, _)| *id)
+    }
+
     /// The nodes that have dangers.
     pub(super) fn endangered(&self) -> impl Iterator<Item = &NodeId> {
         self.0.iter().filter(|(_, causes)| !causes.dangers.is_empty()).map(|(id, _)| &**id)
@@ -307,6 +312,8 @@ fn add_fault(
             let Some(found) = limit(state, node, fault) else { return };
             (found, None)
         }
+        // The reports of all routers become one finding.
+        Fault::Requests(_) => return,
         Fault::Image(images) => {
             let predicate = format!("has a damaged layer of {}", names(images.names.iter().map(String::as_str)));
             let hint = on(node, "pull or load the image again, or remove it; check the disk with dmesg");

@@ -9,7 +9,7 @@ use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings, explained};
 use super::subjects;
-use crate::stack::{StackState, missing_services, state_of};
+use crate::stack::{StackState, WATCH_TIME, missing_services, state_of};
 
 /// A deployment that takes longer leaves the stack half deployed for too long, even if it makes progress.
 const SLOW_DEPLOYMENT: Duration = Duration::from_mins(30);
@@ -59,6 +59,17 @@ pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
                 let way_back = if stack.deployments.iter().any(|it| it.is_good()) { "rollback" } else { "rm" };
                 let hint = format!("deploy it again, or: skep stack {way_back} {name}");
                 finding(ConditionKind::HalfDeployed, &predicate).since(since).hint(hint).caused_by(obstacle)
+            }
+            StackState::FailedLate { revision, cause, since, way_back } => {
+                let predicate =
+                    explained(&format!("runs revision {revision}, which has failed after its deployment"), cause);
+                let hint = match way_back {
+                    Some(good) => format!("to return to revision {good}: skep stack rollback {name}"),
+                    None => format!("deploy a correction: skep stack deploy {name}"),
+                };
+                // It is no effect of the obstacle: it would hide the way back from notifications.
+                let found = finding(ConditionKind::RevisionFailed, &predicate).since(since).hint(hint);
+                if obstacle.is_some() || now.since(since) < WATCH_TIME { found } else { found.notice() }
             }
             StackState::Removing => finding(ConditionKind::Removing, "is being removed").notice(),
         });

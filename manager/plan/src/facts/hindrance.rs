@@ -76,9 +76,13 @@ pub fn hindrance_of(fault: &NodeFault) -> Option<Hindrance> {
         Kind::Memory(_) => Some(Hindrance::Memory),
         Kind::Network(_) => Some(Hindrance::Network),
         Kind::Overlay(overlay) => overlay.isolated.then_some(Hindrance::Isolated),
-        Kind::Clock(_) | Kind::Certificate(_) | Kind::Backup(_) | Kind::Router(_) | Kind::Limit(_) | Kind::Image(_) => {
-            None
-        }
+        Kind::Clock(_)
+        | Kind::Certificate(_)
+        | Kind::Backup(_)
+        | Kind::Router(_)
+        | Kind::Requests(_)
+        | Kind::Limit(_)
+        | Kind::Image(_) => None,
     }
 }
 

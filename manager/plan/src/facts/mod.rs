@@ -4,6 +4,7 @@
 //! They stay while the node is down, and describe the time before then.
 
 mod hindrance;
+mod tasks;
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use skep_state::State;
 
 pub use hindrance::{Hindrance, hindrance, hindrance_of};
 pub(crate) use hindrance::{is_stuck, prevents_starts};
+pub(crate) use tasks::{FailedRequests, are_credible, failed_requests, has_memory_kill};
 
 /// What the managers know about the facts of a node.
 #[derive(Debug, Clone, PartialEq)]
@@ -61,6 +63,7 @@ pub(crate) fn subject(fault: &NodeFault) -> Option<(u8, &str)> {
         Kind::Backup(backup) => (6, backup.volume.as_str()),
         Kind::Router(_) => (7, ""),
         Kind::Image(_) => (20, ""),
+        Kind::Requests(it) => (21, if it.task_id.is_empty() { &it.service_id } else { &it.task_id }),
         Kind::Limit(limit) => (
             10 + u8::from(limit.processes),
             if limit.task_id.is_empty() { &limit.container_id } else { &limit.task_id },

@@ -64,7 +64,8 @@ impl Cause {
     pub(super) fn may_follow_from(&self, deployed: &ConditionSubject) -> bool {
         let subject = self.condition.subject();
         let is_part = subject == deployed || (deployed.kind() == SubjectKind::Stack && subject.stack == deployed.id);
-        is_part && matches!(self.topic.family, Family::Tasks | Family::Single(Kind::HalfDeployed))
+        is_part
+            && matches!(self.topic.family, Family::Tasks | Family::Single(Kind::HalfDeployed | Kind::RevisionFailed))
     }
 
     pub(super) fn is_about_targets(&self) -> bool {

@@ -12,6 +12,7 @@ use skep_state::State;
 
 use crate::conditions::{MAX_MESSAGE_CHARS, listed_services, subjects};
 use crate::rollout::Rollout;
+use crate::stack::{StackState, state_of};
 
 pub(super) struct FailedDeployment {
     /// Distinguishes it from other deployments of its object.
@@ -56,13 +57,11 @@ fn of_stack(stack: &Stack) -> Option<FailedDeployment> {
     let what = if failed.undoes == 0 { format!("revision {number}") } else { "the rollback".to_owned() };
     let is_undone = stack.deployments.iter().any(|later| later.undoes == number);
     let reaction = if is_undone { ", and the managers roll it back" } else { "" };
-    let message = format!("{what} of stack {name} has failed{reaction}: {}", failed.cause);
-    Some(FailedDeployment::new(
-        subjects::stack(name),
-        failed.started_ns,
-        &message,
-        format!("skep stack history {name}"),
-    ))
+    let when = if failed.failed_late { " after its deployment" } else { "" };
+    let message = format!("{what} of stack {name} has failed{when}{reaction}: {}", failed.cause);
+    let may_return = matches!(state_of(stack), StackState::FailedLate { way_back: Some(_), .. });
+    let hint = format!("skep stack {} {name}", if may_return { "rollback" } else { "history" });
+    Some(FailedDeployment::new(subjects::stack(name), failed.started_ns, &message, hint))
 }
 
 fn of_service(state: &State, service: &Service) -> Option<FailedDeployment> {

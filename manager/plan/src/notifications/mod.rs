@@ -11,9 +11,11 @@ pub mod outbox;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Condition, ConditionSubject, HealthReport, Notification, NotificationEvent, NotificationTarget, SubjectKind,
+    Availability, Condition, ConditionKind, ConditionSubject, HealthReport, Notification, NotificationEvent,
+    NotificationTarget, Severity, SubjectKind,
 };
 use skep_state::State;
 
@@ -24,6 +26,8 @@ pub(crate) use deployments::starts as failed_deployments;
 const BEGIN_HOLD: Duration = Duration::from_secs(10);
 /// The same while its object is being deployed. A deployment that fails has a message of its own.
 const DEPLOYMENT_HOLD: Duration = Duration::from_mins(5);
+/// The same for a drained node, unless a service depends on it. An upgrade of its system and a reboot take less.
+const MAINTENANCE_HOLD: Duration = Duration::from_mins(30);
 /// How long a condition has to be absent before its end is announced.
 const END_HOLD: Duration = Duration::from_secs(15);
 /// The most conditions that a target knows. Its record has to fit into a log entry.
@@ -96,8 +100,7 @@ impl Notifier {
         let gone = announced.filter(|condition| causes.is_gone(state, condition));
         self.absent = gone.map(|condition| since(&self.absent, Topic::of(condition))).collect();
         let has_lasted = |cause: &&Cause| {
-            let is_deploying = deployments::is_in_progress(state, cause.condition.subject());
-            let hold = if is_deploying { DEPLOYMENT_HOLD } else { BEGIN_HOLD };
+            let hold = hold(state, &cause.condition);
             self.present.get(&cause.topic).is_some_and(|since| now.since(*since) >= hold)
         };
         let ended = self.absent.iter().filter(|(_, since)| now.since(**since) >= END_HOLD);
@@ -105,6 +108,22 @@ impl Notifier {
             lasting: causes.roots.iter().filter(has_lasted).collect(),
             ended: ended.map(|(topic, _)| topic.clone()).collect(),
         }
+    }
+}
+
+/// How long a condition has to last before it is announced. It has the severity of its worst effect.
+fn hold(state: &State, condition: &Condition) -> Duration {
+    let subject = condition.subject();
+    let node = state.node(NodeId::new(&subject.id)).filter(|_| subject.kind() == SubjectKind::Node);
+    match condition.kind() {
+        ConditionKind::RequestsFail => BEGIN_HOLD,
+        _ if deployments::is_in_progress(state, subject) => DEPLOYMENT_HOLD,
+        _ if node.is_some_and(|node| node.spec().availability() == Availability::Drain)
+            && condition.severity() < Severity::Critical =>
+        {
+            MAINTENANCE_HOLD
+        }
+        _ => BEGIN_HOLD,
     }
 }
 

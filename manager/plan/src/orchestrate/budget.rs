@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ReplacementCause, ReplacementOrder, Task, Wait};
+use skep_proto::v1::{FailureAction, ReplacementCause, ReplacementOrder, Task, Wait};
 
 use super::restart;
 use super::slots::{Slot, SlotState, Slots};
@@ -43,18 +43,28 @@ pub(super) struct SlotBudget {
     down: u64,
     /// A task with the current specification is proven.
     pub(super) is_spec_proven: bool,
+    /// A rollout has no such task yet, and another one works. So a new task has to be as good as that one.
+    pub(super) is_trial: bool,
     /// When a slot returns its share without a change of its tasks.
     pub(super) next_change: Option<UnixTime>,
 }
 
 impl SlotBudget {
     pub(super) fn of(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Self {
-        let mut tasks = slots.values().flat_map(|slot| [slot.current, slot.successor]).flatten();
-        let mut budget = Self {
-            limit: Some(rollout::config(target.service).parallelism).filter(|limit| *limit != 0).unwrap_or(u64::MAX),
-            is_spec_proven: tasks.any(|task| proof::is_proven(task) && !target.is_outdated(task)),
-            ..Self::default()
+        let tasks = || slots.values().flat_map(|slot| [slot.current, slot.successor]).flatten();
+        let config = rollout::config(target.service);
+        let is_spec_proven = tasks().any(|task| proof::is_proven(task) && !target.is_outdated(task));
+        let is_trial = !is_spec_proven
+            && Rollout::of(target.service) != Rollout::Done
+            && config.failure_action() != FailureAction::Continue
+            && target.state.has_successors()
+            && tasks().any(|task| is_available(target.state, task) && !task.is_flawed());
+        let limit = match config.parallelism {
+            _ if is_trial && target.state.settings(target.service).has_automatic_updates => 1,
+            0 => u64::MAX,
+            parallelism => parallelism,
         };
+        let mut budget = Self { limit, is_spec_proven, is_trial, ..Self::default() };
         for slot in slots.values() {
             match budget.share(target, slot, now) {
                 Share::None => {}

@@ -27,12 +27,14 @@ pub(super) struct NewTask<'a> {
     pub(super) not_before: Option<UnixTime>,
 }
 
-/// Creates the next task of a slot. It is held if the slot has a task in service.
+/// Creates the next task of a slot. It is held if the slot has a task in service. `is_trial`: see
+/// `SlotBudget::is_trial`.
 pub(super) fn create(
     draft: &mut Draft<'_>,
     service: &Service,
     slot: &mut Slot<'_>,
     new: NewTask<'_>,
+    is_trial: bool,
     ids: &mut Ids<'_>,
 ) {
     let spec_version = new.like.map_or(service.spec_version, |task| task.spec_version);
@@ -60,6 +62,7 @@ pub(super) fn create(
             .map_or_else(|| host_ports::allocate(&draft.state, service, &id), |it| it.host_ports.clone()),
         http_port: new.like.map_or_else(|| service.spec().task_http_port(), |task| task.http_port),
         not_before_ns: new.not_before.map_or(0, UnixTime::as_ns),
+        on_trial: is_trial && new.like.is_none(),
         job: service.is_job(),
         run: service.runs().number,
         history: attempt.and_then(|last| restart::history(service, last, spec_version, draft.now)).map(Box::new),
@@ -78,14 +81,14 @@ pub(super) fn create(
 
 fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
     let cause = intent.map_or(ReplacementCause::Restart, |intent| intent.cause);
-    let is_compared = cause == ReplacementCause::Update && !old.has_closed_ports();
+    let is_compared = cause == ReplacementCause::Update && !old.is_flawed();
     Replacement {
         task_id: old.id.clone(),
         cause: cause.into(),
         placed_ns: 0,
         order: intent.map(|intent| intent.order).unwrap_or_default().into(),
         worked: proof::is_proven(old) || proof::serves(old),
-        needs_ports: (is_compared || (old.replaces().needs_ports && !old.proven))
+        must_be_flawless: (is_compared || (old.replaces().must_be_flawless && !old.proven))
             && (!rollout::is_rollback(service) || proof::serves(old))
             && rollout::config(service).failure_action() != FailureAction::Continue,
     }

@@ -47,6 +47,6 @@ pub(super) fn run<'a>(draft: &mut Draft<'_>, target: &Target<'a>, mut slots: Slo
             SlotState::Restart { not_before } => Some(not_before),
             SlotState::Live | SlotState::Done | SlotState::Stopping => continue,
         };
-        create(draft, target.service, slot, NewTask { not_before, ..NewTask::default() }, ids);
+        create(draft, target.service, slot, NewTask { not_before, ..NewTask::default() }, false, ids);
     }
 }

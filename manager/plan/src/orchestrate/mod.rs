@@ -148,11 +148,11 @@ fn take_steps(draft: &mut Draft<'_>, target: &Target<'_>, slots: &mut Slots<'_>,
             SlotStep::Poll => verdict::poll(draft),
             SlotStep::Create(new) => {
                 slot.successor.into_iter().for_each(|task| effects::withdraw(draft, slot, task, "it has no room"));
-                effects::create(draft, target.service, slot, new, ids);
+                effects::create(draft, target.service, slot, new, budget.is_trial, ids);
             }
             SlotStep::Exchange(old, new) => {
                 effects::stop(draft, slot, old, settle::OUTDATED);
-                effects::create(draft, target.service, slot, new, ids);
+                effects::create(draft, target.service, slot, new, budget.is_trial, ids);
             }
             SlotStep::Release(task) => _ = effects::release(draft, task),
             SlotStep::Stop(task, reason) => effects::stop(draft, slot, task, reason),

@@ -2,7 +2,7 @@
 //! only when its successor has a node, its addresses and the image.
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Service, Task, UpdateOrder, Wait};
+use skep_proto::v1::{NodeState, ReplacementCause, ReplacementOrder, Task, UpdateOrder, Wait};
 
 use super::budget::{SlotBudget, failure};
 use super::effects::NewTask;
@@ -154,10 +154,12 @@ fn without_room<'a>(
             SlotStep::Create(successor(target, old, intent))
         }
         // As in Docker, a drain empties its node, unless the service itself asks for start-first.
-        ReplacementCause::Eviction
-            if intent.order == ReplacementOrder::StopFirst || !asks_to_start_first(target.service) =>
-        {
-            if budget.try_out(ReplacementOrder::StopFirst) { SlotStep::Stop(old, EVICTED) } else { SlotStep::Wait }
+        ReplacementCause::Eviction if intent.order == ReplacementOrder::StopFirst || !asks_to_start_first(target) => {
+            if budget.try_out(ReplacementOrder::StopFirst) {
+                SlotStep::Stop(old, EVICTED)
+            } else {
+                SlotStep::Wait
+            }
         }
         _ if awaits_other_order(target, new) && budget.is_idle() => match schedule::opens_soon(target.state, new) {
             true => SlotStep::Poll,
@@ -167,8 +169,8 @@ fn without_room<'a>(
     }
 }
 
-fn asks_to_start_first(service: &Service) -> bool {
-    rollout::config(service).order() == UpdateOrder::StartFirst
+fn asks_to_start_first(Target { state, service, .. }: &Target<'_>) -> bool {
+    rollout::config(service).order() == UpdateOrder::StartFirst && !state.settings(service).has_automatic_updates
 }
 
 /// Whether the blocked successor of a start-first task is about to give up that order.
@@ -181,10 +183,12 @@ pub(super) fn awaits_other_order(target: &Target<'_>, new: &Task) -> bool {
     would_help && new.is_held() && new.replaces().order() == ReplacementOrder::StartFirst && may_stop_first(target)
 }
 
-/// Whether other replicas serve meanwhile, or no free resources would ever let two tasks run on one node.
+/// Whether other replicas serve meanwhile, routers hold the requests, or no free resources would ever let two tasks run
+/// on one node.
 fn may_stop_first(target: &Target<'_>) -> bool {
     let Target { state, service, .. } = *target;
     state.task_totals(service.id()).ready > 1
+        || state.settings(service).has_automatic_updates
         || host_ports::in_spec(service).next().is_some()
         || service.spec().task().placement().max_replicas != 0
 }

@@ -118,7 +118,7 @@ fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Op
         let has_failed =
             |it: &&Task| it.spec_version == newest.spec_version && matches!(proof::of(it, now), Proof::Failed(..));
         let task = slot.tasks.iter().copied().rfind(has_failed).unwrap_or(newest);
-        let error = task.status().error.trim_start_matches("task: ");
+        let error = task.error().trim_start_matches("task: ");
         count += 1;
         cause = Some(match proof::of(task, now) {
             // No policy tolerates this: the old task still serves, and the rollout would end without replacing it.
@@ -128,7 +128,7 @@ fn cause_of_failure(target: &Target<'_>, slots: &Slots<'_>, now: UnixTime) -> Op
                 let late = format!("it did not arrive within {minutes} minutes; see the log of that node");
                 return Some(format!("{DUE_TO_MISSING_IMAGE} {node}: {}", if task.unprepared { error } else { &late }));
             }
-            Proof::Failed(ProofFailure::Ports, _) => format!("{DUE_TO_FAILED_TASK} {}: {error}", task.id),
+            Proof::Failed(ProofFailure::Flawed, _) => format!("{DUE_TO_FAILED_TASK} {}: {error}", task.id),
             _ => format!("{DUE_TO_FAILED_TASK} {}", task.id),
         });
     }

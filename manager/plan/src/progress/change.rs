@@ -16,7 +16,7 @@ use crate::defaults;
 use crate::nodes::is_lost;
 use crate::orchestrate::settle::STOP_TIMEOUT;
 use crate::orchestrate::slots::is_live;
-use crate::proof::{self, CRASH_LOOP, PORTS_TIMEOUT, Proof};
+use crate::proof::{self, CRASH_LOOP, Proof};
 use crate::rollout::{self, Rollout};
 use crate::round::slot_key::SlotKey;
 
@@ -32,9 +32,9 @@ pub fn of(state: &State, service: &Service, now: UnixTime) -> ServiceProgress {
     let mut progress = super::of(state, service);
     if progress.converged && progress.running > progress.completed {
         let is_recent = (changed_at(service)..applied_at(service)).contains(&now);
-        match closed_ports(state, service, None) {
+        match flawed_task(state, service, None) {
             Some((task, until)) if !is_recent && until <= now => {
-                let (name, error) = (service.name(), task.status().error.trim_start_matches("task: "));
+                let (name, error) = (service.name(), task.error().trim_start_matches("task: "));
                 let hint = format!("it may only start slowly; see \"skep service logs {name}\"");
                 let why = Hinted::new(format!("task {name}.{} runs, but {error}", task.slot.max(1)), hint);
                 return stopped(progress, why.to_string());
@@ -172,19 +172,16 @@ pub(crate) fn max_failures(service: &Service) -> u64 {
     CRASH_LOOP.max(service.spec().task().restart().max_attempts.saturating_add(1))
 }
 
-/// A task that gets requests with closed ports, and when that fails a change. `timeout`: the user's own.
-pub(crate) fn closed_ports<'a>(
+/// A task that gets requests although it has a flaw, and when that fails a change. `timeout`: the user's own.
+pub(crate) fn flawed_task<'a>(
     state: &'a State,
     service: &'a Service,
     timeout: Option<Duration>,
 ) -> Option<(&'a Task, UnixTime)> {
-    let task = live(state, service).find(|task| task.is_ready() && task.has_closed_ports())?;
+    let task = live(state, service).find(|task| task.is_ready() && task.is_flawed())?;
     // It does not start slowly: the port is wrong.
     let is_kept = has_other_ports(service) && task.meta().created_at() < changed_at(service);
-    Some((
-        task,
-        if is_kept { applied_at(service) } else { proof::closed_since(task) + timeout.unwrap_or(PORTS_TIMEOUT) },
-    ))
+    Some((task, if is_kept { applied_at(service) } else { proof::flaw_deadline(task, timeout) }))
 }
 
 /// Tasks that a change keeps have their proofs already. Their nodes get until then to apply it, and to probe new ports.

@@ -46,7 +46,7 @@ pub(crate) fn long_delay(task: &Task) -> Option<String> {
 pub fn delayed_restart(state: &State, task: &Task) -> Option<String> {
     let delay = long_delay(task)?;
     Some(match state.task(task.replaces().task_id()).filter(|old| old.has_failed()) {
-        Some(old) => format!("{}; {delay}", error_of(&old)),
+        Some(old) => format!("{}; {delay}", old.error()),
         None => delay,
     })
 }
@@ -162,7 +162,7 @@ fn add_held(shown: &mut Vec<TaskProgress>, service: &Service, tasks: &[&Task]) {
     let held = tasks.iter().filter(|task| task.is_held() && task.in_service());
     for task in held.filter(|task| !(is_running && task.is_blocked())).take(MAX_TASKS) {
         let slot = if task.slot == 0 { shown.len() as u64 + 1 } else { task.slot };
-        let error = error_of(task).to_owned();
+        let error = task.error().to_owned();
         shown.retain(|other| other.slot != slot);
         shown.push(TaskProgress { slot, state: task.status().state, error, name: String::new() });
     }
@@ -203,7 +203,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
     let stopped = match (state, failed) {
         (Rollout::Paused, _) => paused(if rollout::is_rollback(service) { "rollback" } else { "update" }, message),
         (_, Some(task)) => {
-            format!("a task failed and the restart policy does not start it again: {}", error_of(task))
+            format!("a task failed and the restart policy does not start it again: {}", task.error())
         }
         // Clients expect the program at its ports.
         _ if !finished.is_empty() && !service.is_job() && !service.spec().endpoint().ports.is_empty() => {
@@ -223,7 +223,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
     let updating = state.is_active();
     let succeeded = !service.is_job() || live.is_empty();
     let converged = stopped.is_empty() && running == wanted && present == wanted && created && !updating && succeeded;
-    let shown: Vec<&Task> = live.into_iter().filter(|task| !converged || task.has_closed_ports()).collect();
+    let shown: Vec<&Task> = live.into_iter().filter(|task| !converged || task.is_flawed()).collect();
     ServiceProgress {
         wanted,
         running,
@@ -235,10 +235,6 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
         tasks: summarize(&shown, tasks, wanted),
         ..ServiceProgress::default()
     }
-}
-
-fn error_of(task: &Task) -> &str {
-    &task.status().error
 }
 
 /// The tasks that should run, except those on nodes that are down.
@@ -268,8 +264,8 @@ fn summarize(live: &[&Task], all: &[&Task], wanted: u64) -> Vec<TaskProgress> {
     }
     // A task that waits for its restart shows the last error in its slot.
     let mut errors: BTreeMap<SlotKey<'_>, (UnixTime, &str)> = BTreeMap::new();
-    for task in all.iter().filter(|task| !error_of(task).is_empty()) {
-        let error = (task.status().at(), error_of(task));
+    for task in all.iter().filter(|task| !task.error().is_empty()) {
+        let error = (task.status().at(), task.error());
         let latest = errors.entry(SlotKey::of(task)).or_insert(error);
         *latest = error.max(*latest);
     }
@@ -279,7 +275,7 @@ fn summarize(live: &[&Task], all: &[&Task], wanted: u64) -> Vec<TaskProgress> {
         TaskProgress {
             slot: if task.slot == 0 { at as u64 + 1 } else { task.slot },
             state: shown_state(task).into(),
-            error: if error_of(task).is_empty() { inherited } else { error_of(task) }.to_owned(),
+            error: if task.error().is_empty() { inherited } else { task.error() }.to_owned(),
             name: String::new(),
         }
     };

@@ -310,6 +310,7 @@ impl<'a> Draft<'a> {
         earlier.deregister |= change.deregister;
         earlier.withdraw |= change.withdraw;
         earlier.proven |= change.proven;
+        earlier.objection = change.objection.or(earlier.objection.take());
     }
 
     /// Changes fields of a node.

@@ -12,7 +12,8 @@ use super::table::{RouteTable, RoutedService, Signer};
 pub(crate) fn may_differ(difference: &Difference) -> bool {
     let is_routed = |service: &&Service| !service.removing && service.spec().task_http_port().is_some();
     let of_services = difference.services.iter().any(|(old, new)| {
-        old.as_deref().filter(is_routed).map(Service::labels) != new.as_deref().filter(is_routed).map(Service::labels)
+        let [old, new] = [old, new].map(|it| it.as_deref().filter(is_routed).map(|it| (it.labels(), is_stopped(it))));
+        old != new
     });
     of_services || difference.routing || difference.cluster || difference.has_files()
 }
@@ -24,6 +25,10 @@ pub(crate) fn all(state: &State) -> (Vec<SiteAssignment>, Vec<HostAssignment>) {
     (sites.collect(), table.hosts.iter().filter_map(|(name, signer)| host(state, name, signer)).collect())
 }
 
+fn is_stopped(service: &Service) -> bool {
+    service.spec().replicas() == Some(0)
+}
+
 fn site(state: &State, table: &RouteTable, RoutedService { service, http }: &RoutedService) -> SiteAssignment {
     let mut labels = service.labels().clone();
     labels.retain(|label, _| HttpSettings::uses(label));
@@ -33,6 +38,7 @@ fn site(state: &State, table: &RouteTable, RoutedService { service, http }: &Rou
         service_id: service.id.clone(),
         name: service.name().to_owned(),
         labels,
+        is_stopped: is_stopped(service),
         shadowed: shadowed.map(|address| address.to_string()).collect(),
         // Without users, routers admit nobody.
         users: http.basic_auth.as_deref().and_then(users).unwrap_or_default(),

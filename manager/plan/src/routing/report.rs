@@ -255,9 +255,8 @@ impl<'a> RouteReport<'a> {
 
     fn ready_tasks(&self, service: &Service) -> u64 {
         let tasks = self.state.tasks_of_service(service.id());
-        tasks
-            .filter(|task| task.http_port.is_some() && is_available(self.state, task) && !task.has_closed_ports())
-            .count() as u64
+        tasks.filter(|task| task.http_port.is_some() && is_available(self.state, task) && !task.is_flawed()).count()
+            as u64
     }
 
     fn rows(&self, routed: &RoutedService) -> Vec<RouteView> {

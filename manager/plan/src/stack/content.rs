@@ -214,6 +214,7 @@ pub(super) fn capture(state: &State, content: &mut StackRevision, objects: &[Sta
         let name = &object.name;
         match object.kind() {
             Kind::Service => content.services.extend(service(state, name).map(|service| StackService {
+                has_no_update_order: false,
                 spec: Some(portable(state, service.spec())),
                 depends_on: Vec::new(),
                 is_leftover,

@@ -17,7 +17,7 @@ use super::routes::{self, RouteVerdict};
 use super::takeover::FormerWriter;
 use super::times::RoundTimes;
 use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, Verdict, Watch};
-use super::{content, history, jobs};
+use super::{content, history, jobs, watch};
 use crate::constraint::Class;
 use crate::defaults;
 use crate::images::requests;
@@ -58,7 +58,13 @@ pub(super) fn advance(
 ) -> Option<UnixTime> {
     let (work, deployment) = (stack.work.get_or_insert_default(), stack.deployments.first_mut()?);
     match take_steps(batch, &stack.id, (deployment, work), times, ids) {
-        Ok(()) => history::end(stack, DeploymentResult::Deployed, "", times.now),
+        Ok(()) => {
+            // Nothing could follow the failure of a rollback by the managers.
+            if deployment.undoes == 0 && batch.state.has_successors() {
+                deployment.watched_until_ns = (times.now + watch::WATCH_TIME).as_ns();
+            }
+            history::end(stack, DeploymentResult::Deployed, "", times.now);
+        }
         Err(Halt::Waits(wake)) => return wake,
         Err(Halt::Replaced(cause)) => history::end(stack, DeploymentResult::Replaced, &cause, times.now),
         Err(Halt::Failed(failure)) => fail(&batch.state, stack, failure, times.now, ids),
@@ -151,7 +157,11 @@ fn take_steps(
     }
     check_failures(&work.steps, &verdicts)?;
     if !is_rollback {
-        check_ports(deployment, &work.steps, &verdicts)?;
+        check_flaws(deployment, &work.steps, &verdicts)?;
+        let changed = watch::changed_services(&batch.state, &work.steps);
+        let killed =
+            changed.iter().find_map(|service| watch::memory_kill(&batch.state, service, deployment.started_at()));
+        killed.map_or(Ok(()), |failure| Err(Halt::Failed(failure)))?;
     }
     if let Some(until) = wait_for_job(jobs::before_removals(&batch.state, goal).as_deref(), deployment, times)? {
         return Err(Halt::Waits(Some(until)));
@@ -294,9 +304,9 @@ fn check_failures(steps: &[StackStep], verdicts: &BTreeMap<String, Verdict>) -> 
     })
 }
 
-/// Fails without a rollback if a changed service has a task that has opened no port. Such a revision must not count as
+/// Fails without a rollback if a changed service has a task that fails its probes. Such a revision must not count as
 /// good. But the first start of some applications takes many minutes, and a rollback would interrupt it.
-fn check_ports(
+fn check_flaws(
     deployment: &mut StackDeployment,
     steps: &[StackStep],
     verdicts: &BTreeMap<String, Verdict>,
@@ -372,6 +382,21 @@ fn notice_changes(state: &State, step: &mut StackStep, notes: &mut Vec<String>) 
 fn has_other_tasks(service: &Service, revision: u64) -> bool {
     let earlier = service.history.iter().find(|earlier| earlier.revision == revision);
     earlier.and_then(|earlier| earlier.spec.as_ref()).is_none_or(|earlier| replaces_tasks(earlier, service.spec()))
+}
+
+/// The stack, if the watch of its newest revision ends now: its time is over, or it has failed.
+pub(super) fn watch(state: &State, stack: &Stack, now: UnixTime, ids: &mut dyn FnMut() -> String) -> Option<Stack> {
+    let until = stack.newest().map(|newest| newest.watched_until_ns).filter(|until| *until != 0 && !stack.removing)?;
+    let failure = if now.as_ns() < until { Some(watch::failure(state, stack, now)?) } else { None };
+    let mut next = stack.clone();
+    let newest = next.deployments.first_mut()?;
+    newest.watched_until_ns = 0;
+    if let Some(failure) = failure {
+        newest.set_result(DeploymentResult::Deploying);
+        (newest.failed_late, newest.keeps_failure) = (true, !newest.undoes_late_failure);
+        fail(state, &mut next, failure, now, ids);
+    }
+    Some(next)
 }
 
 /// Ends the deployment, and starts the rollback if one follows.

@@ -2,19 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use skep_common::labels::{UPDATE, UpdatePace};
 use skep_proto::id::VolumeId;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{
     Config, DependencyCondition, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork,
-    StackObjectKind as Kind, StackRevision, StackService,
+    StackObjectKind as Kind, StackRevision, StackService, UpdateConfig, UpdateOrder,
 };
 use skep_state::State;
 
 use super::apply::{invalid, runs_once};
 use super::content::{self, FileVersion};
 use super::error::Error;
+use crate::allocate::is_mesh;
 use crate::constraint::Class;
-use crate::validate;
+use crate::{defaults, validate};
 
 /// The most objects of a stack. Its record lists them, and is a part of each command of a deployment.
 pub(super) const MAX_OBJECTS: usize = 1000;
@@ -44,6 +46,9 @@ pub(super) fn read(
     let mut content = StackRevision { services: in_order(services.clone())?, ..StackRevision::default() };
     for service in &mut content.services {
         service.is_leftover = false;
+        if std::mem::take(&mut service.has_no_update_order) && state.has_successors() {
+            service.spec.iter_mut().for_each(choose_update);
+        }
         service.spec.get_or_insert_default().annotations.get_or_insert_default().set_stack(&stack.id);
     }
     for mut spec in networks.iter().cloned() {
@@ -73,6 +78,18 @@ pub(super) fn read(
         return Err(Error::refused(format!("the stack has {twice} twice"), "give one of them another name"));
     }
     Ok((content, versions))
+}
+
+/// Lets a service with a host name start first, unless its mode, its data or its ports allow only one task at a time.
+fn choose_update(spec: &mut ServiceSpec) {
+    let Some(replicas) = spec.replicas().filter(|_| spec.http().is_some()) else { return };
+    if spec.task().container().exclusive_mounts().next().is_some() || !spec.endpoint().ports.iter().all(is_mesh) {
+        return;
+    }
+    // A quarter at a time needs little more memory, and ends in four steps.
+    let default = || UpdateConfig { parallelism: replicas.div_ceil(4).max(1), ..defaults::update(None) };
+    spec.update.get_or_insert_with(default).set_order(UpdateOrder::StartFirst);
+    UPDATE.set(&mut spec.annotations.get_or_insert_default().labels, UpdatePace::Auto);
 }
 
 /// Refuses to wait for the end of a service that has none.

@@ -75,6 +75,7 @@ pub(super) fn start(
     let by = if deployment.author.is_empty() { String::new() } else { format!(" by {}", deployment.author) };
     let cause = format!("revision {}{by} has replaced it", deployment.number);
     end(stack, DeploymentResult::Replaced, &cause, deployment.started_at());
+    stack.deployments.iter_mut().for_each(|earlier| earlier.watched_until_ns = 0);
     stack.deployments.insert(0, deployment);
     if stack.deployments.len() > MAX_REVISIONS {
         forget_one(stack);
@@ -141,8 +142,10 @@ pub(super) fn list(texts: &mut Vec<String>, text: &str) {
 /// restored: the user has left those in between.
 pub(super) fn rollback_target(stack: &Stack) -> Option<&StackDeployment> {
     let newest = stack.newest()?;
-    let before = if newest.is_good() { newest.origin } else { newest.number };
-    good_before(stack, before).map(|good| requested(stack, good))
+    let before = if newest.is_good() || newest.failed_late { newest.origin } else { newest.number };
+    // One that has run at all is better than none.
+    let has_run = || stack.deployments.iter().find(|earlier| earlier.failed_late && earlier.number < before);
+    good_before(stack, before).map(|good| requested(stack, good)).or_else(has_run)
 }
 
 fn good_before(stack: &Stack, number: u64) -> Option<&StackDeployment> {
@@ -201,11 +204,12 @@ pub(super) fn roll_back(
     preview.lasting_notes.extend(updated.iter().map(note));
     let occasion = if deployment.undoes == 0 { Occasion::Command } else { Occasion::Recovery };
     quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), occasion)?;
-    if !stack.deployments.iter().any(|kept| kept.is_good() && kept.origin == target.origin) {
+    if !stack.deployments.iter().any(|kept| (kept.is_good() || kept.failed_late) && kept.origin == target.origin) {
         check_skipped_jobs(&preview, target.number)?;
     }
     if !target.is_good() && !target.cause.is_empty() {
-        preview.notes.push(format!("revision {} was never deployed completely: {}", target.number, target.cause));
+        let what = if target.failed_late { "has failed after its deployment" } else { "was never deployed completely" };
+        preview.notes.push(format!("revision {} {what}: {}", target.number, target.cause));
     }
     start(state, stack, deployment, (&content, skipped), &preview);
     Ok(preview)

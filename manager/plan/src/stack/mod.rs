@@ -26,7 +26,8 @@
 //! 4. Each service gets a verdict within a limited time (`manager/plan/src/stack/verdict.rs`). The command that records
 //!    a failure also stores the rollback: a revision with the content of the last good one
 //!    (`manager/plan/src/stack/history.rs`).
-//! 5. The client polls the stack and prints its result (`cli/src/commands/stack/watch.rs`).
+//! 5. A failure in the next five minutes still counts against the revision (`manager/plan/src/stack/watch.rs`).
+//! 6. The client polls the stack and prints its result (`cli/src/commands/stack/watch.rs`).
 
 mod apply;
 mod batch;
@@ -44,6 +45,7 @@ mod takeover;
 mod times;
 mod verdict;
 mod view;
+mod watch;
 
 use std::time::Duration;
 
@@ -59,6 +61,7 @@ pub use removal::remove;
 pub use request::{Prepared, prepare};
 pub use times::RoundTimes;
 pub use view::{list, view};
+pub(crate) use watch::WATCH_TIME;
 
 /// How long the parts of a large request are kept although no revision refers to them. They are stored before the
 /// revision, and a request has 30 s.
@@ -84,6 +87,7 @@ pub fn plan(state: &State, times: RoundTimes, ids: &mut dyn FnMut() -> String) -
     // Each stack sees the steps of those before it, so that their new networks get different subnets.
     let mut latest = state.clone();
     for stack in state.stacks() {
+        round.commands.extend(deploy::watch(&latest, stack, times.now, ids).map(|next| vec![Action::put(next)]));
         if !stack.removing && stack.deploying().is_none() && !removal::is_abandoned(state, stack) {
             continue;
         }
@@ -158,6 +162,17 @@ pub enum StackState<'a> {
         /// When it has failed.
         since: UnixTime,
     },
+    /// The newest revision was deployed, and has failed while it was watched.
+    FailedLate {
+        /// The number of the revision.
+        revision: u64,
+        /// Why it has failed.
+        cause: &'a str,
+        /// When it has failed.
+        since: UnixTime,
+        /// The revision to which a rollback would return.
+        way_back: Option<u64>,
+    },
     /// A deployment or rollback has stopped before its end, and nothing continues it.
     HalfDeployed {
         /// The number of the revision.
@@ -183,6 +198,10 @@ pub fn state_of(stack: &Stack) -> StackState<'_> {
         (DeploymentResult::Deployed, None) => StackState::Deployed,
         (DeploymentResult::Deployed, Some(failed)) => {
             StackState::RolledBack { failed: failed.number, cause: &failed.cause, since }
+        }
+        (DeploymentResult::Failed, _) if newest.failed_late => {
+            let way_back = history::rollback_target(stack).map(|target| target.number);
+            StackState::FailedLate { revision, cause: &newest.cause, since: newest.ended_at(), way_back }
         }
         (DeploymentResult::Failed | DeploymentResult::RolledBack | DeploymentResult::Replaced, _) => {
             StackState::HalfDeployed { revision, cause: &newest.cause, since: newest.ended_at() }

@@ -60,6 +60,7 @@ pub fn prepare(
         note: skep_common::text::line(&request.note, MAX_NOTE),
         started_ns: now.as_ns(),
         keeps_failure: request.keeps_failure,
+        undoes_late_failure: request.undoes_late_failure && state.has_successors(),
         timeout_ns: request.timeout_ns,
         rights: request.rights.clone(),
         ..StackDeployment::default()

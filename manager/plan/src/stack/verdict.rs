@@ -40,7 +40,7 @@ pub(super) enum Verdict {
     },
     /// It has not failed, but the text names tasks that have no node, or fail as often as its policy tolerates.
     Incomplete(String),
-    /// A task runs, but has opened no port. It may only start slowly.
+    /// A task runs, but fails its probes. It may only start slowly.
     Unreachable(DeploymentFailure),
     Failed(DeploymentFailure),
 }
@@ -174,8 +174,8 @@ impl Judge<'_> {
             let until = at.max(now + HEARTBEAT_POLL_INTERVAL);
             return Some(Verdict::Converging { has_started: true, is_healthy: true, until });
         }
-        if let Some((task, until)) = change::closed_ports(self.state, self.service, self.watch.timeout) {
-            return Some(self.without_ports(task, until));
+        if let Some((task, until)) = change::flawed_task(self.state, self.service, self.watch.timeout) {
+            return Some(self.with_flaw(task, until));
         }
         if converged {
             return Some(Verdict::Ready { has_ended: completed > 0 && completed == wanted });
@@ -192,12 +192,12 @@ impl Judge<'_> {
         })
     }
 
-    /// The verdict for a service with a task that has opened no port.
-    fn without_ports(&self, task: &Task, until: UnixTime) -> Verdict {
+    /// The verdict for a service with a task that gets requests although it has a flaw.
+    fn with_flaw(&self, task: &Task, until: UnixTime) -> Verdict {
         if self.watch.is_changed && until > self.watch.times.now {
             return Verdict::Converging { has_started: true, is_healthy: true, until };
         }
-        let (name, error) = (self.service.name(), &task.status().error);
+        let (name, error) = (self.service.name(), task.error());
         let failure = DeploymentFailure {
             cause: format!("service {name} may lose requests in {}: {error}", self.describe(task)),
             service: name.to_owned(),
@@ -279,7 +279,7 @@ impl Judge<'_> {
         change::live(self.state, self.service)
     }
 
-    /// A failure with the task that ended last by itself. `reason`: for the case that there is no such task.
+    /// A failure with the task that ended last by itself, or else one with a flaw. `reason`: for the case that there is no such task.
     fn failure(&self, what: &str, reason: &str) -> DeploymentFailure {
         let has_ended = |task: &&Task| {
             let is_early = task.observed() == TaskState::Complete && !self.service.is_job();
@@ -288,20 +288,27 @@ impl Judge<'_> {
                 && task.meta().updated_at() >= self.watch.since()
         };
         let last = self.tasks.iter().copied().filter(has_ended).max_by_key(|task| task.meta().updated_ns);
+        let flawed = self.live().find(|task| task.is_flawed() && !task.proven);
         let reason = match last {
             Some(task) if task.has_failed() => format!("{}: {}", self.describe(task), task.status().error),
             Some(task) => format!("{} has ended; a program that ends is a job", self.describe(task)),
-            None => reason.to_owned(),
+            None => {
+                flawed.map_or_else(|| reason.to_owned(), |task| format!("{}: {}", self.describe(task), task.error()))
+            }
         };
         let name = self.service.name();
-        let task = last.map(|task| task.id().to_owned());
+        let task = last.or(flawed).map(|task| task.id().to_owned());
         DeploymentFailure { cause: format!("service {name} {what}: {reason}"), service: name.to_owned(), task }
     }
 
-    /// `task web.1 on n2`.
     fn describe(&self, task: &Task) -> String {
-        let slot = if task.slot == 0 { String::new() } else { format!(".{}", task.slot) };
-        let node = self.state.node_of(task).map(|node| format!(" on {}", node.name())).unwrap_or_default();
-        format!("task {}{slot}{node}", self.service.name())
+        describe(self.state, self.service, task)
     }
+}
+
+/// `task web.1 on n2`.
+pub(super) fn describe(state: &State, service: &Service, task: &Task) -> String {
+    let slot = if task.slot == 0 { String::new() } else { format!(".{}", task.slot) };
+    let node = state.node_of(task).map(|node| format!(" on {}", node.name())).unwrap_or_default();
+    format!("task {}{slot}{node}", service.name())
 }

@@ -100,3 +100,8 @@ pub(super) fn checked_digest(digest: String) -> Result<String, Error> {
     let is_valid = digest.strip_prefix("sha256:").is_some_and(id::is_container_id);
     if is_valid { Ok(digest) } else { Err(Error::Invalid("digest: it is sha256: and 64 hexadecimal digits")) }
 }
+
+/// The status of an error of HTTP. Any other number becomes 0, which stands for no answer.
+pub(super) fn error_status(status: u32) -> u32 {
+    if (500..1000).contains(&status) { status } else { 0 }
+}

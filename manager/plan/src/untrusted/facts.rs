@@ -1,20 +1,20 @@
 //! Validates the facts of a node. What is wrong is left out or cut, and never refused: facts travel with heartbeats.
 
 use skep_common::text;
-use skep_proto::id::{NodeId, TaskId, is_container_id};
+use skep_proto::id::{NodeId, ServiceId, TaskId, is_container_id};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
     BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, ImageAnswer, ImageFault, LimitFault, MemoryFault,
-    MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault, OverlayFault, RouterFault,
+    MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault, OverlayFault, RequestFault, RouterFault,
 };
 
-use super::checked::{MAX_NAME_CHARS, Reporter};
+use super::checked::{MAX_NAME_CHARS, Reporter, error_status};
 use crate::cluster::features::has_isolation;
 use crate::facts::subject;
 use crate::moves::{MAX_MOVES, MAX_VOLUMES};
 
-/// The most faults of a node. Honest nodes report those of 32 volumes and 32 backups.
-const MAX_FAULTS: usize = 100;
+/// The most faults of a node. Honest nodes report those of 32 volumes, 32 backups, 16 limits and 24 routes.
+const MAX_FAULTS: usize = 128;
 /// The most characters of the error in a fault.
 const MAX_FAULT_CHARS: usize = 500;
 /// The most answers to requests for images: one for each service that is being updated.
@@ -109,6 +109,17 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
             };
             let fault = LimitFault { task_id, container_id, processes };
             (is_own && has_isolation(source.state)).then_some(Kind::Limit(fault))?
+        }
+        // One such report alone causes only a condition: see `facts::are_credible`.
+        Kind::Requests(RequestFault { service_id, task_id, status }) => {
+            let state = source.state;
+            let is_routed =
+                state.service(ServiceId::new(&service_id)).is_some_and(|it| state.settings(&it).http.is_some());
+            let is_own =
+                task_id.is_empty() || state.task(TaskId::new(&task_id)).is_some_and(|it| it.service_id == service_id);
+            let is_router = state.node(source.node_id).is_some_and(|node| crate::routing::runs_router(state, &node));
+            let fault = RequestFault { service_id, task_id, status: error_status(status) };
+            (is_routed && is_own && is_router && state.has_successors()).then_some(Kind::Requests(fault))?
         }
         Kind::Overlay(OverlayFault { node_ids, encrypted_node_ids, isolated }) => {
             let (node_ids, encrypted_node_ids) =

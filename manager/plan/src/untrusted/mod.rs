@@ -19,7 +19,6 @@ use std::net::IpAddr;
 use prost::Message;
 use skep_common::{labels, text};
 use skep_proto::id::{self, NodeId, TaskId};
-use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, GetImageTrustRequest,
     ImageReferences, IssueCertificateRequest, LocateImageRequest, ReportImageRequest, ReportRequest, Task, TaskState,
@@ -32,7 +31,7 @@ pub use answers::{
     worker_facts,
 };
 pub use checked::{Checked, Error, Reporter, Untrusted};
-use checked::{MAX_ERROR_CHARS, MAX_NAME_CHARS, at_most, checked_digest, checked_id};
+use checked::{MAX_ERROR_CHARS, MAX_NAME_CHARS, at_most, checked_digest, checked_id, error_status};
 pub use description::{Registration, hostname, require_small};
 
 /// Size limit of a node's message in bytes. A decoded message can take 80 times as much memory.
@@ -69,7 +68,7 @@ impl Untrusted for ReportRequest {
         let own = statuses.into_iter().filter_map(|TaskStatusReport { node_id: _, task_id, status, last_output }| {
             let task =
                 source.state.task(TaskId::new(&task_id)).filter(|task| task.node_id() == Some(source.node_id))?;
-            let status = task_status(status?, &task, source.now)?;
+            let status = task_status(status?, &task, source)?;
             let last_output =
                 if status.state() == TaskState::Failed { last_lines(&last_output) } else { String::new() };
             Some((task_id, (status, last_output)))
@@ -107,8 +106,9 @@ fn last_lines(output: &str) -> String {
 }
 
 /// `None`: only managers give a task this state.
-fn task_status(status: TaskStatus, task: &Task, now: UnixTime) -> Option<TaskStatus> {
-    let TaskStatus { at_ns, state, message, error, container, unready, lost, unhealthy, http_port } = status;
+fn task_status(status: TaskStatus, task: &Task, source: &Reporter<'_>) -> Option<TaskStatus> {
+    let TaskStatus { at_ns, state, message, error, container, unready, lost, unhealthy, http_port, http_status } =
+        status;
     let known = TaskState::try_from(state).ok()?;
     let container = container.map(|ContainerStatus { container_id: _, pid, exit_code, oom_killed }| ContainerStatus {
         container_id: id::task_container_id(task.id()),
@@ -118,7 +118,7 @@ fn task_status(status: TaskStatus, task: &Task, now: UnixTime) -> Option<TaskSta
     });
     (TaskState::Assigned..TaskState::Orphaned).contains(&known).then(|| TaskStatus {
         // The newest status decides which error a service shows.
-        at_ns: at_ns.min(now.as_ns()).max(0),
+        at_ns: at_ns.min(source.now.as_ns()).max(0),
         state,
         message: text::line(&message, MAX_NAME_CHARS),
         error: text::message(&error, MAX_ERROR_CHARS),
@@ -127,6 +127,7 @@ fn task_status(status: TaskStatus, task: &Task, now: UnixTime) -> Option<TaskSta
         lost,
         unhealthy,
         http_port: if task.http_port.is_some() && u16::try_from(http_port).is_ok() { http_port } else { 0 },
+        http_status: if source.state.has_successors() { error_status(http_status) } else { 0 },
     })
 }
 

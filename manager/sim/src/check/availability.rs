@@ -195,6 +195,7 @@ fn must_start_first(process: &TaskProcess, service: &Service) -> bool {
     update_configs(service).all(|it| it.order() == UpdateOrder::StartFirst)
         && update_configs(service).all(|it| it.failure_action() != FailureAction::Continue)
         && service.spec().replicas() == Some(1)
+        && !(service.labels().contains_key("skep.update") && reserved_memory(task) > 0)
         && process.workload.volume.is_none()
         && !has_host_port(service)
         && task.placement().max_replicas == 0

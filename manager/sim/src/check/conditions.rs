@@ -54,6 +54,21 @@ fn check_service(service: &Service, kinds: &[Kind], view: ClusterView<'_>, viola
     if serving < wanted && kinds.is_empty() {
         violations.add(Violation::MissingCondition, format_args!("{serving} of {wanted} tasks of {name} serve"));
     }
+    let routers = &view.world.routers;
+    let failing: Vec<bool> = routers
+        .targets_of(&service.id, &view.world.processes)
+        .map(|(it, _)| routers.failing_for(it, view.now).is_some())
+        .collect();
+    let is_visited = routers.entry.as_ref().is_none_or(|entry| view.world.machines.contains_key(entry));
+    match kinds.contains(&Kind::RequestsFail) {
+        false if is_visited && !failing.is_empty() && !failing.contains(&false) => {
+            violations.add(Violation::MissingCondition, format_args!("all requests of {name} fail"))
+        }
+        true if !failing.contains(&true) => {
+            violations.add(Violation::FalseCondition, format_args!("no request of {name} fails"))
+        }
+        _ => {}
+    }
     let is_complete = wanted > 0 && view.current_processes(service).filter(|it| it.serves(view.now)).count() >= wanted;
     let shortage = kinds.iter().find(|kind| matches!(kind, Kind::Failed | Kind::Degraded | Kind::Starting));
     if let Some(kind) = shortage.filter(|_| is_complete) {

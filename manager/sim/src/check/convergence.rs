@@ -25,6 +25,8 @@ pub(super) struct Convergence {
     is_data_in_doubt: bool,
     /// Tasks may have failed before they had a process.
     was_disk_full: bool,
+    /// New tasks may have failed their probes, while no old one could show that it fails them too.
+    had_outage: bool,
     /// By the time of their start.
     failed_deployments: BTreeSet<i64>,
 }
@@ -36,6 +38,7 @@ impl Convergence {
             | ScriptStep::Request(UserRequest::Adopt(..))
             | ScriptStep::Restore => self.is_data_in_doubt = true,
             ScriptStep::Machine(MachineEvent::FillDisk, _) => self.was_disk_full = true,
+            ScriptStep::Outage(true) => self.had_outage = true,
             _ => {}
         }
     }
@@ -76,7 +79,7 @@ impl Convergence {
                 && self.failed_deployments.insert(deployment.started_ns)
                 && last_intervention <= deployment.started_at()
                 && view.world.is_calm_since(deployment.started_at())
-                && !self.was_disk_full
+                && !(self.was_disk_full || self.had_outage)
                 // The managers may have decided while the job still used its resources.
                 && !view.world.processes.iter().any(has_just_succeeded)
                 && let Some(service) = view.services().find(|service| service.name() == deployment.failed_service)
@@ -107,7 +110,9 @@ impl Convergence {
     fn check_pause(&self, service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
         let began = service.update_status().started_at().min(UnixTime::from_ns(service.spec_ns));
         let was_killed = |it: &TaskProcess| it.has_ended_as(End::Killed) && it.has_ended_after(began);
-        if !self.was_disk_full && !self.is_data_in_doubt && !view.current_processes(service).any(was_killed) {
+        if !(self.was_disk_full || self.had_outage || self.is_data_in_doubt)
+            && !view.current_processes(service).any(was_killed)
+        {
             violations.add(Violation::NeedlessPause, service.name());
         }
     }

@@ -1,4 +1,4 @@
-//! Six checkers, each for one promise. They read the state only for what users have asked and what managers claim or
+//! Seven checkers, each for one promise. They read the state only for what users have asked and what managers claim or
 //! order. Whether that is true or harmful, they decide from the world, and with no predicate of the planner.
 //!
 //! A checker must have no false alarms: it is silent where a fault or a request can explain what it sees.
@@ -10,6 +10,7 @@ mod jobs;
 mod safety;
 mod success;
 mod view;
+mod visitors;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -102,6 +103,9 @@ pub enum Violation {
     /// A job that has succeeded runs again.
     #[strum(to_string = "jobs/repeated")]
     RepeatedJob,
+    /// A bad release gets requests that nothing repeats, although a version that works runs beside it.
+    #[strum(to_string = "visitors/bad-release")]
+    BadRelease,
     /// An assertion has failed.
     #[strum(to_string = "panic")]
     Panic,
@@ -123,6 +127,7 @@ pub(crate) struct Checkers {
     success: success::Success,
     convergence: convergence::Convergence,
     jobs: jobs::Jobs,
+    visitors: visitors::Visitors,
     /// The number of processes whose start was checked.
     checked_starts: usize,
     /// The time of the last request or fault.
@@ -175,6 +180,7 @@ impl Checkers {
         }
         self.checked_starts = processes.len();
         self.availability.check_gaps(view, &mut self.violations);
+        self.visitors.check(view, &mut self.violations);
     }
 
     /// Checks the starts without a script. All services that exist together may share volumes.

@@ -24,6 +24,10 @@ pub(super) struct Success {
 
 impl Success {
     pub(super) fn check(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
+        // During an outage, a version that answers with errors can't be told from one that works.
+        if view.world.routers.had_outage {
+            return;
+        }
         for service in view.services().filter(|service| !ignores_failures(service)) {
             let key = (service.id.clone(), service.revision);
             if !self.services.contains(&key) && is_reported_as_converged(service, view) {

@@ -38,10 +38,7 @@ impl Managers {
                 let moves = rebalance::relocations(state, &old, now).map_err(|reason| reason.to_string())?;
                 Vec::from_iter((!moves.is_empty()).then(|| Action::put(Service { rebalancing: true, ..old })))
             }
-            UserRequest::Deploy(services) => {
-                let services = services.iter().map(Definition::in_stack).collect();
-                self.deploy(Some(StackDocument { services, ..StackDocument::default() }), now)?
-            }
+            UserRequest::Deploy(services) => self.deploy(Some(services), now)?,
             UserRequest::Revert => self.deploy(None, now)?,
             UserRequest::Node(update, name) => update_node(state, name, *update)?,
             UserRequest::Evacuate(name) => match moves::start_drain(state, &node(state, name)?, &[], false, &id, now) {
@@ -58,11 +55,16 @@ impl Managers {
         self.write(actions, now)
     }
 
-    /// Stores a revision, and returns the actions that start its deployment. Without a document, it is a rollback.
-    fn deploy(&mut self, document: Option<StackDocument>, now: UnixTime) -> Result<Vec<Action>, Refusal> {
+    /// Stores a revision, and returns the actions that start its deployment. Without services, it is a rollback.
+    fn deploy(&mut self, services: Option<&[Definition]>, now: UnixTime) -> Result<Vec<Action>, Refusal> {
+        let document = |all: &[Definition]| StackDocument {
+            services: all.iter().map(Definition::in_stack).collect(),
+            ..StackDocument::default()
+        };
         let request = DeployStackRequest {
             name: "app".into(),
-            document,
+            document: services.map(document),
+            undoes_late_failure: services.unwrap_or_default().iter().any(Definition::undoes_late_failure),
             prune: true,
             confirmed: true,
             timeout_ns: 60 * NS_PER_SECOND,

@@ -43,6 +43,10 @@ pub enum ScriptStep {
     Request(UserRequest),
     /// `load web 300`: visitors cause so many percent of one CPU in a service.
     Load(String, f64),
+    /// `visit n2`: the visitors of host names arrive only at this node, which may not exist. At first they arrive at all.
+    Visit(String),
+    /// `outage true`: the database of all services with a host name is down, or is back.
+    Outage(bool),
     /// `kill web 2`: kills the process of a slot. Global services have only slot 0.
     Kill(String, u64),
     /// `partition n2`
@@ -154,6 +158,8 @@ impl FromStr for ScriptStep {
             ["show", table] => Self::Show(parse(table)?),
             ["load", service, percent] => Self::Load(service.into(), parse(percent)?),
             ["kill", service, slot] => Self::Kill(service.into(), parse(slot)?),
+            ["visit", node] => Self::Visit(node.into()),
+            ["outage", begins] => Self::Outage(parse(begins)?),
             ["elect"] => Self::Elect,
             ["delay", time] => Self::Delay(duration(time)?),
             ["refuse", count] => Self::Refuse(parse(count)?),

@@ -38,6 +38,10 @@ pub enum Setting {
     Mount(MountType, String),
     /// `port=ingress`, `port=host`. All services want the same port of a host.
     Port(PublishMode),
+    /// `host=name`: a host name, which has visitors.
+    HostName,
+    /// `late=rollback`: a failure of the stack's revision after its deployment is rolled back.
+    LateRollback,
     /// `network=small`
     Network,
     /// `on=labelled`, `on=n2`, `on=any`
@@ -93,7 +97,17 @@ impl Definition {
             Setting::After(service) => Some(StackDependency { service: service.clone(), condition }),
             _ => None,
         });
-        StackService { spec: Some(self.spec()), depends_on: dependencies.collect(), ..StackService::default() }
+        let has_no_update_order = !self.settings.iter().any(|setting| matches!(setting, Setting::Order(_)));
+        StackService {
+            spec: Some(self.spec()),
+            depends_on: dependencies.collect(),
+            has_no_update_order,
+            is_leftover: false,
+        }
+    }
+
+    pub(crate) fn undoes_late_failure(&self) -> bool {
+        self.settings.iter().any(|setting| matches!(setting, Setting::LateRollback))
     }
 }
 
@@ -114,6 +128,8 @@ impl FromStr for Setting {
             ("reads", path) => Self::Mount(MountType::Bind, path.into()),
             ("port", "ingress") => Self::Port(PublishMode::Ingress),
             ("port", "host") => Self::Port(PublishMode::Host),
+            ("host", "name") => Self::HostName,
+            ("late", "rollback") => Self::LateRollback,
             ("network", NETWORK) => Self::Network,
             ("on", "any") => Self::Constraint(None),
             ("on", NODE_LABEL) => Self::Constraint(Some(format!("node.labels.{NODE_LABEL}==yes"))),
@@ -173,7 +189,16 @@ impl Setting {
                 let labels = [("skep.replicas".into(), range), ("skep.scale-on".into(), "cpu=50".into())];
                 spec.annotations.get_or_insert_default().labels.extend(labels);
             }
-            Self::After(_) => {}
+            Self::HostName => {
+                let annotations = spec.annotations.get_or_insert_default();
+                let labels = [
+                    ("skep.http", &*format!("{}.test", annotations.name)),
+                    ("skep.http.port", "80"),
+                    ("skep.http.tls", "false"),
+                ];
+                annotations.labels.extend(labels.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            }
+            Self::After(_) | Self::LateRollback => {}
         }
     }
 }

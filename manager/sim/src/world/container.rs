@@ -6,8 +6,8 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use skep_lifecycle::{
-    Command, Condition, Delay, Desired, Exclusive, Exit, Facts, Failure, Goal, Lifecycle, Owner, Policy, Readiness,
-    Sandbox, conflict,
+    Command, Condition, Delay, Desired, Exclusive, Exit, Facts, Failure, Flaw, Goal, Lifecycle, Owner, Policy,
+    Readiness, Sandbox, conflict,
 };
 use skep_plan::defaults::RESTART_DELAY;
 use skep_proto::id::OwnedTaskId;
@@ -15,6 +15,7 @@ use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{ContainerStatus, RestartCondition, TaskState, TaskStatus, VolumeClaim};
 
 use super::disk::{Disk, Error};
+use super::routers::Routers;
 use super::{End, TaskProcess, Workload};
 
 const READINESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,6 +39,7 @@ pub(super) struct Host<'a> {
     pub(super) claims: &'a [VolumeClaim],
     pub(super) reservations: &'a mut BTreeMap<OwnedTaskId, Exclusive>,
     pub(super) processes: &'a mut Vec<TaskProcess>,
+    pub(super) routers: &'a Routers,
     pub(super) now: UnixTime,
 }
 
@@ -96,6 +98,11 @@ impl TaskRunner {
 
     fn execute(&mut self, command: Command, host: &mut Host<'_>) -> Poll<Result<(), Error>> {
         match command {
+            Command::EnsureImage if self.lifecycle.goal.desired == Desired::Ready => {
+                self.lifecycle.facts.former_answer =
+                    host.routers.answer_of_siblings(&self.workload.task, host.processes, host.now);
+                return host.disk.fetch(self.workload.image(), host.now);
+            }
             Command::EnsureImage => return host.disk.fetch(self.workload.image(), host.now),
             Command::Reserve => ready!(self.reserve(host)),
             Command::CreateContainer | Command::RenewContainer => {
@@ -105,6 +112,11 @@ impl TaskRunner {
             }
             Command::StartContainer => self.start(host),
             Command::AwaitReady => ready!(self.probe(host)),
+            Command::AwaitExit
+                if matches!(self.lifecycle.facts.readiness, Readiness::Flawed(Flaw::Error(_) | Flaw::Silence)) =>
+            {
+                ready!(self.ask(host));
+            }
             Command::StopContainer => ready!(self.stop(host)),
             Command::AwaitRestart(delay) => ready!(self.sleep(delay, host.now)),
             Command::CloseSandbox | Command::CloseSandboxAndRemoveFiles => {
@@ -157,11 +169,28 @@ impl TaskRunner {
     }
 
     fn probe(&mut self, host: &Host<'_>) -> Poll<()> {
-        let (time, readiness) = match self.pid.and_then(|pid| host.processes[pid].serves_from()) {
+        let (time, readiness) = match self.pid.and_then(|pid| host.processes[pid].listens_from()) {
             Some(moment) => (moment.since(host.now), Readiness::Ready),
-            None => (READINESS_TIMEOUT, Readiness::TimedOut),
+            None => (READINESS_TIMEOUT, Readiness::Flawed(Flaw::ClosedPorts(None))),
         };
-        self.sleep(time, host.now).map(|()| self.lifecycle.facts.readiness = readiness)
+        ready!(self.sleep(time, host.now));
+        if readiness == Readiness::Ready && host.routers.has_routes() && self.workload.is_routed() {
+            return self.ask(host);
+        }
+        self.lifecycle.facts.readiness = readiness;
+        Poll::Ready(())
+    }
+
+    /// Sends the HTTP probe, until its result changes the readiness.
+    fn ask(&mut self, host: &Host<'_>) -> Poll<()> {
+        let Some(process) = self.pid.map(|pid| &host.processes[pid]) else { return Poll::Pending };
+        let (facts, now) = (&mut self.lifecycle.facts, host.now);
+        facts.former_answer =
+            host.routers.answer_of_siblings(process.task(), host.processes, now).or(facts.former_answer);
+        let is_overdue = now.since(process.started) >= READINESS_TIMEOUT;
+        let readiness =
+            process.answer(host.routers.outage.is_some(), now).readiness(facts.former_answer, is_overdue, false);
+        if std::mem::replace(&mut facts.readiness, readiness) == readiness { Poll::Pending } else { Poll::Ready(()) }
     }
 
     fn stop(&mut self, host: &mut Host<'_>) -> Poll<()> {
@@ -181,9 +210,13 @@ impl TaskRunner {
         let error = match (&facts.failure, state) {
             (Some(failure), _) => failure.message.clone(),
             (None, TaskState::Failed) => format!("task: non-zero exit ({exit_code})"),
-            (None, TaskState::Running) if facts.readiness == Readiness::TimedOut => {
-                "task: it accepts no connections on its published ports".into()
-            }
+            (None, TaskState::Running) => match facts.readiness {
+                Readiness::Flawed(Flaw::ClosedPorts(_)) => {
+                    "task: it accepts no connections on its published ports".into()
+                }
+                Readiness::Flawed(flaw) => format!("task: it fails its probe: {flaw:?}"),
+                _ => String::new(),
+            },
             _ => String::new(),
         };
         let at_ns = match state {
@@ -198,6 +231,7 @@ impl TaskRunner {
             error,
             container: exists.then(|| ContainerStatus { exit_code, ..ContainerStatus::default() }),
             unready: state == TaskState::Running && (self.pid.is_none() || facts.readiness == Readiness::Pending),
+            http_status: if let Readiness::Flawed(Flaw::Error(status)) = facts.readiness { status.into() } else { 0 },
             lost: exit_code == LOST,
             ..TaskStatus::default()
         }

@@ -11,6 +11,7 @@ use super::TaskProcess;
 use super::container::{Host, TaskRunner};
 use super::disk::Disk;
 use super::moves::Transfer;
+use super::routers::Routers;
 use super::session::Session;
 use crate::script::MachineEvent;
 
@@ -90,7 +91,7 @@ impl NodeMachine {
     }
 
     /// Ends the processes whose time is over, and lets the daemon work until all containers wait.
-    pub(super) fn advance(&mut self, processes: &mut Vec<TaskProcess>, now: UnixTime) {
+    pub(super) fn advance(&mut self, processes: &mut Vec<TaskProcess>, routers: &Routers, now: UnixTime) {
         for pid in self.pids() {
             let process = &mut processes[pid];
             process.end = process.end.or(process.natural_end().filter(|(at, _)| *at <= now));
@@ -100,7 +101,8 @@ impl NodeMachine {
         }
         let claims = &self.assignment.volumes;
         self.disk.advance_stamps(claims, None, now);
-        let mut host = Host { disk: &mut self.disk, claims, reservations: &mut self.reservations, processes, now };
+        let mut host =
+            Host { disk: &mut self.disk, claims, reservations: &mut self.reservations, processes, routers, now };
         self.containers.values_mut().for_each(|it| it.lifecycle.goal.without_manager = self.is_unreachable);
         while self.containers.values_mut().any(|container| container.step(&mut host)) {}
         self.containers.retain(|_, container| container.lifecycle.next() != Command::Forget);

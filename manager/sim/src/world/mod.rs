@@ -5,6 +5,7 @@ mod disk;
 mod machine;
 mod moves;
 mod process;
+mod routers;
 mod session;
 mod steps;
 mod visitors;
@@ -17,6 +18,7 @@ use skep_proto::v1::Service;
 pub(crate) use disk::Content;
 pub(crate) use machine::{MEMORY_BYTES, NodeMachine};
 pub(crate) use process::{Behaviour, End, SlotId, TaskProcess, Workload, reserved_memory};
+use routers::Routers;
 pub use steps::ImageFault;
 use visitors::Visitors;
 
@@ -29,25 +31,30 @@ pub(crate) struct World {
     /// All processes that have ever run, in the order of their starts. The position is the process id.
     pub(crate) processes: Vec<TaskProcess>,
     pub(crate) visitors: Visitors,
+    pub(crate) routers: Routers,
 }
 
 impl World {
     /// Does everything that is due.
     pub(crate) fn advance(&mut self, managers: &mut Managers, now: UnixTime) {
+        self.routers.follow(&managers.log, &self.processes, now);
         for machine in self.machines.values_mut() {
             session::receive(machine, managers, now);
-            machine.advance(&mut self.processes, now);
+            machine.advance(&mut self.processes, &self.routers, now);
         }
         moves::advance(&mut self.machines, &self.processes, now);
         for machine in self.machines.values_mut() {
-            session::report(machine, &mut self.processes, managers, now);
+            session::report(machine, &mut self.processes, &self.routers, managers, now);
         }
         self.visitors.measure(&self.machines, &self.processes, managers, now);
     }
 
     /// The moments at which something happens by itself. Some may have passed.
     pub(crate) fn timers(&self) -> impl Iterator<Item = UnixTime> {
-        self.machines.values().flat_map(|machine| machine.timers(&self.processes)).chain([self.visitors.period_end])
+        self.machines
+            .values()
+            .flat_map(|machine| machine.timers(&self.processes))
+            .chain([self.visitors.period_end, self.routers.next_tick])
     }
 
     pub(crate) fn kill(&mut self, service: &str, slot: u64, now: UnixTime) {

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use skep_lifecycle::Answer;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{MountType, Task, TaskAssignment, TaskSpec};
 use strum::EnumString;
@@ -30,6 +31,16 @@ pub(crate) enum Behaviour {
     CrashesLate,
     /// Never opens its port.
     Closed,
+    /// Behind a host name, answers each request with 500.
+    Errors,
+    /// Behind a host name, answers the probe of its node, and fails the requests of visitors.
+    BrokenPage,
+    /// Soon loses one of its processes for lack of memory, and runs on.
+    Leaks,
+    /// Works, and answers the probe of its node with 503.
+    Api,
+    /// Opens its port at once, and needs longer than the readiness timeout for its first answer.
+    Warming,
 }
 
 /// Why a process has ended.
@@ -80,7 +91,7 @@ impl Behaviour {
     }
 
     pub(crate) fn is_flawless(self) -> bool {
-        matches!(self, Self::Good | Self::Slow | Self::Large)
+        matches!(self, Self::Good | Self::Slow | Self::Large | Self::Api | Self::Warming)
     }
 
     pub(super) fn download_time(self) -> Duration {
@@ -128,8 +139,14 @@ impl Workload {
         match self.program {
             Behaviour::Missing | Behaviour::Exits | Behaviour::CrashesEarly => true,
             Behaviour::Closed => self.has_port(),
-            Behaviour::Good | Behaviour::Slow | Behaviour::Large | Behaviour::CrashesLate => false,
+            Behaviour::Errors => self.is_routed(),
+            Behaviour::Good | Behaviour::Slow | Behaviour::Large | Behaviour::Api | Behaviour::Warming => false,
+            Behaviour::CrashesLate | Behaviour::BrokenPage | Behaviour::Leaks => false,
         }
+    }
+
+    pub(crate) fn is_routed(&self) -> bool {
+        self.task.http_port.is_some()
     }
 }
 
@@ -160,6 +177,30 @@ impl TaskProcess {
 
     /// From when it answers visitors. A program without a port does its work from the start.
     pub(crate) fn serves_from(&self) -> Option<UnixTime> {
+        match self.workload.program {
+            Behaviour::Errors if self.workload.is_routed() => None,
+            Behaviour::Warming if self.workload.is_routed() => Some(self.started + Duration::from_secs(14)),
+            _ => self.listens_from(),
+        }
+    }
+
+    /// What it answers its node's probe with, once it listens.
+    pub(super) fn answer(&self, is_database_down: bool, now: UnixTime) -> Answer {
+        match self.workload.program {
+            Behaviour::Errors => Answer::Error(500),
+            _ if !self.serves(now) => Answer::Silence,
+            Behaviour::Api => Answer::Error(503),
+            _ if is_database_down => Answer::Error(500),
+            _ => Answer::Good,
+        }
+    }
+
+    /// Whether the kernel has killed one of its processes.
+    pub(super) fn has_leaked(&self, now: UnixTime) -> bool {
+        self.workload.program == Behaviour::Leaks && self.runs() && now.since(self.started) >= Duration::from_secs(1)
+    }
+
+    pub(super) fn listens_from(&self) -> Option<UnixTime> {
         match self.workload.program {
             _ if !self.workload.has_port() => Some(self.started),
             Behaviour::Closed | Behaviour::Exits => None,

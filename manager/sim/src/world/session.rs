@@ -9,11 +9,12 @@ use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
-    AssignmentKind, DiskFault, DiskState, ImageAnswer, NodeFacts, NodeFault, RelayRequest, TaskAssignment,
+    AssignmentKind, DiskFault, DiskState, ImageAnswer, LimitFault, NodeFacts, NodeFault, RelayRequest, TaskAssignment,
     TaskStatusReport, node_fault,
 };
 
 use super::container::TaskRunner;
+use super::routers::Routers;
 use super::{NodeMachine, TaskProcess, Workload, moves};
 use crate::managers::{Managers, Proposer};
 
@@ -71,12 +72,23 @@ fn assign(machine: &mut NodeMachine, assignment: &TaskAssignment, now: UnixTime)
 }
 
 /// Sends what has changed, one batch at a time. Acknowledges the assignments when the managers have stored all of it.
-pub(super) fn report(machine: &mut NodeMachine, processes: &mut [TaskProcess], managers: &mut Managers, now: UnixTime) {
+pub(super) fn report(
+    machine: &mut NodeMachine,
+    processes: &mut [TaskProcess],
+    routers: &Routers,
+    managers: &mut Managers,
+    now: UnixTime,
+) {
     let proposer = Proposer::Node(machine.name.clone());
     if machine.session.is_none() || managers.log.has_proposal_of(&proposer) {
         return;
     }
-    let facts = facts(machine, now);
+    let mut facts = facts(machine, now);
+    let leaked = machine.pids().map(|pid| &processes[pid]).filter(|process| process.has_leaked(now));
+    let kills =
+        leaked.map(|it| node_fault::Kind::Limit(LimitFault { task_id: it.task().id.clone(), ..LimitFault::default() }));
+    let requests = routers.faults(&machine.name, processes, now).into_iter().map(node_fault::Kind::Requests);
+    facts.faults.extend(kills.chain(requests).map(|kind| NodeFault { since_ns: 0, kind: Some(kind) }));
     let Some(session) = &mut machine.session else { return };
     let (mut batch, is_first) = (RelayRequest::default(), session.sent_facts.is_none());
     if is_first {

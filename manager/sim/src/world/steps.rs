@@ -10,6 +10,7 @@ use skep_proto::v1::{ImageAnswer, NodeFacts, RelayRequest, Task, TaskStatusRepor
 
 use super::container::{Host, TaskRunner};
 use super::disk::{Disk, Error};
+use super::routers::Routers;
 use super::{End, NodeMachine, SlotId, TaskProcess, session};
 use crate::managers::{Managers, Proposer};
 
@@ -43,7 +44,8 @@ impl NodeMachine {
         session::receive(self, managers, now);
         // The test reports frozen volumes, so no order would thaw these.
         self.disk.frozen.clear();
-        let mut host = Host { disk: &mut self.disk, claims: &[], reservations: &mut self.reservations, processes, now };
+        let (disk, routers) = (&mut self.disk, &Routers::default());
+        let mut host = Host { disk, claims: &[], reservations: &mut self.reservations, processes, routers, now };
         let mut batch = RelayRequest::default();
         let mut containers: Vec<_> = self.containers.values_mut().filter(|_| steps > 0).collect();
         containers.sort_by_key(|container| container.lifecycle.goal.desired < Desired::Stopped);
@@ -90,7 +92,8 @@ impl NodeMachine {
             (_, Some(End::Succeeded)) => container.lifecycle.exited(Exit { at_ns: now.as_ns(), ..Exit::default() }),
             _ => container.fail_start(START_ERROR, end.is_none()),
         }
-        let mut host = Host { disk: &mut self.disk, claims: &[], reservations: &mut self.reservations, processes, now };
+        let (disk, routers) = (&mut self.disk, &Routers::default());
+        let mut host = Host { disk, claims: &[], reservations: &mut self.reservations, processes, routers, now };
         let reports = Vec::from_iter(container.take_steps(0, None, &mut host));
         managers.receive(Proposer::Node(self.name.clone()), RelayRequest { reports, ..RelayRequest::default() }, now);
     }

@@ -51,6 +51,7 @@ impl State {
             }
         }
         if self.has_successors() {
+            new.objection = wanted.objection.clone().or(new.objection);
             record_evidence(&old, &mut new, now);
         }
         new.withdrawn |= wanted.withdraw;
@@ -61,6 +62,7 @@ impl State {
         // Clients do not see the proof, so it leaves the version and the time of the last change as they are.
         let (is_changed, is_proven) = (new != *old, wanted.proven && !new.proven && new.is_ready());
         new.proven |= is_proven;
+        new.objection.take_if(|_| new.proven);
         if !is_changed && !is_proven {
             return Ok(None);
         }
@@ -74,9 +76,9 @@ impl State {
     }
 }
 
-/// Keeps what a new status shows about a task, and what later ones would hide.
+/// Keeps what a new status or objection shows about a task, and what later ones would hide.
 fn record_evidence(old: &Task, new: &mut Task, now: CommandStamp) {
-    if old.status == new.status {
+    if (&old.status, &old.objection) == (&new.status, &new.objection) {
         return;
     }
     // It has served since before proofs were stored.
@@ -89,8 +91,12 @@ fn record_evidence(old: &Task, new: &mut Task, now: CommandStamp) {
     {
         replaces.placed_ns = now.at.as_ns();
     }
-    new.closed_ports = new.status().closed_ports();
-    let has_recovered = old.has_closed_ports() && !new.has_closed_ports();
+    new.was_unhealthy |= new.status().unhealthy;
+    new.flaw = new.status().flaw().map(Into::into);
+    if new.reported_flaw() != old.reported_flaw() {
+        new.flawed_ns = now.at.as_ns();
+    }
+    let has_recovered = old.is_flawed() && !new.is_flawed();
     if !new.proven && new.counts_as_running() && (!old.counts_as_running() || has_recovered) {
         new.serving_ns = now.at.as_ns();
     }
@@ -104,7 +110,7 @@ fn check_reporter(wanted: &TaskChange, node_id: Option<&NodeId>) -> Result<(), R
     }
     let decides =
         wanted.desired_state.is_some() || wanted.deregister || wanted.proven || wanted.withdraw || wanted.wait != 0;
-    if decides || wanted.node_id.is_some() || !wanted.networks.is_empty() {
+    if decides || wanted.objection.is_some() || wanted.node_id.is_some() || !wanted.networks.is_empty() {
         return Err(invalid(KIND, &wanted.id, "a worker's report carries a status and nothing else"));
     }
     Ok(())

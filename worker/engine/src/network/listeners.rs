@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Read;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use procfs::process::{FDTarget, Process};
 use skep_net_plan::{NodePort, Protocol};
@@ -40,14 +40,7 @@ impl Listeners {
             (Protocol::Udp, "/proc/self/net/udp6"),
             (Protocol::Sctp, SCTP_LIST),
         ] {
-            // Each read begins with a search through the kernel's tables.
-            let mut text = Vec::with_capacity(64 << 10);
-            // An unreadable list, as on a kernel without IPv6, counts as empty.
-            if let Ok(file) = fs::File::open(path) {
-                let _ = file.take(MAX_LIST).read_to_end(&mut text);
-            }
-            let text = String::from_utf8_lossy(&text);
-            for (port, socket) in listed(protocol, &text) {
+            for (port, socket) in listed(protocol, &read_list(path)) {
                 all.0.entry(port).or_default().push(socket);
             }
         }
@@ -78,6 +71,23 @@ impl Listeners {
         };
         ports.into_iter().filter_map(said).collect()
     }
+}
+
+/// An unreadable list, as on a kernel without IPv6, counts as empty.
+fn read_list(path: &str) -> String {
+    // Each read begins with a search through the kernel's tables.
+    let mut text = Vec::with_capacity(64 << 10);
+    if let Ok(file) = fs::File::open(path) {
+        let _ = file.take(MAX_LIST).read_to_end(&mut text);
+    }
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+/// The TCP listeners in the network namespace of a process. Reads files: not for async threads.
+pub(crate) fn of_process(pid: i32) -> Vec<SocketAddr> {
+    let lists = ["tcp", "tcp6"].map(|list| read_list(&format!("/proc/{pid}/net/{list}")));
+    let sockets = lists.iter().flat_map(|text| listed(Protocol::Tcp, text));
+    sockets.map(|((_, port), (address, _))| (address, port).into()).collect()
 }
 
 /// The sockets of a list (proc_net(5)) that would lose the IPv4 traffic of their port.

@@ -184,7 +184,9 @@ impl ManagerLink {
             self.status
         );
         let http_port = task.http_address(record).map(|address| address.port());
-        let mut next = is_needed.then(|| status(&task.container.id, state, &lifecycle.facts, is_paused, http_port));
+        let mut next = is_needed.then(|| {
+            status(&task.container.id, state, &lifecycle.facts, is_paused, http_port, task.http_probe.as_ref())
+        });
         if let (Some(next), TaskState::Failed, Some(why)) = (&mut next, state, self.disk_refusal()) {
             next.error = why;
         }

@@ -3,6 +3,7 @@
 
 mod changes;
 mod disk;
+mod http_probe;
 mod manager_link;
 mod permits;
 mod reservations;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skep_common::labels::HttpProbe;
 use skep_lifecycle::{Desired, Exclusive, Goal, Lifecycle, Owner, Policy};
 pub use skep_proto::id::task_container_id;
 use skep_proto::id::{OwnedTaskId, TaskId};
@@ -63,7 +65,9 @@ pub struct TaskContainer {
     pub ready_at: Vec<SocketAddr>,
     /// Where routers connect to it, which has to accept connections too. Port 0: the one that its image exposes.
     pub routed_at: Option<SocketAddr>,
-    /// The timeout for `ready_at`; `None`: the task receives traffic at once.
+    /// The request that it has to answer at `routed_at`.
+    pub http_probe: Option<HttpProbe>,
+    /// The timeout for these probes; `None`: the task receives traffic at once.
     pub ready_within: Option<Duration>,
     /// The managers know that its process was started.
     pub was_started: bool,
@@ -99,6 +103,7 @@ impl TaskContainer {
             restart: Policy::default(),
             ready_at: Vec::new(),
             routed_at: None,
+            http_probe: None,
             ready_within: None,
             was_started: false,
         }
@@ -109,6 +114,8 @@ impl TaskContainer {
 pub trait Agent: Send + Sync + 'static {
     /// Receives the newest status of a task. Must not block.
     fn report(&self, task_id: &TaskId, status: TaskStatus);
+    /// The id of the ingress network, and the addresses there of the regular tasks that serve the same route.
+    fn siblings(&self, task_id: &TaskId) -> Option<(String, Vec<SocketAddr>)>;
     /// Discards the status of a removed task.
     fn forget(&self, task_id: &TaskId);
     /// Brings the image of a container to this node, if it is not here.

@@ -2,8 +2,9 @@
 
 use std::time::SystemTime;
 
+use skep_common::labels::{HTTP_READY, HttpProbe};
 use skep_common::phrases::NON_ZERO_EXIT;
-use skep_lifecycle::{Container, Facts, Probe, Readiness};
+use skep_lifecycle::{Container, Facts, Flaw, Probe, Readiness};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
 
@@ -16,7 +17,12 @@ pub(super) fn status(
     facts: &Facts,
     is_paused: bool,
     http_port: Option<u16>,
+    probe: Option<&HttpProbe>,
 ) -> TaskStatus {
+    let flaw = match facts.readiness {
+        Readiness::Flawed(flaw) if facts.container == Container::Running => Some(flaw),
+        _ => None,
+    };
     let (exit, process) = (facts.exit(), facts.process);
     let (code, oom_killed) = exit.map_or((0, false), |exit| (exit.code, exit.oom_killed));
     let error = match (&facts.failure, state, exit.and_then(|exit| exit.error.as_deref())) {
@@ -28,13 +34,7 @@ pub(super) fn status(
         (None, TaskState::Failed, Some(why)) => format!("task: {NON_ZERO_EXIT} ({code}): {why}"),
         (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Failed, None) => format!("task: {NON_ZERO_EXIT} ({code})"),
-        (None, TaskState::Running, _)
-            if facts.container == Container::Running && facts.readiness == Readiness::TimedOut =>
-        {
-            let ports =
-                http_port.map_or_else(|| "its published ports".to_owned(), |port| format!("port {port} of its route"));
-            format!("task: it accepts no connections on {ports}")
-        }
+        (None, TaskState::Running, _) => flaw.map(|flaw| flaw_error(flaw, http_port, probe)).unwrap_or_default(),
         _ => String::new(),
     };
     // The time of the change, which may be long before this daemon started.
@@ -54,9 +54,10 @@ pub(super) fn status(
             "started, waiting until it is healthy and accepts connections on its published ports"
         }
         (Container::Running, Readiness::Unhealthy | Readiness::Deregistered) => "started, and stopped: it is unhealthy",
-        (Container::Running, Readiness::TimedOut) => {
+        (Container::Running, Readiness::Flawed(Flaw::ClosedPorts(_))) => {
             "started, did not accept connections on its published ports in time"
         }
+        (Container::Running, Readiness::Flawed(_)) => "started, did not answer at its route in time",
         _ => message(state),
     };
     let error: String = error.chars().take(MAX_ERROR).collect();
@@ -78,8 +79,26 @@ pub(super) fn status(
         unready,
         unhealthy,
         http_port: http_port.map_or(0, u32::from),
+        http_status: if let Some(Flaw::Error(status)) = flaw { status.into() } else { 0 },
         // Its exit status is unknown.
         lost: exit.is_some_and(|exit| exit.code == 255 && exit.error.is_some() && !exit.oom_killed),
+    }
+}
+
+fn flaw_error(flaw: Flaw, http_port: Option<u16>, probe: Option<&HttpProbe>) -> String {
+    let ports = http_port.map_or_else(|| "its published ports".to_owned(), |port| format!("port {port} of its route"));
+    let closed = format!("task: it accepts no connections on {ports}");
+    let request = format!("GET {}", probe.map_or("/", |probe| &probe.path));
+    let advice = format!("if that is normal, give the label {HTTP_READY} another path");
+    match (flaw, http_port) {
+        (Flaw::ClosedPorts(None), _) => closed,
+        (Flaw::ClosedPorts(Some(other)), _) if other.ip().is_loopback() => {
+            format!("{closed}: it listens on {other}, not 0.0.0.0:{}", other.port())
+        }
+        (Flaw::ClosedPorts(Some(other)), Some(port)) => format!("{closed}: it listens on {}, not {port}", other.port()),
+        (Flaw::ClosedPorts(Some(other)), None) => format!("{closed}: it listens on {}", other.port()),
+        (Flaw::Error(status), _) => format!("task: it answers {request} with status {status}; {advice}"),
+        (Flaw::Silence, _) => format!("task: it accepts connections, and does not answer {request}"),
     }
 }
 
@@ -122,13 +141,13 @@ mod tests {
         for (container, readiness, unready) in [
             (Container::Running, Readiness::Pending, true),
             (Container::Running, Readiness::Ready, false),
-            (Container::Running, Readiness::TimedOut, false),
+            (Container::Running, Readiness::Flawed(Flaw::Silence), false),
             (Container::Running, Readiness::Unhealthy, true),
             // Its networks are being closed.
             (exited, Readiness::Ready, true),
         ] {
             let facts = Facts { container, readiness, ..Facts::default() };
-            let told = status("c", TaskState::Running, &facts, false, None);
+            let told = status("c", TaskState::Running, &facts, false, None, None);
             assert_eq!(told.unready, unready, "{facts:?}");
         }
     }

@@ -1,6 +1,7 @@
 //! The steps that only tasks have, and the parts of common steps that read a task's assignment.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use skep_common::labels::HTTP_PORT;
 use skep_common::{Hinted, error_chain};
 use skep_image::reference::by_source;
 use skep_image::{Image, ImageConfig};
-use skep_lifecycle::{Container, Desired, Exclusive, Facts, Sandbox};
+use skep_lifecycle::{Answer, Container, Desired, Exclusive, Facts, Sandbox};
 use skep_net_plan::NodePort;
 use skep_netdrv::{Namespace, NamespaceError};
 use skep_proto::id::OwnedTaskId;
@@ -17,7 +18,7 @@ use skep_proto::time::timestamp_ns;
 use skep_proto::v1::{ContainerSpec, LocalContainer, MountType, PortConfig, Protocol, PublishMode};
 use skep_runtime::State;
 
-use super::{AssignedTask, TaskContainer};
+use super::{AssignedTask, TaskContainer, http_probe};
 use crate::container::Containers;
 use crate::container::health::HEALTH_LABEL;
 use crate::container::runtime_spec::HOST_NETWORK;
@@ -34,6 +35,10 @@ use crate::volumes::{self, VOLUMES_LABEL};
 /// How long a container may take to answer on one of its own addresses. Usually it takes microseconds; a firewall in
 /// the container may leave it without an answer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// So many other tasks are asked, because one of them may be broken. An answer that takes longer is none to compare with.
+const MAX_SIBLINGS: usize = 2;
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The most volumes that the image of a task declares. Each becomes a mount, a directory and a record.
 const MAX_IMAGE_VOLUMES: usize = 64;
@@ -67,6 +72,18 @@ pub(crate) trait TaskSteps: Send + Sync + 'static {
         task: &TaskContainer,
         required: RequiredPorts,
     ) -> impl Future<Output = bool> + Send;
+    /// Where the process listens instead of on its ports.
+    fn other_listener(
+        &self,
+        entry: &ContainerEntry,
+        task: &TaskContainer,
+        pid: i32,
+    ) -> impl Future<Output = Option<SocketAddr>> + Send;
+    /// Sends the task its HTTP probe, and waits for the answer for at most `limit`.
+    fn ask(&self, entry: &ContainerEntry, task: &TaskContainer, limit: Duration)
+    -> impl Future<Output = Answer> + Send;
+    /// The best answer of other tasks of its service to the same probe. `None`: none of them can be asked.
+    fn ask_siblings(&self, task: &AssignedTask) -> impl Future<Output = Option<Answer>> + Send;
     /// Lists the tasks that have a container or network namespace on this node.
     fn leftovers(&self) -> impl StepFuture<Vec<OwnedTaskId>>;
     /// The exclusive resources of tasks that have not ended.
@@ -184,6 +201,29 @@ impl TaskSteps for NodeSteps {
             }
             Err(_) => false,
         }
+    }
+
+    async fn other_listener(&self, entry: &ContainerEntry, task: &TaskContainer, pid: i32) -> Option<SocketAddr> {
+        let wanted = task.http_address(&entry.record()).map_or_else(|| task.ready_at.clone(), |routed| vec![routed]);
+        tokio::task::spawn_blocking(move || http_probe::other_listener(pid, &wanted)).await.ok()?
+    }
+
+    async fn ask(&self, entry: &ContainerEntry, task: &TaskContainer, limit: Duration) -> Answer {
+        let Some((probe, address)) = task.http_probe.as_ref().zip(task.http_address(&entry.record())) else {
+            return Answer::Good;
+        };
+        let namespace = self.0.0.networks.node.sandboxes().join(task.task_id.as_str());
+        http_probe::ask(namespace, address, probe, limit).await.unwrap_or(Answer::Silence)
+    }
+
+    async fn ask_siblings(&self, task: &AssignedTask) -> Option<Answer> {
+        let probe = task.container.http_probe.as_ref()?;
+        let (network, addresses) = task.agent().siblings(&task.container.task_id)?;
+        // Tasks can't reach each other on that network.
+        let namespace = self.0.0.networks.node.driver().balancer(&network)?;
+        let ask = |address| http_probe::ask(namespace.clone(), address, probe, SIBLING_TIMEOUT);
+        let answers = futures::future::join_all(addresses.into_iter().take(MAX_SIBLINGS).map(ask)).await;
+        answers.into_iter().flatten().max_by_key(|answer| answer.quality())
     }
 
     async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {

@@ -64,6 +64,15 @@ impl TaskSteps for Fake {
     async fn is_ready(&self, _: &ContainerEntry, _: &TaskContainer, _: RequiredPorts) -> bool {
         !self.deaf.load(Ordering::Relaxed)
     }
+    async fn other_listener(&self, _: &ContainerEntry, _: &TaskContainer, _: i32) -> Option<std::net::SocketAddr> {
+        None
+    }
+    async fn ask(&self, _: &ContainerEntry, _: &TaskContainer, _: Duration) -> skep_lifecycle::Answer {
+        skep_lifecycle::Answer::Good
+    }
+    async fn ask_siblings(&self, _: &AssignedTask) -> Option<skep_lifecycle::Answer> {
+        None
+    }
     async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {
         let running = self.found.container == Container::Running;
         Ok(running.then(|| "t".into()).into_iter().collect())
@@ -159,6 +168,9 @@ impl Statuses {
 }
 
 impl Agent for Statuses {
+    fn siblings(&self, _: &TaskId) -> Option<(String, Vec<std::net::SocketAddr>)> {
+        None
+    }
     fn report(&self, task_id: &TaskId, status: TaskStatus) {
         self.latest.lock().insert(task_id.to_owned(), status);
         self.news.send_replace(());

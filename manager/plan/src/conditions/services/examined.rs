@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ConditionKind, ConditionSubject, JobRunState, Service, ServiceSpec, Task, service_spec};
+use skep_proto::v1::{ConditionKind, ConditionSubject, Flaw, JobRunState, Service, ServiceSpec, Task, service_spec};
 use skep_state::State;
 
 use super::counts::TaskCounts;
@@ -14,7 +14,7 @@ use crate::conditions::observations::RECENT;
 use crate::conditions::subjects::{node_name, task_name};
 use crate::conditions::volumes::VolumeCauses;
 use crate::orchestrate::handover;
-use crate::proof::is_available;
+use crate::proof::{self, is_available};
 use crate::rollout::{self, Rollout};
 
 /// A service, with all that its conditions depend on.
@@ -101,14 +101,14 @@ impl ExaminedService<'_> {
         Some(found.since(status.started_at()).caused_by(of_tasks))
     }
 
-    /// A rollout that runs, with a new task that it waits for because its ports are closed.
+    /// A rollout that runs, with a new task that it waits for because it has a flaw.
     fn updating(&self, predicate: &str) -> Finding {
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let Some(task) = tasks.find(|task| task.in_service() && !task.is_ready() && task.has_closed_ports()) else {
+        let Some(task) = tasks.find(|task| task.in_service() && !proof::serves(task) && task.is_flawed()) else {
             return self.finding(ConditionKind::Updating, predicate).notice();
         };
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
-        let predicate = explained(&format!("{predicate}; task {name} on {node} is not ready"), &task.status().error);
+        let predicate = explained(&format!("{predicate}; task {name} on {node} is not ready"), task.error());
         self.finding(ConditionKind::Updating, &predicate).notice().hint(self.command("logs"))
     }
 
@@ -151,17 +151,19 @@ impl ExaminedService<'_> {
         Some(found.hint(self.command("runs")))
     }
 
-    /// A task that gets traffic although its published ports are closed, or a user has paused its container.
+    /// A task that gets traffic although it fails its probes, or a user has paused its container.
     pub(super) fn serving_with_error(&self) -> Option<Finding> {
         let totals = self.state.task_totals(self.service.id());
         if totals.flawless == totals.ready {
             return None;
         }
         let mut tasks = self.state.tasks_of_service(self.service.id());
-        let task = tasks.find(|task| is_available(self.state, task) && task.has_closed_ports())?;
+        let task = tasks.find(|task| is_available(self.state, task) && task.reported_flaw() != Flaw::None)?;
         let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
         let predicate = explained(&format!("may lose requests in task {name} on {node}"), &task.status().error);
-        Some(self.finding(ConditionKind::AtRisk, &predicate).hint(self.command("logs")))
+        let mut tasks = self.state.tasks_of_service(self.service.id()).filter(|task| is_available(self.state, task));
+        let is_out = tasks.all(|task| task.reported_flaw() == Flaw::Errors);
+        Some(self.finding(ConditionKind::AtRisk, &predicate).critical_if(is_out).hint(self.command("logs")))
     }
 
     /// A task that still runs although its volume is gone.

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
+use skep_common::labels::HttpProbe;
 use skep_lifecycle::{
-    AfterRun, Command, Container, Desired, Exit, Facts, HealthStatus, Lifecycle, Readiness, Request, Sandbox,
+    AfterRun, Answer, Command, Container, Desired, Exit, Facts, Flaw, HealthStatus, Lifecycle, Readiness, Request,
+    Sandbox,
 };
 use skep_proto::time::unix_ns;
 use tokio::time::{Instant, sleep, timeout};
@@ -22,17 +24,21 @@ use crate::tasks::{AssignedTask, RequiredPorts, TaskContainer, TaskSteps};
 /// Timeout of a command that changes something. Longer than the timeouts inside of a step.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// First interval between readiness probes. It doubles up to [`PROBE_INTERVAL_MAX`].
-const PROBE_INTERVAL: Duration = Duration::from_millis(5);
-const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(50);
-
-/// The intervals after the readiness timeout, while no port accepts connections. The task has traffic already, so
-/// nothing is urgent.
+/// The intervals between readiness probes.
+const FIRST_PROBES: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(5))
+    .with_max_delay(Duration::from_millis(50))
+    .without_max_times();
+/// The intervals after the readiness timeout. The start has been slow already, so nothing is urgent.
 const LATE_PROBES: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(250))
-    .with_max_delay(LATE_PROBE_INTERVAL_MAX)
+    .with_max_delay(Duration::from_secs(2))
     .without_max_times();
-const LATE_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// The shortest interval between HTTP probes, which cause work and lines in logs.
+const HTTP_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for an answer grows with the age of the task, so that a slow page is no flaw for long.
+const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// How long balancers may take to remove an unhealthy task, before the task is stopped.
 const DEREGISTRATION_DELAY: Duration = Duration::from_secs(1);
@@ -88,7 +94,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
     ) -> Result<()> {
         let readiness = lifecycle.facts.readiness;
         if command.is_idle() {
-            self.wait(command, lifecycle, task.map(|task| task.container.as_ref())).await?;
+            self.wait(command, lifecycle, task).await?;
         } else {
             // Boxed, so that the supervisor of an idle container stays small.
             let work = Box::pin(self.change(command, lifecycle, task, request, options));
@@ -144,7 +150,13 @@ impl<S: Steps + TaskSteps> Executor<S> {
         let (steps, entry) = (self.steps.as_ref(), &self.entry);
         match (command, task) {
             (Command::BeginRun, _) => steps.begin_run(entry, lifecycle.restarts_of_next_run())?,
-            (Command::EnsureImage, Some(task)) => steps.ensure_image(entry, task).await?,
+            (Command::EnsureImage, Some(task)) => {
+                steps.ensure_image(entry, task).await?;
+                // The predecessor of a held task may stop before that one starts.
+                if lifecycle.goal.desired == Desired::Ready {
+                    lifecycle.facts.former_answer = steps.ask_siblings(task).await;
+                }
+            }
             (Command::Reserve, Some(task)) => task.reserve(steps).await,
             (Command::OpenSandbox, _) => {
                 debug_assert!(
@@ -249,8 +261,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
     }
 
     /// Waits until an idle container changes by itself.
-    async fn wait(&self, command: Command, lifecycle: &mut Lifecycle, task: Option<&TaskContainer>) -> Result<()> {
-        let (present, started_ns) = (lifecycle.facts.readiness, lifecycle.facts.process.started_ns);
+    async fn wait(&self, command: Command, lifecycle: &mut Lifecycle, task: Option<&AssignedTask>) -> Result<()> {
         match command {
             Command::AwaitRestart(delay) => {
                 sleep(delay).await;
@@ -261,7 +272,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             Command::Rest => std::future::pending().await,
             _ => tokio::select! {
                 exit = self.steps.wait(&self.entry) => lifecycle.exited(exit?),
-                readiness = self.next_readiness(command, task, present, started_ns) => {
+                readiness = self.next_readiness(command, task, &mut lifecycle.facts) => {
                     lifecycle.facts.readiness = readiness;
                 }
             },
@@ -270,24 +281,17 @@ impl<S: Steps + TaskSteps> Executor<S> {
     }
 
     /// Waits until the readiness of a running task changes. Never returns for a user's container.
-    async fn next_readiness(
-        &self,
-        command: Command,
-        task: Option<&TaskContainer>,
-        present: Readiness,
-        started_ns: i64,
-    ) -> Readiness {
+    async fn next_readiness(&self, command: Command, task: Option<&AssignedTask>, facts: &mut Facts) -> Readiness {
         let Some(task) = task else { return std::future::pending().await };
-        match command {
-            Command::AwaitReady => self.await_ready(task, started_ns).await,
-            Command::AwaitDeregistered => {
-                sleep(DEREGISTRATION_DELAY).await;
-                Readiness::Deregistered
-            }
-            _ => tokio::select! {
-                () = self.await_unhealthy() => Readiness::Unhealthy,
-                () = self.await_any_port(task), if present == Readiness::TimedOut => Readiness::Ready,
-            },
+        if command == Command::AwaitDeregistered {
+            sleep(DEREGISTRATION_DELAY).await;
+            return Readiness::Deregistered;
+        }
+        let is_probed = facts.readiness != Readiness::Ready;
+        tokio::select! {
+            () = self.await_unhealthy() => Readiness::Unhealthy,
+            // Boxed, so that the supervisor of a ready task stays small.
+            readiness = async { Box::pin(self.await_change(task, facts)).await }, if is_probed => readiness,
         }
     }
 
@@ -301,47 +305,64 @@ impl<S: Steps + TaskSteps> Executor<S> {
         std::future::pending::<()>().await;
     }
 
-    async fn await_any_port(&self, task: &TaskContainer) {
-        let mut pauses = LATE_PROBES.build();
-        while !self.steps.is_ready(&self.entry, task, RequiredPorts::Any).await {
-            sleep(pauses.next().unwrap_or(LATE_PROBE_INTERVAL_MAX)).await;
+    /// Probes a task until the result differs from its readiness. Its timeout continues across restarts of the daemon.
+    async fn await_change(&self, task: &AssignedTask, facts: &mut Facts) -> Readiness {
+        let running = skep_proto::time::duration(unix_ns(SystemTime::now()).saturating_sub(facts.process.started_ns));
+        let (since, is_late) = (Instant::now(), facts.readiness != Readiness::Pending);
+        let mut pauses = if is_late { LATE_PROBES } else { FIRST_PROBES }.build();
+        let (container, age) = (task.container.as_ref(), || running + since.elapsed());
+        let is_overdue = || is_late || container.ready_within.is_none_or(|limit| age() >= limit);
+        loop {
+            let mut pause = pauses.next().unwrap_or_default();
+            let required = if is_overdue() { RequiredPorts::Any } else { RequiredPorts::All };
+            let readiness = match (self.port_readiness(container, required).await, self.http_probe(container)) {
+                (Readiness::Flawed(_), _) => {
+                    let other = self.steps.other_listener(&self.entry, container, facts.process.pid).await;
+                    Readiness::Flawed(Flaw::ClosedPorts(other))
+                }
+                (Readiness::Ready, Some(probe)) => {
+                    let limit = age().clamp(ANSWER_TIMEOUT_MIN, ANSWER_TIMEOUT_MAX);
+                    let answer = self.steps.ask(&self.entry, container, limit).await;
+                    if answer != Answer::Good {
+                        facts.former_answer = self.steps.ask_siblings(task).await.or(facts.former_answer);
+                    }
+                    pause = pause.max(HTTP_PROBE_INTERVAL);
+                    answer.readiness(facts.former_answer, is_overdue(), probe.is_chosen)
+                }
+                (readiness, _) => readiness,
+            };
+            if readiness != facts.readiness {
+                return readiness;
+            }
+            sleep(pause).await;
         }
     }
 
-    /// Waits until the process is healthy, and either accepts connections or has reached its readiness timeout. The
-    /// timeout continues across restarts of the daemon.
-    async fn await_ready(&self, task: &TaskContainer, started_ns: i64) -> Readiness {
-        let running = skep_proto::time::duration(unix_ns(SystemTime::now()).saturating_sub(started_ns));
-        let until = Instant::now() + task.ready_within.unwrap_or_default().saturating_sub(running);
-        let mut pauses = ExponentialBuilder::new()
-            .with_min_delay(PROBE_INTERVAL)
-            .with_max_delay(PROBE_INTERVAL_MAX)
-            .without_max_times()
-            .build();
-        loop {
-            let readiness = self.readiness(task).await;
-            if readiness != Readiness::Pending {
-                return readiness;
-            }
-            if matches!(self.health(), None | Some(HealthStatus::Healthy)) && Instant::now() >= until {
-                tracing::warn!("receives traffic, but not every published port accepts connections");
-                let serves = self.steps.is_ready(&self.entry, task, RequiredPorts::Any).await;
-                return if serves { Readiness::Ready } else { Readiness::TimedOut };
-            }
-            sleep(pauses.next().unwrap_or(PROBE_INTERVAL_MAX)).await;
+    /// The HTTP request that a task has to answer. A health check replaces it, unless the user has asked for both.
+    fn http_probe<'a>(&self, task: &'a TaskContainer) -> Option<&'a HttpProbe> {
+        task.http_probe
+            .as_ref()
+            .filter(|probe| task.ready_within.is_some() && (probe.is_chosen || self.health().is_none()))
+    }
+
+    /// The readiness of a task, as far as it is known without a wait for its process.
+    pub(crate) async fn readiness(&self, task: &TaskContainer) -> Readiness {
+        match self.port_readiness(task, RequiredPorts::All).await {
+            Readiness::Ready if self.http_probe(task).is_some() => Readiness::Pending,
+            readiness => readiness,
         }
     }
 
     /// Probes once whether the process of a task is healthy and accepts connections.
-    pub(crate) async fn readiness(&self, task: &TaskContainer) -> Readiness {
+    async fn port_readiness(&self, task: &TaskContainer, required: RequiredPorts) -> Readiness {
         match self.health() {
             Some(HealthStatus::Starting) => Readiness::Pending,
             Some(HealthStatus::Unhealthy) => Readiness::Unhealthy,
-            Some(HealthStatus::Healthy) | None => {
-                let accepts =
-                    task.ready_within.is_none() || self.steps.is_ready(&self.entry, task, RequiredPorts::All).await;
-                if accepts { Readiness::Ready } else { Readiness::Pending }
+            _ if task.ready_within.is_none() || self.steps.is_ready(&self.entry, task, required).await => {
+                Readiness::Ready
             }
+            _ if required == RequiredPorts::All => Readiness::Pending,
+            _ => Readiness::Flawed(Flaw::ClosedPorts(None)),
         }
     }
 
@@ -351,7 +372,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
         let serves = task.desired == Desired::Running && facts.container == Container::Running;
         if was_probed && serves && !self.steps.is_ready(&self.entry, task, RequiredPorts::Any).await {
             tracing::warn!("none of the changed published ports accepts connections");
-            facts.readiness = Readiness::TimedOut;
+            facts.readiness = Readiness::Flawed(Flaw::ClosedPorts(None));
         }
     }
 

@@ -1,0 +1,105 @@
+//! The visitors of host names, and what routers report about their requests. Models `router/src/tasks/`.
+
+use std::time::Duration;
+
+use skep_lifecycle::Answer;
+use skep_plan::assignment::network_items;
+use skep_proto::id::NetworkId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::assignment::Kind;
+use skep_proto::v1::{RequestFault, Standing, Task};
+
+use super::{Behaviour, TaskProcess};
+use crate::managers::{INGRESS, Log};
+
+/// How long a router needs for its verdict about a task, and about a service.
+const TASK_VERDICT_TIME: Duration = Duration::from_secs(2);
+const SERVICE_VERDICT_TIME: Duration = Duration::from_secs(7);
+
+#[derive(Default)]
+pub(crate) struct Routers {
+    /// The only node at which visitors arrive. `None`: they arrive at all.
+    pub(crate) entry: Option<String>,
+    /// Since when the database is down that all services with a host name use.
+    pub(crate) outage: Option<UnixTime>,
+    pub(crate) had_outage: bool,
+    /// The processes of the ready tasks, as the assignments of this log index have them.
+    pub(crate) targets: Vec<(usize, Standing)>,
+    generation: u64,
+    has_routes: bool,
+    pub(super) next_tick: UnixTime,
+}
+
+impl Routers {
+    pub(super) fn follow(&mut self, log: &Log, processes: &[TaskProcess], now: UnixTime) {
+        if std::mem::replace(&mut self.generation, log.index) != log.index {
+            self.has_routes = log.state.tasks().any(|task| task.http_port.is_some());
+            let items = if self.has_routes { network_items(&log.state, NetworkId::new(INGRESS)) } else { Vec::new() };
+            let targets = items.into_iter().filter_map(|item| match item.kind? {
+                Kind::Endpoint(it) if it.ready && it.http_port.is_some() => {
+                    Some((processes.iter().rposition(|process| process.task().id == it.task_id)?, it.standing()))
+                }
+                _ => None,
+            });
+            self.targets = targets.collect();
+        }
+        let is_young = |it: &TaskProcess| now.since(it.started) < Duration::from_secs(20);
+        let changes = |it: &TaskProcess| {
+            it.runs() && is_young(it) && (it.workload.is_routed() || it.workload.program == Behaviour::Leaks)
+        };
+        if now >= self.next_tick && processes.iter().any(changes) {
+            self.next_tick = now + Duration::from_secs(1);
+        }
+    }
+
+    /// Whether the assignments have tasks of a service with a host name.
+    pub(super) fn has_routes(&self) -> bool {
+        self.has_routes
+    }
+
+    /// The running processes of a service that routers know.
+    pub(crate) fn targets_of<'a>(
+        &'a self,
+        service_id: &'a str,
+        processes: &'a [TaskProcess],
+    ) -> impl Iterator<Item = (&'a TaskProcess, Standing)> {
+        let targets = self.targets.iter().map(|(pid, standing)| (&processes[*pid], *standing));
+        targets.filter(move |(process, _)| process.runs() && process.task().service_id == service_id)
+    }
+
+    pub(super) fn answer_of_siblings(&self, task: &Task, processes: &[TaskProcess], now: UnixTime) -> Option<Answer> {
+        let regular = self
+            .targets_of(&task.service_id, processes)
+            .filter(|(it, standing)| *standing == Standing::Regular && it.task().id != task.id);
+        regular.map(|(it, _)| it.answer(self.outage.is_some(), now)).max_by_key(|answer| answer.quality())
+    }
+
+    /// For how long a process has answered visitors with errors. `None`: it does not.
+    pub(crate) fn failing_for(&self, process: &TaskProcess, now: UnixTime) -> Option<Duration> {
+        match process.workload.program {
+            Behaviour::Errors | Behaviour::BrokenPage => Some(now.since(process.started)),
+            _ => self.outage.map(|since| now.since(since)),
+        }
+    }
+
+    pub(super) fn faults(&self, node: &str, processes: &[TaskProcess], now: UnixTime) -> Vec<RequestFault> {
+        let mut faults = Vec::new();
+        for &(pid, standing) in self.targets.iter().filter(|_| self.entry.as_ref().is_none_or(|entry| entry == node)) {
+            let Task { id, service_id, .. } = processes[pid].task();
+            let Some(time) = self.failing_for(&processes[pid], now).filter(|_| processes[pid].runs()) else { continue };
+            let mut siblings = self.targets_of(service_id, processes);
+            let is_worse =
+                siblings.any(|(it, standing)| standing == Standing::Regular && self.failing_for(it, now).is_none());
+            let task_id = match is_worse {
+                true if time >= TASK_VERDICT_TIME && standing != Standing::Flawed => id.clone(),
+                false if time >= SERVICE_VERDICT_TIME => String::new(),
+                _ => continue,
+            };
+            let fault = RequestFault { service_id: service_id.clone(), task_id, status: 500 };
+            if !faults.contains(&fault) {
+                faults.push(fault);
+            }
+        }
+        faults
+    }
+}

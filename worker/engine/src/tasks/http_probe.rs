@@ -1,0 +1,90 @@
+//! Sends one HTTP request to a task, and reads the status. The task is not trusted, so nothing else is parsed.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use skep_common::labels::HttpProbe;
+use skep_lifecycle::Answer;
+use skep_netdrv::Namespace;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// Permits one lost packet.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The connection preface of HTTP/2, with an empty SETTINGS frame (RFC 9113, 3.4).
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// The most bytes of a response that are read. Servers log an error if the client leaves before the end.
+const MAX_RESPONSE: u64 = 1 << 20;
+/// How long the rest of a response is read.
+const REST_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Asks the task at `address` from a network namespace. `None`: it accepts no connection.
+pub(super) async fn ask(namespace: PathBuf, address: SocketAddr, probe: &HttpProbe, limit: Duration) -> Option<Answer> {
+    let connect = async || {
+        let namespace = namespace.clone();
+        let open = move || Namespace::open(&namespace)?.tcp_connect(address, CONNECT_TIMEOUT);
+        let stream = tokio::task::spawn_blocking(open).await.ok()?.ok()?;
+        stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).ok()
+    };
+    let HttpProbe { host, path, tls, .. } = probe;
+    // Without the scheme, an application would redirect to HTTPS before it does any work.
+    let request = format!(
+        "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: skep-probe\r\nAccept: */*\r\nX-Forwarded-Proto: {}\r\n\
+         Connection: close\r\n\r\n",
+        if *tls { "https" } else { "http" }
+    );
+    match timeout(limit, exchange(connect().await?, request.as_bytes())).await {
+        Ok(Ok(start)) => Some(answer(&start)),
+        Err(_) => Some(Answer::Silence),
+        // A server for gRPC may close the connection without a word. One for HTTP/1 would refuse the preface.
+        Ok(Err(_)) => match timeout(limit, exchange(connect().await?, HTTP2_PREFACE)).await {
+            Ok(Ok([0, _, _, 4, ..])) => Some(Answer::Good),
+            _ => Some(Answer::Silence),
+        },
+    }
+}
+
+/// Returns the start of the response: a status line up to its code, or the header of a frame.
+async fn exchange(mut stream: TcpStream, request: &[u8]) -> io::Result<[u8; 12]> {
+    let mut start = [0; 12];
+    stream.write_all(request).await?;
+    stream.read_exact(&mut start[..9]).await?;
+    if start.starts_with(b"HTTP/") {
+        stream.read_exact(&mut start[9..]).await?;
+        let _ = timeout(REST_TIMEOUT, tokio::io::copy(&mut stream.take(MAX_RESPONSE), &mut tokio::io::sink())).await;
+    }
+    Ok(start)
+}
+
+fn answer(start: &[u8; 12]) -> Answer {
+    let code = str::from_utf8(&start[9..]).ok().and_then(|code| code.parse().ok());
+    code.filter(|code| start.starts_with(b"HTTP/") && *code >= 500).map_or(Answer::Good, Answer::Error)
+}
+
+/// Where a process listens instead of at `wanted`: on that port for local clients only, or else on another one.
+/// Reads files: not for async threads.
+pub(super) fn other_listener(pid: i32, wanted: &[SocketAddr]) -> Option<SocketAddr> {
+    let mut found = crate::network::listeners::of_process(pid);
+    let is_wanted = |at: &SocketAddr| wanted.iter().any(|wanted| wanted.port() == at.port());
+    found.retain(|at| at.ip().is_loopback() == is_wanted(at));
+    found.into_iter().min_by_key(|at| (!is_wanted(at), at.port()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_status_from_500_is_an_error() {
+        for (start, expected) in [
+            (b"HTTP/1.1 401", Answer::Good),
+            (b"HTTP/1.0 502", Answer::Error(502)),
+            (b"\0\0\x06\x04\0\0\0\0\0500", Answer::Good),
+        ] {
+            assert_eq!(answer(start), expected);
+        }
+    }
+}

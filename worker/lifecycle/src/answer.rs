@@ -1,0 +1,65 @@
+//! Judges how a new task answers the HTTP request of its node.
+//!
+//! An error is no evidence against a task if the former version does not answer better: the path may always fail, or a
+//! database may be down.
+
+use crate::{Flaw, Readiness};
+
+/// What a task answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Answer {
+    /// A status below 500, or another protocol than HTTP/1.
+    Good,
+    /// This status, from 500.
+    Error(u16),
+    /// Nothing in time, or it has closed the connection.
+    Silence,
+}
+
+impl Answer {
+    /// A greater one is better. With 503, an application says on purpose that it has nothing there.
+    pub fn quality(self) -> u8 {
+        match self {
+            Self::Good => 3,
+            Self::Error(503) => 2,
+            Self::Error(_) => 1,
+            Self::Silence => 0,
+        }
+    }
+
+    /// The readiness of a task with this answer. `former`: the last answer of the tasks that served before it.
+    /// `is_overdue`: its readiness timeout has ended. `is_chosen`: the user has chosen the path.
+    pub fn readiness(self, former: Option<Self>, is_overdue: bool, is_chosen: bool) -> Readiness {
+        match (self, former) {
+            (Self::Good, _) => Readiness::Ready,
+            (_, Some(former)) if former.quality() <= self.quality() => Readiness::Ready,
+            _ if !is_overdue => Readiness::Pending,
+            (Self::Error(503), None) if !is_chosen => Readiness::Ready,
+            (Self::Error(status), _) => Readiness::Flawed(Flaw::Error(status)),
+            (Self::Silence, _) => Readiness::Flawed(Flaw::Silence),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Answer::{Error, Good, Silence};
+    use super::*;
+
+    #[test]
+    fn an_error_counts_unless_the_former_version_is_no_better() {
+        let (ready, flawed) = ([Readiness::Ready; 2], |flaw| [Readiness::Pending, Readiness::Flawed(flaw)]);
+        for (what, own, former, expected) in [
+            ("a good release", Good, Some(Good), ready),
+            ("a bad one", Error(500), Some(Good), flawed(Flaw::Error(500))),
+            ("a slow start", Error(503), Some(Good), flawed(Flaw::Error(503))),
+            ("the database is down", Error(500), Some(Error(500)), ready),
+            ("an API without a first page", Error(503), Some(Error(503)), ready),
+            ("its first deployment", Error(503), None, [Readiness::Pending, Readiness::Ready]),
+            ("its bad release", Error(500), Some(Error(503)), flawed(Flaw::Error(500))),
+            ("a first deployment that hangs", Silence, None, flawed(Flaw::Silence)),
+        ] {
+            assert_eq!([false, true].map(|is_overdue| own.readiness(former, is_overdue, false)), expected, "{what}");
+        }
+    }
+}
