@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use skep_proto::v1::{LocalRestartCondition, LocalRestartPolicy};
 
+use crate::Exit;
+
 /// First delay of [`Delay::Doubling`].
 const FIRST: Duration = Duration::from_millis(100);
 /// Longest delay of [`Delay::Doubling`].
@@ -90,6 +92,26 @@ impl Policy {
             (Delay::Doubling, _) => FIRST,
         };
         (applies && attempts_left && !run.was_stopped).then_some(delay)
+    }
+
+    /// The exit of a task that a user or the shutdown of its machine has ended. Servers exit with 0 then, which
+    /// [`Condition::OnFailure`] would take for the end of their work. So the task counts as lost.
+    ///
+    /// ```
+    /// use skep_lifecycle::{Condition, Exit, Policy};
+    /// let code = |condition, code| {
+    ///     Policy { condition, ..Policy::default() }.after_interruption(Exit { code, ..Exit::default() }).code
+    /// };
+    /// assert_eq!(code(Condition::OnFailure, 0), 255);
+    /// assert_eq!(code(Condition::OnFailure, 1), 1);
+    /// assert_eq!(code(Condition::Always, 0), 0);
+    /// ```
+    pub fn after_interruption(&self, exit: Exit) -> Exit {
+        if exit.code != 0 || self.condition != Condition::OnFailure {
+            return exit;
+        }
+        let error = "a user or the shutdown of its machine has stopped the container".to_owned();
+        Exit { code: 255, error: Some(error), ..exit }
     }
 
     /// Whether a container that is not running is started when the daemon starts. `code`: the exit code of its last

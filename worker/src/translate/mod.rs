@@ -120,6 +120,7 @@ fn translate(
             .filter(|_| !task.counts_as_running() || task.is_flawed()),
         ready_within: settings.and_then(|settings| settings.readiness_timeout),
         was_started: known >= TaskState::Starting && !known.is_terminal(),
+        is_job: task.job,
     }
 }
 

@@ -30,6 +30,8 @@ pub struct RunState {
     pub(crate) start_pending: bool,
     /// A user has paused the container. Only for the status of a task: the kernel has the truth.
     pub(crate) is_paused: bool,
+    /// A user has sent a signal to the process of this run.
+    pub(crate) was_signalled: bool,
 }
 
 impl RunState {
@@ -182,7 +184,7 @@ impl ContainerEntry {
         self.run_state.send_modify(|run_state| {
             run_state.phase = Phase::Running { pid, started_ns };
             run_state.error.clear();
-            run_state.start_pending = false;
+            (run_state.start_pending, run_state.was_signalled) = (false, false);
         });
     }
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_common::labels::HttpProbe;
-use skep_lifecycle::{Desired, Exclusive, Goal, Lifecycle, Owner, Policy};
+use skep_lifecycle::{Desired, Exclusive, Exit, Goal, Lifecycle, Owner, Policy};
 pub use skep_proto::id::task_container_id;
 use skep_proto::id::{OwnedTaskId, TaskId};
 use skep_proto::v1::{ContainerSpec, LocalContainer, Protocol, TaskStatus};
@@ -71,6 +71,8 @@ pub struct TaskContainer {
     pub ready_within: Option<Duration>,
     /// The managers know that its process was started.
     pub was_started: bool,
+    /// The task belongs to a job.
+    pub is_job: bool,
 }
 
 impl TaskContainer {
@@ -106,7 +108,13 @@ impl TaskContainer {
             http_probe: None,
             ready_within: None,
             was_started: false,
+            is_job: false,
         }
+    }
+
+    /// See [`Policy::after_interruption`]. A job keeps its success, because another run could do harm.
+    pub(crate) fn after_interruption(&self, exit: Exit) -> Exit {
+        if self.is_job || self.desired != Desired::Running { exit } else { self.restart.after_interruption(exit) }
     }
 }
 

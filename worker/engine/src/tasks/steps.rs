@@ -129,6 +129,10 @@ impl TaskSteps for NodeSteps {
             Err(NamespaceError::NotANamespace(_)) => self.close_sandbox(entry, Some(task)).await?,
             Err(error) => return Err(Error::failed("network namespace", &error)),
         }
+        // Without its namespace, the machine has restarted, and shims also store the exits that its shutdown causes.
+        if let Some(exit) = facts.exit().filter(|_| !facts.sandbox.is_open()) {
+            facts.container = Container::Exited(task.container.after_interruption(exit.clone()));
+        }
         if let Some(stored) = stored {
             containers.register_task(entry, &stored.labels, timestamp_ns(stored.created_at));
             if let Some(volumes) = spec::label(&stored.labels, VOLUMES_LABEL) {

@@ -242,8 +242,16 @@ impl<S: Steps + TaskSteps> Executor<S> {
             // The process did not end within the grace period.
             self.emit(Action::Kill { signal: SIGKILL });
         }
-        lifecycle.exited(exit);
+        self.record_exit(lifecycle, task.map(|task| &*task.container), exit);
         Ok(())
+    }
+
+    fn record_exit(&self, lifecycle: &mut Lifecycle, task: Option<&TaskContainer>, exit: Exit) {
+        let is_by_user = lifecycle.goal.stop_requested || self.entry.run_state.borrow().was_signalled;
+        lifecycle.exited(match task {
+            Some(task) if is_by_user => task.after_interruption(exit),
+            _ => exit,
+        });
     }
 
     /// Emits the events last, because clients stop or remove a container as soon as they receive them.
@@ -271,7 +279,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             }
             Command::Rest => std::future::pending().await,
             _ => tokio::select! {
-                exit = self.steps.wait(&self.entry) => lifecycle.exited(exit?),
+                exit = self.steps.wait(&self.entry) => self.record_exit(lifecycle, task.map(|task| task.container.as_ref()), exit?),
                 readiness = self.next_readiness(command, task, &mut lifecycle.facts) => {
                     lifecycle.facts.readiness = readiness;
                 }

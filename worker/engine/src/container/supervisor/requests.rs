@@ -96,6 +96,7 @@ impl Containers {
         if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
             self.prevent_restarts(&entry);
         }
+        entry.run_state.send_modify(|run_state| run_state.was_signalled = true);
         let (mut run_state, ends) = (entry.run_state.subscribe(), entry.run_state.borrow().ends);
         let signalled = self.0.runtime.signal(&record.id, signal).await;
         let restarts = record.restart.as_ref().is_some_and(|policy| policy.condition() != LocalRestartCondition::No);
