@@ -66,7 +66,7 @@ pub(super) fn create(
         job: service.is_job(),
         run: service.runs().number,
         history: attempt.and_then(|last| restart::history(service, last, spec_version, draft.now)).map(Box::new),
-        replaces: predecessor.map(|old| Box::new(replacement(service, old, new.intent))),
+        replaces: predecessor.map(|old| Box::new(replacement(&draft.state, service, old, new.intent))),
         ..Task::default()
     });
     let text = match (new.intent.map(|intent| intent.cause), slot.state) {
@@ -79,15 +79,18 @@ pub(super) fn create(
     slot.state = SlotState::Live;
 }
 
-fn replacement(service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
+fn replacement(state: &State, service: &Service, old: &Task, intent: Option<Intent>) -> Replacement {
     let cause = intent.map_or(ReplacementCause::Restart, |intent| intent.cause);
     let is_compared = cause == ReplacementCause::Update && !old.is_flawed();
+    let worked = proof::is_proven(old) || proof::serves(old);
     Replacement {
         task_id: old.id.clone(),
         cause: cause.into(),
         placed_ns: 0,
         order: intent.map(|intent| intent.order).unwrap_or_default().into(),
-        worked: proof::is_proven(old) || proof::serves(old),
+        worked,
+        may_complete: state.has_successors()
+            && (old.observed() == TaskState::Complete || (restart::may_complete(old) && !worked)),
         must_be_flawless: (is_compared || (old.replaces().must_be_flawless && !old.proven))
             && (!rollout::is_rollback(service) || proof::serves(old))
             && rollout::config(service).failure_action() != FailureAction::Continue,

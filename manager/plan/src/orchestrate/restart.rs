@@ -76,23 +76,26 @@ pub(crate) fn history(service: &Service, last: &Task, spec_version: u64, now: Un
 /// When the first task of a slot failed in the current rollout. `newest`: its newest task with that specification.
 pub(crate) fn failed_at(service: &Service, newest: &Task, now: UnixTime) -> Option<UnixTime> {
     let status = service.update_status.as_ref().filter(|_| newest.spec_version == service.spec_version)?;
-    let has_finished =
-        || newest.observed() == TaskState::Complete && run_time(newest) >= rollout::config(service).monitor();
+    let is_final = || delay_if_allowed(service.spec().task().restart(), newest).is_none();
+    let has_finished = || {
+        newest.observed() == TaskState::Complete
+            && (run_time(newest) >= rollout::config(service).monitor() || (may_complete(newest) && is_final()))
+    };
     let own = match proof::of(newest, now) {
         // A task that does not answer fails each rollout that finds it so.
         Proof::Failed(_, at) if newest.occupies_node() => Some(at.max(status.started_at())),
         Proof::Failed(_, at) if !has_finished() => Some(at),
         // No other task will show whether the specification works.
-        Proof::Lost
-            if newest.deregistered_version == 0
-                && delay_if_allowed(service.spec().task().restart(), newest).is_none() =>
-        {
-            Some(newest.meta().updated_at())
-        }
+        Proof::Lost if newest.deregistered_version == 0 && is_final() => Some(newest.meta().updated_at()),
         _ => None,
     };
     let earlier = Some(newest.history().failed_at()).filter(|at| *at != UnixTime::EPOCH);
     earlier.into_iter().chain(own).find(|at| *at >= status.started_at())
+}
+
+/// Whether a task may exit with 0 at once, because it does not take the place of a program that keeps running.
+pub(super) fn may_complete(task: &Task) -> bool {
+    task.replaces.as_ref().is_none_or(|replaces| replaces.may_complete)
 }
 
 /// The back-off after this number of consecutive short runs.

@@ -215,3 +215,26 @@ fn a_run_replaces_the_one_before_it_and_waits_for_its_end() {
     }
     assert_eq!(next_run(&mut w).run, first.run + 1);
 }
+
+#[test]
+fn an_early_exit_with_0_fails_an_update_only_in_the_place_of_a_running_task() {
+    for (has_completed, expected) in [(true, UpdateState::Completed), (false, UpdateState::Paused)] {
+        let (mut w, mut once) = (Stepper::new(1), spec("once", 1));
+        task(&mut once).restart.get_or_insert_default().set_condition(RestartCondition::OnFailure);
+        w.create("once", once).unwrap();
+        w.rest(4);
+        let first = w.ready("once").remove(0).id;
+        if has_completed {
+            w.end(&first, TaskState::Complete);
+        }
+        w.rest(20);
+        w.update("once", |s| container(s).image = "image:2".into());
+        for _ in 0..40 {
+            w.rest(1);
+            for new in w.ready("once").into_iter().filter(|task| task.id != first) {
+                w.end(&new.id, TaskState::Complete);
+            }
+        }
+        assert_eq!(w.service("once").update_status().state(), expected);
+    }
+}
