@@ -59,10 +59,13 @@ fn entrypoint(words: &[String]) -> Vec<String> {
     if words.is_empty() { vec![String::new()] } else { words.to_vec() }
 }
 
+pub(super) fn is_disabled(check: &ServiceHealthcheck) -> bool {
+    check.disable || check.test.first().is_some_and(|kind| kind == "NONE")
+}
+
 fn health_check(check: &ServiceHealthcheck) -> HealthConfig {
-    let is_disabled = check.disable || check.test.first().is_some_and(|kind| kind == "NONE");
     HealthConfig {
-        test: if is_disabled { Some(vec!["NONE".to_owned()]) } else { given(check.test.clone()) },
+        test: if is_disabled(check) { Some(vec!["NONE".to_owned()]) } else { given(check.test.clone()) },
         interval: check.interval.map(ComposeDuration::nanoseconds),
         timeout: check.timeout.map(ComposeDuration::nanoseconds),
         retries: check.retries.map(i64::from),

@@ -17,7 +17,7 @@ use super::given;
 use crate::error::{Problem, Result};
 use crate::model::{
     ComposeDuration, ComposeService, DeployEndpointMode, DeployFailureAction, DeployMode, DeployOrder,
-    DeployRestartCondition, DeploySettings, DeployUpdates, ReservedResource,
+    DeployRestartCondition, DeployRestartPolicy, DeploySettings, DeployUpdates, ReservedResource,
 };
 
 /// The period of `cpu_quota` in microseconds, if the service has none: the kernel's default.
@@ -85,12 +85,32 @@ pub(super) fn resources(service: &ComposeService) -> Result<Option<TaskSpecResou
     }))
 }
 
+/// The restart condition of a service whose file names none. Compose would never restart it, and a swarm always.
+/// `None`: the default of the cluster.
+pub(super) fn default_restart(
+    service: &ComposeService,
+    is_awaited: bool,
+    is_server: bool,
+) -> Option<DeployRestartCondition> {
+    match service.deploy.mode {
+        Some(DeployMode::ReplicatedJob | DeployMode::GlobalJob) => None,
+        // Another attempt of a migration would find half of the work done.
+        _ if is_awaited => {
+            (service.deploy.restart_policy == DeployRestartPolicy::default()).then_some(DeployRestartCondition::None)
+        }
+        _ => (!is_server).then_some(DeployRestartCondition::OnFailure),
+    }
+}
+
 /// `deploy.restart_policy`, or else what `restart` means for containers.
-pub(super) fn restart_policy(service: &ComposeService) -> Result<Option<TaskSpecRestartPolicy>> {
+pub(super) fn restart_policy(
+    service: &ComposeService,
+    default: Option<DeployRestartCondition>,
+) -> Result<Option<TaskSpecRestartPolicy>> {
     let invalid =
         || Problem::NotOneOf(&["no", "always", "unless-stopped", "on-failure", "on-failure:ATTEMPTS"]).at("restart");
     let (condition, attempts) = match service.restart.split_once(':').unwrap_or((&service.restart, "")) {
-        ("", "") => (None, None),
+        ("", "") => (default, None),
         ("always" | "unless-stopped", "") => (Some(DeployRestartCondition::Any), None),
         ("no" | "false", "") => (Some(DeployRestartCondition::None), None),
         ("on-failure", "") => (Some(DeployRestartCondition::OnFailure), None),

@@ -14,12 +14,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::path::Path;
 
+use skep_common::labels::HTTP;
 use skep_model::docker::{ServiceSpec, TaskSpec};
 use skep_model::stack::{DependencyCondition, Document, DocumentService, ServiceDependency};
 
 use crate::error::{Error, Problem, Result};
 use crate::files::{LimitedFiles, ProjectFiles};
-use crate::model::other_keys::KeyRule;
+use crate::model::other_keys::{KeyRule, OtherKey};
 use crate::model::{ComposeCondition, ComposeFile, ComposeService, MAX_NAME, TextMap};
 use crate::{NAMESPACE_LABEL, Note, Project, replace_ports};
 pub use build::Build;
@@ -55,6 +56,7 @@ pub(crate) fn stack(project: &Project, stack: &str, access: &dyn ProjectFiles) -
     }
     let file = &project.file;
     let order = start_order(file)?;
+    let exposed = project.other_keys.iter().filter(|other| other.key == "expose" && other.is_set());
     let mut converter = Converter {
         stack,
         file,
@@ -62,6 +64,7 @@ pub(crate) fn stack(project: &Project, stack: &str, access: &dyn ProjectFiles) -
         files: LimitedFiles::new(access),
         links: networks::link_names(file)?,
         written: binds::written_sources(file),
+        exposed: exposed.map(OtherKey::place).collect(),
         place: String::new(),
         notes: project.notes.clone(),
         document: Document {
@@ -98,6 +101,8 @@ struct Converter<'a> {
     links: networks::LinkNames<'a>,
     /// The relative sources of writable bind mounts.
     written: BTreeSet<&'a Path>,
+    /// The paths of the keys `expose`.
+    exposed: BTreeSet<String>,
     /// The path of the object that is converted, such as `services.web`.
     place: String,
     notes: Vec<Note>,
@@ -145,11 +150,13 @@ impl Converter<'_> {
         let image = self.image(key, service)?;
         let mut labels = self.labels(&service.deploy.labels);
         labels.insert(IMAGE_LABEL.to_owned(), image.clone());
+        let is_awaited = self.is_awaited(key, ComposeCondition::ServiceCompletedSuccessfully);
+        let restart = deploy::default_restart(service, is_awaited, self.is_server(key, service));
         let task = TaskSpec {
             container_spec: Some(self.container(image, service)?),
             networks: Some(self.attachments(key, service)?),
             resources: deploy::resources(service)?,
-            restart_policy: deploy::restart_policy(service)?,
+            restart_policy: deploy::restart_policy(service, restart)?,
             placement: deploy::placement(service)?,
             log_driver: container::log_driver(&service.logging),
             ..TaskSpec::default()
@@ -158,7 +165,7 @@ impl Converter<'_> {
             name: Some(name),
             labels: Some(labels),
             task_template: Some(task),
-            mode: Some(deploy::mode(service, self.is_awaited(key))?),
+            mode: Some(deploy::mode(service, is_awaited)?),
             update_config: deploy::update_config(&service.deploy.update_config),
             rollback_config: deploy::rollback_config(&service.deploy.rollback_config)?,
             endpoint_spec: deploy::endpoint(&service.deploy),
@@ -171,10 +178,20 @@ impl Converter<'_> {
         Ok(())
     }
 
-    /// Whether another service waits for the end of this one.
-    fn is_awaited(&self, key: &str) -> bool {
+    /// Whether the file shows that others expect the service to keep running.
+    fn is_server(&self, key: &str, service: &ComposeService) -> bool {
+        let place = format!("services.{key}.expose");
+        !service.ports.is_empty()
+            || self.exposed.contains(&place)
+            || service.deploy.labels.keys().chain(service.labels.keys()).any(|name| name.starts_with(HTTP.name))
+            || service.healthcheck.as_ref().is_some_and(|check| !container::is_disabled(check))
+            || self.is_awaited(key, ComposeCondition::ServiceHealthy)
+    }
+
+    /// Whether another service waits for this condition of the service.
+    fn is_awaited(&self, key: &str, condition: ComposeCondition) -> bool {
         let mut dependencies = self.file.services.values().filter_map(|other| other.depends_on.get(key));
-        dependencies.any(|dependency| dependency.condition == Some(ComposeCondition::ServiceCompletedSuccessfully))
+        dependencies.any(|dependency| dependency.condition == Some(condition))
     }
 
     fn dependencies(&self, service: &ComposeService) -> Vec<ServiceDependency> {

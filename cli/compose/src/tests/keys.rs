@@ -170,6 +170,30 @@ networks: { other: }",
 }
 
 #[test]
+fn without_a_restart_condition_only_servers_restart_after_success() {
+    for (keys, awaited, expected) in [
+        ("", "started", Some("on-failure")),
+        ("healthcheck: { disable: true }", "started", Some("on-failure")),
+        ("restart: always", "started", Some("any")),
+        ("ports: ['80:80']", "started", None),
+        ("expose: [80]", "started", None),
+        ("healthcheck: { test: [CMD, check] }", "started", None),
+        ("deploy: { labels: { skep.http: example.com } }", "started", None),
+        ("", "healthy", None),
+        ("", "completed_successfully", Some("none")),
+        ("restart: on-failure", "completed_successfully", Some("on-failure")),
+        ("deploy: { restart_policy: { max_attempts: 2 } }", "completed_successfully", None),
+        ("deploy: { mode: replicated-job }", "completed_successfully", None),
+    ] {
+        let other = format!("b: {{ image: i, depends_on: {{ a: {{ condition: service_{awaited} }} }} }}");
+        let converted =
+            Example::new(&format!("services:\n  {other}\n  a:\n    image: i\n    {keys}")).convert().unwrap();
+        let condition = &spec(&converted, "a")["TaskTemplate"]["RestartPolicy"]["Condition"];
+        assert_eq!(condition.as_str(), expected, "{keys}, {awaited}");
+    }
+}
+
+#[test]
 fn images_are_built_in_the_order_of_the_dependencies() {
     let converted = Example::new(
         "services:
