@@ -12,11 +12,11 @@ use skep_client::services::{ContainerSpecExt, ServiceSpecExt};
 use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
-use skep_common::labels::{HTTP_BASIC_AUTH, HTTP_CERTIFICATE};
+use skep_common::labels::{HTTP_BASIC_AUTH, HTTP_CERTIFICATE, SCHEDULE};
 use skep_model::docker::{Secret, SecretSpec};
 
 use crate::flags::parse;
-use crate::ui::output::{ListArgs, line, warning};
+use crate::ui::output::{ListArgs, line, note, warning};
 use crate::ui::progress::{self, Changed};
 use crate::ui::table::Table;
 use crate::ui::{batch, human};
@@ -104,6 +104,8 @@ struct UsingService {
     revision: u64,
     /// It has the newest content. After a rollback it may have an earlier one.
     is_current: bool,
+    /// It is a job of a stack, and has no schedule.
+    is_stack_job: bool,
 }
 
 async fn users_of(client: &Client, kind: ObjectKind, object: &Secret) -> Result<Vec<UsingService>> {
@@ -117,11 +119,15 @@ async fn users_of(client: &Client, kind: ObjectKind, object: &Secret) -> Result<
             container.configs.iter().flatten().find(|it| it.config_name.as_ref() == name).map(|it| &it.config_id)
         };
         let Some(version) = used else { continue };
+        let is_job =
+            service.spec.mode.as_ref().is_some_and(|it| it.replicated_job.is_some() || it.global_job.is_some());
+        let has_label = |name| service.spec.label(name).is_some();
         users.push(UsingService {
             id: service.id.clone(),
             name: service.spec.name().to_owned(),
             revision: revision_of(client, &service.id).await?,
             is_current: *version == object.id,
+            is_stack_job: is_job && has_label(skep_compose::NAMESPACE_LABEL) && !has_label(SCHEDULE.name),
         });
     }
     Ok(users)
@@ -135,9 +141,13 @@ async fn revision_of(client: &Client, service: &str) -> Result<u64> {
 /// have failed, or may still be in progress.
 async fn wait_for(client: &Client, kind: ObjectKind, users: &[UsingService]) -> Result<()> {
     let (mut changed, mut failed) = (Vec::new(), Vec::new());
-    for UsingService { id, name, revision, is_current } in users {
+    for UsingService { id, name, revision, is_current, is_stack_job } in users {
         if revision_of(client, id).await? > *revision {
             changed.push((name.as_str(), Changed { id: id.clone(), revision: Some(revision + 1) }));
+        } else if *is_stack_job {
+            note(format!(
+                "job {name} is not started; the next deployment of its stack runs it if the {kind} has changed"
+            ));
         } else if *is_current {
             let progress = client.services().progress(id).await?;
             if !progress.stopped.is_empty() {

@@ -80,6 +80,7 @@ impl Goal<'_> {
             !service.removing
                 && content::files_of(service.spec()).iter().any(|(used, version)| used == file && *version != id)
                 && self.spec_of(service.name()).is_none()
+                && !super::runs_with_deployments(&batch.state, service)
                 && !self.removals.contains(&service_object(service))
         };
         let users: Vec<Arc<Service>> = batch.state.services().filter(is_outdated).cloned().collect();

@@ -57,6 +57,7 @@ use skep_state::State;
 use batch::StepBatch;
 pub(crate) use content::{keeps_version, missing_services};
 pub use error::Error;
+pub(crate) use jobs::runs_with_deployments;
 pub use removal::remove;
 pub use request::{Prepared, prepare};
 pub use times::RoundTimes;

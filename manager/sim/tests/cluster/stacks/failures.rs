@@ -420,3 +420,36 @@ fn the_rollback_after_a_failure_keeps_an_updated_secret() {
     shop.run(&rollback(1));
     assert_eq!(shop.secret("web"), "first", "a requested rollback is exact");
 }
+
+#[test]
+fn a_job_gets_an_updated_secret_with_the_next_deployment() {
+    let mut shop = Shop::new();
+    let files = |image: &str, data: &str| with_objects(document([job("migrate", image)]), "key", data);
+    shop.deploy(files("a", "first"));
+    shop.deploy(files("b", "first"));
+    shop.run(&rollback(1));
+    let (old, tasks) = (shop.w.state.find_secret("key").unwrap(), shop.tasks("migrate"));
+    let spec = SecretSpec { data: "updated".into(), ..old.spec().clone() };
+    let actions = skep_plan::versions::replace_secret(&shop.w.state, &old, spec, "updated-id", "").unwrap();
+    shop.commit(actions);
+    (0..10).for_each(|_| shop.turn(2000));
+    assert!(shop.tasks("migrate").is_subset(&tasks), "the old migration has run");
+    assert_eq!(shop.w.state.find_secret("key").unwrap().id, "updated-id");
+    shop.deploy(files("b", "updated"));
+    assert_eq!(shop.secret("migrate"), "updated");
+    assert!(!shop.tasks("migrate").is_subset(&tasks));
+}
+
+#[test]
+fn a_migration_without_restarts_runs_once_in_each_deployment() {
+    let mut shop = Shop::new();
+    let migration = with(job("migrate", BROKEN), |spec| {
+        task(spec).restart.as_mut().unwrap().set_condition(RestartCondition::None);
+    });
+    for runs in 1..=2 {
+        let failed = shop.run(&DeployStackRequest { keeps_failure: true, ..request(document([migration.clone()])) });
+        assert!(failed.result() == Failed && failed.cause.contains("has failed: task migrate.1"), "{failed:#?}");
+        (0..10).for_each(|_| shop.turn(2000));
+        assert_eq!(shop.w.tasks(&shop.id("migrate")).len(), runs);
+    }
+}
