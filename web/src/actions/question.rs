@@ -135,6 +135,7 @@ async fn drain(client: &Client, node: &str) -> Result<Question> {
             (note(Tone::Busy, &format!("first, {} moves to {}; {} stops for the last changes", needed.volumes.join(" and "), needed.target, needed.tasks.join(" and "))))
         }
         @for it in &outlook.stranded { (note(Tone::Bad, &format!("{} stays down until the node is active again: {}", it.task, it.reason))) }
+        @for task in &outlook.jobs { (note(Tone::Busy, &format!("the drain waits for the end of task {task} of a job"))) }
         @for volume in &outlook.arriving { (note(Tone::Bad, &format!("the move of volume {volume} to this node fails"))) }
     };
     let command = html! {

@@ -133,6 +133,7 @@ fn consent(args: &Args, nodes: &[DrainedNode<'_>]) -> Result<(bool, Vec<String>)
             note(format!("{name}: {} can't leave: {}", stranded.task, stranded.reason));
             left_down.push(stranded.task.clone());
         }
+        outlook.jobs.iter().for_each(|task| note(format!("{name}: {}", awaited_job(task))));
     }
     let may_ask = !args.force && prompt::is_interactive();
     let question = "WARNING! The tasks that can't leave stay down until their node is active again.";
@@ -150,6 +151,10 @@ fn consent(args: &Args, nodes: &[DrainedNode<'_>]) -> Result<(bool, Vec<String>)
         left_down.append(&mut with_volumes);
     }
     Ok((move_volumes, left_down))
+}
+
+fn awaited_job(task: &str) -> String {
+    format!("the drain waits for the end of a job; to interrupt it: skep kill {task}")
 }
 
 /// Why a task is still on its drained node. `all` includes the tasks of its service.
@@ -200,11 +205,20 @@ async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> 
             bail!(Hinted::new(message, "they end when it is back"));
         }
         if since.max(explained_at).elapsed() > REASONS_INTERVAL {
+            let jobs = persistently(|| client.nodes().forecast_drain(&current, &[])).await?.jobs;
+            if !jobs.is_empty() {
+                // The managers limit this wait.
+                since = Instant::now();
+            }
             let services: BTreeSet<&str> = tasks.iter().map(|task| task.service_id.as_str()).collect();
             let of_services = services.into_iter().fold(Filters::default(), |all, id| all.with("service", id));
             // A service may have been removed meanwhile.
             if let Ok(all) = client.tasks().list(&of_services).await {
-                let latest: BTreeSet<String> = tasks.iter().map(|task| reason_to_stay(task, &all)).collect();
+                let reason = |task: &Task| match jobs.contains(&task.name) {
+                    true => awaited_job(&task.name),
+                    false => reason_to_stay(task, &all),
+                };
+                let latest: BTreeSet<String> = tasks.iter().map(reason).collect();
                 latest.difference(&reasons).for_each(|reason| note(format!("{node}: {reason}")));
                 reasons = latest;
             }

@@ -108,6 +108,8 @@ pub struct DrainOutlook {
     pub shortfalls: Vec<ServiceShortfall>,
     /// The volumes that are being moved to the node. A drain makes these moves fail.
     pub arriving: Vec<String>,
+    /// The names of the tasks of jobs for whose end the drain waits.
+    pub jobs: Vec<String>,
 }
 
 /// Volumes that keep tasks on a node.

@@ -80,6 +80,7 @@ pub(crate) fn outlook(forecast: v1::DrainForecast) -> DrainOutlook {
         stranded: forecast.stranded.into_iter().map(unmovable).collect(),
         services: forecast.services,
         arriving: forecast.arriving,
+        jobs: forecast.jobs,
         shortfalls: forecast.shortfalls.into_iter().map(shortfall).collect(),
     }
 }

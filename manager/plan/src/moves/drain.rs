@@ -19,6 +19,7 @@ use super::records::{MAX_MOVES, active, node_name};
 use super::request::{for_group, is_being_emptied, new_record, put, require_usable, running_move};
 use super::views::shortfall;
 use crate::facts::hindrance;
+use crate::orchestrate::settle::drain_waits_until;
 use crate::orchestrate::slots::is_live;
 use crate::schedule::Vacancies;
 use crate::volumes::{self, Mounters, Site};
@@ -92,9 +93,12 @@ impl<'a> DrainPlan<'a> {
             matches!(site, Site::Node(id, _) if id == node.id())
         };
         let tasks = state.tasks_of_node(node.id()).chain(state.pending_tasks().filter(waits_for_node));
-        let tasks = tasks.filter(|task| is_live(task));
+        let (jobs, tasks): (Vec<_>, Vec<_>) =
+            tasks.filter(|task| is_live(task)).partition(|task| drain_waits_until(task, now).is_some());
+        plan.forecast.jobs = jobs.iter().take(MAX_LISTED).map(|task| task.name.clone()).collect();
         // By service, because the room for its replicas is counted for one service at a time.
-        for task in tasks.map(|task| ((task.service_id(), task.slot), task)).collect::<BTreeMap<_, _>>().into_values() {
+        let by_slot: BTreeMap<_, _> = tasks.into_iter().map(|task| ((task.service_id(), task.slot), task)).collect();
+        for task in by_slot.into_values() {
             plan.add_task(task);
         }
         plan.forecast.services.sort();
@@ -107,7 +111,7 @@ impl<'a> DrainPlan<'a> {
         let state = self.state;
         let own = VolumeGroup::exactly(state, mounters, std::slice::from_ref(&volume.id));
         let is_open = |(service, slot): &(&Service, u64)| {
-            needs_node(state, service, *slot) && !self.decided.contains(&(service.id().to_owned(), *slot))
+            needs_node(state, service, *slot, now) && !self.decided.contains(&(service.id().to_owned(), *slot))
         };
         if !own.slots().iter().any(is_open) {
             return;
@@ -115,7 +119,9 @@ impl<'a> DrainPlan<'a> {
         let planned = VolumeGroup::of(state, mounters, volume.clone()).map(|group| (self.move_for(&group, now), group));
         let (result, group) = planned.unwrap_or_else(|error| (Err(first_line(&error)), own));
         let mut tasks = Vec::new();
-        for (service, slot) in group.slots().into_iter().filter(|(service, slot)| needs_node(state, service, *slot)) {
+        for (service, slot) in
+            group.slots().into_iter().filter(|(service, slot)| needs_node(state, service, *slot, now))
+        {
             if self.decided.insert((service.id().to_owned(), slot)) {
                 self.forecast.services.push(service.name().to_owned());
                 tasks.push(format!("{}.{slot}", service.name()));
@@ -223,9 +229,10 @@ fn stays(other: &Node, node: &Node, others: &[OwnedNodeId]) -> bool {
     other.id != node.id && others.iter().all(|id| *id != other.id())
 }
 
-/// Whether a slot has a task, or will get one without a change of its service.
-fn needs_node(state: &State, service: &Service, slot: u64) -> bool {
-    let has_task = state.tasks_of_slot(service.id(), slot).any(|task| is_live(task));
+/// Whether a slot has a task that has to leave, or will get one without a change of its service.
+fn needs_node(state: &State, service: &Service, slot: u64, now: UnixTime) -> bool {
+    let has_task =
+        state.tasks_of_slot(service.id(), slot).any(|it| is_live(it) && drain_waits_until(it, now).is_none());
     let is_replica = matches!(service.spec().mode, Some(Mode::Replicated(replicated)) if slot <= replicated.replicas);
     has_task || is_replica || state.settings(service).schedule.is_some()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ReplacementCause, Service, Task, TaskChange, TaskState};
+use skep_proto::v1::{Availability, ReplacementCause, Service, Task, TaskChange, TaskState};
 use skep_state::State;
 
 use super::effects::{release, stop, withdraw};
@@ -23,6 +23,8 @@ use crate::round::draft::Draft;
 
 /// How long after the stop grace period of its specification a stopping task keeps its slot.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Up to which age a drain waits for the task of a job. A migration may take hours, and a deployment waits as long.
+const JOB_DRAIN_TIMEOUT: Duration = Duration::from_hours(6);
 /// Why an evicted task is stopped.
 pub(super) const EVICTED: &str = "its node is drained, or violates its constraints";
 /// Why a rollout stops a task.
@@ -60,15 +62,24 @@ fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'
         }
     } else if [slot.current, slot.successor].into_iter().flatten().all(|it| it.id != task.id) {
         withdraw(draft, slot, task, "its slot has a newer task");
-    } else if let Some(reason) = dismissal.or_else(|| obstacle(target, task, is_attempt, draft.now)) {
+    } else if let Some(reason) = dismissal.or_else(|| obstacle(draft, target, task, is_attempt)) {
         (if is_attempt { withdraw } else { stop })(draft, slot, task, reason);
     }
 }
 
+/// Until when a drain lets a task run, because it belongs to a job. `None`: it does not wait for this task.
+pub(crate) fn drain_waits_until(task: &Task, now: UnixTime) -> Option<UnixTime> {
+    let until = task.meta().created_at().max(task.not_before()) + JOB_DRAIN_TIMEOUT;
+    (task.job && task.observed() == TaskState::Running && now < until).then_some(until)
+}
+
 /// Why a task has to stop without waiting for a successor.
-fn obstacle(target: &Target<'_>, task: &Task, is_attempt: bool, now: UnixTime) -> Option<&'static str> {
-    let Target { state, service, .. } = *target;
-    let is_evicted = is_evicted(target, task);
+fn obstacle(draft: &mut Draft<'_>, target: &Target<'_>, task: &Task, is_attempt: bool) -> Option<&'static str> {
+    let (state, service, now) = (target.state, target.service, draft.now);
+    let is_drained = || state.node_of(task).is_some_and(|node| node.spec().availability() == Availability::Drain);
+    let awaited_until = drain_waits_until(task, now).filter(|_| is_drained());
+    awaited_until.into_iter().for_each(|until| draft.wake_at(until));
+    let is_evicted = awaited_until.is_none() && is_evicted(target, task);
     // A task that can only run on its lost node is kept, because its container may still run. That node may stay down
     // for good, which must not leave the rollout of a global service unfinished.
     let awaits_node = || {

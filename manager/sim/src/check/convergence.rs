@@ -142,7 +142,7 @@ fn check_service(service: &Service, view: ClusterView<'_>, violations: &mut Viol
     }
 }
 
-/// Whether its service is gone, its node is drained, or no version of the service allows that node.
+/// Whether its service is gone, its node is drained, or no version of the service allows that node. A job may finish.
 fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     let Some(service) = view.service_of(process) else { return true };
     let node = process.node();
@@ -155,7 +155,7 @@ fn is_unwanted(process: &TaskProcess, view: ClusterView<'_>) -> bool {
     let starts_first = service.spec().update.is_some_and(|it| it.order() == UpdateOrder::StartFirst);
     let mut slot = view.state.tasks_of_slot(service.id(), process.task().slot);
     let awaits_room = starts_first && slot.any(|task| task.observed() <= TaskState::Pending);
-    (view.is_drained(node) || !(is_allowed || service.is_job())) && !awaits_room
+    (view.is_drained(node) || !is_allowed) && !service.is_job() && !awaits_room
 }
 
 /// Whether another task fits beside those that the node has got, and beside all that wait for their restart.

@@ -238,3 +238,19 @@ fn an_early_exit_with_0_fails_an_update_only_in_the_place_of_a_running_task() {
         assert_eq!(w.service("once").update_status().state(), expected);
     }
 }
+
+#[test]
+fn a_drain_waits_for_a_job_for_six_hours() {
+    let mut w = Stepper::new(1);
+    w.create("job", job(Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 }))).unwrap();
+    let running = next_run(&mut w);
+    let node = w.state.node_of(&running).unwrap();
+    let forecast = skep_plan::moves::forecast(&w.state, &node, &[], skep_proto::time::UnixTime::from_ns(w.now));
+    assert_eq!((forecast.jobs, forecast.stranded), (vec![running.name.clone()], Vec::new()));
+    w.node("node0", |node| node.set_availability(Availability::Drain));
+    w.rest(20);
+    assert_eq!(w.ready("job")[0].id, running.id);
+    w.skip(6 * 3600 * 1_000_000_000);
+    w.rest(20);
+    assert!(w.ready("job").is_empty());
+}
