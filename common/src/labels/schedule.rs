@@ -6,7 +6,7 @@ use derive_more::Display;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
 
-use super::{Invalid, Labels, MISSED, Missed, OVERLAP, Overlap, SCHEDULE, TIME_ZONE, Value};
+use super::{Invalid, Labels, MISSED, Missed, OVERLAP, Overlap, Period, RUN_TIMEOUT, SCHEDULE, TIME_ZONE, Value};
 
 /// A cron expression has to match a time after this one.
 const REFERENCE: Timestamp = Timestamp::constant(1_700_000_000, 0);
@@ -89,6 +89,8 @@ pub struct Schedule {
     pub overlap: Overlap,
     /// What happens to runs that were missed.
     pub missed: Missed,
+    /// How long a run may take; `None`: there is no limit.
+    pub timeout: Option<Period>,
     /// Identifies the times. Managers store it with the runs, and notice by it that the schedule has changed.
     pub text: String,
 }
@@ -102,6 +104,7 @@ impl Schedule {
             times: Timetable { cron, zone: TIME_ZONE.read(labels) },
             overlap: OVERLAP.read(labels),
             missed: MISSED.read(labels),
+            timeout: RUN_TIMEOUT.read(labels).filter(|timeout| !timeout.0.is_zero()),
         })
     }
 }

@@ -59,6 +59,9 @@ table! {
     /// What happens to runs that were due while the managers were down: one run makes up for them, or they are left
     /// out. Flag: `--schedule-missed`.
     MISSED: Missed = "skep.schedule.missed", on [Service], default Missed::Run, needs SCHEDULE;
+    /// How long a run may take, with its restarts. It then fails, and its tasks are stopped. With `0s`, there is no
+    /// limit. Flag: `--schedule-timeout`.
+    RUN_TIMEOUT: Option<Period> = "skep.schedule.timeout", on [Service], needs SCHEDULE;
     /// Whether the managers spread the tasks of a replicated service again, a minute after nodes have joined or come
     /// back. Flag: `--rebalance`.
     REBALANCE: Rebalance = "skep.rebalance", on [Service], default Rebalance::Off;

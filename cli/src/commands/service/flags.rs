@@ -135,6 +135,9 @@ struct ScheduleFlags {
     /// What happens to runs that were due while there was no leader: run (once, default) or skip
     #[arg(long, value_name = "ACTION")]
     schedule_missed: Option<String>,
+    /// How long a run may take before it fails and is stopped, e.g. 30m; 0s removes the limit
+    #[arg(long, value_name = "DURATION")]
+    schedule_timeout: Option<String>,
 }
 
 /// Flags for resource limits and reservations.
@@ -263,6 +266,7 @@ impl CommonFlags {
             (labels::TIME_ZONE.name, &flags.time_zone),
             (labels::OVERLAP.name, &flags.schedule_overlap),
             (labels::MISSED.name, &flags.schedule_missed),
+            (labels::RUN_TIMEOUT.name, &flags.schedule_timeout),
             (labels::REBALANCE.name, &self.rebalance),
             (labels::REPLICAS.name, &range),
             (labels::SCALE_ON.name, &self.scale_on),

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use jiff::Timestamp;
 use skep_client::Client;
-use skep_model::service::{JobRun, JobRuns};
+use skep_model::service::{JobRun, JobRunState, JobRuns};
 
 use crate::ui::style::Tone;
 use crate::ui::{failure, human, output, table};
@@ -66,12 +66,14 @@ fn row(run: &JobRun, zone: &str) -> Vec<String> {
     let second = |time: &Option<String>| Some(time.as_ref()?.parse::<Timestamp>().ok()?.as_second());
     let seconds =
         second(&run.ended_at).zip(second(&run.started_at)).map(|(end, start)| end - start).filter(|_| has_started);
+    // A run that has failed with 0 was stopped, or its task has never started.
+    let has_exit_code = !run.task_id.is_empty() && (run.exit_code != 0 || run.state != JobRunState::Failed);
     let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
     vec![
         or_dash(has_started.then(|| run.number.to_string())),
         run.due_at.as_ref().map_or_else(|| "on request".to_owned(), |due| human::time_in_zone(due, zone)),
         if run.count > 1 { format!("{} {} times", run.state, run.count) } else { run.state.to_string() },
-        or_dash((seconds.is_some() && !run.task_id.is_empty()).then(|| run.exit_code.to_string())),
+        or_dash((seconds.is_some() && has_exit_code).then(|| run.exit_code.to_string())),
         or_dash(seconds.map(|seconds| human::duration(seconds.saturating_mul(1_000_000_000)))),
     ]
 }

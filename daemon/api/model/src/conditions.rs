@@ -118,6 +118,7 @@ pub enum ConditionKind {
     RolledBack,
     JobFailed,
     RunMissed,
+    RunOverdue,
     OutOfMemory,
     OutOfProcesses,
     RequestsFail,

@@ -21,6 +21,7 @@ const LABELS: &[&str] = &[
     labels::TIME_ZONE.name,
     labels::OVERLAP.name,
     labels::MISSED.name,
+    labels::RUN_TIMEOUT.name,
     labels::REBALANCE.name,
     labels::REPLICAS.name,
     labels::SCALE_ON.name,

@@ -86,7 +86,8 @@ pub(crate) fn reconcile(
         let own: Vec<&Arc<Task>> = tasks.iter().filter(|task| task.run == run.number).copied().collect();
         let target = Target::new(view, &job);
         let slots = read_slots(draft, &target, &own);
-        if !end(&target, &slots, run, is_next_due, draft.now) && !waits {
+        let has_ended = end(&target, &slots, run, is_next_due, draft.now) || time_out(draft, schedule, &slots, run);
+        if !has_ended && !waits {
             job::run(draft, &target, slots, ids);
         }
     }
@@ -192,6 +193,20 @@ fn end(target: &Target<'_>, slots: &Slots<'_>, run: &mut JobRun, is_next_due: bo
         task_id: task.id.clone(),
         ..run.clone()
     };
+    true
+}
+
+/// Fails a run that has reached its time limit, and returns whether it has. The next round stops its tasks.
+fn time_out(draft: &mut Draft<'_>, schedule: &Schedule, slots: &Slots<'_>, run: &mut JobRun) -> bool {
+    let Some(limit) = schedule.timeout else { return false };
+    let deadline = UnixTime::from_ns(run.started_ns) + limit.0;
+    if draft.now < deadline {
+        draft.wake_at(deadline);
+        return false;
+    }
+    (run.state, run.ended_ns) = (JobRunState::Failed.into(), draft.now.as_ns());
+    run.message = format!("it has reached its time limit of {limit}");
+    run.task_id = slots.values().find_map(|slot| slot.current).map(|task| task.id.clone()).unwrap_or_default();
     true
 }
 

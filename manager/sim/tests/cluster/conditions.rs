@@ -655,3 +655,40 @@ fn the_failures_of_removed_services_have_a_limit() {
         (101, [false, true, true])
     );
 }
+
+#[test]
+fn a_run_that_hangs_is_a_warning_and_fails_at_its_time_limit() {
+    let (mut w, mut job) = (cluster(), spec("job", 1));
+    job.mode = Some(service_spec::Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 }));
+    let label = |spec: &mut ServiceSpec, name: &str, value: &str| {
+        spec.annotations.get_or_insert_default().labels.insert(name.to_owned(), value.to_owned());
+    };
+    label(&mut job, "skep.schedule", "* * * * *");
+    w.create("job", job).unwrap();
+    let rest_until = |w: &mut Stepper, number: u64| {
+        for _ in 0..130 {
+            w.rest(1);
+            if w.ready("job").iter().any(|task| task.run == number) {
+                return;
+            }
+        }
+        panic!("run {number} does not start");
+    };
+    rest_until(&mut w, 1);
+    // It overlaps the next run, and succeeds after 70 s.
+    w.rest(140);
+    w.end(&live(&w, "job").id, TaskState::Complete);
+    rest_until(&mut w, 2);
+    w.rest(140);
+    assert_eq!(status(&w), ["job run-missed."]);
+    w.rest(160);
+    assert_eq!(status(&w), ["job run-overdue"]);
+    assert!(texts(&w).contains("run 2 has not ended after 2m3") && texts(&w).contains("2 runs were"), "{}", texts(&w));
+    w.update("job", |spec| label(spec, "skep.schedule.timeout", "160s"));
+    w.rest(10);
+    assert_eq!(w.ready("job").len(), 1);
+    w.rest(20);
+    assert_eq!((w.ready("job").len(), status(&w)), (0, vec!["job job-failed".to_owned()]));
+    assert!(texts(&w).contains("time limit of 2m40s"), "{}", texts(&w));
+    rest_until(&mut w, 3);
+}

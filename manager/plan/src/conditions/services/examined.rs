@@ -1,8 +1,10 @@
 //! The conditions of a service as a whole.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use skep_proto::time::UnixTime;
+use skep_common::labels::Period;
+use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::{ConditionKind, ConditionSubject, Flaw, JobRunState, Service, ServiceSpec, Task, service_spec};
 use skep_state::State;
 
@@ -141,6 +143,7 @@ impl ExaminedService<'_> {
                 let predicate = explained("has failed in its last run", &run.message);
                 self.finding(ConditionKind::JobFailed, &predicate).since(UnixTime::from_ns(run.ended_ns))
             }
+            None if self.overdue_run().is_some() => return None,
             None => {
                 let run =
                     runs.first().filter(|run| matches!(run.state(), JobRunState::Missed | JobRunState::Skipped))?;
@@ -149,6 +152,30 @@ impl ExaminedService<'_> {
             }
         };
         Some(found.hint(self.command("runs")))
+    }
+
+    /// A run that keeps later ones from starting. Some jobs often overlap a little, so it also has to take twice as
+    /// long as each run that has succeeded.
+    pub(super) fn overdue_run(&self) -> Option<Finding> {
+        let runs = self.service.runs();
+        let run = runs.running().last()?;
+        let in_state = |state| runs.runs.iter().filter(move |it| it.state() == state);
+        let skipped = in_state(JobRunState::Skipped).filter(|it| it.due_ns != 0 && it.started_ns > run.started_ns);
+        let skipped: u64 = skipped.map(|it| it.count).sum();
+        let longest =
+            in_state(JobRunState::Succeeded).map(|it| duration(it.ended_ns.saturating_sub(it.started_ns))).max();
+        let started_at = UnixTime::from_ns(run.started_ns);
+        let age = self.now.since(started_at);
+        if skipped == 0 || age <= longest.unwrap_or_default() * 2 {
+            return None;
+        }
+        let (age, later) =
+            (Period(Duration::from_secs(age.as_secs())), if skipped == 1 { "run was" } else { "runs were" });
+        let predicate =
+            format!("may hang: run {} has not ended after {age}, and {skipped} {later} skipped", run.number);
+        let limit = self.command("update --schedule-timeout DURATION");
+        let hint = format!("{}; to end runs at a time limit: {limit}", self.command("logs"));
+        Some(self.finding(ConditionKind::RunOverdue, &predicate).since(started_at).hint(hint))
     }
 
     /// A task that gets traffic although it fails its probes, or a user has paused its container.

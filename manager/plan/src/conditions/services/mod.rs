@@ -46,6 +46,7 @@ pub(super) fn derive(
             [examined.update(of_tasks), examined.last_run(), examined.serving_with_error(), examined.without_data()]
                 .into_iter()
                 .flatten()
+                .chain(examined.overdue_run())
                 .chain(endangered.contains(service.id()).then(|| examined.dangers()).into_iter().flatten())
         {
             findings.add(finding);
