@@ -4,7 +4,7 @@
 //! on the task's node. It is created there only if it is a directory for data, and the plan says so. Otherwise a node
 //! that lacks it rejects the task.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -31,12 +31,16 @@ const SYSTEM: [&str; 8] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/us
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_SEARCH: u32 = 0o001;
 
-/// The relative sources of writable bind mounts.
-pub(super) fn written_sources(file: &ComposeFile) -> BTreeSet<&Path> {
+/// The relative sources of writable bind mounts, each with whether a mount says `:rw`.
+pub(super) fn written_sources(file: &ComposeFile) -> BTreeMap<&Path, bool> {
     let mounts = file.services.values().flat_map(|service| &service.volumes);
-    let written =
-        mounts.filter(|mount| mount.r#type == Some(ComposeMountType::Bind) && mount.is_relative && !mount.read_only);
-    written.map(|mount| Path::new(&mount.source)).collect()
+    let mut written = BTreeMap::new();
+    for mount in mounts.filter(|mount| mount.r#type == Some(ComposeMountType::Bind) && mount.is_relative) {
+        if mount.read_only != Some(true) {
+            *written.entry(Path::new(&mount.source)).or_default() |= mount.read_only.is_some();
+        }
+    }
+    written
 }
 
 /// A file or an empty directory that travels with the stack.
@@ -85,14 +89,15 @@ impl Converter<'_> {
         }
         let (source, settings) = (Path::new(&mount.source), mount.bind.clone().unwrap_or_default());
         let shown = if mount.is_relative { self.relative(source) } else { mount.source.clone() };
-        let is_for_data = !mount.read_only || mount.is_relative && self.is_written(source);
+        let is_read_only = mount.read_only == Some(true);
+        let is_for_data = !is_read_only || mount.is_relative && self.is_written(source);
         let is_system = !mount.is_relative && SYSTEM.iter().any(|directory| source.starts_with(directory));
         let mut creates = settings
             .create_host_path
             .unwrap_or(mount.bind.is_some() && is_for_data && !is_system && !is_named_like_a_file(source));
         if mount.is_relative {
             let target = common.target.as_deref().unwrap_or_default();
-            match self.local_source(source, mount.read_only)? {
+            match self.local_source(source, is_read_only)? {
                 LocalSource::File(file) => {
                     let kind = self.carry(file, target.to_owned(), files);
                     self.note(
@@ -160,11 +165,11 @@ impl Converter<'_> {
     /// Whether a service can write to a path or to something in it.
     fn is_written(&self, path: &Path) -> bool {
         let first_below = self.written.range::<&Path, _>(path..).next();
-        first_below.is_some_and(|written| written.starts_with(path)) || self.is_in_written_directory(path)
+        first_below.is_some_and(|(written, _)| written.starts_with(path)) || self.is_in_written_directory(path)
     }
 
     fn is_in_written_directory(&self, path: &Path) -> bool {
-        path.ancestors().skip(1).any(|above| self.written.contains(above))
+        path.ancestors().skip(1).any(|above| self.written.contains_key(above))
     }
 
     fn local_source(&self, path: &Path, is_read_only: bool) -> Result<LocalSource> {
@@ -190,7 +195,9 @@ impl Converter<'_> {
         };
         found.iter().try_for_each(|file| self.files.budget.spend_file(&file.content))?;
         Ok(match found.pop_if(|_| is_file) {
-            Some(file) if self.written.contains(path) && holds_data(&file) => LocalSource::Stays(StayReason::Writable),
+            Some(file) if self.written.get(path).is_some_and(|is_explicit| *is_explicit || holds_data(&file)) => {
+                LocalSource::Stays(StayReason::Writable)
+            }
             Some(file) => LocalSource::File(file),
             None => LocalSource::Directory(found),
         })

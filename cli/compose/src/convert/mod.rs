@@ -100,7 +100,7 @@ struct Converter<'a> {
     files: LimitedFiles<'a>,
     links: networks::LinkNames<'a>,
     /// The relative sources of writable bind mounts.
-    written: BTreeSet<&'a Path>,
+    written: BTreeMap<&'a Path, bool>,
     /// The paths of the keys `expose`.
     exposed: BTreeSet<String>,
     /// The path of the object that is converted, such as `services.web`.

@@ -110,7 +110,8 @@ impl Converter<'_> {
             return Err(Problem::Expected("the path in the container").at("volumes.target"));
         }
         let target = clean(&Path::new("/").join(&mount.target)).to_string_lossy().into_owned();
-        let common = Mount { target: Some(target.clone()), read_only: given(mount.read_only), ..Mount::default() };
+        let common =
+            Mount { target: Some(target.clone()), read_only: mount.read_only.and_then(given), ..Mount::default() };
         let kind = mount.r#type.unwrap_or(ComposeMountType::Volume);
         // These settings limit a mount, and the other types would ignore them.
         for (key, own_type, is_set) in [

@@ -147,7 +147,8 @@ mappings! {
         #[serde(rename = "x-skep-relative")]
         is_relative: bool,
         target: String,
-        read_only: bool,
+        /// `Some(false)`: the file asks for a writable mount, as with `:rw`.
+        read_only: Option<bool>,
         /// The short form has it, and with it the default of `create_host_path`.
         bind: Option<BindSettings>,
         volume: VolumeSettings,
