@@ -77,9 +77,9 @@ fuzz_target!(|input: &[u8]| {
     {
         assert!(batch.lines.iter().all(|line| line.task_id == "t000001" && line.node_id == HOSTILE.as_str()));
     }
+    let ports = vec![PortConfig { published_port: 80, ..PortConfig::default() }];
     if let Ok(answer) = FindPortOwnersResponse::decode(input)
-        && let Some(found) =
-            &untrusted::port_facts(answer, &[PortConfig { published_port: 80, ..PortConfig::default() }]).owner
+        && let Some(found) = &untrusted::port_facts(answer, &FindPortOwnersRequest { ports, paths: Vec::new() }).owner
     {
         assert_printable(&found.owner);
     }

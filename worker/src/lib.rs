@@ -69,14 +69,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use skep_common::labels::Permission;
 use skep_engine::{Engine, listeners};
 use skep_net_plan::{Ipv4Net, Underlay};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{
-    BackupFault, Empty, FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription, PortConfig, Protocol,
-    Role, TaskAssignment, TaskStatus, node_fault,
+    BackupFault, Empty, FindImageResponse, FindPortOwnersRequest, FindPortOwnersResponse, ImageHolder, NodeDescription,
+    Protocol, Role, TaskAssignment, TaskStatus, node_fault,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -104,7 +105,6 @@ pub use facts::{Facts, FactsHold};
 pub use images::FetchError;
 pub use leftovers::remove_leftovers;
 pub use skep_netdrv as netdrv;
-pub use translate::permissions::Permission;
 
 /// How long the tasks' supervisors may take to end with the daemon.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -424,25 +424,25 @@ impl Worker {
         })
     }
 
-    /// The programs and containers that use one of these ports of this node, and the ports' addresses that it does not
-    /// have.
-    pub async fn port_owners(&self, mut ports: Vec<PortConfig>) -> FindPortOwnersResponse {
+    /// The programs and containers that use one of these ports of this node, and the addresses and paths that it does
+    /// not have.
+    pub async fn port_owners(&self, mut request: FindPortOwnersRequest) -> FindPortOwnersResponse {
         // The managers know whether the router still needs its ports after the change, and for which service.
         if self.assignments().router().is_some() {
             let of_router = skep_net_plan::ROUTER_PORTS.map(u32::from);
-            ports.retain(|port| port.protocol() != Protocol::Tcp || !of_router.contains(&port.published_port));
+            request.ports.retain(|port| port.protocol() != Protocol::Tcp || !of_router.contains(&port.published_port));
         }
-        ports::here(&self.0.engine, ports).await
+        ports::here(&self.0.engine, request).await
     }
 
     /// The same of other nodes that answer within a second. `check` validates each answer.
     pub async fn port_owners_on<T>(
         &self,
         nodes: Vec<ImageHolder>,
-        ports: &[PortConfig],
-        check: fn(FindPortOwnersResponse, &[PortConfig]) -> T,
+        request: &FindPortOwnersRequest,
+        check: fn(FindPortOwnersResponse, &FindPortOwnersRequest) -> T,
     ) -> Vec<(OwnedNodeId, T)> {
-        ports::elsewhere(&self.0.images, nodes, ports, check).await
+        ports::elsewhere(&self.0.images, nodes, request, check).await
     }
 
     /// Looks up an image name on nodes that may have built or loaded the image. The newest image counts.

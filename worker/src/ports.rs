@@ -1,4 +1,4 @@
-//! Finds the programs and containers that use a port that a service wants to publish.
+//! Finds the programs and containers that use a port that a service wants to publish, and the paths that a node lacks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,8 +21,14 @@ const MAX_PARALLEL: usize = 64;
 /// Size limit of an answer in bytes: enough for the most ports that a service can publish.
 const MAX_ANSWER: usize = 256 << 10;
 
-/// The owners of these ports on this node, and their addresses that it does not have.
-pub(crate) async fn here(engine: &Engine, ports: Vec<PortConfig>) -> FindPortOwnersResponse {
+/// The owners of these ports on this node, and the addresses and paths that it does not have.
+pub(crate) async fn here(
+    engine: &Engine,
+    FindPortOwnersRequest { ports, paths }: FindPortOwnersRequest,
+) -> FindPortOwnersResponse {
+    // A path may be on a network file system that hangs.
+    let missing_paths =
+        tokio::time::timeout(ANSWER_TIMEOUT, skep_engine::missing_paths(paths)).await.unwrap_or_default();
     let container = |port: &PortConfig| Some(PortOwner { port: port.published_port, owner: engine.publisher(port)? });
     let mut owners: Vec<PortOwner> = ports.iter().filter_map(container).collect();
     let wanted: BTreeSet<_> = ports.iter().flat_map(network_config::node_ports).collect();
@@ -30,21 +36,25 @@ pub(crate) async fn here(engine: &Engine, ports: Vec<PortConfig>) -> FindPortOwn
     owners.extend(programs.into_iter().map(|((_, port), owner)| PortOwner { port: port.into(), owner }));
     let addresses: BTreeSet<_> = ports.iter().flat_map(PortConfig::addresses).flatten().collect();
     let missing = addresses.into_iter().filter(|address| skep_engine::check_own([*address].into_iter()).is_err());
-    FindPortOwnersResponse { owners, missing_addresses: missing.map(|address| address.to_string()).collect() }
+    FindPortOwnersResponse {
+        owners,
+        missing_addresses: missing.map(|address| address.to_string()).collect(),
+        missing_paths,
+    }
 }
 
 /// The answers of other nodes that arrive in time. `check` validates each one.
 pub(crate) async fn elsewhere<T>(
     images: &Images,
     nodes: Vec<ImageHolder>,
-    ports: &[PortConfig],
-    check: fn(FindPortOwnersResponse, &[PortConfig]) -> T,
+    request: &FindPortOwnersRequest,
+    check: fn(FindPortOwnersResponse, &FindPortOwnersRequest) -> T,
 ) -> Vec<(OwnedNodeId, T)> {
     let ask = |node: ImageHolder| async move {
         let mut client = PortsClient::new(images.channel(&node).ok()?).max_decoding_message_size(MAX_ANSWER);
-        let answer = client.find_port_owners(FindPortOwnersRequest { ports: ports.to_vec() });
+        let answer = client.find_port_owners(request.clone());
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.ok()?.ok()?.into_inner();
-        Some((node.node_id().to_owned(), check(answer, ports)))
+        Some((node.node_id().to_owned(), check(answer, request)))
     };
     let answers = stream::iter(nodes).map(ask).buffer_unordered(MAX_PARALLEL).filter_map(std::future::ready);
     answers.take_until(tokio::time::sleep(TOTAL_TIMEOUT)).collect().await

@@ -34,7 +34,7 @@ pub use http::{FieldName, HostName, HttpAddress, HttpProbe, HttpSettings, LOCAL_
 pub use label::{Definition, InvalidLabel, Label, Labels, Object};
 pub use scaling::{Autoscaling, LoadGoals, ReplicaRange};
 pub use schedule::{Cron, Schedule, Timetable, Zone};
-pub use settings::{ContainerSettings, ServiceSettings, TaskSettings};
+pub use settings::{ContainerSettings, Permission, ServiceSettings, TaskSettings};
 pub use socket::{PROGRAM_PATH, SOCKET_PATH, SocketRights};
 pub use table::*;
 pub use value::{

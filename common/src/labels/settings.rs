@@ -105,6 +105,42 @@ impl ContainerSettings {
             cpu_shares: CPU_SHARES.parse(labels)?,
         })
     }
+
+    /// The permissions that a node has to allow, each with the label that asks for it.
+    pub fn permissions(&self) -> impl Iterator<Item = (Permission, &'static str)> + use<> {
+        let all = [
+            self.devices.is_some().then_some((Permission::Devices, DEVICES.name)),
+            (self.ipc == Some(Namespace::Host)).then_some((Permission::Namespaces, IPC.name)),
+            (self.pid == Some(Namespace::Host)).then_some((Permission::Namespaces, PID.name)),
+            self.privileged.then_some((Permission::Privileged, PRIVILEGED.name)),
+        ];
+        all.into_iter().flatten()
+    }
+}
+
+/// A permission that a node can allow to services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Permission {
+    /// Privileged containers.
+    Privileged,
+    /// Devices of the node.
+    Devices,
+    /// The PID and IPC namespaces of the node.
+    Namespaces,
+}
+
+impl Permission {
+    /// All permissions with their names in the settings.
+    pub const ALL: [(&'static str, Permission); 3] = [
+        ("privileged", Permission::Privileged),
+        ("devices", Permission::Devices),
+        ("namespaces", Permission::Namespaces),
+    ];
+
+    /// Its name in the setting `allow-services`.
+    pub fn name(self) -> &'static str {
+        Self::ALL.iter().find(|(_, known)| *known == self).map_or("", |(name, _)| name)
+    }
 }
 
 #[cfg(test)]

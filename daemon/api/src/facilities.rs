@@ -12,16 +12,16 @@ use bytes::Bytes;
 use futures::Stream;
 use futures::future::BoxFuture;
 use skep_common::token::TokenText;
-use skep_image::Digest;
+use skep_image::{Digest, ImageConfig};
 pub use skep_model::import::{ObjectKind, Refused};
 pub use skep_model::swarm::Restored;
 use skep_plan::access::Permit;
 use skep_plan::access::tokens::{Credential, Principal};
+use skep_plan::untrusted::PortFacts;
 use skep_proto::id::{AuditEntryId, NetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    self, Availability, ClusterEvent, ClusterSpec, LogBatch, LogOptions, NetworkAssignment, PortConfig, Resources,
-    control_server,
+    self, Availability, ClusterEvent, ClusterSpec, LogBatch, LogOptions, NetworkAssignment, Resources, control_server,
 };
 use skep_registry::Distribution;
 use tokio::io::{AsyncRead, DuplexStream};
@@ -197,8 +197,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Leaves the swarm. A manager needs `force`. Returns a warning for the user, if there is one.
     fn leave(&self, force: bool) -> BoxFuture<'_, Result<Option<String>, ApiError>>;
 
-    /// Asks the nodes about ports that a service wants to publish on all of them.
-    fn survey_ports(&self, ports: Vec<PortConfig>) -> BoxFuture<'_, PortSurvey>;
+    /// Asks the nodes about the ports and paths that a service needs. Returns the answers that arrive in time.
+    fn survey_nodes(&self, request: v1::FindPortOwnersRequest) -> BoxFuture<'_, Vec<NodeSurvey>>;
 
     /// The assignment of a network. If this node has none, an assignment with the id as the name.
     fn network(&self, id: &NetworkId) -> NetworkAssignment;
@@ -443,9 +443,11 @@ pub trait ImageResolver: Send + Sync + 'static {
     /// The digest that an image name has on the managers. Asks no registry.
     fn known_digest<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<String>, ApiError>>;
 
-    /// The paths for which an image asks for volumes. `None`: neither this node nor the registry has described the
-    /// image.
-    fn volumes<'a>(&'a self, name: &'a str, digest: &'a str, auth: &'a str) -> BoxFuture<'a, Option<BTreeSet<String>>>;
+    /// The configuration of a container's image. `None`: neither this node nor the registry has described the image.
+    fn config<'a>(&'a self, container: &'a v1::ContainerSpec) -> BoxFuture<'a, Option<ImageConfig>>;
+
+    /// The architectures for which a container's image exists. `None`: they are not known.
+    fn architectures<'a>(&'a self, container: &'a v1::ContainerSpec) -> BoxFuture<'a, Option<Vec<String>>>;
 }
 
 /// What the name of an image means.
@@ -458,11 +460,13 @@ pub struct ResolvedImage {
     pub registry_failure: Option<String>,
 }
 
-/// What the nodes say about ports that a service wants to publish.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PortSurvey {
-    /// A port that a process or a user's container has, and that owner with its node.
-    pub owner: Option<(u32, String)>,
-    /// An address of the ports that no answering node has.
-    pub missing_address: Option<std::net::IpAddr>,
+/// What a node says about the ports and paths that a service needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeSurvey {
+    /// The node.
+    pub node_id: OwnedNodeId,
+    /// For messages: `this node`, or `node NAME`.
+    pub place: String,
+    /// Its answer.
+    pub facts: PortFacts,
 }

@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use skep_common::labels::Permission;
 use skep_engine::{NetworkSettings, Pool};
 use skep_net_plan::Ipv4Net;
-use skep_worker::Permission;
 use skep_worker::netdrv::Balancing;
 
 use crate::addresses;

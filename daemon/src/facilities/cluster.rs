@@ -8,7 +8,7 @@ use skep_image::Digest;
 use skep_proto::formats::VOLUME_CHECKS;
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::control_server::Control as _;
-use skep_proto::v1::{BackupPlanRequest, ImageNameChange, NamedImage, NetworkAssignment, PortConfig};
+use skep_proto::v1::{BackupPlanRequest, FindPortOwnersRequest, ImageNameChange, NamedImage, NetworkAssignment};
 use skep_registry::Distribution;
 use tokio_stream::wrappers::WatchStream;
 
@@ -72,8 +72,8 @@ impl Cluster for ClusterFacility {
         Box::pin(self.0.run_to_completion(async move { node.leave(force).await }))
     }
 
-    fn survey_ports(&self, ports: Vec<PortConfig>) -> BoxFuture<'_, skep_api::facilities::PortSurvey> {
-        Box::pin(async { super::ports::survey(&self.0, ports).await.unwrap_or_default() })
+    fn survey_nodes(&self, request: FindPortOwnersRequest) -> BoxFuture<'_, Vec<skep_api::facilities::NodeSurvey>> {
+        Box::pin(async { super::ports::survey(&self.0, request).await.unwrap_or_default() })
     }
 
     fn network(&self, id: &NetworkId) -> NetworkAssignment {

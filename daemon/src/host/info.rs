@@ -2,7 +2,7 @@
 
 use procfs::{Current as _, Meminfo};
 use skep_proto::ONE_CPU;
-use skep_proto::v1::{NodeDescription, Platform, Resources};
+use skep_proto::v1::{NodeDescription, Platform, Resources, ServicePermissions};
 
 use crate::config::Config;
 
@@ -55,6 +55,9 @@ impl HostInfo {
             gateway_subnet: network_address(&config.gateway_subnet),
             tunnel_key: self.tunnel_key.clone().into(),
             networks: crate::addresses::subnets(),
+            allowed: Some(ServicePermissions {
+                names: config.allow_services.iter().map(|permission| permission.name().to_owned()).collect(),
+            }),
             proves_membership: true,
             wire_version: skep_proto::formats::WIRE,
             ..NodeDescription::default()

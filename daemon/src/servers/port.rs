@@ -1,4 +1,4 @@
-//! Answers a manager's question which container or process uses a port on this node.
+//! Answers a manager's question which container or process uses a port on this node, and which paths it lacks.
 
 use skep_proto::v1::ports_server::Ports;
 use skep_proto::v1::{FindPortOwnersRequest, FindPortOwnersResponse};
@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status};
 
 use crate::servers::manager_check::ManagerCheck;
 
-/// The most ports in one request: as many as a service can publish.
+/// The most ports in one request: as many as a service can publish. Also the limit for paths.
 const MAX_PORTS: usize = 1000;
 
 pub(crate) struct PortServer(pub(crate) Worker, pub(crate) ManagerCheck);
@@ -19,10 +19,10 @@ impl Ports for PortServer {
         request: Request<FindPortOwnersRequest>,
     ) -> Result<Response<FindPortOwnersResponse>, Status> {
         self.1.require(&request).await?;
-        let ports = request.into_inner().ports;
-        if ports.len() > MAX_PORTS {
-            return Err(Status::invalid_argument(format!("a request can contain at most {MAX_PORTS} ports")));
+        let request = request.into_inner();
+        if request.ports.len().max(request.paths.len()) > MAX_PORTS {
+            return Err(Status::invalid_argument(format!("a request can contain at most {MAX_PORTS} ports or paths")));
         }
-        Ok(Response::new(self.0.port_owners(ports).await))
+        Ok(Response::new(self.0.port_owners(request).await))
     }
 }

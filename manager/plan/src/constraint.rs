@@ -2,7 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use skep_proto::v1::{Node, NodeState, Placement, Platform};
+use skep_common::labels::Permission;
+use skep_proto::v1::{ContainerSpec, Node, NodeState, Placement, Platform};
 use skep_state::subnet::{parse_address, parse_subnet};
 
 /// The node property that a constraint compares.
@@ -160,6 +161,7 @@ pub(crate) struct Class {
     /// `None`: a constraint is not valid, so no node matches. Validation refuses such constraints.
     constraints: Option<Vec<Constraint>>,
     platforms: Vec<NormalPlatform>,
+    permissions: Vec<Permission>,
 }
 
 /// A platform with one spelling for each name. An empty name matches all.
@@ -174,6 +176,7 @@ struct NormalPlatform {
 pub(crate) enum Mismatch {
     Constraint,
     Platform,
+    Permission(Permission),
 }
 
 impl Class {
@@ -187,7 +190,12 @@ impl Class {
         let mut platforms: Vec<_> = placement.platforms.iter().map(normalised).collect();
         platforms.sort();
         platforms.dedup();
-        Self { constraints, platforms }
+        Self { constraints, platforms, permissions: Vec::new() }
+    }
+
+    /// The class without the nodes whose setting `allow-services` refuses the container.
+    pub(crate) fn allowing(self, container: &ContainerSpec) -> Self {
+        Self { permissions: container.required_permissions(), ..self }
     }
 
     /// Whether the node may run tasks of this class.
@@ -195,6 +203,9 @@ impl Class {
         let allowed = self.constraints.as_ref().is_some_and(|list| list.iter().all(|c| c.allows(node)));
         if !allowed {
             return Err(Mismatch::Constraint);
+        }
+        if let Some(permission) = self.permissions.iter().find(|it| node.description().forbids(**it)) {
+            return Err(Mismatch::Permission(*permission));
         }
         if self.platforms.is_empty() {
             return Ok(());
@@ -213,7 +224,7 @@ fn normalised(platform: &Platform) -> NormalPlatform {
 }
 
 /// The same name for each spelling of an architecture: images and kernels use different ones.
-fn architecture(name: &str) -> String {
+pub(crate) fn architecture(name: &str) -> String {
     match name.to_ascii_lowercase().as_str() {
         "x86_64" | "x86-64" | "amd64" => "amd64".to_owned(),
         "aarch64" | "arm64" | "armv8" => "arm64".to_owned(),

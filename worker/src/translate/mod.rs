@@ -4,7 +4,6 @@ pub(crate) mod container;
 mod invalid_task;
 pub(crate) mod permissions;
 mod readiness;
-mod secret_templates;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,11 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_budget::Budget;
+use skep_common::labels::Permission;
 use skep_common::template::{self, Field};
 use skep_engine::{DiskLimit, TaskContainer, task_container_id};
 use skep_lifecycle::{Condition, Delay, Desired, Exclusive, Policy};
-use skep_proto::id::{NetworkId, OwnedTaskId, TaskId};
+use skep_proto::id::{ConfigId, NetworkId, OwnedTaskId, SecretId, TaskId};
 use skep_proto::network::{is_encrypted, shown, subnet_of};
+use skep_proto::secret_templates;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
     self, Assignment, AssignmentKind, LocalAttachment, LocalContainer, LocalNetworkMode, MountType, NodeDescription,
@@ -27,7 +28,6 @@ use skep_runtime::{InjectedFile, StackLimits};
 use crate::assignments::Assignments;
 use crate::attachments;
 use invalid_task::InvalidTask;
-use permissions::Permission;
 
 /// The delay before a restart if the specification has none.
 const DEFAULT_DELAY: Duration = Duration::from_secs(5);
@@ -250,7 +250,9 @@ pub(crate) fn files(
     let assigned = assignments.task(task_id).ok_or_else(|| InvalidTask::Unassigned(task_id.to_owned()))?;
     let (Some(task), Some(spec)) = (&assigned.task, container::spec(assigned)) else { return Ok(Vec::new()) };
     let files = container::files(assignments, spec)?;
-    let value = |call: &str, argument: &str| secret_templates::value(assignments, spec, call, argument);
+    let secret = |id: &SecretId| Some(assignments.secret(id)?.spec.as_ref()?.data.to_vec());
+    let config = |id: &ConfigId| Some(assignments.config(id)?.spec.as_ref()?.data.to_vec());
+    let value = |call: &str, argument: &str| secret_templates::value(secret, config, spec, call, argument);
     let has_templates = files.iter().any(|file| file.template);
     within_budget(has_templates, || {
         files.into_iter().map(|file| expand_file(file, task, assigned, node, &value)).collect()

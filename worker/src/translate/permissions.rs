@@ -3,7 +3,7 @@
 //!
 //! Only the node's own settings can allow permissions over the node, never an image.
 
-use skep_common::labels::{self, ContainerSettings, CpuSet, InvalidLabel, Namespace, Size};
+use skep_common::labels::{self, ContainerSettings, CpuSet, InvalidLabel, Namespace, Permission, Size};
 use skep_proto::v1::{ContainerSpec, Device};
 
 /// Why a container can't get its settings.
@@ -15,52 +15,23 @@ pub(crate) enum Error {
     Invalid(#[from] InvalidLabel),
 }
 
-/// A permission that a node can allow to services.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Permission {
-    /// Privileged containers.
-    Privileged,
-    /// Devices of the node.
-    Devices,
-    /// The PID and IPC namespaces of the node.
-    Namespaces,
-}
-
-impl Permission {
-    /// All permissions with their names in the settings.
-    pub const ALL: [(&'static str, Permission); 3] = [
-        ("privileged", Permission::Privileged),
-        ("devices", Permission::Devices),
-        ("namespaces", Permission::Namespaces),
-    ];
-
-    fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(_, known)| *known == self).map_or("", |(name, _)| name)
-    }
-}
-
 /// Sets the fields of a container that its service gives as labels.
 pub(crate) fn apply(spec: &mut ContainerSpec, allowed: &[Permission]) -> Result<(), Error> {
-    let require = |permission, label| {
-        if allowed.contains(&permission) { Ok(()) } else { Err(Error::NotAllowed { label, permission }) }
-    };
-    let ContainerSettings { privileged, devices, pid, ipc, shm_size, cpuset_cpus, cpu_shares } =
-        ContainerSettings::parse(&spec.labels)?;
+    let settings = ContainerSettings::parse(&spec.labels)?;
+    if let Some((permission, label)) = settings.permissions().find(|(permission, _)| !allowed.contains(permission)) {
+        return Err(Error::NotAllowed { label, permission });
+    }
+    let ContainerSettings { privileged, devices, pid, ipc, shm_size, cpuset_cpus, cpu_shares } = settings;
     if let Some(devices) = devices {
-        require(Permission::Devices, labels::DEVICES.name)?;
         let device = |labels::Device { source, target, access }| Device { source, target, access };
         spec.devices = devices.into_iter().map(device).collect();
     }
-    for (namespace, label, mode) in [(ipc, labels::IPC, &mut spec.ipc_mode), (pid, labels::PID, &mut spec.pid_mode)] {
+    for (namespace, mode) in [(ipc, &mut spec.ipc_mode), (pid, &mut spec.pid_mode)] {
         if namespace == Some(Namespace::Host) {
-            require(Permission::Namespaces, label.name)?;
             *mode = Namespace::Host.to_string();
         }
     }
-    if privileged {
-        require(Permission::Privileged, labels::PRIVILEGED.name)?;
-        spec.privileged = true;
-    }
+    spec.privileged |= privileged;
     if let Some(Size(bytes)) = shm_size {
         spec.shm_size_bytes = bytes;
     }

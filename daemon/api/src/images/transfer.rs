@@ -1,7 +1,6 @@
 //! Transfers images from and to registries, and resolves their names. Dropping a stream of updates cancels the
 //! transfer. An error before the first update fails the whole request.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +8,9 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use skep_common::Hinted;
 use skep_image::reference::by_content;
-use skep_image::{Digest, Platform, Reference};
+use skep_image::{Digest, ImageConfig, Platform, Reference};
 use skep_plan::access::Permit;
-use skep_proto::v1::ImageNaming;
+use skep_proto::v1::{ContainerSpec, ImageNaming};
 use skep_registry::{Credentials, Distribution, Progress, RemoteImage, Update};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -270,20 +269,47 @@ impl ImageResolver for Images {
         Box::pin(async move { Ok(self.known(name).await?.map(|(found, _)| found.descriptor.digest.to_string())) })
     }
 
-    fn volumes<'a>(&'a self, name: &'a str, digest: &'a str, auth: &'a str) -> BoxFuture<'a, Option<BTreeSet<String>>> {
+    fn config<'a>(&'a self, container: &'a ContainerSpec) -> BoxFuture<'a, Option<ImageConfig>> {
         Box::pin(async move {
-            if let Ok(image) = self.inspect(digest).await {
-                return Some(image.config.volumes);
+            if let Ok(image) = self.inspect(skep_proto::image::digest(container)?).await {
+                return Some(image.config);
             }
-            if self.nodes.named_image(name).await.ok()?.is_some_and(|named| !named.in_registry) {
+            if self.nodes.named_image(&container.image).await.ok()?.is_some_and(|named| !named.in_registry) {
                 return None;
             }
-            let pinned = parse(name).ok()?.pinned(Digest::parse(digest).ok()?);
-            let credentials = Credentials::from_header(auth).ok()?;
+            let (pinned, credentials) = in_registry(container)?;
             let found = tokio::time::timeout(REGISTRY_TIMEOUT, self.registries.find(&pinned, None, &credentials));
-            Some(found.await.ok()?.ok()?.config()?.volumes)
+            found.await.ok()?.ok()?.config()
         })
     }
+
+    fn architectures<'a>(&'a self, container: &'a ContainerSpec) -> BoxFuture<'a, Option<Vec<String>>> {
+        Box::pin(async move {
+            let digest = skep_proto::image::digest(container)?;
+            let named = self.nodes.named_image(&container.image).await.ok()?;
+            let platforms = match (self.local(digest.to_owned()).await, named) {
+                // A node stores only its own part of an index.
+                (Some((local, _)), _) if !local.descriptor.is_index() => local.platforms,
+                (_, Some(named)) if !named.in_registry => {
+                    swarm::distribution(Some(named).filter(|named| named.digest == digest)?).ok()?.platforms
+                }
+                _ => {
+                    let (pinned, credentials) = in_registry(container)?;
+                    let found = self.registries.distribution(&pinned, &credentials);
+                    tokio::time::timeout(REGISTRY_TIMEOUT, found).await.ok()?.ok()?.platforms
+                }
+            };
+            // Attestations have the architecture `unknown`, and an image without one runs everywhere.
+            let names = platforms.into_iter().map(|platform| platform.architecture).filter(|name| name != "unknown");
+            names.map(|name| Some(name).filter(|name| !name.is_empty())).collect()
+        })
+    }
+}
+
+/// What a registry needs to return the image of a container.
+fn in_registry(container: &ContainerSpec) -> Option<(Reference, Credentials)> {
+    let digest = Digest::parse(skep_proto::image::digest(container)?).ok()?;
+    Some((parse(&container.image).ok()?.pinned(digest), Credentials::from_header(&container.registry_auth).ok()?))
 }
 
 fn parse(name: &str) -> Result<Reference, ApiError> {

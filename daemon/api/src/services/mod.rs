@@ -77,13 +77,7 @@ pub(crate) async fn check_ports(
     spec: &v1::ServiceSpec,
     before: Option<&v1::ServiceSpec>,
 ) -> Result<Option<String>, ApiError> {
-    let ports = |spec: &v1::ServiceSpec| {
-        let mut ports = spec.endpoint().ports.clone();
-        // The leader refuses invalid labels.
-        drop(skep_proto::set_host_ips(&mut ports, &spec.annotations().labels));
-        ports
-    };
-    let held = before.map(ports).unwrap_or_default();
+    let held = before.map(published_ports).unwrap_or_default();
     let is_new = |port: &v1::PortConfig| {
         let same = |old: &v1::PortConfig| {
             let has_addresses = !old.is_bound() || old.host_ips == port.host_ips;
@@ -91,19 +85,51 @@ pub(crate) async fn check_ports(
         };
         port.mode() == v1::PublishMode::Ingress && port.published_port != 0 && !held.iter().any(same)
     };
-    let new: Vec<_> = ports(spec).into_iter().filter(is_new).collect();
+    let new: Vec<_> = published_ports(spec).into_iter().filter(is_new).collect();
     if new.is_empty() {
         return Ok(None);
     }
-    let survey = swarm.cluster.survey_ports(new).await;
-    if let Some((port, owner)) = survey.owner {
-        let owner = if swarm.caller.permit().is_some() { "a program of a node" } else { &owner };
+    let answers = swarm.cluster.survey_nodes(v1::FindPortOwnersRequest { ports: new, paths: Vec::new() }).await;
+    if let Some((v1::PortOwner { port, owner }, place)) =
+        answers.iter().find_map(|answer| Some((answer.facts.owner.as_ref()?, &answer.place)))
+    {
+        let owner = if swarm.caller.permit().is_some() {
+            "a program of a node".to_owned()
+        } else {
+            format!("{owner} on {place}")
+        };
         let text = format!("port '{port}' is already in use by {owner}");
         return Err(ApiError::bad_request(Hinted::new(text, "publish another port")));
     }
-    Ok(survey.missing_address.map(|address| {
+    let missing = || answers.iter().map(|answer| &answer.facts.missing_addresses);
+    Ok(missing().flatten().find(|address| missing().all(|of_node| of_node.contains(address))).map(|address| {
         format!("no node has the address {address} now, so its port answers nowhere; behind NAT, give the node's private address")
     }))
+}
+
+/// The ports of a spec, with the addresses that its labels give them.
+pub(crate) fn published_ports(spec: &v1::ServiceSpec) -> Vec<v1::PortConfig> {
+    let mut ports = spec.endpoint().ports.clone();
+    // The leader refuses invalid labels.
+    drop(skep_proto::set_host_ips(&mut ports, &spec.annotations().labels));
+    ports
+}
+
+/// Refuses a host name whose port neither a label nor the image names. Other defects of an image are accepted, as in
+/// Docker Swarm. `before`: the current spec, which is not checked again.
+async fn check_http_port(
+    resolver: &dyn ImageResolver,
+    spec: &v1::ServiceSpec,
+    before: Option<&v1::ServiceSpec>,
+) -> Result<(), ApiError> {
+    let inputs = |spec: &v1::ServiceSpec| (spec.task_http_port(), skep_proto::image::pinned(spec.task().container()));
+    if spec.task_http_port() == Some(0)
+        && before.map(inputs) != Some(inputs(spec))
+        && let Some(image) = resolver.config(spec.task().container()).await
+    {
+        skep_engine::check_http_port(&image).map_err(ApiError::bad_request)?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn create(
@@ -120,6 +146,7 @@ pub(crate) async fn create(
     let port_warning = check_ports(&swarm, &spec, None).await?;
     // In a header, because the `docker` command has its own warning about the image.
     let warning = service_image::resolve(&swarm, &*resolver, &mut spec, None, NameLookup::default(), &headers).await?;
+    check_http_port(&*resolver, &spec, None).await?;
     let annotations = spec.annotations.get_or_insert_default();
     if annotations.name.is_empty() {
         annotations.name = names::from_id(&id);
@@ -252,6 +279,7 @@ pub(crate) async fn update(
         // `resolveImage` is an extension.
         let lookup = NameLookup { again: params.flag("resolveImage"), ..NameLookup::default() };
         warning = service_image::resolve(&swarm, &*resolver, spec, before, lookup, &headers).await?;
+        check_http_port(&*resolver, spec, current.spec.as_ref()).await?;
     }
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
     let mut response = control.update_service(swarm.deciding_call(request, StatusCode::OK)).await?.into_inner();

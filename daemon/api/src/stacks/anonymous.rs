@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use skep_image::ImageConfig;
 use skep_proto::v1::{Mount, MountType, ServiceSpec};
 
 use crate::facilities::ImageResolver;
@@ -12,14 +13,15 @@ use crate::facilities::ImageResolver;
 const MAX_PATHS: usize = 5;
 const MAX_PATH_LENGTH: usize = 200;
 
-/// The note for a service, if it has anonymous volumes.
-pub(super) async fn note(resolver: &dyn ImageResolver, spec: &ServiceSpec) -> Option<String> {
+/// The note for a service, if it has anonymous volumes. `image`: the configuration of its image, if that was read.
+pub(super) async fn note(
+    resolver: &dyn ImageResolver,
+    spec: &ServiceSpec,
+    image: Option<ImageConfig>,
+) -> Option<String> {
     let container = spec.task().container();
-    let of_image = match skep_proto::image::digest(container) {
-        Some(digest) => resolver.volumes(&container.image, digest, &container.registry_auth).await,
-        None => None,
-    };
-    let paths = paths(&container.mounts, &of_image.unwrap_or_default());
+    let image = if image.is_some() { image } else { resolver.config(container).await };
+    let paths = paths(&container.mounts, &image.unwrap_or_default().volumes);
     let shown = |path: &PathBuf| skep_common::text::line(&path.to_string_lossy(), MAX_PATH_LENGTH);
     let (name, paths) = (&spec.annotations().name, paths.iter().take(MAX_PATHS).map(shown).collect::<Vec<_>>());
     (!paths.is_empty()).then(|| {

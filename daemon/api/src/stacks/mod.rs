@@ -2,6 +2,7 @@
 
 mod anonymous;
 mod convert;
+mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,7 +67,11 @@ pub(crate) async fn deploy(
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
     let DeployRequest { mut document, prune, confirmed, options } = body;
     let resolver = resolver.for_caller(swarm.caller.permit());
-    let existing = swarm.list_services().await?.into_iter().filter_map(|view| view.service?.spec);
+    let views = swarm.list_services().await?;
+    let running =
+        views.iter().filter(|view| view.running + view.completed > 0).filter_map(|view| view.service.as_ref());
+    let running: BTreeSet<String> = running.map(|service| service.name().to_owned()).collect();
+    let existing = views.into_iter().filter_map(|view| view.service?.spec);
     let existing: BTreeMap<String, v1::ServiceSpec> =
         existing.map(|spec| (spec.annotations().name.clone(), spec)).collect();
     let lookups = std::mem::take(&mut document.services).into_iter();
@@ -74,8 +79,13 @@ pub(crate) async fn deploy(
     let completed: Vec<_> = stream::iter(lookups).buffered(PARALLEL_LOOKUPS).try_collect().await?;
     let (services, warnings): (Vec<v1::StackService>, Vec<Vec<String>>) = completed.into_iter().unzip();
     let mut notes = [std::mem::take(&mut document.notes), warnings.concat()].concat();
-    let mut specs: Vec<v1::ServiceSpec> = services.iter().map(|service| service.spec().clone()).collect();
+    let specs: Vec<v1::ServiceSpec> = services.iter().map(|service| service.spec().clone()).collect();
+    let surveyor =
+        survey::Surveyor { swarm: &swarm, resolver: &*resolver, specs: &specs, existing: &existing, running: &running };
+    let lookups: Vec<_> = specs.iter().map(|spec| surveyor.survey(spec)).collect();
+    let (surveys, images): (Vec<_>, Vec<_>) = stream::iter(lookups).buffered(PARALLEL_LOOKUPS).unzip().await;
     let request = v1::DeployStackRequest {
+        surveys: specs.iter().map(|spec| spec.annotations().name.clone()).zip(surveys).collect(),
         prune,
         confirmed,
         keeps_failure: document.on_failure == skep_model::stack::OnFailure::Keep,
@@ -88,8 +98,8 @@ pub(crate) async fn deploy(
     // Only for services that change, so that an unchanged stack needs no further request to a registry.
     let changed = answer.changes.iter().filter(|change| change.kind == StackObjectKind::Service);
     let changed: BTreeSet<&String> = changed.map(|change| &change.name).collect();
-    specs.retain(|spec| changed.contains(&spec.annotations().name));
-    let lookups: Vec<_> = specs.iter().map(|spec| anonymous::note(&*resolver, spec)).collect();
+    let changed = specs.iter().zip(images).filter(|(spec, _)| changed.contains(&spec.annotations().name));
+    let lookups: Vec<_> = changed.map(|(spec, image)| anonymous::note(&*resolver, spec, image)).collect();
     notes.extend(stream::iter(lookups).buffered(PARALLEL_LOOKUPS).collect::<Vec<_>>().await.into_iter().flatten());
     Ok(SortedJson(DeployAnswer { notes, ..answer }))
 }

@@ -64,7 +64,7 @@ pub(super) fn bound(
     }
     let other_way = crate::volumes::way_out(group.ties.get(&task.slot).map_or("VOLUME", String::as_str));
     let advice = match reason {
-        Refusal::Constraint | Refusal::Platform => {
+        Refusal::Constraint | Refusal::Platform | Refusal::Permission(_) => {
             format!("; another volume or directory would be empty, so let the service run there, or {other_way}")
         }
         Refusal::NotReady if node_state(table.node(at)) != NodeState::Ready => {
@@ -176,6 +176,7 @@ impl Obstacles {
         let of_class = group.class.check(table.node(at)).err().map(|mismatch| match mismatch {
             Mismatch::Constraint => Refusal::Constraint,
             Mismatch::Platform => Refusal::Platform,
+            Mismatch::Permission(permission) => Refusal::Permission(permission),
         });
         Self { of_class, of_table: table.refusal(at, group, full) }
     }
@@ -227,6 +228,7 @@ fn cause(reason: Refusal) -> Cow<'static, str> {
         Refusal::Plugin => "missing plugin".into(),
         Refusal::Constraint => "scheduling constraints not satisfied".into(),
         Refusal::Platform => "unsupported platform".into(),
+        Refusal::Permission(permission) => format!("the setting allow-services lacks {}", permission.name()).into(),
         Refusal::HostPort => "host-mode port already in use".into(),
         Refusal::MaxReplicas => "max replicas per node limit exceeded".into(),
         Refusal::Network => "no free network address".into(),

@@ -150,7 +150,7 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
     let placement = former.as_ref().unwrap_or(current);
     Some(Group {
         service_id: task.service_id(),
-        class: Class::of(placement),
+        class: Class::of(placement).allowing(spec.container()),
         spread: placement.spread.clone(),
         reserved: reservation(&spec),
         generic: !spec.generic_resources.is_empty(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::OrdMap;
+use skep_common::labels::Permission;
 use skep_proto::PublishedPort;
 use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
 use skep_proto::time::UnixTime;
@@ -32,6 +33,7 @@ pub(super) enum Refusal {
     Plugin,
     Constraint,
     Platform,
+    Permission(Permission),
     HostPort,
     MaxReplicas,
     Network,

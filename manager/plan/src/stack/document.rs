@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use skep_common::labels::{UPDATE, UpdatePace};
 use skep_proto::id::VolumeId;
-use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{
     Config, DependencyCondition, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork,
     StackObjectKind as Kind, StackRevision, StackService, UpdateConfig, UpdateOrder,
@@ -15,7 +14,6 @@ use super::apply::{invalid, runs_once};
 use super::content::{self, FileVersion};
 use super::error::Error;
 use crate::allocate::is_mesh;
-use crate::constraint::Class;
 use crate::{defaults, validate};
 
 /// The most objects of a stack. Its record lists them, and is a part of each command of a deployment.
@@ -165,28 +163,4 @@ fn in_order(mut rest: Vec<StackService>) -> Result<Vec<StackService>, Error> {
         sorted.push(service);
     }
     Ok(sorted)
-}
-
-/// Refuses a service whose new constraints exclude all nodes: its tasks would stop, and no others could start.
-pub(super) fn check_place(state: &State, spec: &ServiceSpec) -> Result<(), Error> {
-    let (name, class) = (&spec.annotations().name, Class::of(spec.task().placement()));
-    let old = content::service(state, name);
-    let has_tasks = match spec.mode {
-        Some(Mode::Replicated(replicated)) => replicated.replicas > 0,
-        Some(Mode::ReplicatedJob(job)) => job.total_completions > 0,
-        // Without tasks, it may be meant for nodes that join later.
-        Some(Mode::Global(_)) => {
-            old.as_ref().is_some_and(|old| state.tasks_of_service(old.id()).any(|task| task.is_ready()))
-        }
-        Some(Mode::GlobalJob(_)) | None => false,
-    };
-    let is_new = old.is_none_or(|old| Class::of(old.spec().task().placement()) != class);
-    if !has_tasks || !is_new || state.nodes().any(|node| class.check(node).is_ok()) {
-        return Ok(());
-    }
-    let constraints = spec.task().placement().constraints.join(", ");
-    Err(Error::refused(
-        format!("service {name}: no node satisfies its placement: {constraints}"),
-        "correct the constraints, or give a node the labels first: skep node update --label-add",
-    ))
 }

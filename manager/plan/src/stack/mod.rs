@@ -35,6 +35,7 @@ mod content;
 mod deploy;
 mod document;
 mod error;
+mod feasibility;
 mod history;
 mod jobs;
 mod preview;

@@ -14,7 +14,7 @@ use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::error::Error;
 use super::preview::{self, Preview};
 use super::verdict::{self, Verdict, Watch};
-use super::{content, document, history, takeover};
+use super::{content, document, feasibility, history, takeover};
 use crate::access::{Permit, Right, quotas};
 
 /// Maximum length of the name of a stack, which is a part of the names of its services.
@@ -71,7 +71,8 @@ pub fn prepare(
             let restores = target(state, &stack, request.restores)?;
             let mut preview = history::roll_back(state, &mut stack, StackDeployment { restores, ..deployment }, ids)?;
             let whole = stack.newest().map(|started| content::of(state, started)).unwrap_or_default();
-            let risks_data = check_places(state, &content::without(whole, &stack.work().skipped), &mut preview)?;
+            let risks_data =
+                check_places(state, request, &content::without(whole, &stack.work().skipped), &mut preview)?;
             let asks = risks_data && !request.confirmed;
             (Vec::new(), answer(preview, if asks { DeployDecision::Unconfirmed } else { DeployDecision::Started }))
         }
@@ -156,7 +157,7 @@ fn deploy(
     };
     let mut preview = preview::run(&with_versions, goal, now, ids)?;
     quotas::check(state, &preview.after, &stack.id, goal.rights.is_some(), quotas::Occasion::Deployment)?;
-    let risks_data = check_places(state, &given, &mut preview)?;
+    let risks_data = check_places(state, request, &given, &mut preview)?;
     others.retain(|object| !preview.removals.contains(object));
     if !request.prune {
         check_leftover_writers(state, &stack.id, &given, &others)?;
@@ -202,10 +203,15 @@ fn deploy(
 }
 
 /// Refuses services that no node can run, and adds where volumes take the others. Returns whether data is at risk.
-fn check_places(state: &State, given: &StackRevision, preview: &mut Preview) -> Result<bool, Error> {
+fn check_places(
+    state: &State,
+    request: &DeployStackRequest,
+    given: &StackRevision,
+    preview: &mut Preview,
+) -> Result<bool, Error> {
     let services: Vec<_> = given.services.iter().filter_map(|it| content::service(&preview.after, it.name())).collect();
     let specs: Vec<&ServiceSpec> = services.iter().map(|service| service.spec()).collect();
-    specs.iter().try_for_each(|spec| document::check_place(state, spec))?;
+    feasibility::check(state, &specs, preview, &request.surveys)?;
     let findings = crate::volumes::check(state, &specs);
     // A service that already waits for its volume does not prevent changes of the others.
     if let Some(refusal) = findings.refusals.iter().find(|refusal| preview.changes_service(&refusal.service)) {

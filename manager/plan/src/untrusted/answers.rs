@@ -7,8 +7,8 @@ use std::time::Duration;
 use skep_common::text;
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, TaskId};
 use skep_proto::v1::{
-    AnnounceLeaderResponse, CurrentManagerResponse, FindPortOwnersResponse, GetRootCaResponse, LogBatch, LogFailure,
-    LogLine, PortConfig, PortOwner, PublishLogsRequest,
+    AnnounceLeaderResponse, CurrentManagerResponse, FindPortOwnersRequest, FindPortOwnersResponse, GetRootCaResponse,
+    LogBatch, LogFailure, LogLine, PortConfig, PortOwner, PublishLogsRequest,
 };
 use skep_state::State;
 
@@ -101,23 +101,31 @@ pub fn log_batch(
     Ok(Checked(LogBatch { lines, failures: failures.collect(), covered_task_ids: Vec::new() }))
 }
 
-/// What a node says about ports that a service wants to publish.
+/// What a node says about the ports and paths that a service needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortFacts {
     /// The first owner of one of the ports.
     pub owner: Option<PortOwner>,
     /// The addresses of the ports that the node does not have.
     pub missing_addresses: BTreeSet<IpAddr>,
+    /// The paths that the node does not have.
+    pub missing_paths: BTreeSet<String>,
 }
 
-/// Validates the answer to `FindPortOwners`. Ignores what is not about the `asked` ports.
-pub fn port_facts(answer: FindPortOwnersResponse, asked: &[PortConfig]) -> Checked<PortFacts> {
-    let FindPortOwnersResponse { owners, missing_addresses } = answer;
+/// Validates the answer to `FindPortOwners`. Ignores what is not about the ports and paths of the request.
+pub fn port_facts(answer: FindPortOwnersResponse, request: &FindPortOwnersRequest) -> Checked<PortFacts> {
+    let FindPortOwnersResponse { owners, missing_addresses, missing_paths } = answer;
+    let (asked, mut missing_paths) = (&request.ports, BTreeSet::from_iter(missing_paths));
+    let missing_paths = request.paths.iter().filter_map(|path| missing_paths.take(path)).collect();
     let owner = owners.into_iter().find_map(|PortOwner { port, owner }| {
         let is_asked = asked.iter().any(|asked| asked.published_port == port);
         is_asked.then(|| PortOwner { port, owner: text::line(&owner, MAX_NAME_CHARS) })
     });
     let missing: BTreeSet<IpAddr> = missing_addresses.iter().filter_map(|address| address.parse().ok()).collect();
     let addresses = asked.iter().flat_map(PortConfig::addresses).flatten();
-    Checked(PortFacts { owner, missing_addresses: addresses.filter(|address| missing.contains(address)).collect() })
+    Checked(PortFacts {
+        owner,
+        missing_addresses: addresses.filter(|address| missing.contains(address)).collect(),
+        missing_paths,
+    })
 }

@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use prost::Message;
+use skep_common::labels::Permission;
 use skep_common::reach::MAX_NODE_ADDRESSES;
 use skep_common::text;
-use skep_proto::v1::{Node, NodeDescription, NodeState, Platform, Resources, Role, SessionRequest};
+use skep_proto::v1::{Node, NodeDescription, NodeState, Platform, Resources, Role, ServicePermissions, SessionRequest};
 
 use super::checked::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Reporter, Untrusted, at_most, optional_id};
 
@@ -83,6 +84,7 @@ impl Untrusted for SessionRequest {
             wire_version,
             path_mtu,
             certificate_issuer,
+            allowed,
         } = description.ok_or(Error::Invalid("description: it is missing"))?;
         let node = source.state.node(source.node_id).ok_or(Error::Invalid("node id"))?;
         let claimant = Claimant { node: &node, source };
@@ -132,6 +134,10 @@ impl Untrusted for SessionRequest {
             path_mtu: if path_mtu == 0 { 0 } else { path_mtu.clamp(*PATH_MTUS.start(), *PATH_MTUS.end()) },
             // These bytes are only compared, and shown in Base64.
             certificate_issuer,
+            allowed: allowed.filter(|_| source.state.has_successors()).map(|ServicePermissions { names }| {
+                let known = Permission::ALL.iter().map(|(name, _)| (*name).to_owned());
+                ServicePermissions { names: known.filter(|name| names.contains(name)).collect() }
+            }),
         };
         let (message, instance_id) = (notes.join("; "), optional_id(instance_id)?);
         Ok(Checked(Registration { description, message, instance_id, follows_redirect }))

@@ -1,12 +1,12 @@
 //! Says what new specifications mean for the place of their data, before they are stored.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use skep_common::Hinted;
 use skep_common::labels::{BACKUP_CONTAINER, BackupPlan};
-use skep_proto::id::{ServiceId, VolumeId};
+use skep_proto::id::{OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind};
 use skep_state::State;
@@ -90,6 +90,17 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
         findings.refusals.extend(refusal.map(|Hinted { message, hint }| finding(format!("{message}; {hint}"))));
     }
     findings
+}
+
+/// The nodes to which their data ties services with one task, by the names of these services.
+pub(crate) fn data_nodes(state: &State, specs: &[&ServiceSpec]) -> BTreeMap<String, OwnedNodeId> {
+    let mounters = Mounters::with(state, specs);
+    let consumers = specs.iter().map(|spec| mounters.consumer(spec)).filter(|consumer| consumer.is_single());
+    let tie = |consumer: Consumer<'_>| match Site::of(state, &mounters, consumer, consumer.container(), 1) {
+        Site::Node(node, _) => Some((consumer.name().to_owned(), node)),
+        _ => None,
+    };
+    consumers.filter_map(tie).collect()
 }
 
 fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<String> {

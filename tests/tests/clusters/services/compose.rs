@@ -96,7 +96,17 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
     let missing = directory.path().join("missing");
     let broken = format!("services: {{ late: {{ image: shell, volumes: ['{}:/a:ro'] }} }}", missing.display());
     write("compose.override.yaml", &broken, 0o644)?;
-    deploy(false, &["bind source path does not exist on this node"])?;
+    deploy(false, &["service shop_late: no node can run its tasks: on n1, n2, bind source path"])?;
     ensure!(!missing.exists(), "the source was created");
+    for (service, refusal) in [
+        ("image: shell, privileged: true", "the setting allow-services lacks privileged"),
+        (
+            r#"build: { dockerfile_inline: "FROM shell\nEXPOSE 80 81" }, deploy: { labels: { skep.http: late.test } }"#,
+            "the image exposes several TCP ports: 80, 81",
+        ),
+    ] {
+        write("compose.override.yaml", &format!("services: {{ late: {{ {service} }} }}"), 0o644)?;
+        deploy(false, &[refusal])?;
+    }
     cluster.down()
 }

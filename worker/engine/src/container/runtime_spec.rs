@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use skep_image::Image;
-use skep_proto::NamespaceMode;
 use skep_proto::v1::{self, LocalContainer, LocalNetworkMode, MountType};
+use skep_proto::{NamespaceMode, PathUse, RequiredPath};
 use skep_runtime::{Namespace, Namespaces, State};
 use tokio::task::spawn_blocking;
 
@@ -182,12 +182,18 @@ fn prepare_source(container_id: &str, source: &std::path::Path, create: bool) ->
         return Ok(());
     }
     if !create {
-        return Err(Error::Invalid(format!(
-            "bind source path does not exist on this node: {shown}; create it here, or run the container on a node that has it"
-        )));
+        return Err(missing_path(&RequiredPath { used_as: PathUse::BindSource, path: shown.to_string() }));
     }
     std::fs::create_dir_all(source)
         .map_err(|error| Error::failed(&format!("mount source {shown} can't be created"), &error))?;
     tracing::warn!(container.id = container_id, path = %shown, "the source of a bind mount was missing; created an empty directory");
     Ok(())
+}
+
+/// The error for a container that needs a path which this node lacks.
+pub(crate) fn missing_path(RequiredPath { used_as, path }: &RequiredPath) -> Error {
+    let advice = if *used_as == PathUse::BindSource { "create it here, or " } else { "" };
+    Error::Invalid(format!(
+        "{used_as} does not exist on this node: {path}; {advice}run the container on a node that has it"
+    ))
 }

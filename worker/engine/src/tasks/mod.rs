@@ -1,6 +1,7 @@
 //! The containers of tasks. They have the same supervisor as users' containers (see [`crate::container::supervisor`]).
 //! This module starts one for each assigned task, and connects it to the managers.
 
+pub(crate) mod admission;
 mod changes;
 mod disk;
 mod http_probe;

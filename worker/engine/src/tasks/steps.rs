@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_common::labels::HTTP_PORT;
 use skep_common::{Hinted, error_chain};
 use skep_image::reference::by_source;
 use skep_image::{Image, ImageConfig};
@@ -15,13 +14,13 @@ use skep_net_plan::NodePort;
 use skep_netdrv::{Namespace, NamespaceError};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::timestamp_ns;
-use skep_proto::v1::{ContainerSpec, LocalContainer, MountType, PortConfig, Protocol, PublishMode};
+use skep_proto::v1::{ContainerSpec, LocalContainer, Mount, MountType};
 use skep_runtime::State;
 
-use super::{AssignedTask, TaskContainer, http_probe};
+use super::{AssignedTask, TaskContainer, admission, http_probe};
 use crate::container::Containers;
 use crate::container::health::HEALTH_LABEL;
-use crate::container::runtime_spec::HOST_NETWORK;
+use crate::container::runtime_spec::{HOST_NETWORK, missing_path};
 use crate::container::spec;
 use crate::container::state::ContainerEntry;
 use crate::container::supervisor::steps::{NodeSteps, StepFuture, Steps as _};
@@ -36,12 +35,9 @@ use crate::volumes::{self, VOLUMES_LABEL};
 /// the container may leave it without an answer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// So many other tasks are asked, because one of them may be broken. An answer that takes longer is none to compare with.
+/// So many other tasks are asked, because one of them may be broken. A later answer is none to compare with.
 const MAX_SIBLINGS: usize = 2;
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The most volumes that the image of a task declares. Each becomes a mount, a directory and a record.
-const MAX_IMAGE_VOLUMES: usize = 64;
 
 /// Label of the runtime's record that lists the task's exclusive resources, one per line.
 const EXCLUSIVE_LABEL: &str = "io.skep.exclusive";
@@ -63,7 +59,7 @@ pub(crate) enum RequiredPorts {
 pub(crate) trait TaskSteps: Send + Sync + 'static {
     /// Reads the current state of a task's container and sandbox.
     fn find(&self, entry: &Arc<ContainerEntry>, task: &AssignedTask) -> impl StepFuture<Facts>;
-    /// Fetches the images of a task if this node lacks them.
+    /// Fetches the images of a task if this node lacks them, and checks what does not depend on its predecessor.
     fn ensure_image(&self, entry: &ContainerEntry, task: &AssignedTask) -> impl StepFuture<()>;
     /// Probes once whether the process accepts connections on the required ports.
     fn is_ready(
@@ -162,15 +158,9 @@ impl TaskSteps for NodeSteps {
                 .await?;
         }
         let image = self.0.fetch_image(task, &spec).await?;
-        if image.config.volumes.len() > MAX_IMAGE_VOLUMES {
-            let why = format!("image {} declares more than {MAX_IMAGE_VOLUMES} volumes", spec.image);
-            return Err(Error::Invalid(Hinted::new(why, "build it with fewer").into()));
-        }
-        let http_address = || task.container.http_address(&self.0.task_record(&task.container, &image.config));
-        if task.container.routed_at.is_some() && http_address().is_none() {
-            let why = "the port for its host name is not known, because the image does not expose exactly one TCP port";
-            return Err(Error::Invalid(Hinted::new(why, format!("give the service the label {HTTP_PORT}")).into()));
-        }
+        let needs_port = task.container.routed_at.is_some_and(|address| address.port() == 0);
+        admission::check_image(&spec, &image.config, needs_port).map_err(|why| Error::Invalid(why.into()))?;
+        self.0.check_paths(spec).await?;
         // The id is kept, because the name may refer to another image when the container is created or renewed.
         entry.set_record(LocalContainer { image_id: image.id, ..task.container.container.clone() });
         Ok(())
@@ -291,6 +281,22 @@ impl Containers {
         })
     }
 
+    /// Refuses a task that needs a path which this node lacks.
+    async fn check_paths(&self, mut spec: ContainerSpec) -> Result<()> {
+        self.protect_directories(spec.mounts.iter_mut());
+        let required = spec.required_paths();
+        let missing = admission::missing_paths(required.iter().map(|it| it.path.clone()).collect()).await;
+        required.iter().find(|it| missing.contains(&it.path)).map_or(Ok(()), |path| Err(missing_path(path)))
+    }
+
+    /// Keeps the node from creating directories that earlier tasks have used. An empty one would hide that their data
+    /// is gone, for example with a disk that is not mounted.
+    fn protect_directories<'a>(&self, mounts: impl Iterator<Item = &'a mut Mount>) {
+        for mount in mounts {
+            mount.create_source &= !self.0.volumes.claim(&mount.source).has_data;
+        }
+    }
+
     /// Checks the host-mode ports of a task, and allocates the addresses that this node chooses. The managers have
     /// allocated all other addresses.
     pub(crate) async fn allocate_for_task(&self, task: &TaskContainer, has_sandbox: bool) -> Result<()> {
@@ -326,7 +332,7 @@ impl Containers {
     /// The container of a task with the volumes and ports of its image, and with the changes that users have made.
     fn task_record(&self, task: &TaskContainer, image: &ImageConfig) -> LocalContainer {
         let mut record = task.container.clone();
-        record.exposed_ports = image.exposed_ports.iter().filter_map(|port| exposed(port)).collect();
+        record.exposed_ports = admission::exposed_ports(image).collect();
         let spec = record.spec.get_or_insert_default();
         spec.mounts = volumes::all_mounts(&record.id, spec, &image.volumes);
         self.0.task_changes.apply(&mut record);
@@ -356,11 +362,7 @@ impl Containers {
                 at.address = given.address;
             }
         }
-        // An empty directory would hide that the data of earlier tasks is gone, for example with a disk that is not
-        // mounted.
-        for mount in container.spec.iter_mut().flat_map(|spec| &mut spec.mounts) {
-            mount.create_source &= !self.0.volumes.claim(&mount.source).has_data;
-        }
+        self.protect_directories(container.spec.iter_mut().flat_map(|spec| &mut spec.mounts));
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         let service = container.name.split('.').next().unwrap_or_default();
         volumes::mark_for_task(&container.id, service, task.container.limited_stack(), &mut mounts);
@@ -391,12 +393,4 @@ impl Containers {
             self.containers().insert(entry.record().id.clone(), Arc::clone(entry));
         }
     }
-}
-
-/// A port that an image exposes, such as `80/tcp`.
-fn exposed(port: &str) -> Option<PortConfig> {
-    let (number, protocol) = port.split_once('/')?;
-    let protocol = Protocol::from_str_name(&format!("PROTOCOL_{}", protocol.to_uppercase()))?;
-    let (protocol, mode) = (protocol.into(), PublishMode::Host.into());
-    Some(PortConfig { protocol, target_port: number.parse().ok()?, mode, ..PortConfig::default() })
 }

@@ -143,7 +143,7 @@ impl Cluster for Membership {
         unsupported()
     }
 
-    fn survey_ports(&self, _: Vec<v1::PortConfig>) -> BoxFuture<'_, skep_api::facilities::PortSurvey> {
+    fn survey_nodes(&self, _: v1::FindPortOwnersRequest) -> BoxFuture<'_, Vec<skep_api::facilities::NodeSurvey>> {
         Box::pin(async { Default::default() })
     }
 

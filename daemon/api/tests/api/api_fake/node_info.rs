@@ -1,7 +1,5 @@
 //! Node information, logs of tasks, and names of images.
 
-use std::collections::BTreeSet;
-
 use futures::future::BoxFuture;
 use skep_api::ApiError;
 use skep_api::facilities::*;
@@ -76,7 +74,11 @@ impl ImageResolver for Fake {
         Box::pin(async { Ok(None) })
     }
 
-    fn volumes<'a>(&'a self, _: &'a str, _: &'a str, _: &'a str) -> BoxFuture<'a, Option<BTreeSet<String>>> {
+    fn architectures<'a>(&'a self, _: &'a v1::ContainerSpec) -> BoxFuture<'a, Option<Vec<String>>> {
+        Box::pin(async { None })
+    }
+
+    fn config<'a>(&'a self, _: &'a v1::ContainerSpec) -> BoxFuture<'a, Option<skep_image::ImageConfig>> {
         Box::pin(async { None })
     }
 }

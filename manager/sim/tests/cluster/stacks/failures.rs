@@ -49,12 +49,15 @@ fn each_kind_of_failure_ends_with_its_cause_and_the_last_good_revision() {
         (vec![with(job("new", BROKEN), once), waits(Completed)], "service new has failed: task new.1"),
         (vec![job("new", "endless"), waits(Completed)], "service new has made no progress for 21600 s"),
         (vec![job("new", "1"), waits(Healthy)], "service web depends on new: service new is not healthy"),
-        (vec![reserving(service("web", "2"), 1, 9)], "service web has no node for any task: web.1"),
+        (vec![reserving(service("web", "2"), 1, 5)], "service web has no node for any task: web.1"),
     ];
     for (services, cause) in table {
         let mut shop = Shop::new();
         shop.w.image_faults.insert("late".to_owned(), ImageFault::Late);
         shop.w.image_faults.insert("unhealthy".to_owned(), ImageFault::Unhealthy);
+        if cause.contains("no node") {
+            shop.w.start("large", reserving(service("large", "1"), 3, 5).spec.unwrap());
+        }
         shop.deploy(with_objects(document([service("web", "1")]), "own", "old"));
         let revision = shop.send(&request(with_objects(document(services), "own", "new"))).unwrap().revision;
         if cause.contains("no progress") {

@@ -2,6 +2,7 @@
 
 mod exact;
 mod failures;
+mod feasibility;
 mod quotas;
 mod revisions;
 mod rights;

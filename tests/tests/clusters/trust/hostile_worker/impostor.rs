@@ -248,6 +248,7 @@ impl Ports for Services {
         Ok(Response::new(v1::FindPortOwnersResponse {
             owners: vec![v1::PortOwner { port: 9, owner: ESCAPES.repeat(999) }],
             missing_addresses: vec![ESCAPES.into(); 999],
+            missing_paths: vec![ESCAPES.into(); 99],
         }))
     }
 }

@@ -327,6 +327,7 @@ fn the_terminal_gets_no_control_characters(scene: &Scene) -> Result<()> {
             gateway_subnet: text(),
             networks: vec![text()],
             wire_version: u32::MAX,
+            allowed: Some(v1::ServicePermissions { names: vec![text()] }),
             certificate_issuer: Some(v1::CertificateIssuer { subject: text().into(), public_key: text().into() }),
             ..scene.honest()?
         },

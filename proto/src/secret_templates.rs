@@ -1,21 +1,37 @@
 //! The values of `{{secret "x"}}`, `{{config "x"}}` and `{{env "X"}}` in templates of secrets and configs. Pure.
 
-use skep_proto::v1::ContainerSpec;
-
-use crate::assignments::Assignments;
+use crate::id::{ConfigId, SecretId};
+use crate::v1::ContainerSpec;
 
 /// Why a function call has no value.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
+    /// The service does not have the secret or config.
     #[error("the service has no {call} {argument:?}")]
-    Missing { call: String, argument: String },
+    Missing {
+        /// `secret` or `config`.
+        call: String,
+        /// The name of the file.
+        argument: String,
+    },
+    /// Its content can't be inserted.
     #[error("{call} {argument:?} is not UTF-8 text")]
-    Binary { call: String, argument: String },
+    Binary {
+        /// `secret` or `config`.
+        call: String,
+        /// The name of the file.
+        argument: String,
+    },
 }
 
-/// The value of a function call. Secrets and configs are identified by their file names in the container.
-pub(crate) fn value(
-    assignments: &Assignments,
+/// The value of a function call. Secrets and configs are identified by their file names in the container. `secret` and
+/// `config` return their content.
+///
+/// # Errors
+/// The file is missing, or is no text.
+pub fn value(
+    secret: impl Fn(&SecretId) -> Option<Vec<u8>>,
+    config: impl Fn(&ConfigId) -> Option<Vec<u8>>,
     spec: &ContainerSpec,
     call: &str,
     argument: &str,
@@ -29,13 +45,11 @@ pub(crate) fn value(
         }
         "secret" => {
             let found = spec.secrets.iter().find(|s| named(s.file.as_ref().map(|f| f.name.as_str()), &s.secret_name));
-            let secret = assignments.secret(found.ok_or_else(missing)?.secret_id());
-            secret.and_then(|secret| secret.spec.as_ref()).map(|spec| spec.data.to_vec())
+            secret(found.ok_or_else(missing)?.secret_id())
         }
         _ => {
             let found = spec.configs.iter().find(|c| named(c.file.as_ref().map(|f| f.name.as_str()), &c.config_name));
-            let config = assignments.config(found.ok_or_else(missing)?.config_id());
-            config.and_then(|config| config.spec.as_ref()).map(|spec| spec.data.to_vec())
+            config(found.ok_or_else(missing)?.config_id())
         }
     };
     String::from_utf8(bytes.ok_or_else(missing)?)

@@ -1,0 +1,107 @@
+//! What a node checks before a task may start, while its predecessor still runs. Managers make the same checks before
+//! they accept a deployment.
+
+use std::path::Path;
+
+use skep_common::labels::HTTP_PORT;
+use skep_common::{Hinted, text};
+use skep_image::ImageConfig;
+use skep_proto::v1::{ContainerSpec, PortConfig, Protocol, PublishMode};
+
+use crate::container::spec;
+
+/// The most volumes that the image of a task declares. Each becomes a mount, a directory and a record.
+const MAX_IMAGE_VOLUMES: usize = 64;
+/// The most ports that a message names.
+const MAX_NAMED_PORTS: usize = 10;
+/// The most characters of a message about values of an image.
+const MAX_MESSAGE: usize = 400;
+
+/// Checks that a task can run with an image. `needs_port`: the service has a host name, and no label with its port.
+///
+/// # Errors
+/// The first reason why each node would reject the task.
+pub fn check_image(container: &ContainerSpec, image: &ImageConfig, needs_port: bool) -> Result<(), Hinted> {
+    let name = &container.image;
+    if image.volumes.len() > MAX_IMAGE_VOLUMES {
+        let why = format!("image {name} declares more than {MAX_IMAGE_VOLUMES} volumes");
+        return Err(Hinted::new(why, "build it with fewer"));
+    }
+    let process = spec::process(container, image).map_err(|error| {
+        Hinted::new(format!("{error}: image {name} has neither ENTRYPOINT nor CMD"), "give the service a command")
+    })?;
+    let minimal = skep_runtime::ContainerSpec::new("task", vec!["/".into()], Vec::new());
+    skep_runtime::ContainerSpec { process, ..minimal }.validate().map_err(|error| {
+        let why = text::line(&format!("image {name}: {error}"), MAX_MESSAGE);
+        Hinted::new(why, "correct the image, or give the service a value of its own")
+    })?;
+    if needs_port { check_http_port(image) } else { Ok(()) }
+}
+
+/// Checks that an image names the port for a host name.
+///
+/// # Errors
+/// It does not expose exactly one TCP port.
+pub fn check_http_port(image: &ImageConfig) -> Result<(), Hinted> {
+    let tcp = exposed_ports(image).filter(|port| port.protocol() == Protocol::Tcp);
+    let ports: Vec<String> = tcp.take(MAX_NAMED_PORTS).map(|port| port.target_port.to_string()).collect();
+    let exposed = match ports.len() {
+        0 => "no TCP port".to_owned(),
+        1 => return Ok(()),
+        _ => format!("several TCP ports: {}", ports.join(", ")),
+    };
+    Err(Hinted::new(
+        format!("the port for its host name is not known, because the image exposes {exposed}"),
+        format!("give the service the label {HTTP_PORT}"),
+    ))
+}
+
+/// Those of the paths that do not exist on this node.
+pub async fn missing_paths(mut paths: Vec<String>) -> Vec<String> {
+    if paths.is_empty() {
+        return paths;
+    }
+    let look = move || {
+        paths.retain(|path| !Path::new(path).exists());
+        paths
+    };
+    tokio::task::spawn_blocking(look).await.unwrap_or_default()
+}
+
+/// The ports that an image exposes, such as `80/tcp`.
+pub(super) fn exposed_ports(image: &ImageConfig) -> impl Iterator<Item = PortConfig> {
+    image.exposed_ports.iter().filter_map(|port| {
+        let (number, protocol) = port.split_once('/')?;
+        let protocol = Protocol::from_str_name(&format!("PROTOCOL_{}", protocol.to_uppercase()))?;
+        let (protocol, mode) = (protocol.into(), PublishMode::Host.into());
+        Some(PortConfig { protocol, target_port: number.parse::<u16>().ok()?.into(), mode, ..PortConfig::default() })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_that_no_task_can_run_with_are_refused() {
+        type Change = fn(&mut ImageConfig);
+        let table: [(Change, bool, &str); 7] = [
+            (|it| it.exposed_ports = ["80/tcp".into(), "53/udp".into()].into(), true, ""),
+            (|it| it.exposed_ports = ["80/tcp".into(), "443/tcp".into()].into(), true, "TCP ports: 443, 80"),
+            (|_| {}, true, "exposes no TCP port"),
+            (|_| {}, false, ""),
+            (|it| it.cmd = None, false, "No command specified"),
+            (|it| it.volumes = (0..65).map(|n| format!("/{n}")).collect(), false, "more than 64 volumes"),
+            (|it| it.stop_signal = Some("SIGNOPE".into()), false, "stop signal"),
+        ];
+        for (change, needs_port, expected) in table {
+            let mut image = ImageConfig { cmd: Some(vec!["serve".into()]), ..ImageConfig::default() };
+            change(&mut image);
+            let refusal = check_image(&ContainerSpec::default(), &image, needs_port).err().map(String::from);
+            assert!(
+                refusal.as_ref().map_or(expected.is_empty(), |it| !expected.is_empty() && it.contains(expected)),
+                "{expected}: {refusal:?}"
+            );
+        }
+    }
+}
