@@ -12,7 +12,7 @@ use skep_state::State;
 
 use super::group::Group;
 use super::{Candidates, explain};
-use crate::constraint::spread_value;
+use crate::constraint::{Mismatch, spread_value};
 use crate::round::draft::Draft;
 use crate::volumes::{self, FirstPlacement, Mounters, Site, SiteInput};
 
@@ -137,6 +137,8 @@ impl Candidates {
             }
         }
         let suitable = first.nodes.iter().filter_map(|id| table.index_of(id));
+        let suitable =
+            suitable.filter(|at| !matches!(group.class.check(table.node(*at)), Err(Mismatch::Permission(_))));
         let best = suitable.filter(|at| table.refusal(*at, group, full).is_none()).min_by_key(|at| {
             let is_preferred = first.preferred.as_deref() == Some(table.node(*at).id());
             let has_room = table.refusal(*at, &all, full).is_none();

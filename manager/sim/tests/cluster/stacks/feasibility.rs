@@ -103,7 +103,8 @@ fn tasks_go_to_the_node_that_allows_their_permissions() {
     for (node, names) in NODES.into_iter().zip([&[][..], &["privileged"], &["devices"]]) {
         allow(&mut shop, node, names);
     }
-    shop.deploy(document([with(with(service("web", "1"), privileged), |spec| scale(spec, 3))]));
+    let db = with(with(service("db", "1"), privileged), |spec| container(spec).mounts.push(volume("data")));
+    shop.deploy(document([db, with(with(service("web", "1"), privileged), |spec| scale(spec, 3))]));
     let nodes: Vec<String> = shop.w.ready(&shop.id("web")).into_iter().map(|task| task.node_id).collect();
     assert_eq!(nodes, ["node1"; 3]);
 }
