@@ -19,6 +19,7 @@ mod needs;
 pub mod network;
 mod placeholder;
 mod port;
+mod revision;
 pub mod secret_templates;
 mod stack;
 pub mod task_state;

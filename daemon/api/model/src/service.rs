@@ -157,8 +157,14 @@ pub struct TaskProgress {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Revision {
-    /// The number of the revision, starting at 1.
+    /// The number of the revision among those of the service, starting at 1. Requests use this number.
     pub revision: u64,
+    /// What users see. For a service of a stack, `7` is the spec from revision 7 of the stack, `7.1` the first change
+    /// after that, and `0.1` the first spec before any deployment. For other services it is the number.
+    pub name: String,
+    /// The revision of the stack whose deployment has made this spec. Absent: another request has made it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stack_revision: Option<u64>,
     /// When the service got this spec.
     pub at: String,
     /// Who made the change. Empty: not known.

@@ -114,6 +114,9 @@ pub struct DeployRequest {
     pub document: Document,
     /// Removes the objects of the stack that the document does not have.
     pub prune: bool,
+    /// The id of the Git commit of the document's files, with `-dirty` if they differ from it. Empty: not known.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub commit: String,
     /// Without this, a request that would remove something only returns its plan.
     pub confirmed: bool,
     /// The settings that a rollback has too.
@@ -141,7 +144,7 @@ pub struct DeployOptions {
     /// The request is refused unless this is the newest revision; 0: the stack has none. Absent: the request replaces a
     /// deployment in progress.
     pub expected_revision: Option<u64>,
-    /// A line for the history, such as the id of a commit.
+    /// A line for the history.
     pub note: String,
     /// How long a service may make no progress, in nanoseconds. 0: 15 minutes, and 6 hours for a job that runs.
     pub timeout: i64,
@@ -155,6 +158,8 @@ pub struct DeployAnswer {
     pub decision: DeployDecision,
     /// The newest revision of the stack after the request. 0: it has none.
     pub revision: u64,
+    /// For a rollback: the revision to which it returns.
+    pub restores: Option<RevisionDetails>,
     /// The objects that change, in the order in which they do.
     pub changes: Vec<StackChange>,
     /// The number of objects that stay as they are.
@@ -272,8 +277,12 @@ pub struct RevisionDetails {
     pub revision: u64,
     /// Who has requested it. Empty: not known.
     pub author: String,
-    /// The note of the request.
+    /// The note of the deployment. A rollback has that of the revision whose content it has.
     pub note: String,
+    /// The Git commit of its files, with `-dirty` if they differed from it. A rollback keeps it too. Empty: not known.
+    pub commit: String,
+    /// For a rollback: the note of its own request.
+    pub rollback_note: String,
     /// When it was stored.
     pub started_at: String,
     /// When its deployment ended.
@@ -305,6 +314,14 @@ pub struct RevisionDetails {
     pub changes: Vec<StackChange>,
     /// The number of further changed objects.
     pub more_changes: u64,
+}
+
+impl RevisionDetails {
+    /// The commit with the first 12 digits of its id.
+    pub fn short_commit(&self) -> String {
+        let (id, mark) = self.commit.split_at(self.commit.find('-').unwrap_or(self.commit.len()));
+        format!("{id:.12}{mark}")
+    }
 }
 
 /// How a deployment has ended.

@@ -264,17 +264,12 @@ fn with_defaults(spec: &v1::ServiceSpec) -> v1::ServiceSpec {
 
 /// The present and the earlier specifications of a service, the newest first.
 pub fn history_out(service: &v1::Service) -> Vec<Revision> {
-    let present = v1::ServiceRevision {
-        revision: service.revision,
-        spec: service.spec.clone(),
-        at_ns: service.revision_ns.max(service.spec_ns),
-        result: service.update_status.clone(),
-        changed_by: service.changed_by.clone(),
-        was_down: false,
-    };
+    let present = service.present_revision();
     let revisions = std::iter::once(&present).chain(&service.history).map(|revision| Revision {
-        // Revisions are shown starting at 1.
+        // The API counts from 1.
         revision: revision.revision + 1,
+        name: service.revision_name(revision),
+        stack_revision: revision.deployment(),
         at: rfc3339(revision.at_ns),
         changed_by: revision.changed_by.clone(),
         image_digest: revision

@@ -61,6 +61,7 @@ pub(super) fn answer_out(answer: v1::DeployStackResponse) -> DeployAnswer {
             v1::DeployDecision::Started => DeployDecision::Started,
         },
         revision: answer.revision,
+        restores: answer.restores.map(revision_out),
         changes: answer.changes.into_iter().map(change_out).collect(),
         unchanged: answer.unchanged,
         notes: answer.notes,
@@ -107,6 +108,7 @@ pub(super) fn stack_out(view: v1::StackView) -> StackDetails {
 
 fn revision_out(deployment: v1::StackDeployment) -> RevisionDetails {
     let number = |number: u64| (number != 0).then_some(number);
+    let v1::StackProvenance { commit, rollback_note } = deployment.provenance.clone().unwrap_or_default();
     RevisionDetails {
         result: match deployment.result() {
             v1::DeploymentResult::Deploying => DeploymentResult::Deploying,
@@ -118,6 +120,8 @@ fn revision_out(deployment: v1::StackDeployment) -> RevisionDetails {
         revision: deployment.number,
         author: deployment.author,
         note: deployment.note,
+        commit,
+        rollback_note,
         started_at: rfc3339(deployment.started_ns),
         ended_at: (deployment.ended_ns != 0).then(|| rfc3339(deployment.ended_ns)),
         restores: number(deployment.restores),

@@ -65,7 +65,7 @@ pub(crate) async fn deploy(
     Path(name): Path,
     LargeJson(body): LargeJson<DeployRequest>,
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
-    let DeployRequest { mut document, prune, confirmed, options } = body;
+    let DeployRequest { mut document, prune, commit, confirmed, options } = body;
     let resolver = resolver.for_caller(swarm.caller.permit());
     let views = swarm.list_services().await?;
     let running =
@@ -87,6 +87,7 @@ pub(crate) async fn deploy(
     let request = v1::DeployStackRequest {
         surveys: specs.iter().map(|spec| spec.annotations().name.clone()).zip(surveys).collect(),
         prune,
+        commit,
         confirmed,
         keeps_failure: document.on_failure == skep_model::stack::OnFailure::Keep,
         undoes_late_failure: document.on_late_failure == Some(skep_model::stack::OnFailure::Rollback),

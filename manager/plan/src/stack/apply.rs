@@ -29,6 +29,8 @@ use crate::{progress, validate, volumes};
 pub(super) struct Goal<'a> {
     /// The name of the stack.
     pub(super) stack: &'a str,
+    /// The number of its revision.
+    pub(super) revision: u64,
     /// The objects that it creates or updates.
     pub(super) content: &'a StackRevision,
     /// The objects that it removes.
@@ -148,6 +150,13 @@ impl Goal<'_> {
     /// Stores a service that the author has changed.
     fn put_changed(&self, batch: &mut StepBatch, mut service: Service) -> Result<(), Stop> {
         service.of_token |= self.rights.is_some() && has_isolation(&batch.state);
+        let has_new_spec = batch.state.service(service.id()).is_none_or(|old| old.revision != service.revision);
+        // A user of the stack's secrets may belong to another stack, and may change once for each of them.
+        let is_first_change =
+            content::stack_of(&service) == Some(self.stack) && service.stack_revision != self.revision;
+        if has_new_spec && is_first_change && batch.state.has_successors() {
+            (service.stack_revision, service.deployed_revision) = (self.revision, service.revision);
+        }
         put(batch, service)
     }
 

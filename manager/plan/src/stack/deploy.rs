@@ -90,6 +90,7 @@ fn take_steps(
     let rights = deployment.rights.clone();
     let goal = Goal {
         stack,
+        revision: deployment.number,
         rights: rights.as_ref(),
         content: &content,
         removals: &work.removals,

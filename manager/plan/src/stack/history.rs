@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    DeploymentResult, Service, Stack, StackChange, StackDeployment, StackFile, StackObject, StackRevision, StackStep,
-    StackWork,
+    DeploymentResult, Service, Stack, StackChange, StackDeployment, StackFile, StackObject, StackProvenance,
+    StackRevision, StackStep, StackWork,
 };
 use skep_state::State;
 
@@ -172,6 +172,7 @@ pub(super) fn roll_back(
     };
     (deployment.number, deployment.origin) = (next_number(stack), target.origin);
     deployment.parts.clone_from(&target.parts);
+    inherit_provenance(state, &mut deployment, target);
     let whole = content::of(state, target);
     let restored = content::objects(&whole);
     let later = stack.deployments.iter().take_while(|later| later.number > target.number);
@@ -193,6 +194,7 @@ pub(super) fn roll_back(
     let goal = Goal {
         rights: deployment.rights.as_ref(),
         stack: &stack.id,
+        revision: deployment.number,
         content: &content,
         removals: &removals,
         author: &deployment.author,
@@ -213,6 +215,17 @@ pub(super) fn roll_back(
     }
     start(state, stack, deployment, (&content, skipped), &preview);
     Ok(preview)
+}
+
+/// Gives a rollback the note and the commit of its target, so that the newest revision says what runs.
+fn inherit_provenance(state: &State, rollback: &mut StackDeployment, target: &StackDeployment) {
+    if state.has_successors() {
+        let commit = target.provenance.as_ref().map(|it| it.commit.clone()).unwrap_or_default();
+        rollback.provenance = Some(StackProvenance { commit, rollback_note: std::mem::take(&mut rollback.note) });
+    }
+    if rollback.note.is_empty() {
+        rollback.note.clone_from(&target.note);
+    }
 }
 
 /// Refuses a rollback that changes a job, for a revision that was never good. It would count the job as done, and start

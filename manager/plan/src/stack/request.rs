@@ -5,7 +5,8 @@ use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, Service, ServiceProgress,
-    ServiceSpec, Stack, StackDeployment, StackDocument, StackObject, StackObjectKind as Kind, StackRevision,
+    ServiceSpec, Stack, StackDeployment, StackDocument, StackObject, StackObjectKind as Kind, StackProvenance,
+    StackRevision,
 };
 use skep_state::State;
 
@@ -21,6 +22,8 @@ use crate::access::{Permit, Right, quotas};
 const MAX_NAME: usize = 63;
 /// The most characters of the note of a revision: it is one line in the history.
 const MAX_NOTE: usize = 200;
+/// The lengths of the id of a commit: from Git's usual abbreviation to a whole SHA-256.
+const COMMIT_DIGITS: std::ops::RangeInclusive<usize> = 7..=64;
 
 /// A request that was validated.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -63,18 +66,21 @@ pub fn prepare(
         undoes_late_failure: request.undoes_late_failure && state.has_successors(),
         timeout_ns: request.timeout_ns,
         rights: request.rights.clone(),
+        provenance: provenance(&request.commit)?.filter(|_| state.has_successors()),
         ..StackDeployment::default()
     };
     let (mut staged, mut answer) = match &request.document {
         Some(document) => deploy(state, &mut stack, deployment, (request, document), ids)?,
         None => {
             let restores = target(state, &stack, request.restores)?;
+            let restored = stack.deployment(restores).cloned();
             let mut preview = history::roll_back(state, &mut stack, StackDeployment { restores, ..deployment }, ids)?;
             let whole = stack.newest().map(|started| content::of(state, started)).unwrap_or_default();
             let risks_data =
                 check_places(state, request, &content::without(whole, &stack.work().skipped), &mut preview)?;
             let asks = risks_data && !request.confirmed;
-            (Vec::new(), answer(preview, if asks { DeployDecision::Unconfirmed } else { DeployDecision::Started }))
+            let decision = if asks { DeployDecision::Unconfirmed } else { DeployDecision::Started };
+            (Vec::new(), DeployStackResponse { restores: restored, ..answer(preview, decision) })
         }
     };
     if request.dry_run {
@@ -88,6 +94,22 @@ pub fn prepare(
     let mut commit = if fits { std::mem::take(&mut staged) } else { Vec::new() };
     commit.push(Action::put(stack));
     Ok(Prepared { staged, commit, answer })
+}
+
+/// Validates the commit of a request. `None`: it has none.
+fn provenance(commit: &str) -> Result<Option<StackProvenance>, Error> {
+    if commit.is_empty() {
+        return Ok(None);
+    }
+    let id = commit.strip_suffix("-dirty").unwrap_or(commit);
+    if !COMMIT_DIGITS.contains(&id.len()) || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        let hint = "give its id in hexadecimal digits, with \"-dirty\" if the files differ from it";
+        return Err(Error::refused(
+            format!("invalid Git commit: {:?}", skep_common::text::line(commit, MAX_NOTE)),
+            hint,
+        ));
+    }
+    Ok(Some(StackProvenance { commit: commit.to_owned(), ..StackProvenance::default() }))
 }
 
 /// The stack with this name, or a new one.
@@ -150,6 +172,7 @@ fn deploy(
     let goal = Goal {
         rights: deployment.rights.as_ref(),
         stack: &stack.id,
+        revision: history::next_number(stack),
         content: &given,
         removals,
         author: &deployment.author,

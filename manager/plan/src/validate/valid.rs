@@ -36,15 +36,7 @@ impl<T> Valid<T> {
 
 /// The earlier specifications of a service once its present one is replaced.
 pub(crate) fn history(service: &Service) -> Vec<ServiceRevision> {
-    let present = ServiceRevision {
-        revision: service.revision,
-        spec: service.spec.clone(),
-        at_ns: service.revision_ns.max(service.spec_ns).max(service.meta().created_ns),
-        result: service.update_status.clone(),
-        changed_by: service.changed_by.clone(),
-        was_down: false,
-    };
-    std::iter::once(present).chain(service.history.iter().cloned()).take(MAX_HISTORY).collect()
+    std::iter::once(service.present_revision()).chain(service.history.iter().cloned()).take(MAX_HISTORY).collect()
 }
 
 /// A specification without the ids of its secrets and configs, and these ids.

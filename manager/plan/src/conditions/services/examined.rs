@@ -121,8 +121,7 @@ impl ExaminedService<'_> {
             return "rollback".to_owned();
         }
         let good = self.service.history.iter().find(|it| it.spec.as_ref().is_some_and(has_worked));
-        // Revisions are shown starting at 1.
-        good.map_or_else(|| "history".to_owned(), |it| format!("rollback --to {}", it.revision + 1))
+        good.map_or_else(|| "history".to_owned(), |it| format!("rollback --to {}", self.service.revision_name(it)))
     }
 
     /// The error of the newest task that has failed after a moment; empty if there is none.

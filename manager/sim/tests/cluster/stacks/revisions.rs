@@ -397,3 +397,56 @@ fn deployments_and_rollbacks_keep_the_replicas_of_autoscaling() {
     }
     assert_eq!(shop.image("web"), "1");
 }
+
+#[test]
+fn a_rollback_keeps_the_note_and_the_commit_of_its_target() {
+    let mut shop = Shop::new();
+    let release = |image: &str, commit: &str| DeployStackRequest {
+        note: format!("release {image}"),
+        commit: commit.to_owned(),
+        ..request(document([service("web", image)]))
+    };
+    let newest = |shop: &Shop| {
+        let newest = shop.stack().newest().unwrap().clone();
+        let provenance = newest.provenance.unwrap();
+        [newest.note, provenance.commit, provenance.rollback_note]
+    };
+    for hostile in ["main", "\x1b[2J1111111", "-dirty", &"1".repeat(65)] {
+        assert!(shop.send(&release("1", hostile)).unwrap_err().to_string().contains("invalid Git commit"));
+    }
+    shop.run(&release("1", "1111111"));
+    shop.run(&release("2", "2222222-dirty"));
+    assert_eq!(shop.run(&release(BROKEN, "3333333")).result(), DeploymentResult::RolledBack);
+    assert_eq!(newest(&shop), ["release 2", "2222222-dirty", ""]);
+
+    let answer = shop.send(&DeployStackRequest { note: "too slow".to_owned(), ..rollback(0) }).unwrap();
+    assert_eq!(answer.restores.map(|target| target.number), Some(1));
+    assert_eq!(newest(&shop), ["release 1", "1111111", "too slow"]);
+}
+
+#[test]
+fn the_revisions_of_a_service_have_the_numbers_of_its_stack() {
+    let mut shop = Shop::new();
+    let names = |shop: &Shop, name: &str| {
+        let service = shop.service(name).unwrap();
+        let all = std::iter::once(service.present_revision()).chain(service.history.clone());
+        all.map(|revision| service.revision_name(&revision)).collect::<Vec<_>>()
+    };
+    let files = |web, db| document([service("web", web), service("db", db)]);
+    let mut adopted = service("db", "1").spec.unwrap();
+    adopted.annotations.get_or_insert_default().set_stack("shop");
+    shop.w.start("db", adopted);
+    assert_eq!(names(&shop, "db"), ["1"]);
+
+    // Revision 1 is the stack as it ran before.
+    shop.deploy(files("1", "2"));
+    shop.deploy(files("1", "3"));
+    shop.deploy(files("2", "3"));
+    let web = shop.id("web");
+    for replicas in [2, 3] {
+        shop.w.update(&web, |spec| spec.set_replicas(replicas));
+    }
+    assert!(shop.run(&rollback(0)).is_good());
+    assert_eq!(names(&shop, "web"), ["5", "4.2", "4.1", "4", "2"]);
+    assert_eq!(names(&shop, "db"), ["3", "2", "0.1"]);
+}
