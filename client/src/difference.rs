@@ -60,21 +60,13 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference
         }
         return;
     }
-    if let (Some(old), Some(new), true) =
-        (before.as_array(), after.as_array(), MOUNTED.iter().any(|end| path.ends_with(end)))
-    {
+    if let (Some(old), Some(new), true) = (items(before), items(after), MOUNTED.iter().any(|end| path.ends_with(end))) {
         return compare_mounts(path, old, new, found);
     }
     if let (Some(old), Some(new)) = (texts(before), texts(after))
         && !COMMAND_LINES.iter().any(|end| path.ends_with(end))
     {
-        for item in old.iter().filter(|item| !new.contains(item)) {
-            found.push(Difference { path: path.to_owned(), before: excerpt(item, &new), after: String::new() });
-        }
-        for item in new.iter().filter(|item| !old.contains(item)) {
-            found.push(Difference { path: path.to_owned(), before: String::new(), after: excerpt(item, &old) });
-        }
-        return;
+        return compare_items(path, &old, &new, found);
     }
     if before != after {
         let octal =
@@ -88,25 +80,44 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference
     }
 }
 
+/// Compares lists whose order has no effect.
+fn compare_items(path: &str, old: &[String], new: &[String], found: &mut Vec<Difference>) {
+    for item in old.iter().filter(|item| !new.contains(item)) {
+        found.push(Difference { path: path.to_owned(), before: excerpt(item, new), after: String::new() });
+    }
+    for item in new.iter().filter(|item| !old.contains(item)) {
+        found.push(Difference { path: path.to_owned(), before: String::new(), after: excerpt(item, old) });
+    }
+}
+
 /// Compares the fields of mounts with the same target. As whole items they are too long to show what differs.
 fn compare_mounts(path: &str, old: &[Value], new: &[Value], found: &mut Vec<Difference>) {
     let target = |mount: &Value| text(mount.get("Target").unwrap_or(&mount["File"]["Name"]));
     let twin = |all: &[Value], mount: &Value| all.iter().find(|other| target(other) == target(mount)).cloned();
-    let only = |these: &[Value], others| these.iter().filter(|it| twin(others, it).is_none()).cloned().collect();
-    compare(path, &only(old, new), &Value::Null, found);
-    compare(path, &Value::Null, &only(new, old), found);
+    let shown = |mount: &Value| match mount.get("SecretName").or_else(|| mount.get("ConfigName")) {
+        Some(name) => format!("{} at {}", text(name), target(mount)),
+        None => text(&compact(mount)),
+    };
+    let only = |these: &[Value], others| these.iter().filter(|it| twin(others, it).is_none()).map(shown).collect();
+    let [removed, added]: [Vec<String>; 2] = [only(old, new), only(new, old)];
+    compare_items(path, &removed, &added, found);
     for (before, after) in old.iter().filter_map(|before| Some((before, twin(new, before)?))) {
         compare(&format!("{path}[{}]", target(before)), before, &after, found);
     }
 }
 
-/// The items of a list, without empty values in them, as texts; no value counts as an empty list.
-fn texts(value: &Value) -> Option<Vec<String>> {
+/// The items of a list; no value counts as an empty list.
+fn items(value: &Value) -> Option<&[Value]> {
     match value {
-        Value::Array(items) => Some(items.iter().map(|item| text(&compact(item))).collect()),
-        Value::Null => Some(Vec::new()),
+        Value::Array(items) => Some(items),
+        Value::Null => Some(&[]),
         _ => None,
     }
+}
+
+/// The items of a list, without empty values in them, as texts.
+fn texts(value: &Value) -> Option<Vec<String>> {
+    Some(items(value)?.iter().map(|item| text(&compact(item))).collect())
 }
 
 fn compact(value: &Value) -> Value {

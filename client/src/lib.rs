@@ -25,6 +25,7 @@ pub mod networks;
 pub mod nodes;
 pub mod notifications;
 pub mod program;
+pub mod revisions;
 pub mod routes;
 pub mod secrets;
 pub mod services;

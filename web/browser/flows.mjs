@@ -61,6 +61,7 @@ await step("a deployment is seen without reloading", async () => {
   await Promise.all([deploy("2.4.0"), see(page, "revision 1", "#section-In-progress")]);
   await see(page, "9/9", "#stack-shop");
   await see(page, "Everything works");
+  await see(page, "Errors", "#section-Stacks thead");
   await see(page, "1 of 3 managers may fail");
 });
 
@@ -74,6 +75,7 @@ await step("a rollback shows its plan, and happens", async () => {
   await see(page, HOSTILE, "#revision-2");
   assert.equal(await page.locator(".diagram .arrow").count(), 8);
   await press(page, "Roll back");
+  await see(page, "The stack returns to revision 1", "#action");
   await see(page, "RELEASE=2.4.0", "#action ins");
   await see(page, "skep stack rollback shop", "#action");
   await inspect(page);
@@ -147,6 +149,7 @@ await step("the role view is refused under a host name, and a revoked token is l
   await press(reader, "Log in");
   await see(reader, "token:reader");
   await see(reader, "shop_web", "h1");
+  await see(reader, "Revision 2.1", "#section-Revisions");
   assert.doesNotMatch(await reader.content(), /2\.4\.0/, "the values of variables are hidden");
   await reader.goto("/activity");
   await reader.goto("/nodes/n1");

@@ -31,7 +31,7 @@ mod syntax;
 mod tests;
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub use convert::{Build, Converted};
 pub use error::{Error, Problem};
@@ -66,6 +66,11 @@ impl Project {
     /// text.
     pub fn unset_variables(&self) -> &[String] {
         &self.unset_variables
+    }
+
+    /// The directory of the first file.
+    pub fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// The project as a stack of this name. Reads the files of secrets, configs and bind mounts.

@@ -2,8 +2,6 @@
 
 use console::measure_text_width;
 
-use skep_image::reference::Parts;
-
 use crate::ui::output;
 use crate::ui::style::Tone;
 pub(crate) use skep_client::difference::{Difference, differences};
@@ -31,8 +29,7 @@ pub(crate) fn lines(found: &[Difference], width: usize) -> String {
     let mut text = String::new();
     for difference in found {
         let path = difference.path.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
-        let Difference { before, after, .. } = without_digests(difference);
-        let change = match (before.as_str(), after.as_str()) {
+        let change = match (difference.before.as_str(), difference.after.as_str()) {
             ("" | "null", after) => Tone::Good.paint(format!("+ {after}")),
             (before, "" | "null") => Tone::Bad.paint(format!("- {before}")),
             (before, after) => {
@@ -44,21 +41,6 @@ pub(crate) fn lines(found: &[Difference], width: usize) -> String {
         text.push_str(&format!("    {path}: {change}\n"));
     }
     text
-}
-
-/// The algorithm and the first 12 digits of a digest.
-pub(crate) fn short_digest(digest: &str) -> &str {
-    digest.get(.."sha256:".len() + 12).unwrap_or(digest)
-}
-
-/// Leaves out the digests of images whose names differ as well.
-fn without_digests(difference: &Difference) -> Difference {
-    let name = |image: &str| Parts::of(image).name.to_owned();
-    let (before, after) = (name(&difference.before), name(&difference.after));
-    if !difference.path.ends_with("ContainerSpec.Image") || before == after {
-        return difference.clone();
-    }
-    Difference { path: difference.path.clone(), before, after }
 }
 
 #[cfg(test)]
@@ -85,7 +67,7 @@ mod tests {
             after: after.to_owned(),
         };
         let found = [
-            difference("TaskTemplate.ContainerSpec.Image", &format!("web:1{digest}"), "web:2@sha256:12"),
+            difference("TaskTemplate.ContainerSpec.Image", "web:1", "web:2"),
             difference("TaskTemplate.ContainerSpec.Image", &format!("web:2{digest}"), "web:2@sha256:12"),
             difference("Labels.a", "1", ""),
         ];

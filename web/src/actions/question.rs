@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 use skep_client::Client;
 use skep_client::nodes::NodeExt as _;
+use skep_client::revisions::{self, ChangedValues};
 use skep_client::services::{Mode, ServiceSpecExt as _};
 use skep_model::docker::{
     NodeSpecAvailabilityEnum as Availability, NodeState, ServiceUpdateStatusStateEnum as UpdateState,
@@ -96,17 +97,21 @@ async fn roll_back_service(client: &Client, name: &str, to: Option<u64>) -> Resu
     let failure = revision.and_then(|it| it.result.as_ref()).filter(|result| {
         !matches!(result.state, None | Some(UpdateState::EMPTY | UpdateState::UPDATING | UpdateState::COMPLETED))
     });
+    let differences = match history.first().zip(revision) {
+        Some((present, wanted)) => revisions::of_revisions(present, wanted),
+        None => revisions::of_specs(&service.spec, &wanted),
+    };
     Ok(Question {
         title: format!("Roll back {name}"),
         body: html! {
             input type="hidden" name="seen" value=(revision_fingerprint(&history));
-            p { "The service returns to " @match revision { Some(it) => { "revision " (it.revision) } None => "an earlier specification" } "." }
+            p { "The service returns to " @match revision { Some(it) => { "revision " (it.name) } None => "an earlier specification" } "." }
             @if let Some(result) = failure {
                 (note(Tone::Bad, &format!("the update to this revision has failed: {}", result.message.as_deref().unwrap_or("no reason is known"))))
             }
-            (changes::between(&service.spec, &wanted))
+            (changes::list(&differences))
         },
-        command: html! { "skep service rollback " @if let Some(to) = to { "--to " (to) " " } (word(name)) },
+        command: html! { "skep service rollback " @if let Some(it) = to.and(revision) { "--to " (it.name) " " } (word(name)) },
         verb: "Roll back",
     })
 }
@@ -115,8 +120,12 @@ async fn roll_back_stack(client: &Client, stack: &str, to: Option<u64>) -> Resul
     let plan = plan_rollback(client, stack, to).await?;
     let body = html! {
         input type="hidden" name="seen" value=(plan_fingerprint(&plan));
+        @if let Some(target) = &plan.restores {
+            p { "The stack returns to " strong { "revision " (target.revision) } ", from" (changes::origin(target)) "." }
+            (changes::release(target))
+        }
         @if plan.changes.is_empty() { p { "The stack has this content already." } }
-        (changes::objects(&plan.changes, |change| change.before.as_ref().zip(change.after.as_ref())))
+        (changes::objects(&plan.changes, |change| ChangedValues { differences: revisions::of_change(change), is_incomplete: false }))
         @for text in plan.notes.iter().chain(&plan.problems) { (note(Tone::Warning, text)) }
     };
     let command = html! { "skep stack rollback " @if let Some(to) = to { "--to " (to) " " } (word(stack)) };

@@ -84,7 +84,7 @@ fn begun(what: &str) -> Markup {
 
 fn stored(updated: &Updated) -> Markup {
     html! {
-        (begun(&format!("The managers have stored revision {}.", updated.revision)))
+        (begun("The managers have stored the change."))
         @for warning in updated.warnings.iter().flatten() { (note(Tone::Warning, warning)) }
     }
 }

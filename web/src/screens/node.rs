@@ -47,11 +47,11 @@ pub(crate) async fn show(
     let health = Health::new(&report);
     let content = html! {
         (health.list(|_| true))
-        (section_with("Usage", range.chooser(), figures.charts(charts)))
         (section("Tasks", part(&placed, |(services, tasks)| {
             let current: Vec<_> = tasks.iter().filter(|task| tasks::is_current(task)).collect();
             if current.is_empty() { empty("No task runs on this node.", "") } else { tasks::table(&current, services, std::slice::from_ref(&node), &health) }
         })))
+        (section_with("Usage", range.chooser(), figures.charts(charts)))
         div.columns {
             (section("Machine", facts(&node, swarm.ok().and_then(|swarm| swarm.tls_info).as_ref(), certificate.ok())))
             (section_with("Labels", Action::AddLabel { node: id.to_owned(), label: String::new() }.small_button("Add a label"), labels(&node)))

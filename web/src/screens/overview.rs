@@ -145,13 +145,14 @@ fn stack_table(
             td { (state) }
             td.wide { (addresses(own, routes)) }
             td.number { (task_count(own)) }
-            td.number { (sparkline(Unit::Percent, &used.cpu)) }
+            (services::traffic(own, routes, &used))
+            td.number.wide { (sparkline(Unit::Percent, &used.cpu)) }
             td.number.wide { (Unit::Memory.current(&used.memory)) }
             td.number.wide.faint { (stack.revisions.first().map_or_else(nothing, |newest| ago(&newest.started_at))) }
         }
     } };
     html! {
-        (parts::table(&["Stack", "State", "~Address", "Tasks#", "CPU#", "~Memory#", "~Deployed#"], rows))
+        (parts::table(&["Stack", "State", "~Address", "Tasks#", "~Requests#", "Errors#", "~CPU#", "~Memory#", "~Deployed#"], rows))
         (more(stacks.len(), MAX_ROWS, "stack"))
     }
 }

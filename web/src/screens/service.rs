@@ -2,6 +2,7 @@
 
 use axum::extract::{Extension, Path};
 use maud::{Markup, html};
+use skep_client::revisions::of_revisions;
 use skep_client::services::{ContainerSpecExt as _, Mode, ServiceSpecExt as _};
 use skep_client::{Client, Filters};
 use skep_common::labels::{REPLICAS, SCALE_ON};
@@ -56,17 +57,17 @@ pub(crate) async fn show(
     let known = revisions.as_deref().unwrap_or_default();
     let content = html! {
         (health.list(|condition| condition.object.id == id))
-        @match &failures {
-            Ok(all) if all.is_empty() => {}
-            Ok(all) => (section("Last failures", failure_list(all))),
-            Err(error) => p.faint.more { "Failures are not shown: " (error.text()) },
-        }
         (section("Tasks", if shown.is_empty() {
             empty("No task runs.", &format!("skep service ps {name}"))
         } else {
             tasks::table(&shown, std::slice::from_ref(&service), &nodes, &health)
         }))
         (section_with("Usage of all tasks", range.chooser(), figures.charts(|history| charts(&service, history, known, has_route))))
+        @match &failures {
+            Ok(all) if all.is_empty() => {}
+            Ok(all) => (section("Last failures", failure_list(all))),
+            Err(error) => p.faint.more { "Failures are not shown: " (error.text()) },
+        }
         (scaling_steps(known))
         (section("Revisions", part(&revisions, |all| revision_list(&name, all))))
     };
@@ -77,6 +78,7 @@ pub(crate) async fn show(
             span { "scales within " (range) " on " (goal) }
         }
         span { (service.spec.image_name()) }
+        @if let Some(present) = known.first() { span { "Revision " (present.name) } }
         @if has_route || !service.endpoint.ports.is_empty() { span { (addresses(&[&service], &routes)) } }
     };
     let screen = Screen::new(Section::Services, &name, content).above(above).summary(summary);
@@ -95,7 +97,7 @@ fn buttons(service: &Service) -> Markup {
 
 fn charts(service: &Service, history: &History, revisions: &[Revision], has_route: bool) -> Markup {
     let used = chart::sum(Some(history), [service.spec.name()]);
-    let marks = revisions.iter().map(|it| (it.at.as_str(), format!("r{}", it.revision))).collect();
+    let marks = revisions.iter().map(|it| (it.at.as_str(), format!("r{}", it.name))).collect();
     let timeline = Timeline { history, marks };
     let limits = service
         .spec
@@ -154,9 +156,9 @@ fn scaling_steps(revisions: &[Revision]) -> Markup {
 fn revision_list(service: &str, revisions: &[Revision]) -> Markup {
     html! { ol.panel.timeline { @for (index, revision) in revisions.iter().enumerate() {
         @let result = revision.result.clone().unwrap_or_default();
-        li id={ "revision-" (revision.revision) } {
+        li id={ "revision-" (revision.name) } {
             div.line {
-                strong { "Revision " (revision.revision) }
+                strong { "Revision " (revision.name) }
                 @match result.state {
                     None | Some(UpdateState::EMPTY) => {}
                     Some(UpdateState::COMPLETED) => (Tone::Good.badge("completed")),
@@ -169,9 +171,7 @@ fn revision_list(service: &str, revisions: &[Revision]) -> Markup {
                     (Action::RollBackService { service: service.to_owned(), to: Some(revision.revision), seen: None }.small_button("Roll back to this"))
                 }
             }
-            @if let Some((before, after)) = revisions.get(index + 1).and_then(|it| it.spec.as_ref().zip(revision.spec.as_ref())) {
-                (changes::between(before, after))
-            }
+            @if let Some(before) = revisions.get(index + 1) { (changes::list(&of_revisions(before, revision))) }
         }
     } } }
 }

@@ -4,7 +4,7 @@ use axum::Extension;
 use maud::{Markup, html};
 use skep_client::services::{ContainerSpecExt as _, ServiceSpecExt as _};
 use skep_client::{Client, Filters};
-use skep_model::history::History;
+use skep_model::history::{History, ServiceHistory};
 use skep_model::routes::HttpRoute;
 use skep_model::service::{Port, Service};
 
@@ -74,13 +74,14 @@ pub(super) fn table(
             td { (state) }
             td.wide { (addresses(&[service], routes)) }
             td.number { (task_count(&[service])) }
-            td.number { (sparkline(Unit::Percent, &used.cpu)) }
+            (traffic(&[service], routes, &used))
+            td.number.wide { (sparkline(Unit::Percent, &used.cpu)) }
             td.number.wide { (Unit::Memory.current(&used.memory)) }
             td.number.wide.faint { (parts::ago(&service.updated_at)) }
         }
     } };
     html! {
-        (parts::table(&["Service", "State", "~Address", "Tasks#", "CPU#", "~Memory#", "~Changed#"], rows))
+        (parts::table(&["Service", "State", "~Address", "Tasks#", "~Requests#", "Errors#", "~CPU#", "~Memory#", "~Changed#"], rows))
         (more(sorted.len(), max_rows, "service"))
     }
 }
@@ -93,6 +94,17 @@ pub(super) fn task_count(services: &[&Service]) -> Markup {
     match numbers.reduce(|sum, one| (sum.0 + one.0, sum.1 + one.1)) {
         Some((running, wanted)) => html! { (running) span.faint { "/" (wanted) } },
         None => nothing(),
+    }
+}
+
+/// The cells with the requests and errors of some services. Routers count only those for host names.
+pub(super) fn traffic(services: &[&Service], routes: &[HttpRoute], used: &ServiceHistory) -> Markup {
+    let has_route = routes.iter().any(|route| services.iter().any(|own| own.id == route.service_id));
+    let rate = |series| if has_route { Unit::PerSecond.current(series) } else { nothing() };
+    let has_errors = has_route && used.errors.current() > Some(0.0);
+    html! {
+        td.number.wide { (rate(&used.requests)) }
+        td.number.errors[has_errors] { @if has_errors { (parts::Tone::Warning.mark()) " " } (rate(&used.errors)) }
     }
 }
 

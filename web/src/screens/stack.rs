@@ -1,35 +1,28 @@
 //! `/stacks/{name}`: the services of a stack with their dependencies, and its revisions.
 
-use std::collections::BTreeMap;
-
 use axum::extract::{Extension, Path};
-use futures::{StreamExt as _, stream};
-use jiff::Timestamp;
 use maud::{Markup, html};
 use skep_client::Client;
+use skep_client::revisions::ServiceHistories;
 use skep_client::services::ServiceSpecExt as _;
-use skep_model::docker::ServiceSpec;
 use skep_model::routes::HttpRoute;
-use skep_model::service::{Revision, Service};
+use skep_model::service::Service;
 use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails};
 
 use super::services;
 use crate::actions::Action;
 use crate::error::{Result, optional};
 use crate::figures::FigureSource;
+use crate::view::changes::{self, origin};
 use crate::view::diagram::{self, Vertex};
 use crate::view::health::Health;
 use crate::view::layout::{Screen, Section};
 use crate::view::link::{self, Place};
 use crate::view::parts::{Badge, Tone, ago, bar, count, empty, output, section, sentence};
-use crate::view::{changes, range};
+use crate::view::range;
 
 /// A larger diagram can't be read, and each service's history is a request.
 const MAX_SERVICES: usize = 40;
-const PARALLEL_REQUESTS: usize = 8;
-
-/// The revisions of each service, by its name.
-type Histories = BTreeMap<String, Vec<Revision>>;
 
 pub(crate) async fn show(
     Extension(client): Extension<Client>,
@@ -44,7 +37,8 @@ pub(crate) async fn show(
         source.get(range::recent()),
     );
     let (stack, report, services, routes) = (stack?, report?, services?, routes.unwrap_or_default());
-    let (health, histories) = (Health::new(&report), histories(&client, &services).await);
+    let histories = ServiceHistories::read(&client, &stack, &services[..services.len().min(MAX_SERVICES)]);
+    let (health, histories) = (Health::new(&report), optional(histories).await.unwrap_or_default());
     let content = html! {
         (health.list(|condition| condition.object.stack == name))
         @if stack.revisions.first().is_some_and(|newest| newest.result == DeploymentResult::Deploying) {
@@ -63,7 +57,11 @@ pub(crate) async fn show(
     };
     let summary = html! {
         span { (count(services.len(), "service")) }
-        @if let Some(newest) = stack.revisions.first() { span { "Revision " (newest.revision) ", " (ago(&newest.started_at)) } }
+        @if let Some(newest) = stack.revisions.first() {
+            span { "Revision " (newest.revision) ", " (ago(&newest.started_at)) }
+            @if !newest.commit.is_empty() { span { "commit " (newest.short_commit()) } }
+            @if !newest.note.is_empty() { span { (newest.note) } }
+        }
         @for url in stack.urls.iter().take(3) { span { (link::site(url)) } }
     };
     let buttons = html! {
@@ -72,15 +70,6 @@ pub(crate) async fn show(
     };
     let screen = Screen::new(Section::Services, &name, content).above(html! { "Stack" });
     Ok(screen.state(health.of_stack(&name)).summary(summary).buttons(buttons))
-}
-
-async fn histories(client: &Client, services: &[Service]) -> Histories {
-    let read = |service: &Service| {
-        let name = service.spec.name().to_owned();
-        async move { (name.clone(), optional(client.services().history(&name)).await.unwrap_or_default()) }
-    };
-    let requests: Vec<_> = services.iter().take(MAX_SERVICES).map(read).collect();
-    stream::iter(requests).buffer_unordered(PARALLEL_REQUESTS).collect().await
 }
 
 /// How far the deployment of a stack has come.
@@ -125,7 +114,7 @@ fn dependencies(stack: &StackDetails, services: &[Service], routes: &[HttpRoute]
     diagram::draw(&vertices, &arrows)
 }
 
-fn revision(stack: &StackDetails, revision: &RevisionDetails, histories: &Histories) -> Markup {
+fn revision(stack: &StackDetails, revision: &RevisionDetails, histories: &ServiceHistories) -> Markup {
     let is_newest = stack.revisions.first().is_some_and(|newest| newest.revision == revision.revision);
     html! { li id={ "revision-" (revision.revision) } {
         div.line {
@@ -136,28 +125,15 @@ fn revision(stack: &StackDetails, revision: &RevisionDetails, histories: &Histor
                 (Action::RollBackStack { stack: stack.name.clone(), to: Some(revision.revision), seen: None }.small_button("Roll back to this"))
             }
         }
-        @if !revision.note.is_empty() { p { (revision.note) } }
-        @if let Some(restored) = revision.restores { p.faint { "Has the content of revision " (restored) "." } }
+        (changes::release(revision))
+        @if let Some(restored) = revision.restores { p.faint { "Has the content of revision " (restored) ". " (revision.rollback_note) } }
         @for text in [&revision.cause].into_iter().chain(&revision.problems).chain(&revision.notes).filter(|it| !it.is_empty()) {
             p { (sentence(text)) }
         }
         (output(&revision.failed_task_log))
-        (changes::objects(&revision.changes, |change| specs(histories.get(&change.name)?, revision)))
+        (changes::objects(&revision.changes, |change| histories.values(revision.revision, change)))
         @if revision.more_changes > 0 { p.faint { (count(revision.more_changes, "further change")) } }
     } }
-}
-
-fn origin(revision: &RevisionDetails) -> Markup {
-    html! { " " (ago(&revision.started_at)) @if !revision.author.is_empty() { " by " (revision.author) } }
-}
-
-/// The specs of a service before and after its first change during a deployment.
-fn specs<'a>(history: &'a [Revision], deployment: &RevisionDetails) -> Option<(&'a ServiceSpec, &'a ServiceSpec)> {
-    let time = |text: &str| text.parse::<Timestamp>().ok();
-    let during =
-        time(&deployment.started_at)?..=deployment.ended_at.as_deref().and_then(time).unwrap_or(Timestamp::MAX);
-    let pair = history.windows(2).rfind(|pair| time(&pair[0].at).is_some_and(|at| during.contains(&at)))?;
-    pair[1].spec.as_ref().zip(pair[0].spec.as_ref())
 }
 
 fn result(result: DeploymentResult) -> Badge {

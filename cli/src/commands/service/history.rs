@@ -1,20 +1,15 @@
 //! `skep service history`: the last specifications of a service, who made them, and what each changed.
 
 use anyhow::Result;
-use serde_json::Value;
 use skep_client::Client;
+use skep_client::revisions::{listed_image, of_revisions};
 use skep_client::services::ContainerSpecExt;
-use skep_common::labels::REPLICAS;
 use skep_model::docker::ServiceUpdateStatusStateEnum as State;
 use skep_model::service::{Revision, ScalingStep};
 
-use super::spec::{self, MountedFile};
-use crate::ui::changes::{Difference, differences};
+use super::spec;
 use crate::ui::style::Tone;
 use crate::ui::{changes, human, output, table};
-
-/// The most changed values that are shown for a specification.
-const MAX_CHANGES: usize = 5;
 
 pub(super) async fn print(client: &Client, service: &str, format: Option<&str>) -> Result<()> {
     let revisions = client.services().history(service).await?;
@@ -41,30 +36,18 @@ fn describe(revision: &Revision, before: Option<&Revision>, is_newest: bool, wid
         author => format!(" by {author}"),
     };
     let digest = listed_image(revision);
-    let head = format!("{}  {age}{by}  {image}  {digest}", Tone::Heading.paint(revision.revision));
+    let head = format!("{}  {age}{by}  {image}  {digest}", Tone::Heading.paint(&revision.name));
     let mut text = format!("{}\n", changes::wrap(head.trim_end(), width, "    "));
     let (tone, result) = result(revision, is_newest);
     if !result.is_empty() {
         text.push_str(&format!("{}\n", tone.paint(changes::wrap(&format!("    {result}"), width, "    "))));
     }
-    let found = before.map(|before| compare(before, revision)).unwrap_or_default();
-    text.push_str(&changes::lines(&found[..found.len().min(MAX_CHANGES)], width));
-    if found.len() > MAX_CHANGES {
-        text.push_str(&format!("    and {} more changes\n", found.len() - MAX_CHANGES));
-    }
+    text.push_str(&changes::lines(&before.map(|before| of_revisions(before, revision)).unwrap_or_default(), width));
     for ScalingStep { at, from, to, reason } in &revision.scaling_steps {
         let step = format!("    scaled from {from} to {to}, {}: {reason}", human::ago(at));
         text.push_str(&format!("{}\n", changes::wrap(&step, width, "      ")));
     }
     text
-}
-
-/// The image as `docker images` shows it: its id, or else the digest of `--digests`.
-fn listed_image(revision: &Revision) -> &str {
-    match &revision.image_id {
-        Some(id) => changes::short_digest(id).trim_start_matches("sha256:"),
-        None => changes::short_digest(spec::text(&revision.image_digest)),
-    }
 }
 
 /// How the rolling update to a revision has ended.
@@ -80,50 +63,6 @@ fn result(revision: &Revision, is_newest: bool) -> (Tone, &str) {
         }
         Some(_) => (if revision.failed { Tone::Bad } else { Tone::Warning }, message),
     }
-}
-
-/// The configs and the secrets of a revision, each with the name of their list.
-fn files(revision: &Revision) -> [(&'static str, Vec<MountedFile<'_>>); 2] {
-    let container = revision.spec.container();
-    let (configs, secrets) = (container.map(spec::configs), container.map(spec::secrets));
-    [("Configs", configs.unwrap_or_default()), ("Secrets", secrets.unwrap_or_default())]
-}
-
-/// The differences between two revisions, with the names of configs and secrets instead of their ids.
-fn compare(before: &Revision, after: &Revision) -> Vec<Difference> {
-    let mut specs = [before, after].map(comparable);
-    // Autoscaling has chosen the number, and not the author of the revision.
-    if specs[1]["Labels"].get(REPLICAS.name).is_some() {
-        specs.iter_mut().filter_map(|spec| spec.get_mut("Mode")).for_each(|mode| *mode = Value::Null);
-    }
-    let mut found = differences(&specs[0], &specs[1]);
-    for ((list, old), (_, new)) in files(before).into_iter().zip(files(after)) {
-        for new in
-            new.iter().filter(|new| old.iter().find(|old| old.name == new.name).is_some_and(|old| old.id != new.id))
-        {
-            let after = format!("new content of {}", new.name);
-            found.push(Difference { path: list.to_owned(), before: String::new(), after });
-        }
-    }
-    found
-}
-
-/// The spec of a revision with the member names that `inspect` shows. Each config and secret is a text with its name
-/// and path.
-fn comparable(revision: &Revision) -> Value {
-    let mut spec = serde_json::to_value(revision).map(|mut revision| revision["Spec"].take()).unwrap_or_default();
-    if let Some(image) = spec.pointer_mut("/TaskTemplate/ContainerSpec/Image")
-        && let Some((name, _)) = image.as_str().and_then(|image| image.split_once('@'))
-        && revision.image_id.is_some()
-    {
-        *image = format!("{name}@{}", listed_image(revision)).into();
-    }
-    for (list, files) in files(revision) {
-        if let Some(list) = spec.pointer_mut(&format!("/TaskTemplate/ContainerSpec/{list}")) {
-            *list = files.iter().map(|file| format!("{} at {}", file.name, file.target)).collect();
-        }
-    }
-    spec
 }
 
 #[cfg(test)]
@@ -149,7 +88,7 @@ mod tests {
     fn a_revision_shows_who_made_it_what_it_changed_and_how_it_ended() {
         let revision = |number: i64, author: &str, image: &str, state: &str, message: &str| {
             let revision = json!({
-                "Revision": number, "At": "", "ChangedBy": author, "ImageDigest": image.split_once('@').map(|(_, digest)| digest),
+                "Revision": number, "Name": number.to_string(), "At": "", "ChangedBy": author, "ImageDigest": image.split_once('@').map(|(_, digest)| digest),
                 "Spec": {
                     "TaskTemplate": { "ContainerSpec": { "Image": image } },
                     "Mode": { "Replicated": { "Replicas": number } },

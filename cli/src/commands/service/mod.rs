@@ -14,8 +14,10 @@ mod update;
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
+use skep_client::services::ServiceSpecExt as _;
 use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters, OrNone};
+use skep_common::Hinted;
 use skep_model::service::{Service, Updated};
 
 use crate::ui::batch::{self, Outcomes};
@@ -61,7 +63,7 @@ pub(crate) enum Command {
     Update(Box<update::Args>),
     /// Show the last specifications of a service, and what changed
     History {
-        /// Print a line for each revision: json, or a template: '{{.Revision}}'
+        /// Print a line for each revision: json, or a template: '{{.Name}} {{.ChangedBy}}'
         #[arg(long)]
         format: Option<String>,
         /// Service
@@ -77,9 +79,9 @@ pub(crate) enum Command {
     Rollback {
         #[command(flatten)]
         waiting: WaitFlags,
-        /// Revision from `service history` (default: the previous one)
+        /// Revision as `service history` shows it, such as 7 or 7.1 (default: the previous one)
         #[arg(long, value_name = "REVISION")]
-        to: Option<u64>,
+        to: Option<String>,
         /// Service
         service: String,
     },
@@ -145,7 +147,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Runs(args) => runs::print(client, &args).await,
         Command::Rebalance(args) => rebalance::run(client, &args).await,
         Command::History { format, service } => history::print(client, &service, format.as_deref()).await,
-        Command::Rollback { waiting, to, service } => rollback(client, waiting, to, &service).await,
+        Command::Rollback { waiting, to, service } => rollback(client, waiting, to.as_deref(), &service).await,
         Command::Rm { services } => batch::change(&services, |name| client.services().remove(name)).await,
     }
 }
@@ -275,13 +277,30 @@ async fn scale_one(client: &Client, reference: &str, replicas: u64) -> Result<Ch
     update_with_retry(client, reference, scaled).await
 }
 
-async fn rollback(client: &Client, waiting: WaitFlags, to: Option<u64>, reference: &str) -> Result<()> {
+async fn rollback(client: &Client, waiting: WaitFlags, to: Option<&str>, reference: &str) -> Result<()> {
     let changed = start_rollback(client, to, reference).await?;
     line(reference)?;
     wait(client, waiting, &changed, Operation::Rollback).await
 }
 
 /// Returns a service to a revision, or to its previous specification.
-async fn start_rollback(client: &Client, to: Option<u64>, reference: &str) -> Result<Changed> {
-    update_with_retry(client, reference, async |service| Ok(client.services().rollback(service, to).await?)).await
+async fn start_rollback(client: &Client, to: Option<&str>, reference: &str) -> Result<Changed> {
+    let request = async |service: &Service| {
+        let number = match to {
+            Some(name) => Some(revision_number(client, service, name).await?),
+            None => None,
+        };
+        Ok(client.services().rollback(service, number).await?)
+    };
+    update_with_retry(client, reference, request).await
+}
+
+/// The number that the API has for the revision which the history shows with this name.
+async fn revision_number(client: &Client, service: &Service, name: &str) -> Result<u64> {
+    let history = client.services().history(&service.id).await?;
+    history.iter().find(|revision| revision.name == name).map(|revision| revision.revision).ok_or_else(|| {
+        let service = service.spec.name();
+        let hint = format!("\"skep service history {service}\" lists its revisions");
+        Hinted::new(format!("service {service} does not have revision {name}"), hint).into()
+    })
 }

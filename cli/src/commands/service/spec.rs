@@ -94,7 +94,6 @@ pub(super) fn replace_ports(
 
 /// A secret or config of a container.
 pub(super) struct MountedFile<'a> {
-    pub(super) id: &'a str,
     pub(super) name: &'a str,
     pub(super) target: &'a str,
 }
@@ -102,7 +101,6 @@ pub(super) struct MountedFile<'a> {
 /// The secrets of a container.
 pub(super) fn secrets(container: &TaskSpecContainerSpec) -> Vec<MountedFile<'_>> {
     let files = container.secrets.iter().flatten().map(|secret| MountedFile {
-        id: text(&secret.secret_id),
         name: text(&secret.secret_name),
         target: secret.file.as_ref().map_or("", |file| text(&file.name)),
     });
@@ -112,7 +110,6 @@ pub(super) fn secrets(container: &TaskSpecContainerSpec) -> Vec<MountedFile<'_>>
 /// The configs of a container.
 pub(super) fn configs(container: &TaskSpecContainerSpec) -> Vec<MountedFile<'_>> {
     let files = container.configs.iter().flatten().map(|config| MountedFile {
-        id: text(&config.config_id),
         name: text(&config.config_name),
         target: config.file.as_ref().map_or("", |file| text(&file.name)),
     });

@@ -16,7 +16,7 @@ use skep_model::stack::{
 
 use super::files::ComposeFlags;
 use super::plan::{self, Detail};
-use super::watch;
+use super::{git, watch};
 use crate::flags::parse;
 use crate::ui::changes::width;
 use crate::ui::output::{self, line};
@@ -51,7 +51,7 @@ struct RevisionFlags {
     #[arg(short, long, num_args = 0..=1, default_missing_value = "true", default_value_t = false,
           require_equals = true, action = clap::ArgAction::Set)]
     detach: bool,
-    /// A line for the history, such as the id of a commit
+    /// A line for the history
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
     /// Change nothing unless this is the newest revision; 0: the stack has none
@@ -126,7 +126,8 @@ pub(crate) struct RollbackFlags {
 impl DocumentFlags {
     /// Reads the files, and builds their images: the plan then shows changed code as another image.
     async fn request(&self, client: &Client) -> Result<DeployRequest> {
-        let Converted { mut document, builds, .. } = self.source.read(&self.stack)?;
+        let (Converted { mut document, builds, .. }, directory) = self.source.read(&self.stack)?;
+        let commit = git::commit(&directory).await.unwrap_or_default();
         for build in &builds {
             line(format!("Building {}", build.image))?;
             let id = builder::run(client, builder::Args::of_service(&self.stack, build)).await?;
@@ -144,7 +145,7 @@ impl DocumentFlags {
                 service.registry_auth = credentials::for_image(image)?;
             }
         }
-        Ok(DeployRequest { document, prune: self.prune, ..DeployRequest::default() })
+        Ok(DeployRequest { document, prune: self.prune, commit, ..DeployRequest::default() })
     }
 }
 

@@ -27,12 +27,13 @@ pub(crate) struct ComposeFlags {
 }
 
 impl ComposeFlags {
-    /// The stack that the files describe.
-    pub(super) fn read(&self, stack: &str) -> Result<Converted> {
-        let converted = self.project(Some(stack))?.convert(stack, &LocalFiles(self))?;
+    /// The stack that the files describe, and the directory of the first file.
+    pub(super) fn read(&self, stack: &str) -> Result<(Converted, PathBuf)> {
+        let project = self.project(Some(stack))?;
+        let converted = project.convert(stack, &LocalFiles(self))?;
         let ignored = converted.ignored.join(", ");
         ensure!(!self.strict || ignored.is_empty(), "these keys have no effect in a swarm: {ignored}");
-        Ok(converted)
+        Ok((converted, project.directory().to_owned()))
     }
 
     /// Prints the merged files.

@@ -2,14 +2,15 @@
 
 use anyhow::Result;
 use skep_client::Client;
+use skep_client::revisions::ServiceHistories;
 use skep_model::conditions::SubjectKind;
 use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails};
 
 use super::plan;
+use crate::ui::changes;
 use crate::ui::output::{self, ListArgs};
 use crate::ui::style::Tone;
 use crate::ui::table::{self, HealthColumn, Table};
-use crate::ui::{changes, human};
 
 pub(super) async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
     let stacks = client.stacks().list().await?;
@@ -18,6 +19,15 @@ pub(super) async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
     table.column("Services", "SERVICES", |stack| stack.services);
     table.column("Revision", "REVISION", |stack| stack.revisions.first().map(|newest| newest.revision));
     table.column("Result", "RESULT", state).tone(tone_of_state);
+    let newest = || stacks.iter().filter_map(|stack| stack.revisions.first());
+    table
+        .column("Commit", "COMMIT", |stack| stack.revisions.first().map(RevisionDetails::short_commit))
+        .shown_if(newest().any(|it| !it.commit.is_empty()))
+        .low_priority();
+    table
+        .column("Note", "NOTE", |stack| stack.revisions.first().map(|newest| &newest.note))
+        .shown_if(newest().any(|it| !it.note.is_empty()))
+        .low_priority();
     if let Some(health) = HealthColumn::read(client, args).await {
         health.add_to(&mut table, SubjectKind::Stack, |stack| &stack.name);
     }
@@ -54,30 +64,41 @@ fn tone_of_state(state: &str) -> Tone {
 }
 
 pub(super) async fn print(client: &Client, stack: &str, format: Option<&str>) -> Result<()> {
-    let revisions = client.stacks().get(stack).await?.revisions;
+    let found = client.stacks().get(stack).await?;
+    let revisions = &found.revisions;
     match format {
         None | Some("table") if revisions.is_empty() => {
             output::line(format!("Stack {stack} has no revisions until \"skep stack deploy\" deploys it"))
         }
-        None | Some("table") => revisions.iter().try_for_each(|it| output::text(&describe(it, changes::width()))),
-        Some(format) => table::items(&revisions, format),
+        None | Some("table") => {
+            let histories = ServiceHistories::read(client, &found, &super::services(client, stack).await?).await?;
+            revisions.iter().try_for_each(|it| output::text(&describe(it, &histories, changes::width())))
+        }
+        Some(format) => table::items(revisions, format),
     }
 }
 
-/// A line with the revision, its age, author and note; below it the result and what it has changed.
-fn describe(revision: &RevisionDetails, width: usize) -> String {
-    let RevisionDetails { author, note, cause, .. } = revision;
-    let by = if author.is_empty() { String::new() } else { format!(" by {author}") };
-    let restores = revision.restores.map(|to| format!("  rollback to revision {to}")).unwrap_or_default();
-    let number = Tone::Heading.paint(revision.revision);
-    let head = format!("{number}  {}{by}{restores}  {note}", human::ago(&revision.started_at));
+/// A line with the revision, its age, author, commit and note; below it the result and what it has changed.
+fn describe(revision: &RevisionDetails, histories: &ServiceHistories, width: usize) -> String {
+    let RevisionDetails { rollback_note, cause, .. } = revision;
+    let head = format!("{}  {}", Tone::Heading.paint(revision.revision), plan::origin(revision));
     let indented = |line: &str| format!("{}\n", changes::wrap(&format!("    {line}"), width, "    "));
-    let mut text = format!("{}\n", changes::wrap(head.trim_end(), width, "    "));
+    let mut text = format!("{}\n", changes::wrap(&head, width, "    "));
+    if let Some(to) = revision.restores {
+        let separator = if rollback_note.is_empty() { "" } else { ": " };
+        text.push_str(&indented(&format!("rollback to revision {to}{separator}{rollback_note}")));
+    }
     let result = tone_of_state(word(revision.result)).paint(word(revision.result));
     text.push_str(&indented(&if cause.is_empty() { result } else { format!("{result}: {cause}") }));
     for change in &revision.changes {
         text.push_str(&indented(&plan::heading(change)));
-        text.extend(plan::reasons(change, width).lines().map(indented));
+        let values = histories.values(revision.revision, change);
+        text.extend(
+            changes::lines(&values.differences, width.saturating_sub(4)).lines().map(|line| format!("    {line}\n")),
+        );
+        if values.is_incomplete {
+            text.push_str(&indented("    the history of the service does not have this change"));
+        }
     }
     if revision.more_changes > 0 {
         text.push_str(&indented(&format!("and {} more objects", revision.more_changes)));

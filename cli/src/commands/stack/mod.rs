@@ -2,6 +2,7 @@
 
 mod deploy;
 mod files;
+mod git;
 mod history;
 mod plan;
 mod watch;

@@ -1,16 +1,18 @@
 //! Formats the plan of a deployment, which the managers have computed. Pure.
 
 use serde_json::json;
-use skep_model::stack::{DeployAnswer, StackAction, StackChange};
+use skep_client::revisions::{self, IMAGE, IMAGE_ID, REPLICA_COUNT};
+use skep_model::stack::{DeployAnswer, RevisionDetails, StackAction, StackChange};
 
 use crate::ui::changes::{self, Difference, differences};
+use crate::ui::human;
 use crate::ui::style::Tone;
 
 /// The most lines of a config that are shown.
 const MAX_LINES: usize = 10;
 
 /// The settings that every plan shows, because they can't contain a password.
-const PUBLIC_VALUES: [&str; 2] = ["Mode.Replicated.Replicas", "TaskTemplate.ContainerSpec.Image"];
+const PUBLIC_VALUES: [&str; 3] = [IMAGE, IMAGE_ID, REPLICA_COUNT];
 
 /// How much of a plan is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,12 +26,16 @@ pub(super) enum Detail {
 /// One object per line, with its differences below it, and then the notes. `width`: the width of the terminal.
 pub(super) fn text(plan: &DeployAnswer, detail: Detail, width: usize) -> String {
     let mut text = String::new();
+    if let Some(target) = &plan.restores {
+        let line = format!("The stack returns to revision {}  {}", target.revision, origin(target));
+        text.push_str(&format!("{}\n", changes::wrap(&line, width, "    ")));
+    }
     for change in &plan.changes {
         text.push_str(&format!("{}\n", heading(change)));
         let mut shown = values(change);
         shown.retain(|value| detail == Detail::Values || PUBLIC_VALUES.contains(&value.path.as_str()));
         text.push_str(&changes::lines(&shown, width));
-        text.push_str(&reasons(change, width));
+        text.extend(change.details.iter().map(|text| changes::wrap(&format!("    {text}"), width, "    ") + "\n"));
     }
     match plan.unchanged {
         0 => {}
@@ -38,6 +44,18 @@ pub(super) fn text(plan: &DeployAnswer, detail: Detail, width: usize) -> String 
     }
     for note in &plan.notes {
         text.push_str(&format!("{}\n", changes::wrap(&format!("{} {note}", Tone::Warning.paint("!")), width, "  ")));
+    }
+    text
+}
+
+/// The age, author, commit and note of a revision.
+pub(super) fn origin(revision: &RevisionDetails) -> String {
+    let mut text = human::ago(&revision.started_at);
+    for (prefix, value) in [(" by ", &revision.author), ("  commit ", &revision.short_commit()), ("  ", &revision.note)]
+    {
+        if !value.is_empty() {
+            text.extend([prefix, value]);
+        }
     }
     text
 }
@@ -52,18 +70,11 @@ pub(super) fn heading(StackChange { kind, name, action, replaces_tasks, .. }: &S
     format!("{sign} {kind} {name}{}", if *replaces_tasks { ": its tasks are replaced" } else { "" })
 }
 
-/// The lines below a heading that contain no values of the user: the image, and changes outside of the specification.
-pub(super) fn reasons(change: &StackChange, width: usize) -> String {
-    let image = change.digests.clone().map(|[before, after]| Difference { path: "Image ID".to_owned(), before, after });
-    let details = change.details.iter().map(|text| changes::wrap(&format!("    {text}"), width, "    ") + "\n");
-    changes::lines(image.as_slice(), width) + &details.collect::<String>()
-}
-
 fn values(change: &StackChange) -> Vec<Difference> {
     if let Some([before, after]) = &change.texts {
         return different_lines(before, after);
     }
-    let found = differences(&json!(change.before), &json!(change.after));
+    let found = revisions::of_change(change);
     if found.is_empty() && change.before != change.after {
         return vec![added("Settings", "the same values in another order, which has an effect".to_owned())];
     }
@@ -145,6 +156,15 @@ mod tests {
             assert!(shown.lines().all(|line| line.chars().count() <= width), "{shown}");
         }
         insta::assert_snapshot!(shown.join("\n"));
+    }
+
+    #[test]
+    fn the_plan_of_a_rollback_says_to_what_it_returns() {
+        let (commit, note) = (format!("{}-dirty", "a".repeat(40)), "Faster checkout".to_owned());
+        let restores = Some(RevisionDetails { revision: 4, commit, note, ..RevisionDetails::default() });
+        let shown = text(&DeployAnswer { restores, ..DeployAnswer::default() }, Detail::Objects, usize::MAX);
+        assert!(shown.starts_with("The stack returns to revision 4 "), "{shown}");
+        assert!(shown.ends_with("  commit aaaaaaaaaaaa-dirty  Faster checkout\n"), "{shown}");
     }
 
     #[test]

@@ -164,10 +164,8 @@ impl<'a> Wait<'a> {
         loop {
             let progress = self.poll().await?;
             let (name, newest) = (self.service.spec.name(), progress.revision);
-            if let Some(own) = revision.filter(|own| *own < newest) {
-                let message = format!(
-                    "service {name} was changed again before revision {own} was completed: revision {newest} replaced it"
-                );
+            if revision.is_some_and(|own| own < newest) {
+                let message = format!("service {name} was changed again before this change was completed");
                 let hint = format!("\"skep service history {name}\" shows who made it");
                 bail!(NotCompleted(Outcome::Replaced, Hinted::new(message, hint).to_string()));
             }
