@@ -154,10 +154,12 @@ page-screenshots: setup-test build ## photograph each screen of the web page, fo
 	@$(SETUP) packages fonts-inter
 	scripts/page-screenshots.sh
 
-# The router is measured as a program of its own, so PART=router needs no optimised `skep`.
-bench: setup-test $(if $(filter router%,$(PART)),,dist compile-tests) $(if $(PART),,bench-scale) ## measure beside the peers, for docs/benchmarks.md; PART selects sections (root)
+# The router is measured as a program of its own, so PART=router needs no optimised `skep`. PART=releases counts
+# failed requests, for which the program of the tests is enough.
+OPTIMISED_PARTS := $(filter-out releases,$(or $(PART),all))
+bench: setup-test $(if $(filter-out router%,$(OPTIMISED_PARTS)),dist) $(if $(filter-out router%,$(or $(PART),all)),compile-tests) $(if $(PART),,bench-scale) ## measure beside the peers, for docs/benchmarks.md; PART selects sections (root)
 	@$(SCRIPT)/setup.sh bench
-	"$(CARGO)" build --locked --release -p skep-router --example standalone
+	$(if $(OPTIMISED_PARTS),"$(CARGO)" build --locked --release -p skep-router --example standalone)
 	"$(CARGO)" build --locked -p skep-tests --bin peer-bench
 	unshare --mount "$(TESTED)/peer-bench" $(PART)
 	@rmdir /run/skep-lab /var/lib/skep-lab 2>/dev/null || true

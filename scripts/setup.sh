@@ -6,7 +6,7 @@
 #   setup.sh test               packages, nextest, target/test-kernel and target/test-clients
 #   setup.sh long               what only `make test-long` needs
 #   setup.sh programs           the larger clients of `make test-programs`
-#   setup.sh bench              load generators, and the proxies that the router is compared with
+#   setup.sh bench              load generators, peers, and the applications whose releases are measured
 #   setup.sh release            tools for packages, and a compiler for the other architecture
 #   setup.sh packages NAME...   these Debian packages
 #   setup.sh run TOOL ARG...    runs a tool of crates.io; compiles it into target/tools if it is not on the PATH
@@ -113,6 +113,8 @@ setup_bench() {
     client docker-28 28 from_debian_release forky 'docker.io=28.*' containerd
     client caddy "$caddy" from_conda caddy "$caddy" bin
     client traefik "$traefik" from_conda traefik "$traefik" bin
+    client gunicorn-image debian gunicorn_with_python
+    client php-image debian with_matching 'php* nginx_* tzdata*' php-fpm nginx
 }
 
 setup_release() {
@@ -251,6 +253,20 @@ postgresql() {
     download_with_dependencies postgresql &&
         unpack root $debs/lib*.deb $debs/postgresql-[0-9]*.deb $debs/postgresql-client-[0-9]*.deb $debs/tzdata*.deb $debs/zlib1g*.deb &&
         remove_unused
+}
+
+# The same for an interpreter. $1: patterns for the packages that are needed beside the libraries, then the packages.
+with_matching() {
+    patterns=$1
+    shift
+    download_with_dependencies "$@" && unpack root $debs/lib*.deb $debs/zlib1g*.deb || return 1
+    # shellcheck disable=SC2086
+    (cd $debs && unpack ../../root $patterns) && remove_unused
+}
+
+# Without compiled modules, each start of a container would compile them.
+gunicorn_with_python() {
+    with_matching 'python3*' gunicorn && chroot root /usr/bin/python3 -m compileall -q /usr/lib
 }
 
 debs=cache/archives

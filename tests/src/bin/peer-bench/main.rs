@@ -12,6 +12,7 @@ mod floor;
 mod growth;
 mod images;
 mod page;
+mod releases;
 mod report;
 mod router;
 mod stage;
@@ -33,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Measures something, and publishes the results.
 type Part = fn() -> Result<()>;
 
-const PARTS: [(&str, Part); 12] = [
+const PARTS: [(&str, Part); 13] = [
     ("cluster", cluster::compare),
     ("many", cluster::compare_many),
     ("writes", writes::compare),
@@ -45,6 +46,7 @@ const PARTS: [(&str, Part); 12] = [
     ("page", page::measure),
     ("router", router::compare_speed),
     ("router-memory", router::compare_memory),
+    ("releases", releases::compare),
     ("growth", growth::show),
 ];
 

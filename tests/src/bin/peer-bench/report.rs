@@ -105,3 +105,13 @@ pub(crate) fn replace_section(heading: &str, text: &str) -> Result<()> {
     let after = rest.find("\n## ").map_or("", |at| &rest[at..]);
     Ok(fs::write(&path, format!("{before}{heading}\n{text}{after}"))?)
 }
+
+/// Puts `text` between the two markers of a part in the README.
+pub(crate) fn replace_in_readme(part: &str, text: &str) -> Result<()> {
+    let path = directory().join("../../README.md");
+    let (start, end) = (format!("<!-- make bench PART={part} -->\n"), format!("<!-- end of {part} -->\n"));
+    let readme = fs::read_to_string(&path)?;
+    let (before, rest) = readme.split_once(&start).with_context(|| format!("README.md lacks {start}"))?;
+    let (_, after) = rest.split_once(&end).with_context(|| format!("README.md lacks {end}"))?;
+    Ok(fs::write(&path, format!("{before}{start}\n{text}\n{end}{after}"))?)
+}

@@ -3,7 +3,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{fmt, fs};
@@ -95,26 +95,37 @@ pub(crate) fn on_stage<T>(
     nodes: usize,
     measure: impl FnOnce(&mut Contestant) -> Result<T>,
 ) -> Result<T> {
+    on_stage_with(released, engine, nodes, measure)
+}
+
+/// The same with another build. `built` returns the path of its `skep` or `whoami.tar`.
+pub(crate) fn on_stage_with<T>(
+    built: fn(&str) -> Result<PathBuf>,
+    engine: Engine,
+    nodes: usize,
+    measure: impl FnOnce(&mut Contestant) -> Result<T>,
+) -> Result<T> {
     let _fresh = [Fresh::disk(4 << 30)?, Fresh::memory()?];
     let (name, stage, client) = match engine.is_docker() {
         true => ("bench-peer", Stage::Machines, PathBuf::from("/usr/bin/docker")),
-        false => ("bench-skep", Stage::Swarm, released("skep")?),
+        false => ("bench-skep", Stage::Swarm, built("skep")?),
     };
     let plan = Plan { name: name.to_owned(), nodes, managers: nodes, stage, disk: None, virtual_machines: false };
-    let lab = Lab::up(&plan, &released("skep")?, &mut |_| {})?;
+    let image = built("whoami.tar")?;
+    let lab = Lab::up(&plan, &built("skep")?, &mut |_| {})?;
     let mut contestant = Contestant { lab, engine, client, first: String::new() };
-    let measured = contestant.prepare().and_then(|()| measure(&mut contestant));
+    let measured = contestant.prepare(&image).and_then(|()| measure(&mut contestant));
     Lab::down(name)?;
     measured
 }
 
 impl Contestant {
     /// Starts Docker's daemons if needed, and loads the images.
-    fn prepare(&mut self) -> Result<()> {
+    fn prepare(&mut self, image: &Path) -> Result<()> {
         if self.engine.is_docker() {
             self.start_peer()?;
         }
-        let (image, shell) = (released("whoami.tar")?, shell_archive()?);
+        let shell = shell_archive()?;
         for node in self.lab.nodes() {
             self.ok(&node, &["image", "load", "--input", &image.to_string_lossy()])?;
             self.ok(&node, &["image", "import", &shell.path().to_string_lossy(), "busybox"])?;
@@ -148,11 +159,18 @@ impl Contestant {
         }
     }
 
+    /// The engine's client for a node. It is stopped after `limit`.
+    pub(crate) fn client(&self, node: &str, limit: Duration) -> Command {
+        let mut command = Command::new("timeout");
+        command.arg(limit.as_secs().to_string()).arg(&self.client);
+        command.arg("-H").arg(format!("unix://{}", self.socket(node).display()));
+        command
+    }
+
     pub(crate) fn ok(&self, node: &str, args: &[&str]) -> Result<String> {
         // Only Docker's client knows the flag; Skep always resolves images on the node.
         let args = args.iter().filter(|a| self.engine.is_docker() || **a != "--no-resolve-image");
-        let host = format!("unix://{}", self.socket(node).display());
-        let output = Command::new("timeout").arg("30").arg(&self.client).arg("-H").arg(host).args(args).output()?;
+        let output = self.client(node, Duration::from_secs(30)).args(args).output()?;
         if output.status.success() {
             return Ok(String::from_utf8(output.stdout)?);
         }
