@@ -120,6 +120,8 @@ fn revision(stack: &StackDetails, revision: &RevisionDetails, histories: &Servic
         div.line {
             strong { "Revision " (revision.revision) }
             (result(revision.result))
+            @if revision.watched_until.is_some() { span.tag { "still watched" } }
+            @if revision.failed_late { span.tag { "after its deployment" } }
             span.faint { (origin(revision)) }
             @if !is_newest && revision.result == DeploymentResult::Deployed {
                 (Action::RollBackStack { stack: stack.name.clone(), to: Some(revision.revision), seen: None }.small_button("Roll back to this"))

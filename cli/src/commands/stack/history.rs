@@ -88,7 +88,12 @@ fn describe(revision: &RevisionDetails, histories: &ServiceHistories, width: usi
         let separator = if rollback_note.is_empty() { "" } else { ": " };
         text.push_str(&indented(&format!("rollback to revision {to}{separator}{rollback_note}")));
     }
-    let result = tone_of_state(word(revision.result)).paint(word(revision.result));
+    let mut result = tone_of_state(word(revision.result)).paint(word(revision.result));
+    if revision.watched_until.is_some() {
+        result.push_str(", and still watched for failures");
+    } else if revision.failed_late {
+        result.push_str(" after its deployment");
+    }
     text.push_str(&indented(&if cause.is_empty() { result } else { format!("{result}: {cause}") }));
     for change in &revision.changes {
         text.push_str(&indented(&plan::heading(change)));
