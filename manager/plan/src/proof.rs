@@ -196,14 +196,17 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
 
 /// The objection to a task that the facts of nodes lead to. `None`: it stays as it is.
 fn next_objection(state: &State, task: &Task, now: UnixTime) -> Option<Objection> {
+    // The reports may end only because the old tasks have stopped, or a router has restarted.
+    if task.open_objection().is_some() && flaw_deadline(task, None) <= now {
+        return None;
+    }
     let found = must_be_flawless(task).then(|| flaw_in_facts(state, task)).flatten();
     let next = match (found, task.objection.as_deref()) {
         (Some((flaw, error)), Some(last)) if last.flaw() == flaw => {
             Objection { error, has_ended: false, ..last.clone() }
         }
         (Some((flaw, error)), _) => Objection { flaw: flaw.into(), error, since_ns: now.as_ns(), has_ended: false },
-        // A later kill in another task replaces the report, and does not undo it.
-        (None, last) => Objection { has_ended: last?.flaw() != Flaw::Memory, ..last?.clone() },
+        (None, last) => Objection { has_ended: true, ..last?.clone() },
     };
     (task.objection.as_deref() != Some(&next)).then_some(next)
 }

@@ -231,7 +231,7 @@ impl TaskEvidence {
 
     /// `others`: the successes and faults of its siblings, if it has any.
     fn judge(&mut self, others: Option<[f32; 2]>, is_on_trial: bool) {
-        let Some([successes, faults]) = others else { return self.failing = None };
+        let [successes, faults] = others.unwrap_or_default();
         let (least, share) = if is_on_trial { (MIN_TRIAL_FAULTS, MIN_TRIAL_SHARE) } else { (MIN_FAILURES, MIN_SHARE) };
         // Half a request in each count keeps the odds finite.
         let is_worse = self.faults + 0.5 >= least as f32
@@ -241,7 +241,10 @@ impl TaskEvidence {
             self.failing = is_worse.then_some(self.status);
         } else if self.calm_for >= RECOVERY && self.streak >= RECOVERY << self.relapses.min(MAX_DOUBLINGS) {
             (self.faults, self.failing, self.relapses) = (0.0, None, self.relapses + 1);
-        } else if if is_on_trial { !is_worse } else { faults > successes } {
+        } else if is_on_trial {
+            // The end of the old tasks says nothing in favour of a new one.
+            self.failing.take_if(|_| !is_worse && others.is_some());
+        } else if others.is_none() || faults > successes {
             // A task that gets few requests has few faults, so only its siblings can show that it is no worse.
             self.failing = None;
         }
