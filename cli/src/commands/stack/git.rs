@@ -12,13 +12,29 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The commit of the work tree around a directory, with `-dirty` if it has changed or untracked files. `None`: there is
 /// no Git, no repository, or no commit.
 pub(super) async fn commit(directory: &Path) -> Option<String> {
+    // The files may come from anybody, and the settings of a repository can name programs for Git to run.
+    let settings = git(directory, "config --list --null --show-scope --name-only", &[]).await?;
+    let settings: Vec<&str> = settings.split('\0').collect();
+    let is_filter = |it: &&[&str]| !matches!(it[0], "system" | "global") && it[1].starts_with("filter.");
+    let filters = settings.chunks_exact(2).filter(is_filter).map(|it| it[1]);
+    let cleared: Vec<&str> = filters.chain(["core.fsmonitor"]).collect();
+    let status = "status --porcelain=v2 --branch --untracked-files=normal --ignore-submodules=dirty";
+    // Before version 2.31, Git ignores settings in variables.
+    git(directory, "config --get skep.cleared", &["skep.cleared"]).await?;
+    commit_in(&git(directory, status, &cleared).await?)
+}
+
+/// The output of Git, which runs with these settings empty and fetches nothing.
+async fn git(directory: &Path, words: &str, cleared: &[&str]) -> Option<String> {
     let mut git = Command::new("git");
-    // A repository's settings can name any program as its monitor.
-    git.args(["-c", "core.fsmonitor=false", "--no-optional-locks"]);
-    git.args(["status", "--porcelain=v2", "--branch", "--untracked-files=normal"]);
+    git.args(["-c", "safe.bareRepository=explicit", "--no-optional-locks"]).args(words.split(' '));
+    git.env("GIT_ALLOW_PROTOCOL", "").env("GIT_CONFIG_COUNT", cleared.len().to_string());
+    for (number, key) in cleared.iter().enumerate() {
+        git.env(format!("GIT_CONFIG_KEY_{number}"), key).env(format!("GIT_CONFIG_VALUE_{number}"), "");
+    }
     let output = git.current_dir(directory).stdin(Stdio::null()).kill_on_drop(true).output();
     let output = tokio::time::timeout(TIMEOUT, output).await.ok()?.ok().filter(|output| output.status.success())?;
-    commit_in(&String::from_utf8_lossy(&output.stdout))
+    String::from_utf8(output.stdout).ok()
 }
 
 fn commit_in(status: &str) -> Option<String> {
@@ -30,6 +46,18 @@ fn commit_in(status: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn no_program_of_a_repository_is_run() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let script = "export HOME=$PWD && git init -q && echo '* filter=x' >.gitattributes && git add . && \
+                      git -c user.name=a -c user.email=a@b commit -qm a && touch -d 2001-01-01 .gitattributes && \
+                      git config filter.x.clean 'touch ran; cat' && git config core.fsmonitor 'touch ran'";
+        anyhow::ensure!(Command::new("sh").args(["-c", script]).current_dir(&directory).status().await?.success());
+        assert!(commit(directory.path()).await.is_some_and(|id| !id.ends_with("-dirty")));
+        assert!(!directory.path().join("ran").exists());
+        Ok(())
+    }
 
     #[test]
     fn a_work_tree_with_changes_is_marked() {
