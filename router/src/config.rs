@@ -148,6 +148,9 @@ pub struct RouterStatus {
     pub failures: Vec<RequestFailure>,
 }
 
+/// The most failures that a router reports. Each is a fault in the facts of its node.
+pub const MAX_FAILURES: usize = 24;
+
 /// Requests that fail.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -25,6 +25,7 @@
 mod config;
 mod control;
 mod limits;
+mod quota;
 mod rules;
 mod serve;
 mod tasks;
@@ -33,7 +34,8 @@ mod tests;
 mod traffic;
 
 pub use config::{
-    Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RequestFailure, RouterConfig, RouterStatus, Site, Standing,
+    Challenge, Confidential, ForwardAuth, HostPath, KeyPair, MAX_FAILURES, RequestFailure, RouterConfig, RouterStatus,
+    Site, Standing,
 };
 pub use control::process::{COMMAND, USER, run};
 pub use control::supervisor::{Error, Places, Wanted, stop, supervise};

@@ -4,36 +4,43 @@
 //! little.
 
 use std::collections::hash_map::{Entry, HashMap};
+use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-pub(super) struct Quota {
+/// `C` identifies a client.
+pub(crate) struct Quota<C = IpAddr> {
     limit: usize,
-    shares: Mutex<Shares>,
+    shares: Mutex<Shares<C>>,
 }
 
-#[derive(Default)]
-struct Shares {
+struct Shares<C> {
     total: usize,
-    by_client: HashMap<IpAddr, usize>,
+    by_client: HashMap<C, usize>,
 }
 
 /// One unit of the resource, until it is dropped.
-pub(super) struct Share {
-    quota: Arc<Quota>,
-    client: Option<IpAddr>,
+pub(crate) struct Share<C: Copy + Eq + Hash = IpAddr> {
+    quota: Arc<Quota<C>>,
+    client: Option<C>,
 }
 
 impl Quota {
-    pub(super) fn new(limit: usize) -> Arc<Self> {
-        Arc::new(Self { limit, shares: Mutex::default() })
+    /// Without `client`, only the total is limited.
+    pub(crate) fn take(self: &Arc<Self>, client: Option<IpAddr>) -> Option<Share> {
+        self.take_for(client.map(subscriber))
+    }
+}
+
+impl<C: Copy + Eq + Hash> Quota<C> {
+    pub(crate) fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self { limit, shares: Mutex::new(Shares { total: 0, by_client: HashMap::new() }) })
     }
 
-    /// Without `client`, only the total is limited.
-    pub(super) fn take(self: &Arc<Self>, client: Option<IpAddr>) -> Option<Share> {
-        let (client, mut shares) = (client.map(subscriber), self.shares.lock());
+    pub(crate) fn take_for(self: &Arc<Self>, client: Option<C>) -> Option<Share<C>> {
+        let mut shares = self.shares.lock();
         let has_much = |client| shares.by_client.get(&client).is_some_and(|held| *held > self.limit / 256);
         if shares.total >= self.limit || (shares.total >= self.unreserved() && client.is_some_and(has_much)) {
             return None;
@@ -45,11 +52,11 @@ impl Quota {
         Some(Share { quota: self.clone(), client })
     }
 
-    pub(super) fn used(&self) -> usize {
+    pub(crate) fn used(&self) -> usize {
         self.shares.lock().total
     }
 
-    pub(super) fn is_scarce(&self) -> bool {
+    pub(crate) fn is_scarce(&self) -> bool {
         self.used() >= self.unreserved()
     }
 
@@ -58,7 +65,7 @@ impl Quota {
     }
 }
 
-impl Drop for Share {
+impl<C: Copy + Eq + Hash> Drop for Share<C> {
     fn drop(&mut self) {
         let mut shares = self.quota.shares.lock();
         shares.total -= 1;
@@ -72,7 +79,7 @@ impl Drop for Share {
 }
 
 /// The part of an address that a client can't choose: with IPv6, it has a whole /64.
-pub(super) fn subscriber(address: IpAddr) -> IpAddr {
+pub(crate) fn subscriber(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

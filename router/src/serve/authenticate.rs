@@ -12,11 +12,11 @@ use http_body_util::{BodyExt, Limited};
 use tokio::time::timeout;
 
 use super::passwords::Passwords;
-use super::quota::subscriber;
 use super::reply::Payload;
 use super::state::Routing;
 use crate::config::{Confidential, ForwardAuth};
 use crate::limits::{Limits, MAX_BUFFER};
+use crate::quota::subscriber;
 use crate::rules::headers::{FORWARDED_HOST, are_twins, remove_hop_by_hop, remove_if, value};
 use crate::rules::rejection::Rejection;
 use crate::tasks::{Choice, Delivery, Upload, Visit, deliver};
@@ -69,10 +69,7 @@ pub(super) async fn forward(
     let (balancer, choice) = (&routing.balancers[index], Choice { thread, preferred: None, is_safe: true });
     let visit = Visit::new(subscriber(client), question.method(), question.uri());
     let how = Delivery { balancer, limits, is_http2, choice, visit };
-    let lease = match balancer.lease(choice, &[]) {
-        Some(lease) => lease,
-        None => balancer.hold(choice, &[]).await.ok_or(Rejection::NoTask)?,
-    };
+    let lease = balancer.lease_or_hold(choice).await.ok_or(Rejection::NoTask)?;
     let (mut response, mut lease) = timeout(limits.client_stall, deliver(how, lease, question, |_, _| {}))
         .await
         .map_err(|_| Rejection::SlowTask)??;

@@ -9,7 +9,7 @@ use http::header::{ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODI
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::Body;
 
-use super::quota::Share;
+use crate::quota::Share;
 use crate::rules::headers::{has_item, items, media_type, value};
 
 /// Smaller bodies fit into one packet anyway.

@@ -15,12 +15,12 @@ use tokio::time::{sleep, timeout};
 
 use super::activity::Liveness;
 use super::batch::BatchedStream;
-use super::quota::Share;
 use super::request::{Visitor, answer};
 use super::state::ServerState;
 use super::stream::{ClientSocket, Duplex, ObservedStream};
 use super::tls;
 use crate::limits::{MAX_BUFFER, MAX_CANCELLED, MAX_HEAD, MAX_STREAMS};
+use crate::quota::Share;
 use crate::rules::framing::Framing;
 use crate::rules::headers::Sender;
 

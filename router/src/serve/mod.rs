@@ -10,7 +10,6 @@ mod batch;
 mod compress;
 mod connection;
 mod passwords;
-mod quota;
 mod reply;
 mod request;
 mod state;

@@ -14,8 +14,8 @@ use ring::hmac;
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 use tokio::time::timeout;
 
-use super::quota::subscriber;
 use crate::config::Confidential;
+use crate::quota::subscriber;
 use crate::rules::rejection::Rejection;
 
 /// Clients are spread over this many queues, and each queue has one check in progress.

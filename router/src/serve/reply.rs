@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::access_log::AccessLine;
 use super::activity::Activity;
 use super::compress::Compressor;
-use super::quota::Share;
+use crate::quota::Share;
 use crate::rules::rejection::Rejection;
 use crate::tasks::{Download, Lease, Stall};
 

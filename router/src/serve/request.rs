@@ -19,9 +19,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::activity::Activity;
 use super::authenticate;
 use super::compress::{self, Compressor};
-use super::quota::subscriber;
 use super::reply::{OpenRequest, Payload, ReplyBody, page, rejection_page};
 use super::state::{Routing, ServerState};
+use crate::quota::subscriber;
 use crate::rules::decide::{Decision, Passage, decide, is_grpc};
 use crate::rules::framing::Framing;
 use crate::rules::headers::{self, Provenance, Sender, has_item, media_type, value};
@@ -211,10 +211,7 @@ impl Visitor {
             && matches!(upload, Some(Upload::Kept(_)))
             && !passage.is_websocket;
         let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe };
-        let lease = match balancer.lease(choice, &[]) {
-            Some(lease) => lease,
-            None => Box::pin(balancer.hold(choice, &[])).await.ok_or(Rejection::NoTask)?,
-        };
+        let lease = balancer.lease_or_hold(choice).await.ok_or(Rejection::NoTask)?;
         Ok(Continue(AdmittedRequest { head, passage, from, balancer, lease, preferred, sticky, compress, h2c }))
     }
 

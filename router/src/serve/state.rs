@@ -10,9 +10,9 @@ use tokio_rustls::TlsAcceptor;
 
 use super::access_log::AccessLog;
 use super::passwords::Passwords;
-use super::quota::Quota;
 use super::tls::{self, Certificates};
 use crate::limits::Limits;
+use crate::quota::Quota;
 use crate::rules::headers;
 use crate::rules::routes::Routes;
 use crate::tasks::Balancer;

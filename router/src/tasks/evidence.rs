@@ -18,8 +18,8 @@ const GROUPS: usize = 32;
 /// The ticks between two verdicts about a service, and after which too few requests for one are forgotten.
 const INTERVAL: u32 = 5;
 const MAX_INTERVAL: u32 = 60;
-/// The ticks after which a verdict ends that no request has confirmed.
-const LIFETIME: u32 = 300;
+/// The ticks after which a verdict ends that no request has confirmed. The watch of a revision relies on this.
+const LIFETIME: u32 = 180;
 /// The fewest failures for a verdict. Fewer suffice on trial, where a regular task has answered each of them.
 const MIN_FAILURES: u32 = 5;
 const MIN_TRIAL_FAULTS: u32 = 3;
@@ -38,7 +38,7 @@ const MAX_DOUBLINGS: u32 = 4;
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Visit {
     group: usize,
-    /// The hash of the method, the path, and the names in the query.
+    /// The hash of the method, the path, and the names and the sorts of characters in the query.
     kind: u32,
     is_root: bool,
 }
@@ -49,7 +49,11 @@ impl Visit {
         client.hash(&mut of_client);
         (method, uri.path()).hash(&mut hasher);
         let parameters = uri.query().into_iter().flat_map(|query| query.split('&'));
-        parameters.for_each(|parameter| parameter.split('=').next().hash(&mut hasher));
+        for (name, value) in parameters.map(|parameter| parameter.split_once('=').unwrap_or((parameter, ""))) {
+            // That `id=1` has worked says something about `id=2`, and nothing about `id=x` or `id='`.
+            let sort = |byte: u8| u8::from(!byte.is_ascii_digit()) + u8::from(!byte.is_ascii_alphanumeric());
+            (name, value.bytes().map(sort).max()).hash(&mut hasher);
+        }
         let is_root = method == Method::GET && uri.path() == "/" && uri.query().is_none();
         Self { group: of_client.finish() as usize % GROUPS, kind: hasher.finish() as u32, is_root }
     }
@@ -235,6 +239,7 @@ impl TaskEvidence {
         let (least, share) = if is_on_trial { (MIN_TRIAL_FAULTS, MIN_TRIAL_SHARE) } else { (MIN_FAILURES, MIN_SHARE) };
         // Half a request in each count keeps the odds finite.
         let is_worse = self.faults + 0.5 >= least as f32
+            && successes >= faults
             && self.faults >= share * (self.faults + self.successes)
             && self.faults * successes >= MIN_ODDS_RATIO * (faults + 0.5) * (self.successes + 0.5);
         if self.failing.is_none() {

@@ -10,25 +10,20 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock};
 use ring::digest::{SHA256, digest};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::evidence::{ServiceEvidence, Sibling, Tally, TaskEvidence, compare};
 use super::link::{Link, LinkPool};
-use crate::config::{RequestFailure, Site, Standing};
+use crate::config::{MAX_FAILURES, RequestFailure, Site, Standing};
 use crate::limits::Limits;
+use crate::quota::Quota;
 
 /// A task that accepted no connection is the last choice for this many calls of [`ReadyTasks::maintain`].
 const AVOIDED_SECONDS: u8 = 5;
-/// A task that fails gets a safe request each second, to find out whether it has recovered. If none arrives for this
-/// time, it gets any other.
-const UNCHECKED_SECONDS: u8 = 10;
 /// How often the first held request of a service looks for a task.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between two held requests that go to a task. All at once would overflow its queue of connections.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(2);
-/// The most failures that are reported. Each is a fault in the facts of the node.
-const MAX_FAILURES: usize = 24;
 
 /// A task.
 pub(crate) struct ReadyTask {
@@ -50,10 +45,9 @@ pub(crate) struct ReadyTask {
 }
 
 impl ReadyTask {
-    /// Whether a task that fails gets this request.
-    fn takes_check(&self, is_safe: bool) -> bool {
-        let limit = if is_safe { 1 } else { UNCHECKED_SECONDS };
-        self.unchecked_seconds.fetch_update(Relaxed, Relaxed, |seconds| (seconds > limit).then_some(1)).is_ok()
+    /// Whether a task that fails gets this safe request. One in each second shows whether it has recovered.
+    fn takes_check(&self) -> bool {
+        self.unchecked_seconds.fetch_update(Relaxed, Relaxed, |seconds| (seconds > 1).then_some(1)).is_ok()
     }
 
     pub(super) fn avoid(&self) {
@@ -109,7 +103,7 @@ impl Lease {
     }
 
     /// Keeps the connection open until the request ends.
-    pub(super) fn hold(&mut self, link: Link) -> &mut Link {
+    pub(super) fn attach(&mut self, link: Link) -> &mut Link {
         if let Some(shared) = link.share() {
             self.offer(shared);
         }
@@ -144,8 +138,8 @@ pub(crate) struct Balancer {
     outage_seconds: AtomicU32,
     /// The held requests, in the order of their arrival.
     queue: tokio::sync::Mutex<()>,
-    /// The places for held requests, which all services share.
-    room: Arc<Semaphore>,
+    /// The places for held requests. Its clients are the balancers, by their addresses in memory.
+    room: Arc<Quota<usize>>,
 }
 
 /// What decides about the task of a request.
@@ -182,8 +176,16 @@ impl Rank {
 }
 
 impl Balancer {
+    /// Chooses the first task for a request, and waits for one if there is none.
+    pub(crate) async fn lease_or_hold(&self, choice: Choice<'_>) -> Option<Lease> {
+        match self.lease(choice, &[]) {
+            Some(lease) => Some(lease),
+            None => Box::pin(self.hold(choice, &[])).await,
+        }
+    }
+
     /// Chooses a task that is not in `failed`. If there is none, the request should be held.
-    pub(crate) fn lease(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
+    pub(super) fn lease(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
         self.choose(choice, failed, Rank::Avoided)
     }
 
@@ -197,14 +199,13 @@ impl Balancer {
             .map(Rank::of)
             .fold((Rank::Flawed, Rank::Regular), |(best, last), rank| (best.min(rank), last.max(rank)));
         let may_try_out = choice.is_safe && best == Rank::Regular;
-        let is_due =
-            |entry: &&(Arc<ReadyTask>, Standing)| Rank::of(entry) == Rank::Failing && entry.0.takes_check(may_try_out);
+        let is_due = |entry: &&(Arc<ReadyTask>, Standing)| Rank::of(entry) == Rank::Failing && entry.0.takes_check();
         let limit = if may_try_out { Rank::Trial } else { best.min(worst) };
         let good = untried.clone().filter(|entry| Rank::of(entry) <= limit);
         let entry = choice
             .preferred
             .and_then(|tag| good.clone().find(|(task, _)| task.tag.as_bytes() == tag))
-            .or_else(|| untried.clone().filter(|_| last >= Rank::Failing).find(is_due))
+            .or_else(|| untried.clone().filter(|_| may_try_out && last >= Rank::Failing).find(is_due))
             .or_else(|| good.clone().nth(self.turn.fetch_add(1, Relaxed).checked_rem(good.clone().count())?))
             // Another thread may have changed a rank meanwhile.
             .or_else(|| untried.clone().find(|entry| Rank::of(entry) <= worst))?;
@@ -214,11 +215,12 @@ impl Balancer {
     }
 
     /// Waits for a task while the service has been without one for less than its limit. A flawed task is the last choice.
-    pub(crate) async fn hold(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
+    pub(super) async fn hold(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
         let elapsed = self.outage_seconds.fetch_max(1, Relaxed);
         let left = Duration::from_secs(self.hold_seconds.load(Relaxed).saturating_sub(elapsed).into());
         let wait = async {
-            let (_place, _turn) = (self.room.try_acquire().ok()?, self.queue.lock().await);
+            let _place = self.room.take_for(Some(std::ptr::from_ref(self).addr()))?;
+            let _turn = self.queue.lock().await;
             while self.hold_seconds.load(Relaxed) > 0 {
                 if self.tasks.read().iter().any(|entry| Rank::of(entry) <= Rank::Failing) {
                     sleep(RELEASE_INTERVAL).await;
@@ -258,12 +260,13 @@ impl Balancer {
             task.pools.iter().for_each(|pool| pool.lock().close_idle());
             let _ = task.avoided_seconds.fetch_update(Relaxed, Relaxed, |seconds| seconds.checked_sub(1));
         }
-        let usable = || tasks.iter().filter(|(_, standing)| *standing != Standing::Flawed);
-        let goes_on = |seconds: u32| (seconds > 0 || usable().next().is_none()).then(|| seconds.saturating_add(1));
+        let goes_on =
+            |seconds: u32| (seconds > 0 || usable(&tasks).next().is_none()).then(|| seconds.saturating_add(1));
         let _ = self.outage_seconds.fetch_update(Relaxed, Relaxed, goes_on);
         let Some(evidence) = self.evidence.get() else { return };
         evidence.tick();
-        let mut locked: Vec<_> = usable().map(|(task, standing)| (task.evidence.lock(), task, *standing)).collect();
+        let mut locked: Vec<_> =
+            usable(&tasks).map(|(task, standing)| (task.evidence.lock(), task, *standing)).collect();
         let siblings = locked.iter_mut().map(|(evidence, task, standing)| Sibling {
             evidence,
             tally: &task.tally,
@@ -280,7 +283,7 @@ impl Balancer {
 /// The tasks of all services.
 pub(crate) struct ReadyTasks {
     threads: usize,
-    room: Arc<Semaphore>,
+    room: Arc<Quota<usize>>,
     balancers: BTreeMap<String, Arc<Balancer>>,
     /// Removed tasks that may still be busy.
     removed: Vec<Arc<ReadyTask>>,
@@ -289,7 +292,7 @@ pub(crate) struct ReadyTasks {
 impl ReadyTasks {
     pub(crate) fn new(limits: &Limits) -> Self {
         // The other half is for the services that have tasks.
-        let room = Arc::new(Semaphore::new(limits.requests / 2));
+        let room = Quota::new(limits.requests / 2);
         Self { threads: limits.threads, room, balancers: BTreeMap::new(), removed: Vec::new() }
     }
 
@@ -312,11 +315,9 @@ impl ReadyTasks {
 
     fn update(&mut self, balancer: &Balancer, site: &Site) {
         balancer.hold_seconds.store(site.hold.as_secs().try_into().unwrap_or(u32::MAX), Relaxed);
-        let usable = |tasks: &[(Arc<ReadyTask>, Standing)]| -> Vec<SocketAddr> {
-            tasks.iter().filter(|(_, standing)| *standing != Standing::Flawed).map(|(task, _)| task.address).collect()
-        };
+        let addresses = |tasks: &[_]| -> Vec<SocketAddr> { usable(tasks).map(|(task, _)| task.address).collect() };
         let mut tasks = balancer.tasks.write();
-        let (before, mut new) = (usable(&tasks), site.tasks.clone());
+        let (before, mut new) = (addresses(&tasks), site.tasks.clone());
         for (task, _) in tasks.extract_if(.., |(task, _)| new.get(&task.id) != Some(&task.address)) {
             task.is_removed.store(true, SeqCst);
             task.pools.iter().for_each(|pool| *pool.lock() = LinkPool::default());
@@ -346,7 +347,7 @@ impl ReadyTasks {
             (Arc::new(task), standing)
         }));
         // A service that gets its first replicas has not been waited for yet.
-        if usable(&tasks) != before || site.hold.is_zero() {
+        if addresses(&tasks) != before || site.hold.is_zero() {
             balancer.outage_seconds.store(0, Relaxed);
         }
     }
@@ -359,10 +360,17 @@ impl ReadyTasks {
             let failure =
                 |task: Option<&String>, status| RequestFailure { site: name.clone(), task: task.cloned(), status };
             found.extend(evidence.failing().map(|status| (1, failure(None, status))));
-            for (task, standing) in balancer.tasks.read().iter().filter(|(_, standing)| *standing != Standing::Flawed) {
+            for (task, standing) in usable(&balancer.tasks.read()) {
                 let order = if *standing == Standing::Trial { 0 } else { 2 };
                 found.extend(task.evidence.lock().failing.map(|status| (order, failure(Some(&task.id), status))));
             }
+        }
+        found.sort_by_key(|(order, _)| *order);
+        // Stacks take turns, so that one can't hide the failures of the others.
+        let mut counts = BTreeMap::<String, usize>::new();
+        for (order, failure) in &mut found {
+            let count = counts.entry(failure.site.split('_').next().unwrap_or_default().to_owned()).or_default();
+            *order = std::mem::replace(count, *count + 1);
         }
         found.sort_by_key(|(order, _)| *order);
         found.into_iter().map(|(_, failure)| failure).take(MAX_FAILURES).collect()
@@ -378,6 +386,10 @@ impl ReadyTasks {
     pub(crate) fn maintain(&self) {
         self.balancers.values().for_each(|balancer| balancer.maintain());
     }
+}
+
+fn usable(tasks: &[(Arc<ReadyTask>, Standing)]) -> impl Iterator<Item = &(Arc<ReadyTask>, Standing)> {
+    tasks.iter().filter(|(_, standing)| *standing != Standing::Flawed)
 }
 
 fn tag(name: &str) -> String {

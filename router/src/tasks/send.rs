@@ -99,7 +99,7 @@ impl Delivery<'_> {
                 Some(link) => link,
                 None => self.connect(&task, &[]).await?,
             };
-            let response = lease.hold(link).send(copy).await.map_err(|error| io::Error::other(error.into_error()))?;
+            let response = lease.attach(link).send(copy).await.map_err(|error| io::Error::other(error.into_error()))?;
             let (head, body) = response.into_parts();
             if head.status.is_server_error() {
                 status = head.status.as_u16();
@@ -161,7 +161,7 @@ impl Delivery<'_> {
                 continue;
             };
             let copy = if is_repeatable && sent + 1 < MAX_SENT { copy(&request) } else { None };
-            let response = lease.hold(link).send(request);
+            let response = lease.attach(link).send(request);
             let successes = progress.is_none().then(|| task.tally.successes());
             let mut unanswered = Unanswered { how: self, task, since: Instant::now(), successes };
             let abandoned = async {

@@ -27,9 +27,6 @@ const SHORT_REQUEST: Duration = Duration::from_millis(250);
 /// How long an acknowledgement waits for the facts before it. The managers wait five seconds for it.
 const FACTS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most failures of requests in the facts. The router's process is not trusted.
-const MAX_FAILURES: usize = 24;
-
 /// Connects the router with the other parts of the worker.
 pub(crate) struct RouterLoop {
     pub(crate) node_id: OwnedNodeId,
@@ -123,7 +120,8 @@ impl RouterLoop {
             let (task_id, status) = (task.clone().filter(|id| is_id(id)).unwrap_or_default(), (*status).into());
             Some(node_fault::Kind::Requests(RequestFault { service_id, task_id, status }))
         };
-        self.facts.set_faults(FaultSource::Requests, failures.iter().take(MAX_FAILURES).filter_map(fault));
+        // The router's process is not trusted.
+        self.facts.set_faults(FaultSource::Requests, failures.iter().take(skep_router::MAX_FAILURES).filter_map(fault));
     }
 
     /// The kernel forwards the published port of a container before the router can accept a connection.

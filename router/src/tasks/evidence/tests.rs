@@ -20,7 +20,7 @@ fn serve(service: &ServiceEvidence, seconds: u32, requests: Requests<'_>) -> Opt
 #[test]
 fn a_service_fails_if_its_visitors_do() {
     let many: Vec<_> = (0..9).map(|client| (client, "/new", 502, 1)).collect();
-    let cases: [(&str, Requests<'_>, _); 9] = [
+    let cases: [(&str, Requests<'_>, _); 10] = [
         ("a page that has worked", &[(1, "/cart?id=2", 500, 1)], Some(500)),
         ("the first page", &[(1, "/", 500, 1)], Some(500)),
         ("many clients", &many, Some(502)),
@@ -29,6 +29,7 @@ fn a_service_fails_if_its_visitors_do() {
         ("an API without a first page", &[(1, "/", 503, 100)], None),
         ("a stranger alone", &[(2, "/broken", 500, 100)], None),
         ("a stranger with a visitor's address", &[(1, "/broken", 500, 100), (1, "/cart?id=1", 200, 1)], None),
+        ("a stranger alone, with a hostile value", &[(2, "/cart?id='", 500, 100)], None),
         ("a stranger with a hostile value", &[(2, "/cart?id='", 500, 100), (1, "/cart?id=1", 200, 1)], None),
     ];
     for (what, requests, expected) in cases {
