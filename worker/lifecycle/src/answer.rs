@@ -41,10 +41,34 @@ impl Answer {
     }
 }
 
+impl Readiness {
+    /// Whether this result of a probe takes the place of the last one. A flaw gives way only to one of a later stage of
+    /// a start: otherwise a task that alternates between two would cause reports for ever, and never meet a deadline.
+    pub fn supersedes(self, last: Self) -> bool {
+        let stage = |flaw| match flaw {
+            Flaw::ClosedPorts(None) => 0,
+            Flaw::ClosedPorts(Some(_)) => 1,
+            Flaw::Silence => 2,
+            Flaw::Error(502..=504) => 3,
+            Flaw::Error(_) => 4,
+        };
+        match (self, last) {
+            (Self::Flawed(new), Self::Flawed(old)) => stage(new) > stage(old),
+            _ => self != last,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::Answer::{Error, Good, Silence};
     use super::*;
+
+    #[test]
+    fn two_flaws_do_not_alternate() {
+        let [gateway, error] = [502, 500].map(|status| Readiness::Flawed(Flaw::Error(status)));
+        assert!(error.supersedes(gateway) && !gateway.supersedes(error) && Readiness::Ready.supersedes(error));
+    }
 
     #[test]
     fn an_error_counts_unless_the_former_version_is_no_better() {

@@ -39,7 +39,7 @@ pub(super) async fn ask(namespace: PathBuf, address: SocketAddr, probe: &HttpPro
     match timeout(limit, exchange(connect().await?, request.as_bytes())).await {
         Ok(Ok(start)) => Some(answer(&start)),
         Err(_) => Some(Answer::Silence),
-        // A server for gRPC may close the connection without a word. One for HTTP/1 would refuse the preface.
+        // A server for gRPC may close the connection without a response. One for HTTP/1 would refuse the preface.
         Ok(Err(_)) => match timeout(limit, exchange(connect().await?, HTTP2_PREFACE)).await {
             Ok(Ok([0, _, _, 4, ..])) => Some(Answer::Good),
             _ => Some(Answer::Silence),
@@ -82,7 +82,7 @@ mod tests {
         for (start, expected) in [
             (b"HTTP/1.1 401", Answer::Good),
             (b"HTTP/1.0 502", Answer::Error(502)),
-            (b"\0\0\x06\x04\0\0\0\0\0500", Answer::Good),
+            (b"\0\0\x06\x04\0\0\0\0\x00500", Answer::Good),
         ] {
             assert_eq!(answer(start), expected);
         }

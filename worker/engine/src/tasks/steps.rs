@@ -35,9 +35,10 @@ use crate::volumes::{self, VOLUMES_LABEL};
 /// the container may leave it without an answer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// So many other tasks are asked, because one of them may be broken. A later answer is none to compare with.
+/// How many other tasks are asked, because one of them may be broken.
 const MAX_SIBLINGS: usize = 2;
-const SIBLING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long they may take. It is long, because their silence excuses any error of the new task.
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Label of the runtime's record that lists the task's exclusive resources, one per line.
 const EXCLUSIVE_LABEL: &str = "io.skep.exclusive";
@@ -125,10 +126,6 @@ impl TaskSteps for NodeSteps {
             Err(NamespaceError::NotANamespace(_)) => self.close_sandbox(entry, Some(task)).await?,
             Err(error) => return Err(Error::failed("network namespace", &error)),
         }
-        // Without its namespace, the machine has restarted, and shims also store the exits that its shutdown causes.
-        if let Some(exit) = facts.exit().filter(|_| !facts.sandbox.is_open()) {
-            facts.container = Container::Exited(task.container.after_interruption(exit.clone()));
-        }
         if let Some(stored) = stored {
             containers.register_task(entry, &stored.labels, timestamp_ns(stored.created_at));
             if let Some(volumes) = spec::label(&stored.labels, VOLUMES_LABEL) {
@@ -137,6 +134,10 @@ impl TaskSteps for NodeSteps {
             if stored.spec.namespaces.net.is_some_and(|path| path == Path::new(HOST_NETWORK)) {
                 facts.sandbox = Sandbox::Attached;
             }
+        }
+        // Without its namespace, the machine has restarted, and shims also store the exits that its shutdown causes.
+        if let Some(exit) = facts.exit().filter(|_| !facts.sandbox.is_open()) {
+            facts.container = Container::Exited(task.container.after_interruption(exit.clone()));
         }
         (facts.image, facts.stop_ordered) = (facts.container != Container::Absent, runtime.asked_to_stop(id));
         // The container has exited while no daemon ran.

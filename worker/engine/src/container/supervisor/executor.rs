@@ -339,7 +339,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 }
                 (readiness, _) => readiness,
             };
-            if readiness != facts.readiness {
+            if readiness.supersedes(facts.readiness) {
                 return readiness;
             }
             sleep(pause).await;

@@ -44,6 +44,9 @@ pub(crate) struct RequestOptions {
     pub(crate) keeps_volumes: bool,
 }
 
+/// `SIGINT`, `SIGQUIT` and `SIGTERM`. After other signals, such as `SIGHUP`, a program usually goes on.
+const ENDING_SIGNALS: [i32; 3] = [2, 3, 15];
+
 impl Containers {
     /// Starts a container.
     ///
@@ -93,10 +96,11 @@ impl Containers {
                 return self.request(&entry, lock, Request::Kill, RequestOptions::default()).await;
             }
         }
-        if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
+        let stops = signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await;
+        if stops {
             self.prevent_restarts(&entry);
         }
-        entry.run_state.send_modify(|run_state| run_state.was_signalled = true);
+        entry.run_state.send_modify(|run_state| run_state.was_signalled |= stops || ENDING_SIGNALS.contains(&signal));
         let (mut run_state, ends) = (entry.run_state.subscribe(), entry.run_state.borrow().ends);
         let signalled = self.0.runtime.signal(&record.id, signal).await;
         let restarts = record.restart.as_ref().is_some_and(|policy| policy.condition() != LocalRestartCondition::No);
