@@ -48,7 +48,8 @@ impl StackRounds {
             return Ok(Some(left));
         }
         let next_step = advance(control, self.elected.elapsed()).await?;
-        let is_at_rest = state.stacks().all(|stack| !stack.removing && stack.deploying().is_none());
+        let is_at_rest =
+            state.stacks().all(|it| !it.removing && it.deploying().is_none() && stack::watched_until(it).is_none());
         self.idle = (is_at_rest && next_step.is_none()).then(|| (index, Instant::now()));
         if !is_at_rest {
             self.pause_end = Instant::now() + INTERVAL_PER_NODE * u32::try_from(state.node_count()).unwrap_or(u32::MAX);

@@ -368,7 +368,8 @@ impl State {
         (may_stop_first && self.has_successors()).then(|| self.predecessor_of(task)).flatten()
     }
 
-    /// For each service, the tasks that are ready and not proven yet. The one that has served longest is first.
+    /// For each service, the tasks that run and await their proof, in the order in which they became ready. Those that
+    /// have not are first.
     pub fn unproven_tasks(&self) -> impl Iterator<Item = (&ServiceId, impl Iterator<Item = &Arc<Task>>)> {
         self.index.workload.unproven.iter().map(|(id, tasks)| (&**id, tasks.values()))
     }

@@ -38,7 +38,7 @@ pub struct TaskTotals {
     /// Tasks that lists show as running, on nodes that are not down.
     pub running: u64,
     /// Ready tasks without an error, whose slots have not restarted repeatedly.
-    pub flawless: u64,
+    pub untroubled: u64,
     /// Tasks that are assigned to a node which is not down, and has not reported about them yet.
     pub unreported: u64,
 }
@@ -135,7 +135,10 @@ fn need(task: &Task) -> Option<Need> {
         _ if !task.in_service() => (task.desired_state() <= TaskState::Running).then_some(Need::Balancers),
         TaskState::New => Some(Need::Addresses),
         TaskState::Pending => Some(Need::Node),
-        _ if task.is_ready() && task.serving_ns != 0 && !task.proven && !task.job => Some(Need::Proof),
+        _ if task.proven || task.job => None,
+        _ if task.is_ready() => (task.serving_ns != 0).then_some(Need::Proof),
+        // A kill for memory counts against it, also if that keeps it from becoming ready.
+        TaskState::Running if task.on_trial || task.replaces().must_be_flawless => Some(Need::Proof),
         _ => None,
     }
 }
@@ -188,7 +191,7 @@ impl Workload {
         totals.ended = totals.ended + new.ended - old.ended;
         totals.in_service = totals.in_service + new.in_service - old.in_service;
         totals.running = totals.running + new.running - old.running;
-        totals.flawless = totals.flawless + new.flawless - old.flawless;
+        totals.untroubled = totals.untroubled + new.untroubled - old.untroubled;
         totals.unreported = totals.unreported + new.unreported - old.unreported;
         if *totals == TaskTotals::default() {
             self.totals.remove(task.service_id());
@@ -286,11 +289,12 @@ impl TaskTotals {
         let (observed, status, history) = (task.observed(), task.status(), task.history());
         let is_up = matches!(observed, TaskState::Assigned | TaskState::Running) && is_node_up;
         let is_ready = is_up && task.is_ready();
-        let has_flaw = !task.error().is_empty() || status.unhealthy || history.restarts > 1 || history.short_runs > 1;
+        let has_trouble =
+            !task.error().is_empty() || status.unhealthy || history.restarts > 1 || history.short_runs > 1;
         Self {
             ready: u64::from(is_ready),
             running: u64::from(is_up && observed == TaskState::Running && (!status.unready || status.unhealthy)),
-            flawless: u64::from(is_ready && !has_flaw),
+            untroubled: u64::from(is_ready && !has_trouble),
             unreported: u64::from(is_up && observed == TaskState::Assigned),
             completed: u64::from(task.observed() == TaskState::Complete),
             ended: u64::from(observed.is_terminal()),

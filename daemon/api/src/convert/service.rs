@@ -216,7 +216,7 @@ pub fn progress_out(progress: &v1::ServiceProgress) -> Progress {
         stopped: progress.stopped.clone(),
         update_status: progress.update.as_ref().and_then(status_out),
         monitor: progress.monitor_ns,
-        // Revisions are shown starting at 1.
+        // The API counts revisions from 1.
         revision: progress.revision + 1,
         urls: progress.urls.clone(),
         routes_pending: progress.routes_pending,

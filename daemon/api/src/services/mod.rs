@@ -285,7 +285,7 @@ pub(crate) async fn update(
     let mut response = control.update_service(swarm.deciding_call(request, StatusCode::OK)).await?.into_inner();
     response.warnings.extend(port_warning);
     let warnings = (!response.warnings.is_empty()).then_some(response.warnings);
-    // The revision is an extension. Revisions are shown starting at 1.
+    // The revision is an extension. The API counts revisions from 1.
     Ok(with_warning(SortedJson(Updated { warnings, revision: response.revision + 1 }), warning.as_deref()))
 }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use skep_common::text;
 use skep_image::ImageConfig;
 use skep_plan::untrusted::PortFacts;
+use skep_proto::HOST_NETWORK;
 use skep_proto::RequiredPath;
 use skep_proto::v1::{FindPortOwnersRequest, Mount, MountType, PortConfig, PublishMode, ServiceSpec, ServiceSurvey};
 
@@ -59,7 +60,10 @@ impl Surveyor<'_> {
         paths.retain(|required| !mounts.clone().any(|mount| may_provide(mount, &required.path)));
         // The scheduler knows the ports of services, and their tasks may be about to end.
         let of_services = self.existing.values().flat_map(|other| &other.endpoint().ports);
-        let mut ports = published_ports(spec);
+        // So may an old task on the network of its node, which has no published ports.
+        let old = self.existing.get(&spec.annotations().name);
+        let was_on_host = old.is_some_and(|old| old.task().networks.iter().any(|it| it.target == HOST_NETWORK));
+        let mut ports = if was_on_host { Vec::new() } else { published_ports(spec) };
         ports.retain(|port| {
             port.mode() == PublishMode::Host
                 && port.published_port != 0

@@ -155,7 +155,7 @@ impl Findings {
 }
 
 /// Names for a sentence: `n1, n2, n3 and 4 more`.
-pub(super) fn names<T: AsRef<str>>(all: impl IntoIterator<Item = T>) -> String {
+pub(crate) fn names<T: AsRef<str>>(all: impl IntoIterator<Item = T>) -> String {
     const SHOWN: usize = 3;
     let all: Vec<T> = all.into_iter().collect();
     let sorted: BTreeSet<&str> = all.iter().map(AsRef::as_ref).collect();

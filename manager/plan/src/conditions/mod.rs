@@ -36,7 +36,7 @@ use skep_proto::v1::{ConditionKind, HealthReport, Role, Severity, SwarmTotals};
 use skep_state::{FindError, State};
 
 use finding::Findings;
-pub(crate) use finding::MAX_MESSAGE_CHARS;
+pub(crate) use finding::{MAX_MESSAGE_CHARS, names};
 use observations::RECENT;
 pub use observations::{Consensus, Observations};
 pub use services::{TaskCounts, count_tasks};

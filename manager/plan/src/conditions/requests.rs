@@ -55,8 +55,8 @@ fn failing(state: &State, service: &Service, task: &TaskId, reports: &[FailedReq
         let task = state.task(task).filter(|task| is_available(state, task) && !task.is_flawed())?;
         let (task, node) = (task_name(state, service, &task), node_name(state, &task));
         let message = format!(
-            "service {name} does without task {task} on {node} until it recovers: requests that other tasks answer fail there \
-             {outcome}, as seen on {routers}"
+            "service {name} avoids task {task} on {node} until it recovers: requests that other tasks answer fail \
+             there {outcome}, as seen on {routers}"
         );
         Finding::new(&subject, ConditionKind::TaskFails, message)
     };

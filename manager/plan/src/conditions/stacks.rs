@@ -67,7 +67,7 @@ pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
                     Some(good) => format!("to return to revision {good}: skep stack rollback {name}"),
                     None => format!("deploy a correction: skep stack deploy {name}"),
                 };
-                // It is no effect of the obstacle: it would hide the way back from notifications.
+                // Not an effect of the obstacle: notifications would then omit the hint with the rollback.
                 let found = finding(ConditionKind::RevisionFailed, &predicate).since(since).hint(hint);
                 if obstacle.is_some() || now.since(since) < WATCH_TIME { found } else { found.notice() }
             }

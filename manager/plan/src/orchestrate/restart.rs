@@ -78,8 +78,10 @@ pub(crate) fn failed_at(service: &Service, newest: &Task, now: UnixTime) -> Opti
     let status = service.update_status.as_ref().filter(|_| newest.spec_version == service.spec_version)?;
     let is_final = || delay_if_allowed(service.spec().task().restart(), newest).is_none();
     let has_finished = || {
-        newest.observed() == TaskState::Complete
-            && (run_time(newest) >= rollout::config(service).monitor() || (may_complete(newest) && is_final()))
+        // Not its `run_time`, which includes the pull of its image and the stop of its predecessor.
+        let served = newest.meta().updated_at().since(newest.serving_since());
+        let has_served = newest.serving_ns != 0 && served >= rollout::config(service).monitor();
+        newest.observed() == TaskState::Complete && (has_served || (may_complete(newest) && is_final()))
     };
     let own = match proof::of(newest, now) {
         // A task that does not answer fails each rollout that finds it so.

@@ -23,8 +23,8 @@ use crate::round::draft::Draft;
 
 /// How long after the stop grace period of its specification a stopping task keeps its slot.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Up to which age a drain waits for the task of a job. A migration may take hours, and a deployment waits as long.
-const JOB_DRAIN_TIMEOUT: Duration = Duration::from_hours(6);
+/// How long drains and deployments wait for a job that runs. A migration may take hours.
+pub(crate) const JOB_TIMEOUT: Duration = Duration::from_hours(6);
 /// Why an evicted task is stopped.
 pub(super) const EVICTED: &str = "its node is drained, or violates its constraints";
 /// Why a rollout stops a task.
@@ -69,7 +69,7 @@ fn settle_task<'a>(draft: &mut Draft<'_>, target: &Target<'_>, slot: &mut Slot<'
 
 /// Until when a drain lets a task run, because it belongs to a job. `None`: it does not wait for this task.
 pub(crate) fn drain_waits_until(task: &Task, now: UnixTime) -> Option<UnixTime> {
-    let until = task.meta().created_at().max(task.not_before()) + JOB_DRAIN_TIMEOUT;
+    let until = task.meta().created_at().max(task.not_before()) + JOB_TIMEOUT;
     (task.job && task.observed() == TaskState::Running && now < until).then_some(until)
 }
 

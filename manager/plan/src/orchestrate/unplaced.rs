@@ -16,7 +16,7 @@ use crate::round::slot_key::SlotKey;
 use crate::schedule::{opens_soon, why_no_node};
 
 /// What keeps a slot from having a ready task with the current specification.
-enum Standing<'a> {
+enum SlotStanding<'a> {
     /// Nothing: the task is ready, or has ended for good.
     Done,
     /// Nothing: the slot should have no task.
@@ -44,10 +44,10 @@ pub(crate) fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgre
     let (mut present, mut blocked) = (0, Vec::new());
     for slot in slots.values() {
         match standing(&target, slot) {
-            Standing::Changing => return Vec::new(),
-            Standing::Kept(_) if !waits => return Vec::new(),
-            Standing::Unused => continue,
-            Standing::Done => {}
+            SlotStanding::Changing => return Vec::new(),
+            SlotStanding::Kept(_) if !waits => return Vec::new(),
+            SlotStanding::Unused => continue,
+            SlotStanding::Done => {}
             standing => blocked.push(standing),
         }
         present += 1;
@@ -62,11 +62,13 @@ pub(crate) fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgre
     let mut unplaced = Vec::new();
     for standing in blocked.into_iter().take(MAX_FORECASTS) {
         let (task, error) = match standing {
-            Standing::Refused(task) | Standing::Kept(task) if opens_soon(state, task) => return Vec::new(),
-            Standing::Refused(task) => (task, task.status().error.clone()),
-            Standing::Kept(task) => (task, format!("keeps its former specification: {}", task.status().error)),
-            Standing::Lost(task) => (task, node_problem(state, task).unwrap_or_else(|| "its node is down".to_owned())),
-            Standing::Done | Standing::Unused | Standing::Changing => continue,
+            SlotStanding::Refused(task) | SlotStanding::Kept(task) if opens_soon(state, task) => return Vec::new(),
+            SlotStanding::Refused(task) => (task, task.status().error.clone()),
+            SlotStanding::Kept(task) => (task, format!("keeps its former specification: {}", task.status().error)),
+            SlotStanding::Lost(task) => {
+                (task, node_problem(state, task).unwrap_or_else(|| "its node is down".to_owned()))
+            }
+            SlotStanding::Done | SlotStanding::Unused | SlotStanding::Changing => continue,
         };
         unplaced.push(TaskProgress {
             slot: task.slot,
@@ -78,7 +80,7 @@ pub(crate) fn unplaced_tasks(state: &State, service: &Service) -> Vec<TaskProgre
     unplaced
 }
 
-fn standing<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Standing<'a> {
+fn standing<'a>(target: &Target<'_>, slot: &Slot<'a>) -> SlotStanding<'a> {
     let (state, service) = (target.state, target.service);
     let is_outdated = |task: &Task| !service.is_job() && target.is_outdated(task);
     let is_global = matches!(slot.key, SlotKey::Node(_));
@@ -86,28 +88,28 @@ fn standing<'a>(target: &Target<'_>, slot: &Slot<'a>) -> Standing<'a> {
     let Some(task) = slot.successor.or(slot.current) else {
         let ended = slot.last().filter(|task| task.deregistered_version == 0 && task.observed().is_terminal());
         return match (slot.stopping.iter().copied().rfind(|task| !task.withdrawn), ended) {
-            (Some(task), _) if !is_lost(state, task) => Standing::Changing,
+            (Some(task), _) if !is_lost(state, task) => SlotStanding::Changing,
             // The container of the former specification may still run.
-            (Some(task), _) if is_global && may_return(task) && is_outdated(task) => Standing::Lost(task),
+            (Some(task), _) if is_global && may_return(task) && is_outdated(task) => SlotStanding::Lost(task),
             (_, Some(task)) if restart::delay_if_allowed(service.spec().task().restart(), task).is_none() => {
                 if is_outdated(task) {
-                    Standing::Changing
+                    SlotStanding::Changing
                 } else {
-                    Standing::Done
+                    SlotStanding::Done
                 }
             }
-            _ => Standing::Unused,
+            _ => SlotStanding::Unused,
         };
     };
     match (is_outdated(task), task.is_blocked()) {
         // The successor may also be that of a drain, with the former specification.
-        (_, true) if slot.successor.is_some() && slot.current.is_some_and(is_outdated) => Standing::Kept(task),
-        (true, _) => Standing::Changing,
-        (false, true) => Standing::Refused(task),
-        _ if is_lost(state, task) && is_global && task.counts_as_running() => Standing::Unused,
-        _ if is_lost(state, task) => Standing::Lost(task),
-        _ if task.counts_as_running() && !service.is_job() => Standing::Done,
-        _ => Standing::Changing,
+        (_, true) if slot.successor.is_some() && slot.current.is_some_and(is_outdated) => SlotStanding::Kept(task),
+        (true, _) => SlotStanding::Changing,
+        (false, true) => SlotStanding::Refused(task),
+        _ if is_lost(state, task) && is_global && task.counts_as_running() => SlotStanding::Unused,
+        _ if is_lost(state, task) => SlotStanding::Lost(task),
+        _ if task.counts_as_running() && !service.is_job() => SlotStanding::Done,
+        _ => SlotStanding::Changing,
     }
 }
 

@@ -16,13 +16,13 @@ use super::batch::{StepBatch, Stop};
 use super::routes::{self, RouteVerdict};
 use super::takeover::FormerWriter;
 use super::times::RoundTimes;
-use super::verdict::{self, DeploymentFailure, JOB_TIMEOUT, Verdict, Watch};
+use super::verdict::{self, DeploymentFailure, Verdict, Watch};
 use super::{content, history, jobs, watch};
 use crate::constraint::Class;
 use crate::defaults;
 use crate::images::requests;
 use crate::orchestrate::replaces_tasks;
-use crate::orchestrate::settle::STOP_TIMEOUT;
+use crate::orchestrate::settle::{JOB_TIMEOUT, STOP_TIMEOUT};
 use crate::progress::change::STALL_TIMEOUT;
 use crate::proof::is_available;
 
@@ -59,7 +59,7 @@ pub(super) fn advance(
     let (work, deployment) = (stack.work.get_or_insert_default(), stack.deployments.first_mut()?);
     match take_steps(batch, &stack.id, (deployment, work), times, ids) {
         Ok(()) => {
-            // Nothing could follow the failure of a rollback by the managers.
+            // An automatic rollback is not watched, because no further rollback could follow.
             if deployment.undoes == 0 && batch.state.has_successors() {
                 deployment.watched_until_ns = (times.now + watch::WATCH_TIME).as_ns();
             }
@@ -159,9 +159,10 @@ fn take_steps(
     check_failures(&work.steps, &verdicts)?;
     if !is_rollback {
         check_flaws(deployment, &work.steps, &verdicts)?;
-        let changed = watch::changed_services(&batch.state, &work.steps);
-        let killed =
-            changed.iter().find_map(|service| watch::memory_kill(&batch.state, service, deployment.started_at()));
+        let changed = work.steps.iter().filter(|step| step.is_changed);
+        let changed = changed.filter_map(|step| batch.state.service(ServiceId::new(&step.service_id)));
+        let mut changed = changed.filter(|service| !service.is_job());
+        let killed = changed.find_map(|service| watch::memory_kill(&batch.state, &service, deployment.started_at()));
         killed.map_or(Ok(()), |failure| Err(Halt::Failed(failure)))?;
     }
     if let Some(until) = wait_for_job(jobs::before_removals(&batch.state, goal).as_deref(), deployment, times)? {
@@ -186,7 +187,7 @@ fn take_steps(
         match verdict {
             Verdict::Ready { .. } | Verdict::Converging { .. } => {}
             Verdict::Incomplete(text) => history::list(&mut deployment.problems, text),
-            Verdict::Unreachable(failure) | Verdict::Failed(failure) => {
+            Verdict::Flawed(failure) | Verdict::Failed(failure) => {
                 history::list(&mut deployment.problems, &failure.cause);
             }
         }
@@ -313,7 +314,7 @@ fn check_flaws(
     verdicts: &BTreeMap<String, Verdict>,
 ) -> Result<(), Halt> {
     for step in steps.iter().filter(|step| step.is_changed) {
-        if let Some(Verdict::Unreachable(failure)) = verdicts.get(&step.name) {
+        if let Some(Verdict::Flawed(failure)) = verdicts.get(&step.name) {
             deployment.keeps_failure = true;
             let advice = "no rollback follows, because it may only start slowly; deploy again when it answers";
             history::list(&mut deployment.problems, advice);
@@ -340,13 +341,14 @@ fn is_due(service: &StackService, verdicts: &BTreeMap<String, Verdict>, is_stric
             (Some(Verdict::Converging { is_healthy, .. }), DependencyCondition::Healthy) => *is_healthy,
             (Some(Verdict::Converging { .. }), DependencyCondition::Completed) => false,
             (Some(_), DependencyCondition::Started) => true,
-            (Some(Verdict::Failed(failure)), _)
-            | (Some(Verdict::Unreachable(failure)), DependencyCondition::Completed) => unmet(failure.clone())?,
+            (Some(Verdict::Failed(failure)), _) | (Some(Verdict::Flawed(failure)), DependencyCondition::Completed) => {
+                unmet(failure.clone())?
+            }
             (Some(Verdict::Incomplete(text)), DependencyCondition::Completed) => because(text.clone())?,
             (Some(Verdict::Ready { has_ended: true }), DependencyCondition::Healthy) => because(format!(
                 "service {other} is not healthy: its tasks have ended, and its restart policy starts no others"
             ))?,
-            (Some(Verdict::Ready { .. } | Verdict::Incomplete(_) | Verdict::Unreachable(_)), _) => true,
+            (Some(Verdict::Ready { .. } | Verdict::Incomplete(_) | Verdict::Flawed(_)), _) => true,
         };
     }
     Ok(is_due)
@@ -385,14 +387,24 @@ fn has_other_tasks(service: &Service, revision: u64) -> bool {
     earlier.and_then(|earlier| earlier.spec.as_ref()).is_none_or(|earlier| replaces_tasks(earlier, service.spec()))
 }
 
+/// Until when the newest revision of a stack is watched.
+pub fn watched_until(stack: &Stack) -> Option<UnixTime> {
+    let until = stack.newest()?.watched_until_ns;
+    (until != 0 && !stack.removing).then(|| UnixTime::from_ns(until))
+}
+
 /// The stack, if the watch of its newest revision ends now: its time is over, or it has failed.
-pub(super) fn watch(state: &State, stack: &Stack, now: UnixTime, ids: &mut dyn FnMut() -> String) -> Option<Stack> {
-    let until = stack.newest().map(|newest| newest.watched_until_ns).filter(|until| *until != 0 && !stack.removing)?;
-    let failure = if now.as_ns() < until { Some(watch::failure(state, stack, now)?) } else { None };
+pub(super) fn end_watch(state: &State, stack: &Stack, now: UnixTime, ids: &mut dyn FnMut() -> String) -> Option<Stack> {
+    let until = watched_until(stack)?;
+    let failure = if now < until { Some(watch::failure(state, stack, now)?) } else { None };
     let mut next = stack.clone();
-    let newest = next.deployments.first_mut()?;
+    let (newest, earlier) = next.deployments.split_first_mut()?;
     newest.watched_until_ns = 0;
-    if let Some(failure) = failure {
+    if let Some((failure, first)) = failure {
+        for has_it_too in earlier.iter_mut().filter(|it| it.number >= first && it.is_good()) {
+            has_it_too.set_result(DeploymentResult::Failed);
+            (has_it_too.failed_late, has_it_too.cause) = (true, history::shortened(&failure.cause));
+        }
         newest.set_result(DeploymentResult::Deploying);
         (newest.failed_late, newest.keeps_failure) = (true, !newest.undoes_late_failure);
         fail(state, &mut next, failure, now, ids);

@@ -16,9 +16,10 @@ use skep_state::State;
 use super::content;
 use super::error::Error;
 use super::preview::Preview;
+use crate::conditions::names;
 use crate::constraint::{Class, architecture};
 
-/// The most obstacles that a refusal names, and the most nodes for each.
+/// The most obstacles that a refusal names.
 const MAX_NAMED: usize = 3;
 /// The most nodes for which a template that fails is tried. Few templates depend on their node.
 const MAX_TEMPLATE_NODES: usize = 8;
@@ -39,7 +40,6 @@ pub(super) fn check(
 ) -> Result<(), Error> {
     let (unknown, data_nodes) = (ServiceSurvey::default(), LazyCell::new(|| crate::volumes::data_nodes(state, specs)));
     for spec in specs {
-        check_constraints(state, spec)?;
         let name = &spec.annotations().name;
         let is_global = match spec.mode {
             Some(Mode::Replicated(replicated)) if replicated.replicas == 0 => continue,
@@ -62,10 +62,11 @@ pub(super) fn check(
             return Err(Error::refused(format!("service {name}: {why}"), "correct it, or remove its template_driver"));
         }
         let (mut blocked, mut has_node) = (Vec::new(), false);
+        let needs_all = is_global && crate::defaults::update(spec.update.as_ref()).max_failure_ratio <= 0.0;
         for node in suitable() {
             let rejection = rejection(&preview.after, spec, survey, node);
             // Each available node gets a task of a global service, and one that is rejected fails the deployment.
-            let is_decisive = is_global && rejection.is_some() && is_available(node);
+            let is_decisive = needs_all && rejection.is_some() && is_available(node);
             match rejection.or_else(|| shortage(spec, node)) {
                 Some(obstacle) => blocked.push((obstacle, node.as_ref(), is_decisive)),
                 None => has_node = true,
@@ -94,12 +95,7 @@ fn refuse<'a>(service: &str, subject: &str, blocked: impl Iterator<Item = (Obsta
     let mut nodes: BTreeMap<Obstacle, Vec<&str>> = BTreeMap::new();
     blocked.for_each(|(obstacle, node)| nodes.entry(obstacle).or_default().push(node.name()));
     let Some(hint) = nodes.keys().next().map(|first| first.hint) else { return Ok(()) };
-    let clause = |(Obstacle { cause, .. }, mut names): (Obstacle, Vec<&str>)| {
-        names.sort_unstable();
-        let more = names.split_off(names.len().min(MAX_NAMED)).len();
-        let more = if more == 0 { String::new() } else { format!(" and {more} more") };
-        format!("on {}{more}, {cause}", names.join(", "))
-    };
+    let clause = |(Obstacle { cause, .. }, nodes): (Obstacle, Vec<&str>)| format!("on {}, {cause}", names(nodes));
     let causes: Vec<String> = nodes.into_iter().take(MAX_NAMED).map(clause).collect();
     Err(Error::refused(format!("service {service}: {subject}: {}", causes.join("; ")), hint))
 }
@@ -195,7 +191,7 @@ fn shortage(spec: &ServiceSpec, node: &Node) -> Option<Obstacle> {
 }
 
 /// Refuses a service whose new constraints exclude all nodes: its tasks would stop, and no others could start.
-fn check_constraints(state: &State, spec: &ServiceSpec) -> Result<(), Error> {
+pub(super) fn check_constraints(state: &State, spec: &ServiceSpec) -> Result<(), Error> {
     let (name, class) = (&spec.annotations().name, Class::of(spec.task().placement()));
     let old = content::service(state, name);
     let has_tasks = match spec.mode {

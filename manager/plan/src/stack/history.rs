@@ -116,7 +116,7 @@ pub(super) fn end(stack: &mut Stack, result: DeploymentResult, cause: &str, now:
     let Some(deployment) = newest.filter(|newest| newest.result() == DeploymentResult::Deploying) else { return };
     deployment.set_result(result);
     deployment.ended_ns = now.as_ns();
-    deployment.cause = skep_common::shortened(cause, MAX_TEXT);
+    deployment.cause = shortened(cause);
     let undone = deployment.undoes;
     if result == DeploymentResult::Deployed
         && let Some(work) = &mut stack.work
@@ -130,9 +130,14 @@ pub(super) fn end(stack: &mut Stack, result: DeploymentResult, cause: &str, now:
     }
 }
 
+/// A cause, note or problem as it is stored.
+pub(super) fn shortened(text: &str) -> String {
+    skep_common::shortened(text, MAX_TEXT)
+}
+
 /// Adds a note or problem to its list.
 pub(super) fn list(texts: &mut Vec<String>, text: &str) {
-    let text = skep_common::shortened(text, MAX_TEXT);
+    let text = shortened(text);
     if texts.len() < MAX_LISTED && !texts.contains(&text) {
         texts.push(text);
     }
@@ -143,7 +148,7 @@ pub(super) fn list(texts: &mut Vec<String>, text: &str) {
 pub(super) fn rollback_target(stack: &Stack) -> Option<&StackDeployment> {
     let newest = stack.newest()?;
     let before = if newest.is_good() || newest.failed_late { newest.origin } else { newest.number };
-    // One that has run at all is better than none.
+    // Without a good revision, one that was deployed and has failed later is better than none.
     let has_run = || stack.deployments.iter().find(|earlier| earlier.failed_late && earlier.number < before);
     good_before(stack, before).map(|good| requested(stack, good)).or_else(has_run)
 }

@@ -57,6 +57,7 @@ use skep_state::State;
 
 use batch::StepBatch;
 pub(crate) use content::{keeps_version, missing_services};
+pub use deploy::watched_until;
 pub use error::Error;
 pub(crate) use jobs::runs_with_deployments;
 pub use removal::remove;
@@ -89,7 +90,9 @@ pub fn plan(state: &State, times: RoundTimes, ids: &mut dyn FnMut() -> String) -
     // Each stack sees the steps of those before it, so that their new networks get different subnets.
     let mut latest = state.clone();
     for stack in state.stacks() {
-        round.commands.extend(deploy::watch(&latest, stack, times.now, ids).map(|next| vec![Action::put(next)]));
+        round.commands.extend(deploy::end_watch(&latest, stack, times.now, ids).map(|next| vec![Action::put(next)]));
+        let next_look = watched_until(stack).map(|_| times.now + watch::INTERVAL);
+        round.next_wake = round.next_wake.into_iter().chain(next_look).min();
         if !stack.removing && stack.deploying().is_none() && !removal::is_abandoned(state, stack) {
             continue;
         }

@@ -234,7 +234,12 @@ fn check_places(
 ) -> Result<bool, Error> {
     let services: Vec<_> = given.services.iter().filter_map(|it| content::service(&preview.after, it.name())).collect();
     let specs: Vec<&ServiceSpec> = services.iter().map(|service| service.spec()).collect();
-    feasibility::check(state, &specs, preview, &request.surveys)?;
+    specs.iter().try_for_each(|spec| feasibility::check_constraints(state, spec))?;
+    match feasibility::check(state, &specs, preview, &request.surveys) {
+        // A rollback returns all that it can, and a stored revision can't get a constraint.
+        Err(obstacle) if request.document.is_none() => preview.notes.push(obstacle.cause()),
+        checked => checked?,
+    }
     let findings = crate::volumes::check(state, &specs);
     // A service that already waits for its volume does not prevent changes of the others.
     if let Some(refusal) = findings.refusals.iter().find(|refusal| preview.changes_service(&refusal.service)) {
@@ -318,7 +323,7 @@ fn problems(state: &State, content: &StackRevision, now: UnixTime) -> Vec<String
                 }
             }
             Verdict::Incomplete(text) => history::list(&mut problems, &text),
-            Verdict::Unreachable(failure) | Verdict::Failed(failure) => history::list(&mut problems, &failure.cause),
+            Verdict::Flawed(failure) | Verdict::Failed(failure) => history::list(&mut problems, &failure.cause),
         }
     }
     problems

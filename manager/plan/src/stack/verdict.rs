@@ -11,14 +11,13 @@ use skep_state::State;
 
 use super::times::RoundTimes;
 use crate::nodes::{HEARTBEAT_POLL_INTERVAL, is_silent};
+use crate::orchestrate::settle::JOB_TIMEOUT;
 use crate::progress::change::{self, STALL_TIMEOUT};
 use crate::proof::CRASH_LOOP;
 use crate::{defaults, progress, proof};
 
 /// How long a service that the deployment does not change may make no progress. It must not hold up the result.
 const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
-/// The same for a job whose task runs: a migration may take hours.
-pub(super) const JOB_TIMEOUT: Duration = Duration::from_hours(6);
 /// The most tasks without a node that a verdict names.
 const MAX_NAMED: usize = 5;
 
@@ -41,7 +40,7 @@ pub(super) enum Verdict {
     /// It has not failed, but the text names tasks that have no node, or fail as often as its policy tolerates.
     Incomplete(String),
     /// A task runs, but fails its probes. It may only start slowly.
-    Unreachable(DeploymentFailure),
+    Flawed(DeploymentFailure),
     Failed(DeploymentFailure),
 }
 
@@ -204,7 +203,7 @@ impl Judge<'_> {
             task: Some(task.id().to_owned()),
         };
         // A wrong port is then more likely than a slow start.
-        if self.has_other_ports() { Verdict::Failed(failure) } else { Verdict::Unreachable(failure) }
+        if self.has_other_ports() { Verdict::Failed(failure) } else { Verdict::Flawed(failure) }
     }
 
     /// Whether the deployment has changed the ports of the containers at which requests arrive.

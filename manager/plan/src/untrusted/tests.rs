@@ -1,6 +1,7 @@
 //! The rules that depend on other nodes. The cluster test `hostile_worker` sends every field to a real manager.
 #![allow(clippy::unwrap_used)]
 
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Action, Command, LogBatch, LogFailure, LogLine, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
     PublishLogsRequest, SessionRequest,

@@ -52,7 +52,7 @@ impl ExaminedService<'_> {
         // Other services have no number of slots, so a slot whose task has ended for good would not show.
         matches!(self.service.spec().mode, Some(service_spec::Mode::Replicated(_)))
             && self.state.crowded_slots(self.service.id()).next().is_none()
-            && [totals.in_service, self.counts.desired] == [totals.flawless; 2]
+            && [totals.in_service, self.counts.desired] == [totals.untroubled; 2]
     }
 
     pub(super) fn is_updating(&self) -> bool {
@@ -180,7 +180,7 @@ impl ExaminedService<'_> {
     /// A task that gets traffic although it fails its probes, or a user has paused its container.
     pub(super) fn serving_with_error(&self) -> Option<Finding> {
         let totals = self.state.task_totals(self.service.id());
-        if totals.flawless == totals.ready {
+        if totals.untroubled == totals.ready {
             return None;
         }
         let mut tasks = self.state.tasks_of_service(self.service.id());
