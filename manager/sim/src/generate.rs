@@ -52,7 +52,7 @@ type Templates = [(Feature, &'static str)];
 const PROGRAMS: &Templates = &[
     (Feature::BrokenImages, "exits|exits|crashes-early|crashes-late|closed|missing"),
     (Feature::SlowImages, "slow|large"),
-    (Feature::HostNames, "errors|broken-page|leaks|api|warming"),
+    (Feature::HostNames, "errors|broken-page|leaks|warming"),
 ];
 
 const SETTINGS: &Templates = &[
@@ -72,6 +72,7 @@ const SERVICES: &Templates = &[
     (Feature::Volumes, "db volume=data"),
     (Feature::Volumes, "shard replicas=2 volume=shard-{{.Task.Slot}}|cache replicas=2 volume=own|dump volume=data"),
     (Feature::Directories, "site reads=/site"),
+    (Feature::HostNames, "rpc replicas=2 host=name"),
     (Feature::Global, "agent replicas=global"),
     (Feature::Jobs, "batch job=1|batch job=3|batch job=global"),
     (Feature::Autoscaling, "pool autoscale=1..4"),

@@ -7,7 +7,7 @@
 //! seed --generate--> script --> simulation --> violations --shrink--> a short script
 //!                                 |- managers   a log, its leader, and the requests of users
 //!                                 |- world      machines, disks and processes
-//!                                 '- check      six checkers
+//!                                 '- check      seven checkers
 //! ```
 //!
 //! Only [`generate`] uses random numbers, so a script always has the same outcome. [`script`] describes the language.

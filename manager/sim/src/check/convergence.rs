@@ -110,9 +110,8 @@ impl Convergence {
     fn check_pause(&self, service: &Service, view: ClusterView<'_>, violations: &mut Violations) {
         let began = service.update_status().started_at().min(UnixTime::from_ns(service.spec_ns));
         let was_killed = |it: &TaskProcess| it.has_ended_as(End::Killed) && it.has_ended_after(began);
-        if !(self.was_disk_full || self.had_outage || self.is_data_in_doubt)
-            && !view.current_processes(service).any(was_killed)
-        {
+        let is_excused = self.was_disk_full || self.had_outage || self.is_data_in_doubt;
+        if !is_excused && !view.current_processes(service).any(was_killed) {
             violations.add(Violation::NeedlessPause, service.name());
         }
     }

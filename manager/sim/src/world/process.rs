@@ -11,6 +11,9 @@ use strum::EnumString;
 use super::Content;
 use crate::managers::INGRESS;
 
+/// The service with this name has no first page: it answers the probe of its node with 503.
+const API: &str = "rpc";
+
 /// How the processes of an image behave. The name of the image selects it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, EnumString)]
 #[strum(serialize_all = "kebab-case")]
@@ -37,8 +40,6 @@ pub(crate) enum Behaviour {
     BrokenPage,
     /// Soon loses one of its processes for lack of memory, and runs on.
     Leaks,
-    /// Works, and answers the probe of its node with 503.
-    Api,
     /// Opens its port at once, and needs longer than the readiness timeout for its first answer.
     Warming,
 }
@@ -91,7 +92,7 @@ impl Behaviour {
     }
 
     pub(crate) fn is_flawless(self) -> bool {
-        matches!(self, Self::Good | Self::Slow | Self::Large | Self::Api | Self::Warming)
+        matches!(self, Self::Good | Self::Slow | Self::Large | Self::Warming)
     }
 
     pub(super) fn download_time(self) -> Duration {
@@ -140,7 +141,7 @@ impl Workload {
             Behaviour::Missing | Behaviour::Exits | Behaviour::CrashesEarly => true,
             Behaviour::Closed => self.has_port(),
             Behaviour::Errors => self.is_routed(),
-            Behaviour::Good | Behaviour::Slow | Behaviour::Large | Behaviour::Api | Behaviour::Warming => false,
+            Behaviour::Good | Behaviour::Slow | Behaviour::Large | Behaviour::Warming => false,
             Behaviour::CrashesLate | Behaviour::BrokenPage | Behaviour::Leaks => false,
         }
     }
@@ -189,7 +190,7 @@ impl TaskProcess {
         match self.workload.program {
             Behaviour::Errors => Answer::Error(500),
             _ if !self.serves(now) => Answer::Silence,
-            Behaviour::Api => Answer::Error(503),
+            _ if self.workload.service == API => Answer::Error(503),
             _ if is_database_down => Answer::Error(500),
             _ => Answer::Good,
         }

@@ -90,14 +90,20 @@ impl Routers {
             let mut siblings = self.targets_of(service_id, processes);
             let is_worse =
                 siblings.any(|(it, standing)| standing == Standing::Regular && self.failing_for(it, now).is_none());
-            let task_id = match is_worse {
-                true if time >= TASK_VERDICT_TIME && standing != Standing::Flawed => id.clone(),
-                false if time >= SERVICE_VERDICT_TIME => String::new(),
-                _ => continue,
+            let was_compared = |old: &TaskProcess| {
+                old.task().service_id == *service_id
+                    && old.workload.program.is_flawless()
+                    && old.has_ended_after(processes[pid].started + TASK_VERDICT_TIME)
             };
-            let fault = RequestFault { service_id: service_id.clone(), task_id, status: 500 };
-            if !faults.contains(&fault) {
-                faults.push(fault);
+            let was_worse = standing == Standing::Trial && self.outage.is_none() && processes.iter().any(was_compared);
+            let of_task = ((is_worse || was_worse) && time >= TASK_VERDICT_TIME && standing != Standing::Flawed)
+                .then(|| id.clone());
+            let of_service = (!is_worse && time >= SERVICE_VERDICT_TIME).then(String::new);
+            for task_id in of_service.into_iter().chain(of_task) {
+                let fault = RequestFault { service_id: service_id.clone(), task_id, status: 500 };
+                if !faults.contains(&fault) {
+                    faults.push(fault);
+                }
             }
         }
         faults
