@@ -9,7 +9,7 @@ services:
       replicas: 3
       labels: {skep.http: shop.test, skep.http.tls: "false"}
       resources: {limits: {cpus: "0.1", memory: 16M}}
-      update_config: {order: start-first, monitor: 1s}
+      update_config: {monitor: 1s}
   api:
     image: whoami
     depends_on: [db, cache]

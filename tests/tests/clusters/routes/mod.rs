@@ -2,6 +2,7 @@
 
 mod acme;
 mod names;
+mod releases;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

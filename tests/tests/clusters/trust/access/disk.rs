@@ -6,9 +6,10 @@ use skep_tests::{Cluster, eventually};
 use super::{admin, output, project, refused};
 
 /// `take MIB` prints until that much is free, and then goes on slowly: the test must not depend on the machine's load.
+/// It looks again each time, because the stack before it may still be ending.
 /// The disk has 230 MiB, so its reserve has 92.
-const TAKE: &str = "take() { head -c $(($(stat -fc '%a*%S' /) - ($1 << 20))) /dev/zero; \
-    while head -c 100000 /dev/zero; do sleep 0.1; done; sleep 1000; }";
+const TAKE: &str = "take() { while n=$(($(stat -fc '%a*%S' /) - ($1 << 20))); \
+    head -c $((n > 100000 ? n : 100000)) /dev/zero; do sleep 0.1; done; sleep 1000; }";
 const BANK: &str = "head -c 110000000 /dev/zero > /data/old; touch /ready; \
     while head -c 2000000 /dev/zero > /data/new && rm /data/new; do sleep 0.1; done";
 

@@ -11,6 +11,7 @@ use super::impostor::ESCAPES;
 
 pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
     let (n2, error) = (scene.ok("node inspect --format {{.ID}} n2")?, || ESCAPES.repeat(100));
+    let db = scene.ok("service inspect --format {{.ID}} db")?;
     let extreme = v1::VolumeFacts { size_bytes: Some(u64::MAX), backup_ns: i64::MIN, ..Default::default() };
     let facts = |kinds: Vec<Kind>| NodeFacts {
         id: n2.clone(),
@@ -43,6 +44,8 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             encrypted_node_ids: vec![error(); 40],
             isolated: true,
         }),
+        Kind::Requests(v1::RequestFault { service_id: error(), task_id: error(), status: u32::MAX }),
+        Kind::Requests(v1::RequestFault { service_id: db, task_id: scene.db.task.clone(), status: u32::MAX }),
         Kind::Backup(v1::BackupFault { volume: "a".into(), at_ns: i64::MIN, error: error() }),
     ]))?;
     let found = eventually("the faults", || {
