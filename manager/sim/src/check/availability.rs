@@ -11,7 +11,7 @@ use super::view::{has_host_port, is_withdrawn, update_configs};
 use super::{ClusterView, Violation, Violations};
 use crate::managers::Commit;
 use crate::script::{ScriptStep, UserRequest};
-use crate::world::{End, SlotId, TaskProcess, reserved_memory};
+use crate::world::{Behaviour, End, SlotId, TaskProcess, reserved_memory};
 
 /// For so long after a fault, the managers may act on what was true before it.
 const REACTION_TIME: Duration = Duration::from_secs(5);
@@ -124,6 +124,8 @@ impl Availability {
             && (old.runs() || old.has_ended_after(changed));
         let is_excused = update_configs(service).any(|it| it.failure_action() == FailureAction::Continue)
             || new.task().meta().created_at() < changed
+            // During an outage, the old version answers with errors too.
+            || new.workload.program == Behaviour::Errors && view.world.routers.had_outage
             || !view.world.is_calm_since(changed - REACTION_TIME);
         if was_working && !is_excused {
             let count = self.casualties.entry((service.id.clone(), service.revision)).or_default();

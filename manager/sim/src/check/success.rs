@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use itertools::Itertools as _;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{DeploymentResult, FailureAction, Service, StackAction, StackDeployment, Task, UpdateState};
 
 use super::view::update_configs;
@@ -66,21 +67,25 @@ fn check_update(service: &Service, view: ClusterView<'_>, violations: &mut Viola
         && view.state.tasks_of_service(service.id()).any(|task| had_slot(task))
         && let Some(broken) = view.current_processes(service).filter(is_its_task).find(|it| it.workload.is_broken())
         && broken.task().spec_version == service.spec_version
-        && !is_no_worse(broken, view)
+        && !is_no_worse(broken, service, view)
     {
         violations.add(Violation::FalseCompletion, format_args!("{broken} can't work"));
     }
 }
 
-/// Whether a process runs, and has replaced one that has not served either. Commands report that as a failure, but the
-/// update has to end: the port may be one that the service does not use.
-fn is_no_worse(new: &TaskProcess, view: ClusterView<'_>) -> bool {
+/// Whether a process runs, and has replaced one that has not served either, or none. Commands report that as a failure,
+/// but the update has to end: the port may be one that the service does not use.
+fn is_no_worse(new: &TaskProcess, service: &Service, view: ClusterView<'_>) -> bool {
     let old = view
         .world
         .processes
         .iter()
         .rfind(|old| old.slot() == new.slot() && old.workload.image() != new.workload.image());
-    new.serves_from().is_none() && old.is_some_and(|old| old.serves_from().is_none() && old.has_ended_as(End::Stopped))
+    let had_stopped = |old: &TaskProcess| {
+        let was_gone = !old.has_ended_after(UnixTime::from_ns(service.update_status().started_ns));
+        old.has_ended_as(End::Stopped) && (old.serves_from().is_none() || was_gone)
+    };
+    new.serves_from().is_none() && old.is_some_and(had_stopped)
 }
 
 /// The outcome has to be what the plan has announced.
