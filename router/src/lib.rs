@@ -17,7 +17,8 @@
 //! 4. The router accepts on the node's ports, and connects from the namespace of the ingress balancer, to routed tasks
 //!    only (`netdrv/plan/src/build/router.rs`).
 //! 5. It repeats what fails at a task on trial, and holds requests while a service has no task
-//!    (`router/src/tasks/send.rs`). Services and tasks that fail (`router/src/tasks/evidence.rs`) become facts of its node.
+//!    (`router/src/tasks/send.rs`). Services and tasks that fail (`router/src/tasks/evidence.rs`) become facts of its
+//!    node.
 //! 6. `manager/plan/src/routing/report.rs` tells lists, conditions and deployments whether a route works.
 
 #![forbid(unsafe_code)]

@@ -34,11 +34,11 @@ const MAX_ENTRIES: usize = 32;
 /// The newest answer to a query.
 #[derive(Clone, Default)]
 pub(crate) struct Figures {
-    answer: Option<Arc<Answer>>,
+    answer: Option<Arc<CachedHistory>>,
     is_loading: bool,
 }
 
-struct Answer {
+struct CachedHistory {
     history: Result<History, Error>,
     read_at: Timestamp,
     valid_until: Instant,
@@ -135,6 +135,8 @@ async fn read(client: Client, query: HistoryQuery, figures: watch::Sender<Figure
     let history = required(client.system().history(&query)).await;
     let nodes = history.as_ref().map_or(0, |history| history.nodes.len() as u32);
     let valid_until = Instant::now() + MIN_LIFETIME.max(LIFETIME_PER_NODE * nodes);
-    figures
-        .send_replace(Figures { answer: Some(Arc::new(Answer { history, read_at, valid_until })), is_loading: false });
+    figures.send_replace(Figures {
+        answer: Some(Arc::new(CachedHistory { history, read_at, valid_until })),
+        is_loading: false,
+    });
 }

@@ -75,8 +75,8 @@ table! {
     /// task first if no node has room for both. `skep stack deploy` sets it together with that order.
     UPDATE: Option<UpdatePace> = "skep.update", on [Service];
     /// How long balancers wait until a new task accepts connections on its published TCP ports, and answers at
-    /// `skep.http.ready`. After this time the task gets traffic, unless it fails these probes and an update would replace
-    /// tasks that work. With `off`, it gets traffic as soon as its process has started.
+    /// `skep.http.ready`. After this time the task gets traffic, unless it fails these probes and an update would
+    /// replace tasks that work. With `off`, it gets traffic as soon as its process has started.
     READINESS_TIMEOUT: ReadinessTimeout = "skep.readiness.timeout", on [Service],
         default ReadinessTimeout(Some(Duration::from_secs(10)));
 
@@ -124,10 +124,11 @@ table! {
     HTTP_FORWARD_AUTH: Option<Verifier> = "skep.http.forward-auth", on [Service], needs HTTP;
     /// The headers of that service's response that the task gets with the request.
     HTTP_FORWARD_AUTH_HEADERS: Option<Vec<FieldName>> = "skep.http.forward-auth.headers", on [Service], needs HTTP_FORWARD_AUTH;
-    /// The path at which a new task has to answer with a status below 500, or `off`. Without this label, the path is that
-    /// of the first host name, and a task with a health check is not asked.
+    /// The path at which a new task has to answer with a status below 500, or `off`. Without this label, the path is
+    /// that of the first host name, and a task with a health check is not asked.
     HTTP_READY: Option<ProbePath> = "skep.http.ready", on [Service], needs HTTP;
-    /// For how long after the loss of its last task the requests of a service wait for the next one; ten minutes at most.
+    /// For how long after the loss of its last task the requests of a service wait for the next one; ten minutes
+    /// at most.
     HTTP_HOLD_TIMEOUT: Period = "skep.http.hold-timeout", on [Service], default Period(Duration::from_secs(60)), needs HTTP;
     /// How long open requests delay the stop signal of a task; ten minutes at most.
     HTTP_DRAIN_TIMEOUT: Period = "skep.http.drain-timeout", on [Service], default Period(Duration::from_secs(30)), needs HTTP;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use skep_proto::HOST_NETWORK;
-use skep_proto::id::{NetworkId, ServiceId};
+use skep_proto::id::{NetworkId, ServiceId, StackId};
 use skep_proto::network::is_encrypted;
 use skep_proto::v1::{
     Annotations, MountType, Network, NetworkSpec, PortConfig, Rights, Service, ServiceSpec, StackFile, StackObject,
@@ -82,7 +82,7 @@ impl Goal<'_> {
             !service.removing
                 && content::files_of(service.spec()).iter().any(|(used, version)| used == file && *version != id)
                 && self.spec_of(service.name()).is_none()
-                && !super::runs_with_deployments(&batch.state, service)
+                && !runs_with_deployments(&batch.state, service)
                 && !self.removals.contains(&service_object(service))
         };
         let users: Vec<Arc<Service>> = batch.state.services().filter(is_outdated).cloned().collect();
@@ -372,6 +372,12 @@ pub(super) fn has_stopped(state: &State, service: &Service) -> bool {
 /// Whether the service is a job without a schedule.
 pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
     spec.is_job() && skep_common::labels::ServiceSettings::read(&spec.annotations().labels).schedule.is_none()
+}
+
+/// Whether a service is a job that only the deployments of its stack start. A new secret or config must not: after a
+/// rollback, the job is an old migration.
+pub(crate) fn runs_with_deployments(state: &State, service: &Service) -> bool {
+    runs_once(service.spec()) && content::stack_of(service).is_some_and(|it| state.stack(StackId::new(it)).is_some())
 }
 
 pub(super) fn put(batch: &mut StepBatch, mut service: Service) -> Result<(), Stop> {

@@ -15,12 +15,6 @@ use crate::nodes::is_lost;
 use crate::orchestrate::slots::is_live;
 use crate::orchestrate::unplaced::unplaced_tasks;
 
-/// Whether a service is a job that only the deployments of its stack start. A new secret or config must not: after a
-/// rollback, the job is an old migration.
-pub(crate) fn runs_with_deployments(state: &State, service: &Service) -> bool {
-    runs_once(service.spec()) && content::stack_of(service).is_some_and(|it| state.stack(StackId::new(it)).is_some())
-}
-
 /// The job for whose run the change of a service waits. `started`: when the deployment began.
 pub(super) fn before_change(
     state: &State,

@@ -55,11 +55,11 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, DeploymentResult, Stack, StackRevision};
 use skep_state::State;
 
+pub(crate) use apply::runs_with_deployments;
 use batch::StepBatch;
 pub(crate) use content::{keeps_version, missing_services};
 pub use deploy::watched_until;
 pub use error::Error;
-pub(crate) use jobs::runs_with_deployments;
 pub use removal::remove;
 pub use request::{Prepared, prepare};
 pub use times::RoundTimes;

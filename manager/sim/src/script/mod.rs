@@ -43,7 +43,7 @@ pub enum ScriptStep {
     Request(UserRequest),
     /// `load web 300`: visitors cause so many percent of one CPU in a service.
     Load(String, f64),
-    /// `visit n2`: the visitors of host names arrive only at this node, which may not exist. At first they arrive at all.
+    /// `visit n2`: the visitors of host names arrive only at this node, which may not exist. By default: at all.
     Visit(String),
     /// `outage true`: the database of all services with a host name is down, or is back.
     Outage(bool),
