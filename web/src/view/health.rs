@@ -47,6 +47,7 @@ impl<'a> Health<'a> {
         let status = service.service_status.clone().unwrap_or_default();
         let otherwise = match (service.spec.mode().is_job(), status.running_tasks, status.completed_tasks) {
             (false, Some(1..), _) => Tone::Good.badge("healthy"),
+            (false, _, Some(1..)) if status.desired_tasks > Some(0) => Tone::Good.badge("completed"),
             (false, ..) => Tone::Idle.badge("stopped"),
             (true, Some(1..), _) => Tone::Busy.badge("running"),
             (true, _, Some(1..)) => Tone::Good.badge("completed"),
