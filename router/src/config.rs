@@ -161,4 +161,8 @@ pub struct RequestFailure {
     pub task: Option<String>,
     /// What tasks answer; 0: nothing.
     pub status: u16,
+    /// For how long the requests of the service had failed when the router was sure of it.
+    pub unnoticed_seconds: u32,
+    /// Only the requests of the service that change data fail.
+    pub only_writes: bool,
 }

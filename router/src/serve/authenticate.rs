@@ -66,9 +66,9 @@ pub(super) async fn forward(
     headers.insert("x-forwarded-method", value(request.method.as_str()));
     headers.insert("x-forwarded-uri", value(target));
     let is_http2 = routing.routes.sites[index].1.h2c;
-    let (balancer, choice) = (&routing.balancers[index], Choice { thread, preferred: None, is_safe: true });
     let visit = Visit::new(subscriber(client), question.method(), question.uri());
-    let how = Delivery { balancer, limits, is_http2, choice, visit };
+    let (balancer, choice) = (&routing.balancers[index], Choice { thread, preferred: None, is_safe: true, visit });
+    let how = Delivery { balancer, limits, is_http2, choice };
     let lease = balancer.lease_or_hold(choice).await.ok_or(Rejection::NoTask)?;
     let (mut response, mut lease) = timeout(limits.client_stall, deliver(how, lease, question, |_, _| {}))
         .await

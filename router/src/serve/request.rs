@@ -51,6 +51,7 @@ struct AdmittedRequest {
     head: Parts,
     passage: Passage,
     from: Provenance,
+    visit: Visit,
     balancer: Arc<Balancer>,
     lease: Lease,
     /// The tag of the task that the client's cookie names.
@@ -210,9 +211,10 @@ impl Visitor {
         let is_safe = matches!(head.method, Method::GET | Method::HEAD)
             && matches!(upload, Some(Upload::Kept(_)))
             && !passage.is_websocket;
-        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe };
+        let visit = Visit::new(subscriber(from.client), &head.method, &head.uri);
+        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe, visit };
         let lease = balancer.lease_or_hold(choice).await.ok_or(Rejection::NoTask)?;
-        Ok(Continue(AdmittedRequest { head, passage, from, balancer, lease, preferred, sticky, compress, h2c }))
+        Ok(Continue(AdmittedRequest { head, passage, from, visit, balancer, lease, preferred, sticky, compress, h2c }))
     }
 
     /// Passes an admitted request to a task.
@@ -222,15 +224,15 @@ impl Visitor {
         upload: Upload,
         open: &mut OpenRequest,
     ) -> Result<Response<Payload>, Rejection> {
-        let AdmittedRequest { mut head, passage, from, balancer, lease, preferred, sticky, compress, h2c } = request;
+        let AdmittedRequest { mut head, passage, from, visit, balancer, lease, preferred, sticky, compress, h2c } =
+            request;
         let accepts_gzip = compress && compress::is_accepted(&head.headers);
         if passage.is_websocket {
             set_upgrade(&mut head.headers);
         }
         let (limits, is_http2) = (&self.state.limits, (h2c || passage.is_grpc) && !passage.is_websocket);
-        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe: false };
-        let visit = Visit::new(subscriber(from.client), &head.method, &head.uri);
-        let how = Delivery { balancer: &balancer, limits, is_http2, choice, visit };
+        let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe: false, visit };
+        let how = Delivery { balancer: &balancer, limits, is_http2, choice };
         let note = |task: &str, error: &dyn Error| open.line.iter_mut().for_each(|line| line.note_failure(task, error));
         let (mut response, lease) = deliver(how, lease, Request::from_parts(head, upload), note).await?;
         if let Some(line) = &mut open.line {

@@ -1,18 +1,28 @@
 //! Judges services and tasks by what their visitors get. It has no clock: a tick is a second.
 //!
 //! Anybody can call a broken page, so a failure is a *fault* only if such a request has succeeded before. A task fails
-//! if it has clearly more faults than its siblings in the same time. A service fails if most of its clients do.
+//! if it has clearly more faults than its siblings in the same time, and on trial also if one of its pages is broken. A
+//! service fails if most of its clients do, or most of those that write.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU16, AtomicU32};
+use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU32};
+use std::time::Duration;
 
 use http::{Method, Uri};
 use parking_lot::Mutex;
 
 /// The kinds of requests whose success a service remembers. A new one may displace another.
 const REMEMBERED: usize = 1024;
+/// The same for the tryouts of a task.
+const PAGES: usize = 256;
+const UNTRIED: u8 = 0;
+const ANSWERED: u8 = 1;
+/// Two tryouts in a row were faults.
+const BROKEN: u8 = ANSWERED + 2;
+/// A request counts as failed if its task answers neither it nor any other for this time.
+pub(super) const LATE: Duration = Duration::from_secs(10);
 /// Clients are counted in so many groups, so one of them has one vote however much it sends.
 const GROUPS: usize = 32;
 /// The ticks between two verdicts about a service, and after which too few requests for one are forgotten.
@@ -41,6 +51,7 @@ pub(crate) struct Visit {
     /// The hash of the method, the path, and the names and the sorts of characters in the query.
     kind: u32,
     is_root: bool,
+    is_write: bool,
 }
 
 impl Visit {
@@ -55,17 +66,27 @@ impl Visit {
             (name, value.bytes().map(sort).max()).hash(&mut hasher);
         }
         let is_root = method == Method::GET && uri.path() == "/" && uri.query().is_none();
-        Self { group: of_client.finish() as usize % GROUPS, kind: hasher.finish() as u32, is_root }
+        let group = of_client.finish() as usize % GROUPS;
+        Self { group, kind: hasher.finish() as u32, is_root, is_write: !method.is_safe() }
     }
 }
 
-/// The requests that have ended. The numbers wrap around.
-#[derive(Debug, Default)]
+/// The requests that have ended at a task. The numbers wrap around.
+#[derive(Debug)]
 pub(super) struct Tally {
     successes: AtomicU32,
     faults: AtomicU32,
     /// Of the last fault; 0: there was no answer.
     status: AtomicU16,
+    /// How the last tryouts of each kind of request have ended: [`UNTRIED`], [`ANSWERED`], or more for each fault.
+    pages: [AtomicU8; PAGES],
+}
+
+impl Default for Tally {
+    fn default() -> Self {
+        let (successes, faults, status) = Default::default();
+        Self { successes, faults, status, pages: [const { AtomicU8::new(UNTRIED) }; PAGES] }
+    }
 }
 
 impl Tally {
@@ -81,11 +102,34 @@ impl Tally {
     pub(super) fn successes(&self) -> u32 {
         self.successes.load(Relaxed)
     }
+
+    /// Records a tryout. It is a fault if only a regular task could answer the request.
+    pub(super) fn add_tryout(&self, visit: Visit, is_fault: bool) {
+        let next = |last: u8| Some(if is_fault { last.clamp(ANSWERED, BROKEN - 1) + 1 } else { ANSWERED });
+        let _ = self.pages[visit.kind as usize % PAGES].fetch_update(Relaxed, Relaxed, next);
+    }
+
+    /// Whether the last tryout of such a request has ended without a fault.
+    pub(super) fn has_answered(&self, visit: Visit) -> bool {
+        self.pages[visit.kind as usize % PAGES].load(Relaxed) == ANSWERED
+    }
+
+    fn has_broken_page(&self) -> bool {
+        self.pages.iter().any(|page| page.load(Relaxed) == BROKEN)
+    }
 }
 
 /// What the visitors of a service get.
 pub(super) struct ServiceEvidence {
     succeeded: [AtomicU32; REMEMBERED],
+    all: Votes,
+    /// No trial covers these, and among the others they are too few to be noticed.
+    writes: Votes,
+}
+
+/// The results of some requests of a service, by their clients.
+#[derive(Default)]
+struct Votes {
     groups: [ClientGroup; GROUPS],
     /// Of the last failure.
     status: AtomicU16,
@@ -102,21 +146,42 @@ struct ClientGroup {
 
 #[derive(Default)]
 struct ServiceVerdict {
-    /// The status with which it began to fail.
-    failing: Option<u16>,
+    failing: Option<Outage>,
     /// The ticks since the counts began, and since requests last showed that it fails.
     counted_for: u32,
     unconfirmed_for: u32,
+    /// The successes and failures at the last tick.
+    seen: [u32; 2],
+    /// The ticks since the first one with more failures than successes; 0: a later one had fewer.
+    failed_for: u32,
+    /// The clients in the last counts that had any.
+    clients: usize,
+}
+
+/// Most requests of a service fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Outage {
+    /// The status with which it began.
+    pub(super) status: u16,
+    /// For how many seconds it had lasted at the verdict.
+    pub(super) unnoticed_seconds: u32,
+    /// It concerns only the requests that change data.
+    pub(super) only_writes: bool,
 }
 
 impl ServiceEvidence {
     pub(super) fn new() -> Self {
-        let (groups, status, verdict) = Default::default();
-        Self { succeeded: [const { AtomicU32::new(0) }; REMEMBERED], groups, status, verdict }
+        Self { succeeded: [const { AtomicU32::new(0) }; REMEMBERED], all: Votes::default(), writes: Votes::default() }
+    }
+
+    fn votes(&self, visit: Visit) -> impl Iterator<Item = &Votes> {
+        std::iter::once(&self.all).chain(visit.is_write.then_some(&self.writes))
     }
 
     pub(super) fn add_success(&self, visit: Visit, status: u16) {
-        self.groups[visit.group].successes.fetch_add(1, Relaxed);
+        for votes in self.votes(visit) {
+            votes.groups[visit.group].successes.fetch_add(1, Relaxed);
+        }
         let slot = &self.succeeded[visit.kind as usize % REMEMBERED];
         // Scanners would displace all pages that exist.
         if status != 404 && slot.load(Relaxed) != visit.kind {
@@ -124,38 +189,59 @@ impl ServiceEvidence {
         }
     }
 
-    /// Whether a failure with this status is a fault. The first page always has to work, but some APIs answer 503 there.
+    /// Whether a failure with this status is a fault. The first page has to work, but some APIs answer 503 there.
     pub(super) fn is_fault(&self, visit: Visit, status: u16) -> bool {
         self.succeeded[visit.kind as usize % REMEMBERED].load(Relaxed) == visit.kind || (visit.is_root && status != 503)
     }
 
     pub(super) fn add_failure(&self, visit: Visit, status: u16, is_fault: bool) {
-        self.status.store(status, Relaxed);
-        self.groups[visit.group].failures.fetch_add(1, Relaxed);
-        self.groups[visit.group].faults.fetch_add(is_fault.into(), Relaxed);
+        for votes in self.votes(visit) {
+            votes.status.store(status, Relaxed);
+            votes.groups[visit.group].failures.fetch_add(1, Relaxed);
+            votes.groups[visit.group].faults.fetch_add(is_fault.into(), Relaxed);
+        }
     }
 
-    /// The status with which most requests fail.
-    pub(super) fn failing(&self) -> Option<u16> {
-        self.verdict.lock().failing
+    pub(super) fn failing(&self) -> Option<Outage> {
+        let of_writes = || self.writes.verdict.lock().failing.map(|outage| Outage { only_writes: true, ..outage });
+        self.all.verdict.lock().failing.or_else(of_writes)
     }
 
     pub(super) fn tick(&self) {
-        let mut verdict = self.verdict.lock();
-        (verdict.counted_for, verdict.unconfirmed_for) =
-            (verdict.counted_for + 1, verdict.unconfirmed_for.saturating_add(1));
-        if !verdict.counted_for.is_multiple_of(INTERVAL) {
-            return;
+        let (mut all, mut writes) = (self.all.verdict.lock(), self.writes.verdict.lock());
+        self.all.tick(&mut all, None);
+        self.writes.tick(&mut writes, Some(all.clients));
+        // Writes are rare, so their verdict would outlast an outage of all requests.
+        if all.failing.is_some() {
+            self.writes.restart(&mut writes);
+            writes.failing = None;
         }
+    }
+}
+
+impl Votes {
+    /// `visitors`: all clients of the service, if only some of them are counted here.
+    fn tick(&self, verdict: &mut ServiceVerdict, visitors: Option<usize>) {
         let counts =
             self.groups.each_ref().map(|it| [&it.successes, &it.failures, &it.faults].map(|it| it.load(Relaxed)));
         let [successes, failures, faults] = [0, 1, 2].map(|column| counts.iter().map(|row| row[column]).sum::<u32>());
+        verdict.advance(successes, failures);
+        if !verdict.counted_for.is_multiple_of(INTERVAL) {
+            return;
+        }
         let clients = counts.iter().filter(|[successes, failures, _]| successes + failures > 0).count();
         let failing = counts.iter().filter(|[successes, failures, _]| failures > successes).count();
-        let is_shown =
-            if failing >= MIN_CLIENTS { failures >= MIN_FAILURES } else { faults >= MIN_FAILURES.max(successes + 1) };
+        verdict.clients = if clients > 0 { clients } else { verdict.clients };
+        let is_shown = match (failing, visitors) {
+            (MIN_CLIENTS.., None) => failures >= MIN_FAILURES,
+            // On many sites only scanners write.
+            (MIN_CLIENTS.., Some(_)) => faults >= MIN_FAILURES,
+            _ => faults >= MIN_FAILURES.max(successes + 1) && 2 * failing > visitors.unwrap_or(0),
+        };
         if is_shown && 2 * failing > clients {
-            verdict.failing.get_or_insert(self.status.load(Relaxed));
+            let status = self.status.load(Relaxed);
+            let unnoticed_seconds = verdict.failed_for + if status == 0 { LATE.as_secs() as u32 } else { 0 };
+            verdict.failing.get_or_insert(Outage { status, unnoticed_seconds, only_writes: false });
             verdict.unconfirmed_for = 0;
         } else if successes > faults || verdict.unconfirmed_for >= LIFETIME {
             verdict.failing = None;
@@ -165,9 +251,24 @@ impl ServiceEvidence {
         } else if verdict.counted_for < MAX_INTERVAL {
             return;
         }
-        verdict.counted_for = 0;
+        self.restart(verdict);
+    }
+
+    fn restart(&self, verdict: &mut ServiceVerdict) {
+        (verdict.counted_for, verdict.seen) = (0, [0; 2]);
         let counters = self.groups.iter().flat_map(|it| [&it.successes, &it.failures, &it.faults]);
         counters.for_each(|counter| counter.store(0, Relaxed));
+    }
+}
+
+impl ServiceVerdict {
+    fn advance(&mut self, successes: u32, failures: u32) {
+        let [old_successes, old_failures] = std::mem::replace(&mut self.seen, [successes, failures]);
+        let (successes, failures) = (successes.saturating_sub(old_successes), failures.saturating_sub(old_failures));
+        let goes_on = failures > successes || (self.failed_for > 0 && failures == successes);
+        self.failed_for = if goes_on { MAX_INTERVAL.min(self.failed_for + 1) } else { 0 };
+        self.counted_for += 1;
+        self.unconfirmed_for = self.unconfirmed_for.saturating_add(1);
     }
 }
 
@@ -215,7 +316,7 @@ pub(super) fn compare(tasks: &mut [Sibling<'_>]) {
             true => (count > 1).then_some([successes - own.successes, faults - own.faults]),
             false => (count > 0).then_some([successes, faults]),
         };
-        task.evidence.judge(others, task.is_on_trial);
+        task.evidence.judge(others, task.is_on_trial, task.is_on_trial && task.tally.has_broken_page());
     }
 }
 
@@ -234,7 +335,7 @@ impl TaskEvidence {
     }
 
     /// `others`: the successes and faults of its siblings, if it has any.
-    fn judge(&mut self, others: Option<[f32; 2]>, is_on_trial: bool) {
+    fn judge(&mut self, others: Option<[f32; 2]>, is_on_trial: bool, has_broken_page: bool) {
         let [successes, faults] = others.unwrap_or_default();
         let (least, share) = if is_on_trial { (MIN_TRIAL_FAULTS, MIN_TRIAL_SHARE) } else { (MIN_FAILURES, MIN_SHARE) };
         // Half a request in each count keeps the odds finite.
@@ -242,7 +343,10 @@ impl TaskEvidence {
             && successes >= faults
             && self.faults >= share * (self.faults + self.successes)
             && self.faults * successes >= MIN_ODDS_RATIO * (faults + 0.5) * (self.successes + 0.5);
-        if self.failing.is_none() {
+        // The successes of other pages say nothing about that one. Flaky siblings do.
+        if has_broken_page && faults <= self.faults / MIN_ODDS_RATIO {
+            self.failing.get_or_insert(self.status);
+        } else if self.failing.is_none() {
             self.failing = is_worse.then_some(self.status);
         } else if self.calm_for >= RECOVERY && self.streak >= RECOVERY << self.relapses.min(MAX_DOUBLINGS) {
             (self.faults, self.failing, self.relapses) = (0.0, None, self.relapses + 1);

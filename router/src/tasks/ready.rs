@@ -12,7 +12,7 @@ use ring::digest::{SHA256, digest};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::evidence::{ServiceEvidence, Sibling, Tally, TaskEvidence, compare};
+use super::evidence::{Outage, ServiceEvidence, Sibling, Tally, TaskEvidence, Visit, compare};
 use super::link::{Link, LinkPool};
 use crate::config::{MAX_FAILURES, RequestFailure, Site, Standing};
 use crate::limits::Limits;
@@ -20,6 +20,8 @@ use crate::quota::Quota;
 
 /// A task that accepted no connection is the last choice for this many calls of [`ReadyTasks::maintain`].
 const AVOIDED_SECONDS: u8 = 5;
+/// A task on trial gets no request out of turn while it has so many.
+const MAX_TRYOUTS: usize = 2;
 /// How often the first held request of a service looks for a task.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between two held requests that go to a task. All at once would overflow its queue of connections.
@@ -48,6 +50,15 @@ impl ReadyTask {
     /// Whether a task that fails gets this safe request. One in each second shows whether it has recovered.
     fn takes_check(&self) -> bool {
         self.unchecked_seconds.fetch_update(Relaxed, Relaxed, |seconds| (seconds > 1).then_some(1)).is_ok()
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        self.unchecked_seconds.load(Relaxed) > 0
+    }
+
+    /// Whether a task on trial gets this request out of turn. In a short trial, its share may miss a page.
+    fn takes_tryout(&self, visit: Visit) -> bool {
+        !self.tally.has_answered(visit) && self.requests.load(Relaxed) < MAX_TRYOUTS
     }
 
     pub(super) fn avoid(&self) {
@@ -151,6 +162,7 @@ pub(crate) struct Choice<'a> {
     pub(crate) preferred: Option<&'a [u8]>,
     /// The request changes nothing, so it may fail at one task and be repeated at another.
     pub(crate) is_safe: bool,
+    pub(crate) visit: Visit,
 }
 
 /// How good a task is for a request, the best first.
@@ -169,7 +181,7 @@ impl Rank {
             Standing::Flawed => Self::Flawed,
             _ if task.is_avoided() => Self::Avoided,
             Standing::Trial => Self::Trial,
-            Standing::Regular if task.unchecked_seconds.load(Relaxed) > 0 => Self::Failing,
+            Standing::Regular if task.is_failing() => Self::Failing,
             Standing::Regular => Self::Regular,
         }
     }
@@ -199,13 +211,16 @@ impl Balancer {
             .map(Rank::of)
             .fold((Rank::Flawed, Rank::Regular), |(best, last), rank| (best.min(rank), last.max(rank)));
         let may_try_out = choice.is_safe && best == Rank::Regular;
-        let is_due = |entry: &&(Arc<ReadyTask>, Standing)| Rank::of(entry) == Rank::Failing && entry.0.takes_check();
+        let is_due = |entry: &&(Arc<ReadyTask>, Standing)| match Rank::of(entry) {
+            Rank::Trial => entry.0.takes_tryout(choice.visit),
+            rank => rank == Rank::Failing && entry.0.takes_check(),
+        };
         let limit = if may_try_out { Rank::Trial } else { best.min(worst) };
         let good = untried.clone().filter(|entry| Rank::of(entry) <= limit);
         let entry = choice
             .preferred
             .and_then(|tag| good.clone().find(|(task, _)| task.tag.as_bytes() == tag))
-            .or_else(|| untried.clone().filter(|_| may_try_out && last >= Rank::Failing).find(is_due))
+            .or_else(|| untried.clone().filter(|_| may_try_out && last > Rank::Regular).find(is_due))
             .or_else(|| good.clone().nth(self.turn.fetch_add(1, Relaxed).checked_rem(good.clone().count())?))
             // Another thread may have changed a rank meanwhile.
             .or_else(|| untried.clone().find(|entry| Rank::of(entry) <= worst))?;
@@ -214,7 +229,7 @@ impl Balancer {
         Some(Lease { task, standing: entry.1, is_trial, thread: choice.thread, is_counted: true, link: None })
     }
 
-    /// Waits for a task while the service has been without one for less than its limit. A flawed task is the last choice.
+    /// Waits for a task until the service has been without one for its limit. A flawed task is the last choice.
     pub(super) async fn hold(&self, choice: Choice<'_>, failed: &[SocketAddr]) -> Option<Lease> {
         let elapsed = self.outage_seconds.fetch_max(1, Relaxed);
         let left = Duration::from_secs(self.hold_seconds.load(Relaxed).saturating_sub(elapsed).into());
@@ -246,6 +261,10 @@ impl Balancer {
 
     pub(super) fn evidence(&self) -> &ServiceEvidence {
         self.evidence.get_or_init(|| Box::new(ServiceEvidence::new()))
+    }
+
+    pub(super) fn has_regular_task(&self) -> bool {
+        self.tasks.read().iter().any(|entry| Rank::of(entry) == Rank::Regular)
     }
 
     /// Whether a task other than `current` is likely to answer.
@@ -357,9 +376,15 @@ impl ReadyTasks {
         let mut found = Vec::new();
         for (name, balancer) in &self.balancers {
             let Some(evidence) = balancer.evidence.get() else { continue };
-            let failure =
-                |task: Option<&String>, status| RequestFailure { site: name.clone(), task: task.cloned(), status };
-            found.extend(evidence.failing().map(|status| (1, failure(None, status))));
+            let failure = |task: Option<&String>, status| RequestFailure {
+                site: name.clone(),
+                task: task.cloned(),
+                status,
+                ..RequestFailure::default()
+            };
+            if let Some(Outage { status, unnoticed_seconds, only_writes }) = evidence.failing() {
+                found.push((1, RequestFailure { unnoticed_seconds, only_writes, ..failure(None, status) }));
+            }
             for (task, standing) in usable(&balancer.tasks.read()) {
                 let order = if *standing == Standing::Trial { 0 } else { 2 };
                 found.extend(task.evidence.lock().failing.map(|status| (order, failure(Some(&task.id), status))));

@@ -15,7 +15,7 @@ use hyper::body::Body;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::download::Download;
-use super::evidence::Visit;
+use super::evidence::LATE;
 use super::link::Link;
 use super::ready::{Balancer, Choice, Lease, ReadyTask};
 use super::upload::{Upload, UploadProgress};
@@ -26,9 +26,7 @@ use crate::rules::rejection::Rejection;
 const MAX_ATTEMPTS: usize = 24;
 /// How often tasks may receive one request. A request that crashes its task must not crash all of them.
 const MAX_SENT: usize = 3;
-/// A request counts as failed if its task answers neither it nor any other for this time, or for the shorter one if its
-/// client gives up.
-const LATE: Duration = Duration::from_secs(10);
+/// Takes the place of [`LATE`] if the client gives up.
 const LATE_FOR_CLIENT: Duration = Duration::from_secs(2);
 
 /// Where and how a request is sent.
@@ -37,7 +35,6 @@ pub(crate) struct Delivery<'a> {
     pub(crate) limits: &'a Limits,
     pub(crate) is_http2: bool,
     pub(crate) choice: Choice<'a>,
-    pub(crate) visit: Visit,
 }
 
 /// The head of a response. Keep the lease until its body has ended.
@@ -62,6 +59,7 @@ struct Unanswered<'a> {
     how: &'a Delivery<'a>,
     task: Arc<ReadyTask>,
     since: Instant,
+    is_safe: bool,
     /// The successes of the task at that time. `None`: the request can't be late.
     successes: Option<u32>,
 }
@@ -111,6 +109,7 @@ impl Delivery<'_> {
         let was_late = result.is_err();
         match result.map_err(io::Error::from).flatten() {
             Ok(response) => {
+                task.tally.add_tryout(self.choice.visit, false);
                 self.count_response(&lease, response.status());
                 return Ok((response, lease));
             }
@@ -120,7 +119,9 @@ impl Delivery<'_> {
         let began = Instant::now();
         let (response, lease) = self.send(None, request, on_failure).await?;
         // A page that is broken or slow at both tasks says nothing against the first.
-        if !response.status().is_server_error() && (!was_late || began.elapsed() < self.limits.trial / 3) {
+        let is_fault = !response.status().is_server_error() && (!was_late || began.elapsed() < self.limits.trial / 3);
+        task.tally.add_tryout(self.choice.visit, is_fault);
+        if is_fault {
             task.tally.add_fault(status);
         }
         Ok((response, lease))
@@ -141,7 +142,7 @@ impl Delivery<'_> {
                 Some(lease) => lease,
                 None => {
                     let evidence = self.balancer.evidence();
-                    evidence.add_failure(self.visit, 0, sent == 0 || evidence.is_fault(self.visit, 0));
+                    evidence.add_failure(self.choice.visit, 0, sent == 0 || evidence.is_fault(self.choice.visit, 0));
                     // A task that has got the request must not get it again.
                     let lease = Box::pin(self.balancer.hold(choice, &failed)).await;
                     lease.filter(|it| sent == 0 || !failed.contains(&it.task.address)).ok_or(Rejection::TaskFailed)?
@@ -160,10 +161,11 @@ impl Delivery<'_> {
                 failed.push(task.address);
                 continue;
             };
+            let is_safe = request.method().is_safe();
             let copy = if is_repeatable && sent + 1 < MAX_SENT { copy(&request) } else { None };
             let response = lease.attach(link).send(request);
             let successes = progress.is_none().then(|| task.tally.successes());
-            let mut unanswered = Unanswered { how: self, task, since: Instant::now(), successes };
+            let mut unanswered = Unanswered { how: self, task, since: Instant::now(), is_safe, successes };
             let abandoned = async {
                 sleep(self.limits.connect).await;
                 Box::pin(self.watch(&mut unanswered, progress.as_deref(), &failed, copy.is_some())).await
@@ -204,13 +206,13 @@ impl Delivery<'_> {
             return self.count_failure(&lease.task, status.as_u16());
         }
         lease.task.tally.add_success();
-        self.balancer.evidence().add_success(self.visit, status.as_u16());
+        self.balancer.evidence().add_success(self.choice.visit, status.as_u16());
     }
 
     /// `status`: 0 if there is no answer.
     fn count_failure(&self, task: &ReadyTask, status: u16) {
-        let is_fault = self.balancer.evidence().is_fault(self.visit, status);
-        self.balancer.evidence().add_failure(self.visit, status, is_fault);
+        let is_fault = self.balancer.evidence().is_fault(self.choice.visit, status);
+        self.balancer.evidence().add_failure(self.choice.visit, status, is_fault);
         if is_fault {
             task.tally.add_fault(status);
         }
@@ -224,7 +226,7 @@ impl Delivery<'_> {
         link.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|_| task.avoid())
     }
 
-    /// Runs while a response is late. Returns `Ok` if the task's node does not answer, and another task should.
+    /// Runs while a response is late. Returns `Ok` if another task should answer: this one fails, or its node is gone.
     async fn watch(
         &self,
         request: &mut Unanswered<'_>,
@@ -239,6 +241,8 @@ impl Delivery<'_> {
                 (moved, lost_probes) = (Instant::now(), 0);
             } else if moved.elapsed() >= self.limits.task_stall {
                 return Err(Rejection::SlowTask);
+            } else if is_repeatable && request.is_safe && task.is_failing() && self.balancer.has_regular_task() {
+                return Ok(());
             } else if task.is_unreachable(self.limits.connect).await {
                 task.avoid();
                 lost_probes += 1;

@@ -41,7 +41,7 @@ async fn no_visitor_notices_a_task_that_fails_on_trial() -> Result<()> {
         let (new, old) = (broken(response).await?, mirror("old").await?.0);
         let trial = if response.is_some() { DEADLINE } else { Duration::from_millis(300) };
         let rig = Rig::with(Limits { trial, ..limits() }, config([with(Standing::Trial, &[new, old])]))?;
-        let expected = [RequestFailure { site: "0".into(), task: Some(new.to_string()), status }];
+        let expected = [RequestFailure { site: "0".into(), task: Some(new.to_string()), status, ..<_>::default() }];
         eventually("the verdict", async || {
             for request in [get("a", ""), get("a", ""), post()] {
                 has(&rig.ask(request).await?, "1.1 200|old: ");
@@ -58,10 +58,14 @@ async fn no_visitor_notices_a_task_that_fails_on_trial() -> Result<()> {
 async fn a_task_on_trial_gets_only_safe_requests_while_there_is_another() -> Result<()> {
     let ((new, seen), old) = (mirror("new").await?, mirror("old").await?.0);
     let rig = Rig::new(config([with(Standing::Trial, &[new, old])]))?;
-    for request in [post(), post(), get("a", ""), get("a", "")] {
-        has(&rig.ask(request).await?, "1.1 200");
+    for request in [post(), post()] {
+        has(&rig.ask(request).await?, "old: ");
     }
-    assert!(matches!(&seen.lock()[..], [only] if only.starts_with("GET")));
+    // It gets each page that it has not answered yet, also out of turn.
+    for page in ["/a", "/b", "/c"] {
+        has(&rig.ask(format!("GET {page} HTTP/1.1\r\nHost: a\r\n\r\n")).await?, "new: ");
+    }
+    assert!(seen.lock().iter().all(|request| request.starts_with("GET")));
     rig.server.configure(config([with(Standing::Trial, &[new])]), &[]);
     has(&rig.ask(post()).await?, "new: ");
     Ok(())
@@ -80,6 +84,20 @@ async fn a_task_that_fails_beside_a_working_one_gets_no_more_requests() -> Resul
     .await?;
     for request in [get("a", ""), get("a", ""), post(), post()] {
         has(&rig.ask(request).await?, "good: ");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn requests_that_wait_at_a_hung_task_go_to_a_working_one() -> Result<()> {
+    let (hung, limits) = (ManualTask::new().await?, Limits { connect: Limits::new(1).connect, ..limits() });
+    let rig = Rig::with(limits, config([site("a", &[hung.address, mirror("good").await?.0])]))?;
+    let mut clients = Vec::new();
+    for _ in 0..12 {
+        clients.push(rig.send(get("a", "")).await?);
+    }
+    for client in &mut clients {
+        has(&client.message().await?, "good: ");
     }
     Ok(())
 }

@@ -112,13 +112,20 @@ impl RouterLoop {
 
     fn report_failures(&self, failures: &[RequestFailure]) {
         let assignments = Arc::clone(&self.assigned.borrow());
-        let fault = |RequestFailure { site, task, status }: &RequestFailure| {
+        let fault = |failure: &RequestFailure| {
+            let RequestFailure { ref site, ref task, status, unnoticed_seconds, only_writes } = *failure;
             let service_id = assignments.kinds().find_map(|kind| match kind {
                 Kind::Site(assigned) if assigned.name == *site => Some(assigned.service_id.clone()),
                 _ => None,
             })?;
-            let (task_id, status) = (task.clone().filter(|id| is_id(id)).unwrap_or_default(), (*status).into());
-            Some(node_fault::Kind::Requests(RequestFault { service_id, task_id, status }))
+            let (task_id, status) = (task.clone().filter(|id| is_id(id)).unwrap_or_default(), status.into());
+            Some(node_fault::Kind::Requests(RequestFault {
+                service_id,
+                task_id,
+                status,
+                unnoticed_seconds,
+                only_writes,
+            }))
         };
         // The router's process is not trusted.
         self.facts.set_faults(FaultSource::Requests, failures.iter().take(skep_router::MAX_FAILURES).filter_map(fault));

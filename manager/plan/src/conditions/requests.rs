@@ -48,7 +48,7 @@ fn failing(state: &State, service: &Service, task: &TaskId, reports: &[FailedReq
     let routers = names(reports.iter().filter_map(|report| Some(state.node(report.node)?.name().to_owned())));
     let (name, outcome) = (service.name(), first.outcome());
     let found = if task.as_str().is_empty() {
-        let message = format!("service {name} fails most requests {outcome}, as seen on {routers}");
+        let message = format!("service {name} fails {} {outcome}, as seen on {routers}", first.requests());
         Finding::new(&subject, ConditionKind::RequestsFail, message).critical()
     } else {
         // The rollout reports a task that is on trial.

@@ -1,5 +1,7 @@
 //! What the facts of nodes say about tasks: requests that fail at routers, and processes that were killed for memory.
 
+use std::time::Duration;
+
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind;
@@ -15,6 +17,16 @@ pub(crate) struct FailedRequests<'a> {
 }
 
 impl FailedRequests<'_> {
+    /// When the requests began to fail.
+    pub(crate) fn began(&self) -> UnixTime {
+        self.since - Duration::from_secs(self.fault.unnoticed_seconds.into())
+    }
+
+    /// Which requests of a service fail.
+    pub(crate) fn requests(&self) -> &'static str {
+        if self.fault.only_writes { "most write requests (such as POST)" } else { "most requests" }
+    }
+
     /// What visitors get. It follows "requests fail".
     pub(crate) fn outcome(&self) -> String {
         match self.fault.status {
@@ -35,8 +47,8 @@ pub(crate) fn failed_requests(state: &State) -> impl Iterator<Item = FailedReque
     })
 }
 
-/// Whether reports may fail a change. A node may lie, or have a broken network, so it counts alone only for its own tasks.
-/// A manager is trusted, and a status shows that its request has arrived.
+/// Whether reports may fail a change. A node may lie, or have a broken network, so it counts alone only for its own
+/// tasks. A manager is trusted, and a status shows that its request has arrived.
 pub(crate) fn are_credible(state: &State, reports: &[FailedRequests<'_>], runs_task: impl Fn(&NodeId) -> bool) -> bool {
     let is_manager = |id: &NodeId| state.node(id).is_some_and(|node| node.spec().role() == Role::Manager);
     match reports {

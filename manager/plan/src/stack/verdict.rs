@@ -196,9 +196,9 @@ impl Judge<'_> {
         if self.watch.is_changed && until > self.watch.times.now {
             return Verdict::Converging { has_started: true, is_healthy: true, until };
         }
-        let (name, error) = (self.service.name(), task.error());
+        let (name, reason) = (self.service.name(), with_error(self.state, self.service, task, task.error()));
         let failure = DeploymentFailure {
-            cause: format!("service {name} may lose requests in {}: {error}", self.describe(task)),
+            cause: format!("service {name} may lose requests in {reason}"),
             service: name.to_owned(),
             task: Some(task.id().to_owned()),
         };
@@ -278,7 +278,8 @@ impl Judge<'_> {
         change::live(self.state, self.service)
     }
 
-    /// A failure with the task that ended last by itself, or else one with a flaw. `reason`: for the case that there is no such task.
+    /// A failure with the task that ended last by itself, or else one with a flaw. `reason`: for the case that there is
+    /// no such task.
     fn failure(&self, what: &str, reason: &str) -> DeploymentFailure {
         let has_ended = |task: &&Task| {
             let is_early = task.observed() == TaskState::Complete && !self.service.is_job();
@@ -289,11 +290,10 @@ impl Judge<'_> {
         let last = self.tasks.iter().copied().filter(has_ended).max_by_key(|task| task.meta().updated_ns);
         let flawed = self.live().find(|task| task.is_flawed() && !task.proven);
         let reason = match last {
-            Some(task) if task.has_failed() => format!("{}: {}", self.describe(task), task.status().error),
+            Some(task) if task.has_failed() => with_error(self.state, self.service, task, &task.status().error),
             Some(task) => format!("{} has ended; a program that ends is a job", self.describe(task)),
-            None => {
-                flawed.map_or_else(|| reason.to_owned(), |task| format!("{}: {}", self.describe(task), task.error()))
-            }
+            None => flawed
+                .map_or_else(|| reason.to_owned(), |task| with_error(self.state, self.service, task, task.error())),
         };
         let name = self.service.name();
         let task = last.or(flawed).map(|task| task.id().to_owned());
@@ -305,8 +305,13 @@ impl Judge<'_> {
     }
 }
 
+/// `task web.1 on n2: non-zero exit (1)`.
+pub(super) fn with_error(state: &State, service: &Service, task: &Task, error: &str) -> String {
+    format!("{}: {}", describe(state, service, task), error.trim_start_matches("task: "))
+}
+
 /// `task web.1 on n2`.
-pub(super) fn describe(state: &State, service: &Service, task: &Task) -> String {
+fn describe(state: &State, service: &Service, task: &Task) -> String {
     let slot = if task.slot == 0 { String::new() } else { format!(".{}", task.slot) };
     let node = state.node_of(task).map(|node| format!(" on {}", node.name())).unwrap_or_default();
     format!("task {}{slot}{node}", service.name())

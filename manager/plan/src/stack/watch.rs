@@ -12,7 +12,7 @@ use skep_proto::v1::{Service, Stack, StackDeployment, StackStep, Task};
 use skep_state::State;
 
 use super::content;
-use super::verdict::{DeploymentFailure, describe};
+use super::verdict::{DeploymentFailure, with_error};
 use crate::facts::{are_credible, failed_requests, has_memory_kill};
 use crate::proof::{MEMORY_KILL, is_available};
 
@@ -88,8 +88,8 @@ fn is_new(service: &Service, task: &Task, since: UnixTime) -> bool {
 }
 
 fn of_task(state: &State, service: &Service, task: &Task, error: &str) -> DeploymentFailure {
-    let (name, error) = (service.name(), error.trim_start_matches("task: "));
-    let cause = format!("service {name} has failed: {}: {error}", describe(state, service, task));
+    let name = service.name();
+    let cause = format!("service {name} has failed: {}", with_error(state, service, task, error));
     DeploymentFailure { cause, service: name.to_owned(), task: Some(task.id().to_owned()) }
 }
 
@@ -116,13 +116,15 @@ pub(super) fn memory_kill(state: &State, service: &Service, since: UnixTime) -> 
 /// Finds that most requests of a service fail, and did not before `since`.
 fn failing_requests(state: &State, service: &Service, since: UnixTime, now: UnixTime) -> Option<Incident> {
     let reports = failed_requests(state).filter(|it| it.fault.service_id == service.id && it.fault.task_id.is_empty());
+    // Old tasks answer all visitors during the trial, unless they had to stop first. And reports take a moment.
+    let exposed = if has_data(service) { since } else { since + DELAY };
     let (new, old): (Vec<_>, Vec<_>) =
-        reports.filter(|it| now.since(it.since) >= 2 * DELAY).partition(|it| it.since > since);
+        reports.filter(|it| now.since(it.since) >= 2 * DELAY).partition(|it| it.began() > exposed);
     let runs_task =
         |node: &NodeId| state.tasks_of_service(service.id()).any(|it| it.is_ready() && it.node_id() == Some(node));
     let is_new = are_credible(state, &new, runs_task) && !are_credible(state, &old, runs_task);
     let first = new.iter().min_by_key(|it| it.since).filter(|_| is_new)?;
-    let cause = format!("most requests of service {} fail {}", service.name(), first.outcome());
+    let cause = format!("{} of service {} fail {}", first.requests(), service.name(), first.outcome());
     let failure = DeploymentFailure { cause, service: service.name().to_owned(), task: None };
     Some((failure, first.since.max(now - REPORT_LIFETIME)))
 }

@@ -27,6 +27,8 @@ const MAX_DAMAGED_IMAGES: usize = 32;
 const MAX_BUSY_TASKS: usize = 1000;
 /// The most nodes in each list of a fault of the overlay network.
 const MAX_SILENT_NODES: usize = 32;
+/// The longest time that a router needs to notice that a service fails.
+const MAX_UNNOTICED_SECONDS: u32 = 120;
 
 /// The facts, as those of the sender.
 pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
@@ -111,14 +113,15 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
             (is_own && has_isolation(source.state)).then_some(Kind::Limit(fault))?
         }
         // One such report alone causes only a condition: see `facts::are_credible`.
-        Kind::Requests(RequestFault { service_id, task_id, status }) => {
+        Kind::Requests(RequestFault { service_id, task_id, status, unnoticed_seconds, only_writes }) => {
             let state = source.state;
             let is_routed =
                 state.service(ServiceId::new(&service_id)).is_some_and(|it| state.settings(&it).http.is_some());
             let is_own =
                 task_id.is_empty() || state.task(TaskId::new(&task_id)).is_some_and(|it| it.service_id == service_id);
             let is_router = state.node(source.node_id).is_some_and(|node| crate::routing::runs_router(state, &node));
-            let fault = RequestFault { service_id, task_id, status: error_status(status) };
+            let (status, unnoticed_seconds) = (error_status(status), unnoticed_seconds.min(MAX_UNNOTICED_SECONDS));
+            let fault = RequestFault { service_id, task_id, status, unnoticed_seconds, only_writes };
             (is_routed && is_own && is_router && state.has_successors()).then_some(Kind::Requests(fault))?
         }
         Kind::Overlay(OverlayFault { node_ids, encrypted_node_ids, isolated }) => {

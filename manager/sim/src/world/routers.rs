@@ -100,7 +100,9 @@ impl Routers {
                 .then(|| id.clone());
             let of_service = (!is_worse && time >= SERVICE_VERDICT_TIME).then(String::new);
             for task_id in of_service.into_iter().chain(of_task) {
-                let fault = RequestFault { service_id: service_id.clone(), task_id, status: 500 };
+                let unnoticed_seconds = if task_id.is_empty() { SERVICE_VERDICT_TIME.as_secs() as u32 } else { 0 };
+                let service_id = service_id.clone();
+                let fault = RequestFault { service_id, task_id, status: 500, unnoticed_seconds, only_writes: false };
                 if !faults.contains(&fault) {
                     faults.push(fault);
                 }

@@ -1,3 +1,5 @@
+//! Verdicts about services and tasks, for made-up visitors.
+
 use super::*;
 
 /// So many requests in each second: the last byte of the client's address, the target, the status, and their number.
@@ -6,7 +8,8 @@ type Requests<'a> = &'a [(u8, &'static str, u16, u32)];
 fn serve(service: &ServiceEvidence, seconds: u32, requests: Requests<'_>) -> Option<u16> {
     for _ in 0..seconds {
         for &(client, target, status, count) in requests {
-            let visit = Visit::new([10, 0, 0, client].into(), &Method::GET, &Uri::from_static(target));
+            let (method, target) = target.strip_prefix("POST ").map_or((Method::GET, target), |it| (Method::POST, it));
+            let visit = Visit::new([10, 0, 0, client].into(), &method, &Uri::from_static(target));
             (0..count).for_each(|_| match status {
                 ..500 => service.add_success(visit, status),
                 _ => service.add_failure(visit, status, service.is_fault(visit, status)),
@@ -14,7 +17,7 @@ fn serve(service: &ServiceEvidence, seconds: u32, requests: Requests<'_>) -> Opt
         }
         service.tick();
     }
-    service.failing()
+    service.failing().map(|outage| outage.status)
 }
 
 #[test]
@@ -39,6 +42,22 @@ fn a_service_fails_if_its_visitors_do() {
         assert_eq!(serve(&service, 60, &[]), expected, "{what}: silence is no recovery");
         assert_eq!(serve(&service, 10, &[(1, "/cart?id=1", 200, 1)]), None, "{what}");
     }
+}
+
+#[test]
+fn a_service_fails_if_only_its_writes_do() {
+    let (page, order, broken) = ((1, "/", 200, 9), (1, "POST /order", 200, 1), (1, "POST /order", 500, 1));
+    let service = ServiceEvidence::new();
+    serve(&service, 5, &[page, order]);
+    assert_eq!(serve(&service, 60, &[page, (2, "POST /order", 500, 5)]), None, "a stranger");
+    let mixed: Vec<_> = (2..6).flat_map(|it| [(it, "POST /login.php", 501, 1), (it, "/", 200, 2)]).collect();
+    assert_eq!(serve(&service, 60, &[]).or(serve(&service, 60, &mixed)), None, "scanners");
+    serve(&service, 65, &[page, order]);
+    serve(&service, 5, &[page, broken]);
+    assert_eq!(service.failing(), Some(Outage { status: 500, unnoticed_seconds: 5, only_writes: true }));
+    serve(&service, 10, &[(1, "/", 500, 9), broken]);
+    assert!(service.failing().is_some_and(|outage| !outage.only_writes));
+    assert_eq!(serve(&service, 10, &[page]), None, "the outage of all requests has ended");
 }
 
 #[derive(Default)]
@@ -74,6 +93,19 @@ fn a_task_fails_if_it_is_clearly_worse_than_its_siblings() {
     ] {
         assert_eq!(Tasks::default().serve(4, is_on_trial, rates), expected, "{what}");
     }
+}
+
+#[test]
+fn a_broken_page_fails_a_trial_until_that_page_works() {
+    let (mut tasks, cart) =
+        (Tasks::default(), Visit::new([10, 0, 0, 1].into(), &Method::GET, &Uri::from_static("/cart")));
+    for is_broken in [false, true] {
+        tasks.0[0].1.add_tryout(cart, true);
+        tasks.serve(1, true, [[100, 1], [100, 0], [100, 0]]);
+        assert_eq!(tasks.serve(30, true, [[100, 0]; 3])[0], is_broken);
+    }
+    tasks.0[0].1.add_tryout(cart, false);
+    assert!(!tasks.serve(1, true, [[100, 0]; 3])[0]);
 }
 
 #[test]

@@ -29,6 +29,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
         }),
         ..NodeFacts::default()
     };
+    let requests = || v1::RequestFault { status: u32::MAX, unnoticed_seconds: u32::MAX, ..Default::default() };
     let huge = Kind::Network(v1::NetworkFault { error: "a".repeat(3 << 19) });
     ensure!(scene.impostor.report_facts(facts(vec![huge])).is_err(), "huge facts were accepted");
     scene.impostor.report_facts(facts(vec![
@@ -44,8 +45,8 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             encrypted_node_ids: vec![error(); 40],
             isolated: true,
         }),
-        Kind::Requests(v1::RequestFault { service_id: error(), task_id: error(), status: u32::MAX }),
-        Kind::Requests(v1::RequestFault { service_id: db, task_id: scene.db.task.clone(), status: u32::MAX }),
+        Kind::Requests(v1::RequestFault { service_id: error(), task_id: error(), ..requests() }),
+        Kind::Requests(v1::RequestFault { service_id: db, task_id: scene.db.task.clone(), ..requests() }),
         Kind::Backup(v1::BackupFault { volume: "a".into(), at_ns: i64::MIN, error: error() }),
     ]))?;
     let found = eventually("the faults", || {
