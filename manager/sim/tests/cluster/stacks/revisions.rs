@@ -82,6 +82,9 @@ fn a_service_starts_after_its_dependencies_and_an_idle_stack_needs_no_command() 
     shop.until(500, |shop| shop.service("app").is_some());
     assert_eq!(shop.w.tasks(&shop.id("migrate"))[0].observed(), TaskState::Complete);
     assert!(shop.finish(1).is_good());
+    assert!(shop.plan().commands.is_empty());
+    // The watch of the revision lasts for five minutes.
+    (0..61).for_each(|_| shop.turn(5000));
     assert_eq!(shop.plan(), Default::default());
 }
 
