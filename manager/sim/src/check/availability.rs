@@ -147,7 +147,10 @@ impl Gap {
         let mut others = view.world.processes_of(service).filter(|it| it.task().id != stopped.task().id);
         let closes = |it: &TaskProcess| {
             let has_failed = it.has_ended_after(self.since - REACTION_TIME) && !it.has_ended_as(End::Stopped);
-            it.serves(view.now) || has_failed || it.runs() && it.workload.is_broken()
+            // It misses its readiness timeout, and the user has asked to go on after failures.
+            let is_given_up = it.workload.program == Behaviour::Warming
+                && update_configs(service).any(|config| config.failure_action() == FailureAction::Continue);
+            it.serves(view.now) || has_failed || it.runs() && (it.workload.is_broken() || is_given_up)
         };
         self.intent == intent(service, view)
             && view.world.is_calm_since(self.since)
