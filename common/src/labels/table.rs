@@ -72,7 +72,7 @@ table! {
     /// second to the service's host names. Flag: `--scale-on`.
     SCALE_ON: Option<LoadGoals> = "skep.scale-on", on [Service], needs REPLICAS;
     /// With `auto`, an update proves one new task before it starts further ones, and a start-first update stops the old
-    /// task first if no node has room for both. `skep stack deploy` sets it together with that order.
+    /// task first if no node can run both. `skep stack deploy` sets this label when it chooses start-first.
     UPDATE: Option<UpdatePace> = "skep.update", on [Service];
     /// How long balancers wait until a new task accepts connections on its published TCP ports, and answers at
     /// `skep.http.ready`. After this time the task gets traffic, unless it fails these probes and an update would

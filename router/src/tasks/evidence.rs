@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 /// The kinds of requests whose success a service remembers. A new one may displace another.
 const REMEMBERED: usize = 1024;
-/// The same for the tryouts of a task.
+/// The kinds of requests whose last tryout a task remembers.
 const PAGES: usize = 256;
 const UNTRIED: u8 = 0;
 const ANSWERED: u8 = 1;
@@ -123,7 +123,7 @@ impl Tally {
 pub(super) struct ServiceEvidence {
     succeeded: [AtomicU32; REMEMBERED],
     all: Votes,
-    /// No trial covers these, and among the others they are too few to be noticed.
+    /// The requests that change data. No trial covers them, and they are too rare to decide the verdict of `all`.
     writes: Votes,
 }
 
@@ -343,7 +343,7 @@ impl TaskEvidence {
             && successes >= faults
             && self.faults >= share * (self.faults + self.successes)
             && self.faults * successes >= MIN_ODDS_RATIO * (faults + 0.5) * (self.successes + 0.5);
-        // The successes of other pages say nothing about that one. Flaky siblings do.
+        // A broken page counts although other pages work, unless the siblings have faults too.
         if has_broken_page && faults <= self.faults / MIN_ODDS_RATIO {
             self.failing.get_or_insert(self.status);
         } else if self.failing.is_none() {

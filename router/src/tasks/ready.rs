@@ -20,7 +20,7 @@ use crate::quota::Quota;
 
 /// A task that accepted no connection is the last choice for this many calls of [`ReadyTasks::maintain`].
 const AVOIDED_SECONDS: u8 = 5;
-/// A task on trial gets no request out of turn while it has so many.
+/// A task on trial gets no request out of turn while it is answering this many.
 const MAX_TRYOUTS: usize = 2;
 /// How often the first held request of a service looks for a task.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -149,8 +149,8 @@ pub(crate) struct Balancer {
     outage_seconds: AtomicU32,
     /// The held requests, in the order of their arrival.
     queue: tokio::sync::Mutex<()>,
-    /// The places for held requests. Its clients are the balancers, by their addresses in memory.
-    room: Arc<Quota<usize>>,
+    /// Limits the held requests of all services. The memory address of a balancer identifies its service there.
+    hold_quota: Arc<Quota<usize>>,
 }
 
 /// What decides about the task of a request.
@@ -234,7 +234,7 @@ impl Balancer {
         let elapsed = self.outage_seconds.fetch_max(1, Relaxed);
         let left = Duration::from_secs(self.hold_seconds.load(Relaxed).saturating_sub(elapsed).into());
         let wait = async {
-            let _place = self.room.take_for(Some(std::ptr::from_ref(self).addr()))?;
+            let _share = self.hold_quota.take_for(Some(std::ptr::from_ref(self).addr()))?;
             let _turn = self.queue.lock().await;
             while self.hold_seconds.load(Relaxed) > 0 {
                 if self.tasks.read().iter().any(|entry| Rank::of(entry) <= Rank::Failing) {
@@ -302,7 +302,7 @@ impl Balancer {
 /// The tasks of all services.
 pub(crate) struct ReadyTasks {
     threads: usize,
-    room: Arc<Quota<usize>>,
+    hold_quota: Arc<Quota<usize>>,
     balancers: BTreeMap<String, Arc<Balancer>>,
     /// Removed tasks that may still be busy.
     removed: Vec<Arc<ReadyTask>>,
@@ -311,8 +311,8 @@ pub(crate) struct ReadyTasks {
 impl ReadyTasks {
     pub(crate) fn new(limits: &Limits) -> Self {
         // The other half is for the services that have tasks.
-        let room = Quota::new(limits.requests / 2);
-        Self { threads: limits.threads, room, balancers: BTreeMap::new(), removed: Vec::new() }
+        let hold_quota = Quota::new(limits.requests / 2);
+        Self { threads: limits.threads, hold_quota, balancers: BTreeMap::new(), removed: Vec::new() }
     }
 
     /// Sets the tasks of all services. Returns the balancers in the order of `wanted`.
@@ -321,8 +321,8 @@ impl ReadyTasks {
         for (name, site) in wanted {
             let balancer = known.remove(name).unwrap_or_else(|| {
                 let (tasks, turn, evidence, hold_seconds, outage_seconds, queue) = Default::default();
-                let (cookie, room) = (format!("skep_{}", tag(name)), self.room.clone());
-                Arc::new(Balancer { cookie, tasks, turn, evidence, hold_seconds, outage_seconds, queue, room })
+                let (cookie, hold_quota) = (format!("skep_{}", tag(name)), self.hold_quota.clone());
+                Arc::new(Balancer { cookie, tasks, turn, evidence, hold_seconds, outage_seconds, queue, hold_quota })
             });
             self.update(&balancer, site);
             ordered.push(balancer.clone());

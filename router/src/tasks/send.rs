@@ -26,7 +26,7 @@ use crate::rules::rejection::Rejection;
 const MAX_ATTEMPTS: usize = 24;
 /// How often tasks may receive one request. A request that crashes its task must not crash all of them.
 const MAX_SENT: usize = 3;
-/// Takes the place of [`LATE`] if the client gives up.
+/// A request whose client gives up counts as failed after this time, instead of [`LATE`].
 const LATE_FOR_CLIENT: Duration = Duration::from_secs(2);
 
 /// Where and how a request is sent.
