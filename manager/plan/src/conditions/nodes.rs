@@ -346,6 +346,10 @@ fn add_fault(
                 Some(Danger::Network),
             )
         }
+        Fault::Firewall(firewall) => {
+            let predicate = format!("has a firewall that blocks containers: {}", firewall.error);
+            (finding(node, ConditionKind::NetworkError, &predicate).critical().hint(on(node, &firewall.advice)), None)
+        }
         Fault::Overlay(overlay) => {
             // An isolated node has a finding of its own, which explains why it does not answer this one.
             peers = silent_peers(state, overlay);

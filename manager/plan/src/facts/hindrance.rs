@@ -80,6 +80,7 @@ pub fn hindrance_of(fault: &NodeFault) -> Option<Hindrance> {
         | Kind::Certificate(_)
         | Kind::Backup(_)
         | Kind::Router(_)
+        | Kind::Firewall(_)
         | Kind::Requests(_)
         | Kind::Limit(_)
         | Kind::Image(_) => None,

@@ -62,6 +62,7 @@ pub(crate) fn subject(fault: &NodeFault) -> Option<(u8, &str)> {
         Kind::Overlay(_) => (5, ""),
         Kind::Backup(backup) => (6, backup.volume.as_str()),
         Kind::Router(_) => (7, ""),
+        Kind::Firewall(_) => (8, ""),
         Kind::Image(_) => (20, ""),
         Kind::Requests(it) => (21, if it.task_id.is_empty() { &it.service_id } else { &it.task_id }),
         Kind::Limit(limit) => (

@@ -4,8 +4,9 @@ use skep_common::text;
 use skep_proto::id::{NodeId, ServiceId, TaskId, is_container_id};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
-    BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, ImageAnswer, ImageFault, LimitFault, MemoryFault,
-    MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault, OverlayFault, RequestFault, RouterFault,
+    BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, FirewallFault, ImageAnswer, ImageFault,
+    LimitFault, MemoryFault, MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault, OverlayFault, RequestFault,
+    RouterFault,
 };
 
 use super::checked::{MAX_NAME_CHARS, Reporter, error_status};
@@ -100,6 +101,10 @@ fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
         }
         Kind::Network(NetworkFault { error }) => Kind::Network(NetworkFault { error: message(error) }),
         Kind::Router(RouterFault { error }) => Kind::Router(RouterFault { error: message(error) }),
+        Kind::Firewall(FirewallFault { error, advice }) => {
+            let fault = FirewallFault { error: message(error), advice: message(advice) };
+            has_isolation(source.state).then_some(Kind::Firewall(fault))?
+        }
         Kind::Image(ImageFault { names }) => {
             let names = names.iter().take(MAX_DAMAGED_IMAGES).map(|name| text::line(name, MAX_NAME_CHARS)).collect();
             has_isolation(source.state).then_some(Kind::Image(ImageFault { names }))?

@@ -40,6 +40,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
         Kind::Clock(v1::ClockFault { ahead_ns: i64::MIN }),
         Kind::Certificate(v1::CertificateFault { expires_ns: i64::MAX }),
         Kind::Network(v1::NetworkFault { error: error() }),
+        Kind::Firewall(v1::FirewallFault { error: error(), advice: error() }),
         Kind::Overlay(v1::OverlayFault {
             node_ids: vec![error()],
             encrypted_node_ids: vec![error(); 40],
