@@ -568,10 +568,10 @@ fn a_rollback_is_mentioned_until_the_next_deployment() {
 }
 
 #[test]
-fn the_guide_explains_each_kind() {
-    let guide = include_str!("../../../../docs/guides/health.md");
+fn the_reference_explains_each_kind() {
+    let reference = include_str!("../../../../docs/reference/conditions.md");
     for kind in (0..100).filter_map(|number| ConditionKind::try_from(number).ok()) {
-        assert!(guide.contains(&format!("`{}`", kind_name(kind))), "{kind:?}");
+        assert!(reference.contains(&format!("`{}`", kind_name(kind))), "{kind:?}");
     }
 }
 
