@@ -4,6 +4,10 @@
 use std::ops::RangeInclusive;
 use std::path::{Component, Path, PathBuf};
 
+/// As the program of a container: its init runs nothing, and waits for a stop. No image has this file, so a node of an
+/// earlier version starts nothing either.
+pub const IDLE_PROGRAM: &str = "/dev/null/idle";
+
 /// All capabilities, in the kernel's order (capabilities(7)).
 pub const CAPABILITIES: [&str; 41] = [
     "CAP_CHOWN",

@@ -1,8 +1,8 @@
-//! Attachments of users' containers to networks of the swarm. A service with one task on the container's node
-//! represents each of them.
+//! Services that clients do not see, each with one task: the attachment of a user's container to a network of the
+//! swarm, and the one-off task of `skep service run`.
 
 use crate::id::NodeId;
-use crate::v1::{Placement, Service, ServiceSpec};
+use crate::v1::{OneOff, Placement, Service, ServiceSpec};
 
 /// Prefix of the constraint with the node of an attachment.
 const ON_NODE: &str = "node.id == ";
@@ -20,6 +20,11 @@ impl ServiceSpec {
         Some(self.task().attached_container_id.as_str()).filter(|id| !id.is_empty())
     }
 
+    /// The service that this one is a copy of, if it holds a one-off task.
+    pub fn one_off(&self) -> Option<&OneOff> {
+        self.task().one_off.as_ref()
+    }
+
     /// The id of the node of the attached container.
     pub fn attached_node(&self) -> Option<&NodeId> {
         self.attached_container()?;
@@ -34,6 +39,16 @@ impl Service {
     /// See [`ServiceSpec::attached_container`].
     pub fn attached_container(&self) -> Option<&str> {
         self.spec().attached_container()
+    }
+
+    /// See [`ServiceSpec::one_off`].
+    pub fn one_off(&self) -> Option<&OneOff> {
+        self.spec().one_off()
+    }
+
+    /// Whether no user has created the service. It is in no list, status or stack then.
+    pub fn is_hidden(&self) -> bool {
+        self.attached_container().is_some() || self.one_off().is_some()
     }
 
     /// See [`ServiceSpec::attached_node`].

@@ -475,6 +475,8 @@ control_calls! {
         move_volumes_of_node(DrainRequest) -> DrainForecast = moves::start_drain;
         create_service(CreateServiceRequest) -> CreateServiceResponse = services::create, creates id;
         update_service(UpdateServiceRequest) -> UpdateServiceResponse = services::update;
+        create_one_off(CreateOneOffRequest) -> Service = services::create_one_off, creates id;
+        renew_one_off(GetRequest) -> Empty = services::renew_one_off;
         remove_service(GetRequest) -> RemoveServiceResponse = services::remove;
         rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse = services::rebalance;
         rebalance_all(RebalanceAllRequest) -> RebalanceAllResponse = services::rebalance_all;

@@ -28,6 +28,20 @@ pub(super) async fn create(
     control.change(call, vec![Action::put(spec.into_service(ServiceId::new(&request.id), &call.author))], answer).await
 }
 
+/// Creates a one-off task of a service.
+pub(super) async fn create_one_off(
+    _: &Control,
+    _: &Call,
+    _: skep_proto::v1::CreateOneOffRequest,
+) -> Result<Service, Status> {
+    Err(Status::unimplemented("one-off tasks"))
+}
+
+/// Keeps a one-off task for another while.
+pub(super) async fn renew_one_off(_: &Control, _: &Call, _: GetRequest) -> Result<skep_proto::v1::Empty, Status> {
+    Err(Status::unimplemented("one-off tasks"))
+}
+
 /// Changes the specification of a service, or restores the previous one.
 pub(super) async fn update(
     control: &Control,

@@ -30,8 +30,9 @@ pub(super) fn from_model(model: models::TaskSpec) -> Result<v1::TaskSpec, Error>
         networks: networks.into_iter().map(attachment_in).collect::<Result<_, _>>()?,
         log_driver: model.log_driver.map(log_driver_in).transpose()?,
         force_update: model.force_update.unwrap_or(0),
-        // Only nodes set these fields.
+        // Only nodes and managers set these fields.
         attached_container_id: String::new(),
+        one_off: None,
     })
 }
 

@@ -128,6 +128,7 @@ pub(super) fn task(spec: &TaskSpec, stack: &str) -> Result<(), Denial> {
         networks,
         log_driver,
         attached_container_id,
+        one_off: _,
     } = spec;
     let ResourceRequirements { limits: _, reservations: _, pids_limit: _, memory_swap_bytes: _ } =
         resources.unwrap_or_default();

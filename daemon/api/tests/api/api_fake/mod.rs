@@ -224,6 +224,8 @@ control! {
     move_volumes_of_node(DrainRequest) -> DrainForecast;
     create_service(CreateServiceRequest) -> CreateServiceResponse;
     update_service(UpdateServiceRequest) -> UpdateServiceResponse;
+    create_one_off(CreateOneOffRequest) -> Service;
+    renew_one_off(GetRequest) -> Empty;
     remove_service(GetRequest) -> RemoveServiceResponse;
     rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
     rebalance_all(RebalanceAllRequest) -> RebalanceAllResponse;

@@ -221,6 +221,14 @@ impl Fake {
         Ok(v1::RebalanceAllResponse::default())
     }
 
+    pub(super) fn create_one_off(&self, _: v1::CreateOneOffRequest) -> Result<v1::Service, Status> {
+        Err(Status::unimplemented("one-off tasks need a node"))
+    }
+
+    pub(super) fn renew_one_off(&self, _: v1::GetRequest) -> Result<v1::Empty, Status> {
+        Err(Status::unimplemented("one-off tasks need a node"))
+    }
+
     pub(super) fn get_service(&self, request: v1::GetRequest) -> Result<v1::Service, Status> {
         let mut state = self.state();
         state.step();
