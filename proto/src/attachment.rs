@@ -1,8 +1,10 @@
 //! Services that clients do not see, each with one task: the attachment of a user's container to a network of the
 //! swarm, and the one-off task of `skep service run`.
 
+use skep_common::container::IDLE_PROGRAM;
+
 use crate::id::NodeId;
-use crate::v1::{OneOff, Placement, Service, ServiceSpec};
+use crate::v1::{ContainerSpec, OneOff, Placement, Service, ServiceSpec};
 
 /// Prefix of the constraint with the node of an attachment.
 const ON_NODE: &str = "node.id == ";
@@ -11,6 +13,14 @@ impl Placement {
     /// The placement of an attachment on this node.
     pub fn of_attachment(node_id: &NodeId) -> Self {
         Self { constraints: vec![format!("{ON_NODE}{node_id}")], ..Self::default() }
+    }
+}
+
+impl ContainerSpec {
+    /// Whether the container runs nothing itself, as that of a one-off task. Its arguments are then the entry point for
+    /// the command that a client runs in it.
+    pub fn is_idle(&self) -> bool {
+        self.command == [IDLE_PROGRAM]
     }
 }
 

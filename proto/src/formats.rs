@@ -18,6 +18,12 @@ pub const AUDIT_ACCOUNTS: u32 = 6;
 /// The wire version from which tasks store their proof, and may share a node with the task that they replace.
 pub const SUCCESSORS: u32 = 6;
 
+/// The wire version from which a task may have several ports for host names, and TLS on them.
+pub const HTTP_LISTENERS: u32 = 6;
+
+/// The wire version from which services have one-off tasks.
+pub const ONE_OFFS: u32 = 6;
+
 /// The oldest wire version that this program works with: that of commit 17684ca1.
 pub const OLDEST_WIRE: u32 = 5;
 
