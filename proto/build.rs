@@ -26,6 +26,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".skep.v1.Task.history")
         .boxed(".skep.v1.Task.replaces")
         .boxed(".skep.v1.Task.objection")
+        // Few services have these.
+        .boxed(".skep.v1.Task.http_listeners")
+        .boxed(".skep.v1.ServiceEndpoint.http_listeners")
         .boxed(".skep.v1.TaskChange.objection")
         .enum_attribute(".skep.v1.Object.kind", "#[derive(derive_more::From)]")
         .enum_attribute(".skep.v1.Action.kind", "#[derive(derive_more::From)]")

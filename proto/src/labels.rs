@@ -9,12 +9,19 @@ use skep_common::labels::{
 };
 
 use crate::time;
-use crate::v1::{Annotations, ClusterSpec, NodeSpec, Replicated, ServiceSpec, service_spec::Mode};
+use crate::v1::{Annotations, ClusterSpec, HttpListeners, NodeSpec, Replicated, ServiceSpec, service_spec::Mode};
 
 impl ServiceSpec {
     /// The value of [`Task::http_port`](crate::v1::Task) for tasks of this specification.
     pub fn task_http_port(&self) -> Option<u32> {
         HttpSettings::port(&self.annotations().labels).map(u32::from)
+    }
+
+    /// The value of [`Task::http_listeners`](crate::v1::Task) for tasks of this specification.
+    pub fn task_http_listeners(&self) -> Option<Box<HttpListeners>> {
+        let (ports, tls) = HttpSettings::listeners(&self.annotations().labels);
+        let other_ports: Vec<u32> = ports.into_iter().map(u32::from).collect();
+        (tls || !other_ports.is_empty()).then(|| Box::new(HttpListeners { other_ports, tls }))
     }
 
     /// How routers treat the requests of the service. `None`: they don't connect to it.

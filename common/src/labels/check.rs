@@ -207,6 +207,8 @@ mod tests {
             (Service, &[NIGHTLY, ("skep.schedule.overlap", "queue")], "use skip, allow or replace"),
             (Service, &[NIGHTLY, ("skep.schedule.missed", "all")], "use run or skip"),
             (Service, &[("skep.schedule.time-zone", "UTC")], "has no effect without skep.schedule"),
+            (Service, &[("skep.http.9001", "a.test")], "skep.http.9001 has no effect without skep.http"),
+            (Service, &[("skep.http", "a.test"), ("skep.http.90001", "b.test")], "unknown label skep.http.90001"),
             (Service, &[("skep.privileged", "true")], "with --container-label"),
             (ServiceContainer, &[("skep.groups", "front")], "with --label"),
             (ServiceContainer, &[("skep.shm-size", "big")], "skep.shm-size=big: use a size"),

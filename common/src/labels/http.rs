@@ -1,16 +1,18 @@
 //! The host names of a service, and how routers treat its requests.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 use std::time::Duration;
 
 use derive_more::Display;
 use ipnet::IpNet;
 
+use super::label::port_suffix;
 use super::value::expected;
 use super::{
     ALLOW_FROM, HTTP, HTTP_BASIC_AUTH, HTTP_CERTIFICATE, HTTP_COMPRESS, HTTP_DRAIN_TIMEOUT, HTTP_FORWARD_AUTH,
     HTTP_FORWARD_AUTH_HEADERS, HTTP_H2C, HTTP_HOLD_TIMEOUT, HTTP_MAX_BODY, HTTP_PORT, HTTP_READY, HTTP_REDIRECT,
-    HTTP_STICKY, HTTP_STRIP_PREFIX, HTTP_TLS, Invalid, Labels, Value,
+    HTTP_STICKY, HTTP_STRIP_PREFIX, HTTP_TASK_TLS, HTTP_TLS, Invalid, Labels, Value,
 };
 
 /// The domains for which no public CA signs (RFC 6761, RFC 6762, RFC 8375). The local CA signs for these only.
@@ -29,6 +31,8 @@ const MAX_PATH: usize = 255;
 pub struct HttpSettings {
     /// The addresses that lead to the service. Empty: it only authenticates requests for others.
     pub routes: Vec<HttpAddress>,
+    /// Those of the routes that lead to another port than [`Self::port`].
+    pub other_ports: BTreeMap<HttpAddress, u16>,
     /// Names that redirect to the first route.
     pub redirects: Vec<HostName>,
     /// Whether the addresses are served with TLS.
@@ -63,8 +67,14 @@ impl HttpSettings {
     /// Reads the stored labels of a service. `None`: routers don't connect to it.
     pub fn read(labels: &Labels) -> Option<Self> {
         Self::port(labels)?;
+        let others: Vec<(HttpAddress, u16)> = of_other_ports(labels)
+            .flat_map(|(port, text)| Vec::parse(text).unwrap_or_default().into_iter().map(move |route| (route, port)))
+            .collect();
+        let mut routes = HTTP.read(labels).unwrap_or_default();
+        routes.extend(others.iter().map(|(route, _)| route.clone()));
         Some(Self {
-            routes: HTTP.read(labels).unwrap_or_default(),
+            routes,
+            other_ports: others.into_iter().collect(),
             redirects: HTTP_REDIRECT.read(labels).unwrap_or_default(),
             tls: HTTP_TLS.read(labels),
             certificate: HTTP_CERTIFICATE.read(labels),
@@ -88,6 +98,16 @@ impl HttpSettings {
         HTTP_PORT.read(labels).map(NonZeroU16::get).or_else(|| HTTP.text(labels).map(|_| 0))
     }
 
+    /// The further ports of the tasks to which routers connect, and whether they use TLS on all ports.
+    pub fn listeners(labels: &Labels) -> (BTreeSet<u16>, bool) {
+        (of_other_ports(labels).map(|(port, _)| port).collect(), HTTP_TASK_TLS.read(labels))
+    }
+
+    /// Whether the value of a label is a part of [`Self::addresses`].
+    pub fn has_addresses(label: &str) -> bool {
+        label == HTTP.name || label == HTTP_REDIRECT.name || port_suffix(HTTP.name, label).and_then(number).is_some()
+    }
+
     /// Whether [`Self::read`] uses a label.
     pub fn uses(label: &str) -> bool {
         label.starts_with(HTTP.name) || label == ALLOW_FROM.name
@@ -107,6 +127,16 @@ impl HttpSettings {
     pub fn url(&self, address: &HttpAddress) -> String {
         format!("{}://{address}", if self.tls { "https" } else { "http" })
     }
+}
+
+/// The port and the value of each label such as `skep.http.9001`.
+fn of_other_ports(labels: &Labels) -> impl Iterator<Item = (u16, &str)> {
+    labels.iter().filter_map(|(name, text)| Some((number(port_suffix(HTTP.name, name)?)?, text.as_str())))
+}
+
+/// The port in the name of a label. Each has one spelling.
+pub(super) fn number(text: &str) -> Option<u16> {
+    text.parse().ok().filter(|_| !text.starts_with(['0', '+']))
 }
 
 /// The request with which a node finds out whether a new task serves its route. It looks like that of a visitor.

@@ -132,14 +132,15 @@ pub struct Definition {
     pub default: fn() -> Option<String>,
     /// What the label does, in Markdown.
     pub text: &'static str,
-    pub(super) per_port: bool,
+    /// Whether a text after the name and a dot is a port for which the label has a form.
+    pub(super) per_port: fn(&str) -> bool,
     pub(super) check: fn(&str) -> Result<(), Invalid>,
 }
 
 impl Definition {
     /// Whether this is the name of the label, or of its form for one port.
     pub fn matches(&self, name: &str) -> bool {
-        name == self.name || self.per_port && port_suffix(self.name, name).is_some()
+        name == self.name || port_suffix(self.name, name).is_some_and(self.per_port)
     }
 }
 

@@ -33,7 +33,7 @@ fn section(label: &Definition) -> String {
         Some(format!("- On: {}\n", alternatives(label.objects))),
         Some(format!("- Value: {}\n", (label.syntax)())),
         (label.default)().map(|default| format!("- Default: `{default}`\n")),
-        label.needs.map(|needed| format!("- Needs: `{needed}`\n")),
+        label.needs.filter(|needed| *needed != label.name).map(|needed| format!("- Needs: `{needed}`\n")),
     ];
     format!("\n## `{}`\n\n{text}\n{}", label.name, facts.into_iter().flatten().collect::<String>())
 }

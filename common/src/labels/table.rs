@@ -3,6 +3,7 @@
 use std::num::{NonZeroU16, NonZeroUsize};
 use std::time::Duration;
 
+use super::http::number;
 use super::ports::{Addresses, Subnets};
 use super::socket::SocketRights;
 use super::{
@@ -16,7 +17,7 @@ macro_rules! table {
     ($(
         $(#[doc = $text:literal])+
         $label:ident: $type:ty = $name:literal, on [$($object:ident),+]
-        $(, default $default:expr)? $(, needs $needs:ident)? $(, per_port $per_port:literal)?;
+        $(, default $default:expr)? $(, needs $needs:ident)? $(, per_port $per_port:expr)?;
     )*) => {
         $(
             $(#[doc = $text])+
@@ -31,7 +32,7 @@ macro_rules! table {
             syntax: <$type as Value>::syntax,
             default: || or!($(Some($default.to_string()))?; None),
             text: concat!($($text, "\n"),+),
-            per_port: or!($($per_port)?; false),
+            per_port: or!($($per_port)?; |_| false),
             check: |text| <$type as Value>::parse(text).map(drop),
         }),*];
     };
@@ -88,15 +89,17 @@ table! {
     GROUPS: Option<Names> = "skep.groups", on [Service, Container];
     /// Only clients in these subnets may use the published ports and the host names. `skep.allow-from.8080` applies to
     /// the published port 8080 only.
-    ALLOW_FROM: Option<Subnets> = "skep.allow-from", on [Service, Container], per_port true;
+    ALLOW_FROM: Option<Subnets> = "skep.allow-from", on [Service, Container], per_port |_| true;
     /// The ports are published on these addresses of the nodes only. `skep.allow-on.5432` applies to the published port
     /// 5432, `skep.allow-on.5432/udp` to that port of one protocol, and `skep.allow-on.target-80` to the port for
     /// container port 80 if the cluster chooses its number. The most specific label decides. Flag:
     /// `--publish 127.0.0.1:5432:5432`.
-    ALLOW_ON: Option<Addresses> = "skep.allow-on", on [Service], per_port true;
+    ALLOW_ON: Option<Addresses> = "skep.allow-on", on [Service], per_port |_| true;
 
     /// The host names, each with an optional path prefix, at which all nodes serve the service with HTTPS.
-    HTTP: Option<Vec<HttpAddress>> = "skep.http", on [Service];
+    /// `skep.http.9001` has further names, which lead to port 9001 of the containers. A change of such a port replaces
+    /// the tasks.
+    HTTP: Option<Vec<HttpAddress>> = "skep.http", on [Service], needs HTTP, per_port |port| number(port).is_some();
     /// The port on which the containers serve HTTP. It may be left out if the image exposes one TCP port. A change
     /// replaces the tasks.
     HTTP_PORT: Option<NonZeroU16> = "skep.http.port", on [Service];
@@ -109,7 +112,10 @@ table! {
     /// The full name of a secret with a certificate chain and its key in PEM format. Without it, the managers get
     /// certificates.
     HTTP_CERTIFICATE: Option<String> = "skep.http.certificate", on [Service], needs HTTP;
-    /// Whether all requests reach the tasks as HTTP/2 without TLS. Requests of gRPC always do.
+    /// Whether the containers serve HTTPS instead of HTTP, on all ports that host names lead to. Their certificates are
+    /// not verified. A change replaces the tasks.
+    HTTP_TASK_TLS: bool = "skep.http.task-tls", on [Service], default false, needs HTTP;
+    /// Whether all requests reach the tasks as HTTP/2. Requests of gRPC always do.
     HTTP_H2C: bool = "skep.http.h2c", on [Service], default false, needs HTTP;
     /// Whether a cookie keeps each client with one task.
     HTTP_STICKY: bool = "skep.http.sticky", on [Service], default false, needs HTTP;

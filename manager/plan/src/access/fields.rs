@@ -38,6 +38,7 @@ const LABELS: &[&str] = &[
     labels::HTTP_STRIP_PREFIX.name,
     labels::HTTP_TLS.name,
     labels::HTTP_CERTIFICATE.name,
+    labels::HTTP_TASK_TLS.name,
     labels::HTTP_H2C.name,
     labels::HTTP_READY.name,
     labels::HTTP_HOLD_TIMEOUT.name,

@@ -184,8 +184,9 @@ fn must_be_sent(old: &Task, new: &Task) -> bool {
             history,
             run,
             http_port,
+            http_listeners,
         } = task;
-        let fixed = (service_id, spec_version, slot, not_before_ns, name, job, history, run, http_port);
+        let fixed = (service_id, spec_version, slot, not_before_ns, name, job, history, run, http_port, http_listeners);
         (node_id, desired_state, networks, host_ports, deregistered_version, deregistered_ns, fixed)
     }
     !is_assigned(old) || desired(old) != desired(new)

@@ -175,6 +175,7 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
             .http_port
             .filter(|_| is_ingress)
             .map(|port| if port == 0 { task.status().http_port } else { port }),
+        http_listeners: task.http_listeners.clone().filter(|_| is_ingress),
         // The predecessor of a held task may have the same name, and only that one answers.
         hostname: hostname(state, task).filter(|_| !task.is_held() && !task.withdrawn).unwrap_or_default(),
     }))

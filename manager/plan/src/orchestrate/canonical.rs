@@ -51,6 +51,7 @@ pub fn replaces_tasks(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     needs_new_task(old.task(), new.task())
         || uses_ingress(old) != uses_ingress(new)
         || old.task_http_port() != new.task_http_port()
+        || old.task_http_listeners() != new.task_http_listeners()
         || !host_ports::match_spec(&of_hosts, new_ports.iter().filter(|port| !is_mesh(port)))
 }
 

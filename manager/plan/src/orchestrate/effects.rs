@@ -61,6 +61,7 @@ pub(super) fn create(
             .like
             .map_or_else(|| host_ports::allocate(&draft.state, service, &id), |it| it.host_ports.clone()),
         http_port: new.like.map_or_else(|| service.spec().task_http_port(), |task| task.http_port),
+        http_listeners: new.like.map_or_else(|| service.spec().task_http_listeners(), |it| it.http_listeners.clone()),
         not_before_ns: new.not_before.map_or(0, UnixTime::as_ns),
         on_trial: is_trial && new.like.is_none(),
         job: service.is_job(),

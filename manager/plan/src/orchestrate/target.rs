@@ -130,6 +130,7 @@ fn has_ports_and_networks(
     let leaves = !task.observed().is_terminal() && task.networks.iter().any(|n| Some(n.network_id()) == unused_ingress);
     !leaves
         && task.http_port == service.spec().task_http_port()
+        && task.http_listeners == service.spec().task_http_listeners()
         && host_ports::match_spec(&task.host_ports, host_ports::in_spec(service))
         && (task.observed() < TaskState::Pending || networks.iter().all(attached))
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_common::labels::{
-    HTTP, HTTP_CERTIFICATE, HTTP_DRAIN_TIMEOUT, HTTP_HOLD_TIMEOUT, HTTP_REDIRECT, HTTP_TLS, HostName, HttpAddress,
-    HttpSettings,
+    HTTP, HTTP_CERTIFICATE, HTTP_DRAIN_TIMEOUT, HTTP_HOLD_TIMEOUT, HTTP_REDIRECT, HTTP_TASK_TLS, HTTP_TLS, HostName,
+    HttpAddress, HttpSettings,
 };
+use skep_proto::formats;
 use skep_proto::v1::{Protocol, Service, ServiceSpec};
 use skep_state::State;
 
@@ -17,6 +18,8 @@ use crate::rollout::{self, Rollout};
 
 /// The ports on which routers listen.
 const PORTS: [u32; 2] = [80, 443];
+/// Each router keeps a balancer for each port of a service.
+const MAX_OTHER_PORTS: usize = 15;
 /// A deployment fails after 15 minutes without progress.
 const MAX_TIMEOUT: Duration = Duration::from_mins(10);
 
@@ -47,6 +50,13 @@ pub(crate) enum ClaimError {
     RedirectToWildcard,
     #[error("{HTTP_DRAIN_TIMEOUT} and {HTTP_HOLD_TIMEOUT} are ten minutes at most")]
     Timeout,
+    #[error("host names can lead to at most {MAX_OTHER_PORTS} further ports of a service")]
+    TooManyPorts,
+    #[error("{}", Hinted::new(
+        format!("{HTTP_TASK_TLS} and host names for further ports need a newer version on all managers"),
+        "complete the upgrade of the managers",
+    ))]
+    OldManagers,
 }
 
 /// Checks a specification against the other services. `old`: the service to update.
@@ -60,6 +70,14 @@ pub(crate) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>) ->
         }
     }
     let Some(http) = spec.http() else { return Ok(()) };
+    if let Some(listeners) = spec.task_http_listeners() {
+        if listeners.other_ports.len() > MAX_OTHER_PORTS {
+            return Err(ClaimError::TooManyPorts);
+        }
+        if state.cluster().is_some_and(|cluster| cluster.wire_version < formats::HTTP_LISTENERS) {
+            return Err(ClaimError::OldManagers);
+        }
+    }
     let mut wanted = check_settings(&http)?;
     for name in http.secrets() {
         let secret = secrets::named(state, name).map_err(|why| missing(state, spec, name, why))?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_common::labels::{HTTP, HTTP_REDIRECT};
+use skep_common::labels::{HTTP, HttpSettings};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Service, ServiceSpec, StackObject, StackObjectKind};
 use skep_state::State;
@@ -33,7 +33,7 @@ pub(super) fn after_handovers<'a>(
         }
         let mut next = holder.as_ref().clone();
         let labels = &mut next.spec.get_or_insert_default().annotations.get_or_insert_default().labels;
-        labels.retain(|label, _| ![HTTP.name, HTTP_REDIRECT.name].contains(&label.as_str()));
+        labels.retain(|label, _| !HttpSettings::has_addresses(label));
         if !stay.is_empty() {
             HTTP.set(labels, stay.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
         }
