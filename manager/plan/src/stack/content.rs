@@ -13,6 +13,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::batch::COMMAND_BYTES;
+use crate::orchestrate::canonical;
 
 /// One version of a secret or config. Stacks treat both in the same way.
 #[derive(Clone, PartialEq)]
@@ -186,6 +187,16 @@ pub(super) fn without(mut content: StackRevision, skipped: &[StackObject]) -> St
     content.networks.retain(|network| !skipped.contains(&network_object(network)));
     content.files.retain(|file| !skipped.contains(&file_object(file)));
     content
+}
+
+/// Whether two contents mean the same. A deployment leaves a service alone if only the form of its specification
+/// differs, and that form depends on the order in which the steps become possible.
+pub(super) fn is_same(one: StackRevision, other: &StackRevision) -> bool {
+    let meaning = |mut content: StackRevision| {
+        content.services.iter_mut().for_each(|service| service.spec = Some(canonical(service.spec())));
+        content
+    };
+    meaning(one) == meaning(other.clone())
 }
 
 /// Gives the secrets and configs of a content the versions with these ids. Returns the objects that it has changed.

@@ -211,7 +211,7 @@ fn deploy(
     let number = history::next_number(stack);
     deployment.number = number;
     let last_good = stack.deployments.iter().find(|earlier| earlier.is_good());
-    if let Some(same) = last_good.filter(|good| content::of(state, good) == whole) {
+    if let Some(same) = last_good.filter(|good| content::is_same(content::of(state, good), &whole)) {
         // A rollback to that revision would change nothing, so it has to lead further back.
         deployment.origin = same.origin;
         deployment.parts.clone_from(&same.parts);
@@ -292,7 +292,7 @@ fn repetition(
     let stored = content::of(state, newest);
     let leftovers = content::objects(&stored).into_iter().filter(|(_, is_leftover)| *is_leftover);
     let leftovers: Vec<StackObject> = leftovers.map(|(object, _)| object).collect();
-    if content::without(stored, &leftovers) != *content {
+    if !content::is_same(content::without(stored, &leftovers), content) {
         return None;
     }
     let work = stack.work();

@@ -180,6 +180,26 @@ fn check(shop: &mut Shop, request: &DeployStackRequest, elections: &mut impl Ite
     }
 }
 
+/// The dry run lets `db` give up its port first. The leader takes the port from it, while it waits for `migrate`.
+#[test]
+fn a_repetition_changes_nothing_after_steps_in_another_order_than_the_plan_has() {
+    let of = |is_published, waits| {
+        Some(Choices {
+            image: "a",
+            replicas: 1,
+            is_swapped: false,
+            is_published,
+            avoids_node: false,
+            waits,
+            secret: None,
+        })
+    };
+    let mut shop = Shop::new();
+    shop.deploy(document_of(&[of(true, false)], 0));
+    let next = document_of(&[of(false, true), of(false, false), None, of(true, false)], 1);
+    check(&mut shop, &request(next), &mut std::iter::empty());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, max_shrink_iters: 200, ..ProptestConfig::default() })]
 
