@@ -17,6 +17,7 @@ pub mod identity;
 mod image_cleaner;
 mod import;
 mod listeners;
+mod log_cleaner;
 mod logging;
 mod member;
 mod new_cluster;
@@ -170,6 +171,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     servers.spawn(skep_api::follow_cluster(swarm, events));
     let cleaner = image_cleaner::run(node.config().images, Arc::clone(node.images()), images);
     servers.spawn(stop.clone().run_until_cancelled_owned(cleaner));
+    servers.spawn(log_cleaner::run(engine.runtime().kept_logs(), node.config().kept_logs, stop.clone()));
     let dns = host::dns::follow(engine.clone(), node.config().dns.clone());
     servers.spawn(stop.clone().run_until_cancelled_owned(dns));
     servers.spawn(backups.clone().follow_schedules(node.failed_backups()));

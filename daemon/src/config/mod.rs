@@ -11,6 +11,7 @@ use serde::Deserialize;
 use skep_common::labels::Permission;
 use skep_engine::{NetworkSettings, Pool};
 use skep_net_plan::Ipv4Net;
+use skep_runtime::LogRetention;
 use skep_worker::netdrv::Balancing;
 
 use crate::addresses;
@@ -96,6 +97,8 @@ struct File {
     remove_leftover_images_after: Option<String>,
     remove_images_unused_for: Option<String>,
     remove_images_above: Option<u8>,
+    keep_logs_for: Option<String>,
+    keep_logs_percent: Option<u8>,
     allow_services: Option<Vec<String>>,
     allow_upgrade: Option<bool>,
     docker_paths: Option<String>,
@@ -159,6 +162,8 @@ pub struct Config {
     pub registries: skep_registry::Settings,
     /// When unused images are removed.
     pub images: Policy,
+    /// How long the logs of services are kept.
+    pub kept_logs: LogRetention,
     /// Engine labels, `name=value`.
     pub labels: Vec<String>,
     /// The permissions that services may have on this node.
@@ -290,6 +295,8 @@ impl Config {
             ("remove-leftover-images-after", self.images.leftovers_after != other.images.leftovers_after),
             ("remove-images-unused-for", self.images.unused_for != other.images.unused_for),
             ("remove-images-above", self.images.disk_above != other.images.disk_above),
+            ("keep-logs-for", self.kept_logs.age != other.kept_logs.age),
+            ("keep-logs-percent", self.kept_logs.percent != other.kept_logs.percent),
             ("labels", self.labels != other.labels),
             ("allow-services", self.allow_services != other.allow_services),
             ("allow-upgrade", self.allow_upgrade != other.allow_upgrade),
@@ -449,6 +456,17 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
             },
             disk_above: file.remove_images_above,
         },
+        kept_logs: LogRetention {
+            age: match file.keep_logs_for {
+                None => LogRetention::default().age,
+                Some(text) => skep_common::units::duration(&text).ok_or(Error::Value {
+                    name: "keep-logs-for",
+                    value: text,
+                    advice: "give a duration, such as 336h",
+                })?,
+            },
+            percent: file.keep_logs_percent.unwrap_or(LogRetention::default().percent),
+        },
         labels: file.labels.unwrap_or_default(),
         allow_upgrade: file.allow_upgrade.unwrap_or(true),
         allow_services: file
@@ -488,6 +506,9 @@ fn check(config: Config) -> Result<Config, Error> {
     }
     if config.images.disk_above.is_some_and(|percent| percent > 100) {
         return bad("remove-images-above", "over 100", "give a percentage from 1 to 100");
+    }
+    if config.kept_logs.percent > 50 {
+        return bad("keep-logs-percent", "over 50", "give a percentage from 0 to 50");
     }
     if config.containers.cgroup_parent.is_empty() || config.containers.cgroup_parent.split('/').any(|part| part == "..")
     {

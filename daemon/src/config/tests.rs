@@ -63,10 +63,10 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
         let value = match key {
             "data-path-port" | "reserved-pids" => "5000",
             "reserved-memory" => "'1g'",
-            "remove-images-above" => "50",
+            "remove-images-above" | "keep-logs-percent" => "50",
             "selinux" | "list-all-containers" => "true",
             "balancer" => "'ipvs'",
-            "remove-images-unused-for" => "'1h'",
+            "remove-images-unused-for" | "keep-logs-for" => "'1h'",
             "remove-leftover-images-after" => "'never'",
             "log-format" => "'json'",
             "hosts" => "['unix:///x']",

@@ -1,5 +1,7 @@
 //! Options for a container's output: how much is stored, and where it is forwarded.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 use skep_common::log_driver::Address;
 
@@ -16,11 +18,14 @@ pub struct LogOptions {
     /// A log server that also receives each line.
     #[serde(default)]
     pub forward: Option<Forward>,
+    /// The directory to which files move instead of being removed: [`crate::KeptLogs::of_task`].
+    #[serde(default)]
+    pub keep: Option<PathBuf>,
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
-        LogOptions { max_size: 10 << 20, max_files: 3, discard: false, forward: None }
+        LogOptions { max_size: 10 << 20, max_files: 3, discard: false, forward: None, keep: None }
     }
 }
 

@@ -372,6 +372,7 @@ impl Containers {
         self.0.volumes.create_for_task(&container.id, service, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;
         spec.filesystem.files = files;
+        spec.log.keep = self.0.runtime.kept_logs().of_task(&spec.resources.service, task_id.as_str());
         spec.security.sparse_allocation = task.container.limited_stack().is_some();
         if !volumes.is_empty() {
             spec.labels.push((VOLUMES_LABEL.to_owned(), volumes.join(",")));

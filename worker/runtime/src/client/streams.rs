@@ -6,6 +6,7 @@ use super::error::{Error, Result, io_error};
 use super::shim_socket::attach;
 use super::{Runtime, State};
 use crate::exec::{Exec, ExecSpec};
+use crate::kept_logs::KeptLogs;
 use crate::log_reader::LogReader;
 use crate::shim::exec::ExecRequest;
 use crate::shim::protocol::{Attach, Request};
@@ -56,5 +57,11 @@ impl Runtime {
     /// A reader of the container's log. The log exists until the container is removed.
     pub fn logs(&self, id: &str) -> LogReader {
         LogReader::new(self.inner.dirs(id))
+    }
+
+    /// The logs that outlive the containers of tasks. They are beside the containers, so that a file moves there
+    /// without a copy.
+    pub fn kept_logs(&self) -> KeptLogs {
+        KeptLogs(self.inner.config.state_dir.join(".logs"))
     }
 }

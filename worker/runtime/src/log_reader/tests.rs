@@ -1,6 +1,8 @@
 //! Tests of the log reader with logs that the shim's writer creates.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+use super::cursor::GAP_NOTICE;
+use super::records::parse;
 use super::*;
 use crate::output::LogOptions;
 use crate::shim::logs::{Lines, LogWriter};
@@ -64,15 +66,15 @@ async fn reading_without_follow_ends_at_the_current_end() {
         for n in 0..200 {
             fixture.print(&format!("{n}\n"));
         }
-        let (all, last) = (fixture.reader().dirs, fixture.reader().tail(Some(3)).dirs);
-        let cursors = [Cursor::open(&all, None, false), Cursor::open(&last, Some(3), false)];
-        let following = Cursor::open(&all, Some(3), true).unwrap().unwrap();
+        let open =
+            |tail, follow| Cursor::open(&fixture.reader().files, &Selection { tail, follow, ..Default::default() });
+        let (cursors, following) = ([open(None, false), open(Some(3), false)], open(Some(3), true).unwrap().unwrap());
         for n in 200..2000 {
             fixture.print(&format!("{n}\n"));
         }
         let read = |mut cursor: Cursor| {
             let mut out = Vec::new();
-            while cursor.read(LineGrouping::Single, &mut out).unwrap() {}
+            while cursor.read(&mut out).unwrap() {}
             out.into_iter().map(|line| String::from_utf8(line.bytes).unwrap()).collect::<Vec<_>>()
         };
         let [whole, tail] = cursors.map(|cursor| read(cursor.unwrap().unwrap()));

@@ -2,18 +2,17 @@
 //!
 //! The container never waits for a log reader or a full disk: output that can't be written is dropped, and the log
 //! later says how much.
-//!
-//! Files are numbered (`0000000001.log`) and never renamed, so that a reader can find the next file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use jiff::Timestamp;
 use serde::Serialize;
 
 use super::forward::Forwarder;
+use crate::log_files::{file_name, keep, numbers};
 use crate::output::LogOptions;
 
 /// Longer lines are written in parts of this size.
@@ -22,21 +21,10 @@ pub(crate) const MAX_LINE: usize = 16 << 10;
 /// Short records are written together, up to this size. Each shim keeps that much memory.
 const WRITE_BYTES: usize = 4 << 10;
 
-/// Name of a log file.
-pub(crate) fn file_name(number: u64) -> String {
-    format!("{number:010}.log")
-}
-
-/// The numbers of the log files in a directory, ascending.
-pub(crate) fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
-    let mut out = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let name = entry?.file_name();
-        out.extend(name.to_str().and_then(|name| name.strip_suffix(".log")?.parse::<u64>().ok()));
-    }
-    out.sort_unstable();
-    Ok(out)
-}
+/// The most bytes and files that wait in the kept logs for the daemon to compress them. It may be down, or slower than
+/// the container.
+const MAX_WAITING_BYTES: u64 = 128 << 20;
+const MAX_WAITING_FILES: u64 = 64;
 
 /// One line of a log file.
 #[derive(Serialize)]
@@ -152,6 +140,11 @@ impl LogWriter {
         let next = self.number + 1;
         // The oldest file is removed first, because a full disk needs its space for the new file.
         if let Some(oldest) = next.checked_sub(u64::from(self.options.max_files)).filter(|number| *number > 0) {
+            if let Some(kept) = &self.options.keep {
+                let waiting = (MAX_WAITING_BYTES / self.options.max_size.max(1)).clamp(1, MAX_WAITING_FILES);
+                let _ = fs::remove_file(kept.join(file_name(oldest.saturating_sub(waiting))));
+                let _ = keep(&self.directory, oldest, kept);
+            }
             let _ = fs::remove_file(self.directory.join(file_name(oldest)));
         }
         let path = self.directory.join(file_name(next));
@@ -221,6 +214,8 @@ fn character_boundary(bytes: &[u8], at: usize) -> usize {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+    use std::path::Path;
+
     use super::*;
 
     fn all(directory: &Path) -> Vec<serde_json::Value> {

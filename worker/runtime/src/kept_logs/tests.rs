@@ -1,0 +1,115 @@
+//! Tests of the rules for removal, and of logs on their way from a shim to a compressed file.
+#![allow(clippy::unwrap_used)]
+
+use jiff::Timestamp;
+
+use super::*;
+use crate::log_files::{file_name, numbers};
+use crate::log_reader::{LinePattern, LogReader};
+use crate::output::LogOptions;
+use crate::shim::logs::{Lines, LogWriter};
+use crate::state::Dirs;
+
+fn at(seconds: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+}
+
+#[test]
+fn old_files_go_first_and_then_those_of_the_largest_service() {
+    let removed = |oldest: u64, limit: u64| {
+        let file = |(time, bytes)| KeptFile { modified: at(time), path: format!("{time}").into(), bytes };
+        let quiet = [(1, 10), (5, 10)].map(file).into();
+        let flood = [(6, 100), (7, 100), (8, 100)].map(file).into();
+        let found = expired(&mut BTreeMap::from([("quiet", quiet), ("flood", flood)]), at(oldest), limit);
+        found.iter().map(|(_, file, why)| format!("{} {why:?}", file.path.display())).collect::<Vec<_>>().join(", ")
+    };
+    assert_eq!(removed(0, 320), "");
+    assert_eq!(removed(2, 320), "1 Age");
+    assert_eq!(removed(0, 200), "6 Space, 7 Space");
+    assert_eq!(removed(2, 0), "1 Age, 6 Space, 7 Space, 8 Space, 5 Space");
+    let retention = LogRetention::default();
+    assert_eq!([retention.limit(1000, 500, 40), retention.limit(1000, 0, 40)], [50, 20]);
+}
+
+/// The task `t` of the service `s`, which has written a line in each second from 0 to 999.
+struct Node {
+    top: tempfile::TempDir,
+    kept: KeptLogs,
+}
+
+impl Node {
+    fn new() -> Self {
+        let top = tempfile::tempdir().unwrap();
+        let kept = KeptLogs(top.path().join("kept"));
+        let options = LogOptions { max_size: 4096, max_files: 2, keep: kept.of_task("s", "t"), ..Default::default() };
+        let mut writer = LogWriter::new(top.path().join("log"), options).unwrap();
+        for second in 0..1000 {
+            let time = Timestamp::from_second(second).unwrap();
+            Lines::new("stdout").push(Self::line(second).as_bytes(), time, &mut writer);
+        }
+        Self { top, kept }
+    }
+
+    fn line(second: i64) -> String {
+        format!("{second} \"GET /{}\"\n", ["a\\b", "Ärger", "tab\t"][second as usize % 3])
+    }
+
+    fn reader(&self) -> LogReader {
+        let dirs = Dirs { run: self.top.path().join("run"), state: self.top.path().to_owned() };
+        LogReader::new(dirs).kept(self.kept.of_task("s", "t"))
+    }
+}
+
+async fn read(mut reader: LogReader) -> Vec<String> {
+    let mut lines = Vec::new();
+    while let Some(line) = reader.next().await {
+        lines.push(String::from_utf8(line.unwrap().bytes).unwrap() + "\n");
+    }
+    lines
+}
+
+#[tokio::test]
+async fn each_selection_gives_the_same_lines_from_plain_and_from_compressed_files() {
+    let node = Node::new();
+    let time = |second| Timestamp::from_second(second).ok();
+    for is_compressed in [false, true] {
+        if is_compressed {
+            node.kept.tidy(LogRetention::default(), &|| false).unwrap();
+            assert!(!node.kept.of_task("s", "t").unwrap().join(file_name(1)).exists());
+        }
+        for text in ["", r"^1\d ", r#""GET /a\\b"$"#, "(?i)äRGER", r"\t", "stdout|1970", r"\b99\b|x*5 "] {
+            let (pattern, plain) = (LinePattern::new(text).unwrap(), regex_automata::meta::Regex::new(text).unwrap());
+            for (since, until, tail) in [(0, 999, None), (200, 300, None), (0, 500, Some(70)), (990, 999, Some(70))] {
+                let all = (since..=until).map(Node::line).filter(|line| plain.is_match(line.trim_end_matches('\n')));
+                let mut expected: Vec<_> = all.collect();
+                expected.drain(..expected.len().saturating_sub(tail.unwrap_or(usize::MAX)));
+                let reader = node.reader().since(time(since)).until(time(until)).tail(tail);
+                assert_eq!(read(reader.pattern(Some(pattern.clone()))).await, expected, "{text} {since} {tail:?}");
+            }
+        }
+        assert_eq!(read(node.reader().tail(Some(900))).await[0], Node::line(100));
+    }
+}
+
+#[tokio::test]
+async fn lost_lines_are_never_missing_in_silence() {
+    let node = Node::new();
+    let (directory, keep_all) = (node.kept.of_task("s", "t").unwrap(), LogRetention::default());
+    let last_line = SystemTime::now() - keep_all.age * 2;
+    File::open(directory.join(file_name(1))).unwrap().set_modified(last_line).unwrap();
+    assert_eq!(node.kept.removed_until("s"), None);
+    node.kept.tidy(keep_all, &|| false).unwrap();
+    assert_eq!((numbers(&directory).unwrap()[0], node.kept.removed_until("s")), (2, Some(last_line)));
+
+    fs::write(directory.join(file_name(3) + COMPRESSED), "damaged").unwrap();
+    let lines = read(node.reader()).await;
+    assert_eq!(lines.iter().filter(|line| line.starts_with("[skep: ")).count(), 2, "for the first and the third file");
+    assert_eq!(lines.last(), Some(&Node::line(999)));
+
+    assert_eq!(node.kept.tasks("s").unwrap(), ["t"]);
+    node.kept.tidy(LogRetention { percent: 0, ..keep_all }, &|| false).unwrap();
+    assert!(node.kept.removed_until("s") > Some(last_line) && node.kept.removed_until("other") == Some(last_line));
+    assert!(node.kept.tasks("s").unwrap().is_empty());
+    node.kept.tidy(LogRetention { age: Duration::ZERO, ..keep_all }, &|| false).unwrap();
+    assert_eq!(entries(&node.kept.0).unwrap(), [node.kept.0.join(REMOVED)]);
+}

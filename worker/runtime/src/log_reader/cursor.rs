@@ -1,0 +1,244 @@
+//! A position in the files of a log, from which the selected lines are read. All calls block.
+
+use std::io::{self, BufRead, Read as _};
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::records::parse;
+use super::{LineGrouping, LinePattern, LogLine, Stream};
+use crate::log_files::{LogFile, LogFiles};
+
+/// The most bytes that are read at once.
+const CHUNK: usize = 64 << 10;
+/// The longest record: a line of the maximum length in which every byte is escaped.
+const MAX_RECORD: usize = 256 << 10;
+/// The modification time of a file comes from a coarser clock than the time of its last line.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
+/// The lines on standard error that replace lost ones.
+pub(super) const GAP_NOTICE: &str = "[skep: lines are missing here, the log was rotated before they were read]";
+const DAMAGE_NOTICE: &str = "[skep: lines are missing here, a compressed file of the log is damaged]";
+
+/// Which lines are read, and how. [`super::LogReader`] describes the fields.
+#[derive(Clone, Default)]
+pub(super) struct Selection {
+    pub(super) since: Option<Timestamp>,
+    pub(super) until: Option<Timestamp>,
+    pub(super) tail: Option<usize>,
+    pub(super) pattern: Option<LinePattern>,
+    pub(super) follow: bool,
+    pub(super) grouping: LineGrouping,
+}
+
+pub(super) struct Cursor {
+    files: LogFiles,
+    selection: Selection,
+    number: u64,
+    records: Box<dyn BufRead + Send + Sync>,
+    is_compressed: bool,
+    /// The beginning of an incomplete record.
+    rest: Vec<u8>,
+    /// Where reading ends: file number and bytes in it. Otherwise a container that writes quickly would keep the reader
+    /// busy for ever.
+    end: Option<(u64, u64)>,
+    /// Current position in the file.
+    at: u64,
+    /// The selected lines that still come before the tail.
+    skip: usize,
+    /// The kept files before this one are gone, and nothing was read yet.
+    lacks_start: bool,
+    /// The time of the last line that was read. A notice gets it, so that the times stay in order.
+    time: Option<Timestamp>,
+}
+
+impl Cursor {
+    /// Opens the log at its first selected line; `None`: there is no log yet. Unless the selection follows the log,
+    /// reading ends at its current end.
+    pub(super) fn open(files: &LogFiles, selection: &Selection) -> io::Result<Option<Self>> {
+        let all = files.numbers()?;
+        let Some((last, earlier)) = all.split_last() else { return Ok(None) };
+        let size = files.open(*last)?.filter(|it| !it.is_compressed).map(|it| it.file.metadata()).transpose()?;
+        let end = (!selection.follow).then_some((*last, size.map_or(u64::MAX, |it| it.len())));
+        let is_too_old = |number: &u64| {
+            let modified = files.open(*number).ok().flatten().and_then(|it| it.file.metadata().ok()?.modified().ok());
+            let last_line = modified.and_then(|at| Timestamp::try_from(at + CLOCK_TOLERANCE).ok());
+            last_line.is_some_and(|at| selection.since > Some(at))
+        };
+        let mut numbers = &all[earlier.iter().take_while(|number| is_too_old(number)).count()..];
+        let open = |number, end| Self::at_start(files, selection, number, end);
+        // Docker takes the tail first and then applies `until`. Nobody wants that of two weeks.
+        let counts_selected = selection.pattern.is_some() || (files.kept.is_some() && selection.until.is_some());
+        let mut skip = 0;
+        if let Some(mut left) = selection.tail {
+            for (at, number) in numbers.iter().enumerate().rev() {
+                let end = end.filter(|(last, _)| last == number).unwrap_or((*number, u64::MAX));
+                let Some(file) = open(*number, Some(end))? else { continue };
+                let lines = if counts_selected { file.count_selected()? } else { file.count_records() };
+                if lines >= left {
+                    (numbers, skip) = (&numbers[at..], lines - left);
+                    break;
+                }
+                left -= lines;
+            }
+        }
+        for number in numbers {
+            let Some(mut cursor) = open(*number, end)? else {
+                // The file was removed meanwhile.
+                skip = 0;
+                continue;
+            };
+            cursor.lacks_start = files.kept.is_some() && *number > 1 && *number == all[0] && selection.tail.is_none();
+            if counts_selected {
+                cursor.skip = skip;
+            } else {
+                for _ in 0..skip {
+                    cursor.at += cursor.records.skip_until(b'\n')? as u64;
+                }
+            }
+            return Ok(Some(cursor));
+        }
+        Ok(None)
+    }
+
+    fn at_start(
+        files: &LogFiles,
+        selection: &Selection,
+        number: u64,
+        end: Option<(u64, u64)>,
+    ) -> io::Result<Option<Self>> {
+        let Some(file) = files.open(number)? else { return Ok(None) };
+        let (files, selection, is_compressed) = (files.clone(), selection.clone(), file.is_compressed);
+        let (records, rest) = (file.records()?, Vec::new());
+        Ok(Some(Self {
+            files,
+            selection,
+            number,
+            records,
+            is_compressed,
+            rest,
+            end,
+            at: 0,
+            skip: 0,
+            lacks_start: false,
+            time: None,
+        }))
+    }
+
+    fn count_selected(mut self) -> io::Result<usize> {
+        let (mut lines, mut count) = (Vec::new(), 0);
+        while self.read(&mut lines)? {
+            count += lines.drain(..).count();
+        }
+        Ok(count)
+    }
+
+    /// Counts up to an error, which the reader meets again.
+    fn count_records(self) -> usize {
+        let mut records = self.records.take(self.end.map_or(u64::MAX, |(_, size)| size));
+        let (mut buffer, mut lines) = (vec![0; CHUNK], 0);
+        while let Ok(count @ 1..) = records.read(&mut buffer) {
+            lines += memchr::memchr_iter(b'\n', &buffer[..count]).count();
+        }
+        lines
+    }
+
+    /// Whether [`Cursor::read`] takes little time, because the file is in the page cache and nothing is searched.
+    pub(super) fn is_quick(&self) -> bool {
+        !self.is_compressed && self.selection.pattern.is_none()
+    }
+
+    /// Whether a line after `until` was read.
+    pub(super) fn is_past_until(&self) -> bool {
+        self.time.zip(self.selection.until).is_some_and(|(time, until)| time > until)
+    }
+
+    /// Reads the next piece. Returns `false` at the end of the log.
+    pub(super) fn read(&mut self, out: &mut Vec<LogLine>) -> io::Result<bool> {
+        if self.is_past_until() {
+            return Ok(false);
+        }
+        if self.read_piece(out)? {
+            return Ok(true);
+        }
+        if self.end.is_some_and(|(last, _)| self.number >= last) {
+            return Ok(false);
+        }
+        let Some(next) = self.files.after(self.number)? else { return Ok(false) };
+        // The shim creates the next file after the last write to this one, so all its records can be read now.
+        if self.read_piece(out)? {
+            return Ok(true);
+        }
+        // If the next file was removed by log rotation, the next call continues with the one after it.
+        let file = self.files.open(next)?;
+        if file.is_none() || next - self.number > 1 {
+            out.push(self.notice(GAP_NOTICE));
+        }
+        if let Some(file @ LogFile { is_compressed, .. }) = file {
+            (self.records, self.is_compressed, self.at) = (file.records()?, is_compressed, 0);
+            self.rest.clear();
+        }
+        self.number = next;
+        Ok(true)
+    }
+
+    fn notice(&self, text: &str) -> LogLine {
+        let time = self.time.max(self.selection.since).unwrap_or_else(Timestamp::now);
+        LogLine { stream: Stream::Stderr, time, bytes: text.into(), partial: false }
+    }
+
+    fn read_piece(&mut self, out: &mut Vec<LogLine>) -> io::Result<bool> {
+        let start = self.rest.len();
+        let left = match self.end {
+            Some((last, size)) if self.number == last => size.saturating_sub(self.at),
+            Some((last, _)) if self.number > last => 0,
+            _ => u64::MAX,
+        };
+        if left == 0 {
+            return Ok(false);
+        }
+        self.rest.resize(start + usize::try_from(left).unwrap_or(CHUNK).min(CHUNK), 0);
+        let count = self.records.read(&mut self.rest[start..]);
+        self.rest.truncate(start + *count.as_ref().unwrap_or(&0));
+        if count.is_err() && self.is_compressed {
+            // The later files can still be read.
+            self.records = Box::new(io::empty());
+            out.push(self.notice(DAMAGE_NOTICE));
+            return Ok(true);
+        }
+        let count = count?;
+        self.at += u64::try_from(count).unwrap_or(0);
+        if count == 0 {
+            return Ok(false);
+        }
+        if let Some(end) = memchr::memrchr(b'\n', &self.rest) {
+            self.select(end + 1, out);
+            self.rest.drain(..=end);
+        } else if self.rest.len() > MAX_RECORD {
+            self.rest.clear();
+        }
+        Ok(true)
+    }
+
+    /// Adds the selected lines among the first `bytes` of `rest`.
+    fn select(&mut self, bytes: usize, out: &mut Vec<LogLine>) {
+        let (Selection { since, until, pattern, grouping, .. }, mut lines) = (&self.selection, Vec::new());
+        if std::mem::take(&mut self.lacks_start) {
+            parse(&self.rest[..bytes], LineGrouping::Single, &mut lines);
+            let first = lines.drain(..).next().filter(|first| Some(first.time) > *since);
+            out.extend(first.map(|LogLine { time, .. }| LogLine { time, ..self.notice(GAP_NOTICE) }));
+        }
+        match pattern {
+            Some(pattern) => parse(&pattern.candidates(&self.rest[..bytes]), LineGrouping::Single, &mut lines),
+            None => parse(&self.rest[..bytes], *grouping, &mut lines),
+        }
+        self.time = lines.last().map(|line| line.time).or(self.time);
+        lines.retain(|line| {
+            since.is_none_or(|since| line.time >= since)
+                && until.is_none_or(|until| line.time <= until)
+                && pattern.as_ref().is_none_or(|pattern| pattern.matches(&line.bytes))
+        });
+        let skipped = self.skip.min(lines.len());
+        self.skip -= skipped;
+        out.extend(lines.drain(skipped..));
+    }
+}
