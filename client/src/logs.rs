@@ -19,6 +19,11 @@ pub struct LogOptions {
     pub until: Option<String>,
     /// Only this number of lines from the end.
     pub tail: Option<u64>,
+    /// For services and tasks: includes what nodes keep of rotated logs and of removed tasks, and
+    /// [notes](crate::Output::Note) about missing lines. The output has frames, also that of a terminal.
+    pub history: bool,
+    /// With `history`: only lines that match this regular expression.
+    pub grep: Option<String>,
 }
 
 impl Request<'_> {

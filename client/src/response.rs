@@ -37,6 +37,8 @@ pub enum Output {
     Stdout,
     /// Standard error.
     Stderr,
+    /// Not from the container: a sentence about lines that a log lacks, without a line break.
+    Note,
 }
 
 /// A part of the output of a container.
@@ -181,6 +183,7 @@ fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>> {
     match output {
         format::Output::Stdout => Ok(Some(Frame { output: Output::Stdout, bytes })),
         format::Output::Stderr => Ok(Some(Frame { output: Output::Stderr, bytes })),
+        format::Output::Note => Ok(Some(Frame { output: Output::Note, bytes })),
         format::Output::System => Err(Error::Stream(String::from_utf8_lossy(&bytes).trim_end().to_owned())),
     }
 }

@@ -16,6 +16,8 @@ pub enum Output {
     Stderr = 2,
     /// An error message of the server. Clients print it and stop.
     System = 3,
+    /// A remark of the server about a log. Docker has no such stream, so a client has to ask for it.
+    Note = 4,
 }
 
 /// A header is not valid.
@@ -43,6 +45,7 @@ pub fn first(buffer: &[u8]) -> Result<Option<(Output, usize)>, Error> {
         0 | 1 => Output::Stdout,
         2 => Output::Stderr,
         3 => Output::System,
+        4 => Output::Note,
         other => return Err(Error::Stream(other)),
     };
     let length = u32::from_be_bytes([a, b, c, d]) as usize;

@@ -14,8 +14,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_with::{NoneAsEmptyString, serde_as};
 use skep_client::lines::{LineDecoder, LogEntry};
-use skep_client::services::{ContainerSpecExt as _, ServiceSpecExt as _};
-use skep_client::{Client, LogOptions, Output};
+use skep_client::services::ServiceSpecExt as _;
+use skep_client::{Client, Frame, LogOptions, Output};
 use skep_model::service::Service;
 
 use crate::error::{Error, Result, optional, required};
@@ -29,7 +29,9 @@ use crate::view::range::Range;
 
 /// The earlier lines of each task, unless the user searches.
 const TAIL: u64 = 500;
-const MAX_BATCH: usize = 500;
+/// Lines are sent together, because a browser needs more time for a message than for a line.
+const MAX_BATCH: usize = 1000;
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The names of tasks that a stream remembers.
 const MAX_NAMES: usize = 4096;
 /// A quiet log must not look like a lost connection.
@@ -62,6 +64,10 @@ enum Item {
     Gap {
         gap: String,
     },
+    /// Where the log begins, or which node it lacks.
+    Note {
+        note: String,
+    },
 }
 
 pub(crate) async fn follow(
@@ -78,8 +84,8 @@ pub(crate) async fn follow(
         Err(error) if error.is_final() => (stream::iter([Item::Gap { gap: sentence(&error.text()) }]).boxed(), false),
         Err(error) => return Err(error),
     };
-    let batches =
-        items.ready_chunks(MAX_BATCH).map(|batch| Some(message("lines", serde_json::to_string(&batch).ok()?)));
+    let batches = tokio_stream::StreamExt::chunks_timeout(items, MAX_BATCH, BATCH_DELAY)
+        .map(|batch| Some(message("lines", serde_json::to_string(&batch).ok()?)));
     let end = stream::iter([(!is_live).then(|| message("end", "-")), None]);
     let alive = stream::unfold((client, Duration::ZERO), async |(client, pause)| {
         tokio::time::sleep(pause).await;
@@ -102,6 +108,7 @@ pub(crate) async fn download(
     let lines = required(open(&client, &selection, LogOptions::default())).await?.map(|item| match item {
         Item::Line { time, task, text, .. } => format!("{time} {task} {text}\n"),
         Item::Gap { gap } => format!("Lines are missing: {gap}\n"),
+        Item::Note { note } => note + "\n",
     });
     let name = selection.of.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let headers = [
@@ -124,29 +131,27 @@ async fn open(client: &Client, selection: &Selection, options: LogOptions) -> Re
     let end = selection.until.unwrap_or_else(|| Timestamp::now().as_second());
     let since = Some(end.saturating_sub(selection.range.seconds().into()).to_string());
     let until = selection.until.map(|until| until.to_string());
-    let options = LogOptions { timestamps: true, details: true, since, until, ..options };
+    let grep = (!selection.text.is_empty()).then(|| format!("(?i){}", regex_syntax::escape(&selection.text)));
+    let options = LogOptions { timestamps: true, details: true, history: true, since, until, grep, ..options };
     let mut streams = Vec::new();
     for service in services(client, &selection.of).await? {
-        streams.push(of_service(client, &service, &options, selection.text.to_lowercase()).await?);
+        streams.push(of_service(client, &service, &options).await?);
     }
     Ok(stream::select_all(streams).boxed())
 }
 
-async fn of_service(
-    client: &Client,
-    service: &Service,
-    options: &LogOptions,
-    wanted: String,
-) -> Result<BoxStream<'static, Item>> {
-    let mut decoder = LineDecoder::new(true, service.spec.has_tty());
-    let entries = client.services().logs(service, options).await?.map_ok(move |frame| {
-        let mut entries = decoder.decode(&frame.bytes);
-        entries.retain(|entry| entry.text.to_lowercase().contains(&wanted));
-        stream::iter(entries.into_iter().map(move |entry| Ok((frame.output, entry))))
+async fn of_service(client: &Client, service: &Service, options: &LogOptions) -> Result<BoxStream<'static, Item>> {
+    let mut decoder = LineDecoder::new(true, false);
+    let entries = client.services().logs(service, options).await?.map_ok(move |Frame { output, bytes }| {
+        let note =
+            || LogEntry { time: String::new(), task: String::new(), text: String::from_utf8_lossy(&bytes).into() };
+        let entries = if output == Output::Note { vec![note()] } else { decoder.decode(&bytes) };
+        stream::iter(entries.into_iter().map(move |entry| Ok((output, entry))))
     });
     let names = TaskNames { client: client.clone(), service: service.spec.name().to_owned(), known: HashMap::new() };
     let items = stream::unfold((entries.try_flatten().boxed(), names), async |(mut entries, mut names)| {
         let item = match entries.next().await? {
+            Ok((Output::Note, LogEntry { text, .. })) => Item::Note { note: format!("{}: {text}.", names.service) },
             Ok((output, LogEntry { time, task, text })) => {
                 Item::Line { time, task: names.of(task).await, text, stderr: output == Output::Stderr }
             }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use console::{Alignment, measure_text_width, pad_str};
 use futures::StreamExt;
 use futures::stream::SelectAll;
-use skep_client::services::ContainerSpecExt;
+use skep_client::services::{ContainerSpecExt, ServiceSpecExt};
 use skep_client::tasks::TaskExt;
 use skep_client::{Client, Frame, Frames, LogOptions, Output};
 use skep_model::service::Service;
@@ -39,7 +39,7 @@ pub(crate) struct LogFlags {
     /// Follow log output
     #[arg(short, long)]
     follow: bool,
-    /// Show logs since a time or an age (e.g. 42m)
+    /// Show logs since a time or an age (e.g. 42m, 3d)
     #[arg(long, default_value = "")]
     since: String,
     /// Show logs before a time or an age
@@ -64,6 +64,7 @@ impl LogFlags {
             until: time(&self.until)?,
             // As in Docker, everything else than a number means all lines.
             tail: self.tail.parse().ok(),
+            ..LogOptions::default()
         })
     }
 }
@@ -73,6 +74,9 @@ impl LogFlags {
 pub(crate) struct Flags {
     #[command(flatten)]
     common: LogFlags,
+    /// Only show lines that match a regular expression; (?i) at its start ignores case
+    #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
+    grep: Option<String>,
     /// Do not map IDs to Names in output
     #[arg(long)]
     no_resolve: bool,
@@ -87,6 +91,12 @@ pub(crate) struct Flags {
     raw: bool,
 }
 
+impl From<LogFlags> for Flags {
+    fn from(common: LogFlags) -> Self {
+        Self { common, grep: None, no_resolve: false, no_task_ids: false, no_trunc: false, raw: false }
+    }
+}
+
 /// A service or task whose logs are printed.
 #[derive(Clone, Copy)]
 pub(crate) enum LogSource<'a> {
@@ -95,6 +105,13 @@ pub(crate) enum LogSource<'a> {
 }
 
 impl LogSource<'_> {
+    fn name(&self) -> &str {
+        match self {
+            Self::Service(service) => service.spec.name(),
+            Self::Task(task) => &task.id,
+        }
+    }
+
     fn has_tty(self) -> bool {
         match self {
             Self::Service(service) => service.spec.has_tty(),
@@ -115,25 +132,28 @@ pub(crate) fn write(stream: Output, bytes: &[u8]) -> Result<()> {
     match stream {
         Output::Stdout => output::raw(bytes),
         Output::Stderr => std::io::stderr().lock().write_all(bytes).context("standard error"),
+        Output::Note => write(Output::Stderr, &[bytes, b"\n"].concat()),
     }
 }
 
 /// Prints the logs of services or tasks together. If one of them fails, the others continue.
 pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Flags) -> Result<()> {
     let is_sorted = std::io::stdout().is_terminal();
-    let raw = LogOptions { details: false, ..flags.common.options()? };
+    let mut raw = LogOptions { details: false, grep: flags.grep.clone(), ..flags.common.options()? };
+    // Without a selection, the log is as long as in Docker, and not two weeks.
+    raw.history = raw.since.is_some() || raw.until.is_some() || raw.grep.is_some();
     let prefixed = LogOptions { details: true, timestamps: raw.timestamps || is_sorted, ..raw.clone() };
     let (mut frames, mut failed) = (SelectAll::new(), Vec::new());
     for source in sources {
-        let is_raw = flags.raw || source.has_tty();
+        let is_raw = flags.raw || (source.has_tty() && !raw.history);
         match source.open(client, if is_raw { &raw } else { &prefixed }).await {
-            Ok(opened) => frames.push(opened.map(move |frame| (frame, is_raw))),
+            Ok(opened) => frames.push(opened.map(move |frame| (frame, source, is_raw))),
             Err(error) => failed.push(output::error_text(&error.into())),
         }
     }
     let mut origins =
         Origins { client, names: NameCache::new(client, !flags.no_resolve), known: BTreeMap::new(), flags };
-    let mut waiting = Waiting::default();
+    let (mut waiting, mut notes) = (Waiting::default(), Vec::new());
     loop {
         let next = match waiting.deadline().filter(|_| raw.follow) {
             Some(deadline) => timeout_at(deadline, frames.next()).await,
@@ -141,9 +161,14 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
         };
         match next {
             Ok(None) => break,
-            Ok(Some((Err(error), _))) => failed.push(output::error_text(&error.into())),
-            Ok(Some((Ok(frame), true))) => write(frame.output, &frame.bytes)?,
-            Ok(Some((Ok(frame), false))) => {
+            Ok(Some((Err(error), ..))) => failed.push(output::error_text(&error.into())),
+            Ok(Some((Ok(Frame { output: Output::Note, bytes }), source, _))) => {
+                let note = format!("{}: {}", source.name(), String::from_utf8_lossy(&bytes));
+                // On a terminal, the lines would push it out of sight.
+                if raw.follow { write(Output::Note, note.as_bytes())? } else { notes.push(note) }
+            }
+            Ok(Some((Ok(frame), _, true))) => write(frame.output, &frame.bytes)?,
+            Ok(Some((Ok(frame), _, false))) => {
                 let line = origins.line(&frame, prefixed.timestamps).await;
                 if is_sorted { waiting.push(line) } else { write(line.stream, line.plain().as_bytes())? }
             }
@@ -155,6 +180,7 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
         }
     }
     waiting.print(raw.timestamps)?;
+    notes.iter().try_for_each(|note| write(Output::Note, note.as_bytes()))?;
     output::join_errors(failed)
 }
 
@@ -189,7 +215,7 @@ impl Line {
     fn aligned(&self, width: usize, with_time: bool) -> String {
         let paint = |tone: Tone, text: &str| match self.stream {
             Output::Stdout => tone.paint(text),
-            Output::Stderr => tone.paint_stderr(text),
+            Output::Stderr | Output::Note => tone.paint_stderr(text),
         };
         let origin = format!("{} |", pad_str(&self.origin.name, width, Alignment::Left, None));
         let time = paint(Tone::Faint, if with_time { &self.time } else { "" });
@@ -250,24 +276,26 @@ impl Origins<'_> {
         let (time, rest) = text.split_at(text.find(' ').filter(|_| has_time).map_or(0, |space| space + 1));
         let (details, message) = rest.split_once(' ').unwrap_or(("", rest));
         let detail = |name| details.split(',').find_map(|pair| pair.strip_prefix(name)).unwrap_or_default();
-        let origin = self.origin(detail("com.docker.swarm.task.id="), detail("com.docker.swarm.node.id=")).await;
+        let ids = ["com.docker.swarm.service.id=", "com.docker.swarm.task.id=", "com.docker.swarm.node.id="];
+        let origin = self.origin(ids.map(detail)).await;
         let message = if self.flags.common.details { format!("{details} {message}") } else { message.to_owned() };
         Line { stream: frame.output, time: time.to_owned(), origin, message }
     }
 
-    async fn origin(&mut self, task_id: &str, node_id: &str) -> TaskOrigin {
+    async fn origin(&mut self, [service_id, task_id, node_id]: [&str; 3]) -> TaskOrigin {
         if let Some(origin) = self.known.get(task_id) {
             return origin.clone();
         }
-        let name = format!("{}@{}", self.task_name(task_id).await, self.names.node(node_id).await);
+        let name = format!("{}@{}", self.task_name(service_id, task_id).await, self.names.node(node_id).await);
         let origin = TaskOrigin { name, tone: Tone::Source(self.known.len()) };
         self.known.insert(task_id.to_owned(), origin.clone());
         origin
     }
 
-    async fn task_name(&mut self, id: &str) -> String {
-        let Ok(task) = self.client.tasks().get(id).await else { return human::short_id(id).to_owned() };
-        let slot = task.slot_name(&self.names.service(&task.service_id).await);
+    async fn task_name(&mut self, service_id: &str, id: &str) -> String {
+        let service = self.names.service(service_id).await;
+        // The slot of a removed task is not known.
+        let slot = self.client.tasks().get(id).await.map_or_else(|_| service.clone(), |task| task.slot_name(&service));
         let id = if self.flags.no_trunc { id } else { human::short_id(id) };
         if self.flags.no_task_ids { slot } else { format!("{slot}.{id}") }
     }

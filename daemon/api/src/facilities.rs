@@ -415,9 +415,9 @@ pub struct Join {
 
 /// Logs of tasks anywhere in the cluster.
 pub trait TaskLogs: Send + Sync + 'static {
-    /// Output of the given tasks and, with `follow`, of later tasks of the service. The stream ends when all output was
-    /// sent; with `follow`, when the tasks and the service are gone. A task whose log is unavailable is reported in
-    /// [`LogBatch::failures`].
+    /// Output of the given tasks, with `follow` of later tasks of the service, and with `history` of its removed ones.
+    /// The stream ends when all output was sent; with `follow`, when the tasks and the service are gone. A log that is
+    /// unavailable is reported in [`LogBatch::failures`].
     fn task_logs(
         &self,
         task_ids: Vec<OwnedTaskId>,

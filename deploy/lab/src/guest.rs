@@ -274,7 +274,7 @@ fn run(args: &[String]) -> Result<u8> {
         let content = &piece[HEADER..];
         match output {
             Output::Stdout => io::stdout().write_all(content).and_then(|()| io::stdout().flush())?,
-            Output::Stderr => io::stderr().write_all(content)?,
+            Output::Stderr | Output::Note => io::stderr().write_all(content)?,
             Output::System => return content.first().copied().context("no exit code"),
         }
     }

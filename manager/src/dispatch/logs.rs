@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_plan::untrusted;
-use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, TaskId};
+use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{
-    LogBatch, LogFailure, LogSubscription, PublishLogsRequest, SessionMessage, Task, TaskLogsRequest,
+    LogBatch, LogFailure, LogOptions, LogSubscription, PublishLogsRequest, SessionMessage, Task, TaskLogsRequest,
 };
 use tokio::time::{Instant, timeout_at};
 use tonic::{Status, Streaming};
@@ -36,14 +36,13 @@ const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// waits to send.
 const MAX_OPEN: usize = 256;
 
-/// The tasks whose logs each node is asked for.
+/// The tasks whose logs each node is asked for. The empty id stands for the removed tasks that it keeps.
 type TasksByNode = BTreeMap<OwnedNodeId, BTreeSet<OwnedTaskId>>;
 
 #[derive(Debug)]
 struct Subscription {
     reader: Sender,
-    /// The reader waits for future lines, so a stream may be silent.
-    follow: bool,
+    options: LogOptions,
     /// Nodes whose streams have not ended, with their requested tasks.
     pending: TasksByNode,
     /// The nodes among them whose streams have begun.
@@ -66,7 +65,18 @@ impl Subscriptions {
         let first = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.message()).await.map_err(|_| closed())?;
         let Some(mut message) = first? else { return Ok(()) };
         let id = message.subscription_id.clone();
-        let (follow, mut asked) = self.begin(&id, node_id).ok_or_else(closed)?;
+        let (LogOptions { follow, history, .. }, mut asked) = self.begin(&id, node_id).ok_or_else(closed)?;
+        let fail = |reason: &str| {
+            self.fail(
+                |this, pending, _| (this == id && pending.contains_key(node_id)).then(|| node_id.to_owned()),
+                reason,
+            );
+        };
+        if history && message.batch.as_ref().is_none_or(|batch| batch.beginning.is_none()) {
+            // It would send the lines that don't match, too.
+            fail("the node's version of Skep can't search logs; upgrade it");
+            return Err(closed());
+        }
         let mut deadline = Instant::now() + LINE_TIMEOUT;
         let outcome = loop {
             let batch = match untrusted::log_batch(message, node_id, &mut asked) {
@@ -74,7 +84,8 @@ impl Subscriptions {
                 Err(error) => break Err(super::refused(error)),
             };
             let Some(reader) = self.reader(&id, node_id) else { break Err(closed()) };
-            if !batch.lines.is_empty() || !batch.failures.is_empty() {
+            // An empty batch shows that a search goes on.
+            if history || !batch.lines.is_empty() || !batch.failures.is_empty() {
                 if !matches!(tokio::time::timeout(READER_TIMEOUT, reader.send(batch)).await, Ok(Ok(()))) {
                     break Err(Status::cancelled("the reader has closed this log subscription"));
                 }
@@ -89,10 +100,7 @@ impl Subscriptions {
                 Ok(Ok(Some(message))) if follow || Instant::now() < deadline => message,
                 Ok(Ok(Some(_))) | Err(_) => {
                     let message = format!("the node sent no line for {LINE_TIMEOUT:?}");
-                    self.fail(
-                        |this, pending, _| (this == id && pending.contains_key(node_id)).then(|| node_id.to_owned()),
-                        &message,
-                    );
+                    fail(&message);
                     break Err(Status::deadline_exceeded(message));
                 }
             };
@@ -101,14 +109,13 @@ impl Subscriptions {
         outcome
     }
 
-    /// Accepts one stream of each node that was asked. Returns whether the reader follows the logs, and the node's
-    /// tasks.
-    fn begin(&self, id: &str, node_id: &NodeId) -> Option<(bool, BTreeSet<OwnedTaskId>)> {
+    /// Accepts one stream of each node that was asked. Returns the options, and the node's tasks.
+    fn begin(&self, id: &str, node_id: &NodeId) -> Option<(LogOptions, BTreeSet<OwnedTaskId>)> {
         let mut open = self.0.lock();
         let subscription = open.get_mut(id)?;
         let asked = subscription.pending.get(node_id)?.clone();
         let is_first = subscription.begun.insert(node_id.to_owned());
-        is_first.then_some((subscription.follow, asked))
+        is_first.then(|| (subscription.options.clone(), asked))
     }
 
     /// The reader of a subscription, while it waits for the node.
@@ -174,9 +181,26 @@ impl Dispatcher {
                 by_node.entry(node_id.to_owned()).or_default().insert(task.id().to_owned());
             }
         }
+        let first = by_node.values().flatten().find_map(|id| view.state.task(id));
+        let removed_tasks = !request.removed_tasks_of.is_empty();
+        let service_id = match removed_tasks {
+            true => Some(ServiceId::new(&request.removed_tasks_of)),
+            false => first.as_deref().map(Task::service_id),
+        };
+        let ids = |tasks: &BTreeSet<OwnedTaskId>| -> Vec<String> {
+            tasks.iter().map(ToString::to_string).filter(|id| !id.is_empty()).collect()
+        };
+        let mut covered =
+            LogBatch { covered_task_ids: by_node.values().flat_map(ids).collect(), ..LogBatch::default() };
+        if removed_tasks {
+            // The state does not say where they have run.
+            for node_id in self.sessions.lock().keys() {
+                by_node.entry(node_id.clone()).or_default().insert(OwnedTaskId::default());
+                covered.covered_node_ids.push(node_id.to_string());
+            }
+        }
         let (reader, lines) = log_queue::queue();
-        let covered = by_node.values().flatten().map(ToString::to_string).collect();
-        reader.try_send(LogBatch { covered_task_ids: covered, ..LogBatch::default() });
+        reader.try_send(covered);
         if by_node.is_empty() {
             return Ok(lines);
         }
@@ -189,15 +213,13 @@ impl Dispatcher {
                     "this manager already has {MAX_OPEN} open log streams; close some of them"
                 )));
             }
-            let first = by_node.values().flatten().find_map(|id| view.state.task(id));
-            let (service_id, nodes) = (first.as_deref().map(Task::service_id), by_node.keys().cloned().collect());
-            let share = self.subscriptions.1.take(&view.state, service_id, nodes)?;
+            let share = self.subscriptions.1.take(&view.state, service_id, by_node.keys().cloned().collect())?;
             let (reader, pending) = (reader.clone(), by_node.clone());
             open.insert(
                 id.clone(),
                 Subscription {
                     reader,
-                    follow: request.options.is_some_and(|options| options.follow),
+                    options: request.options.clone().unwrap_or_default(),
                     pending,
                     begun: BTreeSet::new(),
                     _share: share,
@@ -207,8 +229,10 @@ impl Dispatcher {
         for (node_id, tasks) in &by_node {
             let subscription = LogSubscription {
                 id: id.clone(),
-                task_ids: tasks.iter().map(ToString::to_string).collect(),
-                options: request.options,
+                task_ids: ids(tasks),
+                options: request.options.clone(),
+                service_id: service_id.map(ToString::to_string).unwrap_or_default(),
+                removed_tasks,
             };
             let Some(session) = self.session_of(node_id) else { continue };
             let _ = session.to_worker.try_send(Ok(SessionMessage { kind: Some(Kind::Logs(subscription)) }));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, SelectAll};
-use skep_proto::id::{OwnedServiceId, OwnedTaskId, TaskId};
+use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{LogBatch, LogFailure, LogOptions, Task, TaskLogsRequest, TaskState};
@@ -31,8 +31,15 @@ const TASK_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 pub struct LogTasks {
     /// The ids of the tasks.
     pub task_ids: Vec<OwnedTaskId>,
-    /// With `follow`: also read all future tasks of this service.
+    /// Also read this service's future tasks with `follow`, and its removed tasks with `history`.
     pub service_id: Option<OwnedServiceId>,
+}
+
+impl LogTasks {
+    /// The service whose removed tasks are read.
+    fn removed_of(&self, options: &LogOptions) -> Option<OwnedServiceId> {
+        self.service_id.clone().filter(|_| options.history)
+    }
 }
 
 /// The opened log streams of all managers.
@@ -41,6 +48,8 @@ struct OpenedLogs {
     streams: Vec<(Vec<OwnedTaskId>, Batches)>,
     /// Tasks whose node has no session with any manager.
     missing: BTreeSet<OwnedTaskId>,
+    /// The nodes without a session, if all were to be asked for removed tasks.
+    missing_nodes: BTreeSet<OwnedNodeId>,
 }
 
 /// Decides which logs a client that follows them has to read next. Pure.
@@ -103,16 +112,16 @@ impl FollowedLogs {
     /// Continues after the last line that was read. Logs of tasks that were created later are read from the beginning.
     fn options_of(&self, id: &TaskId) -> LogOptions {
         match self.last_line.get(id) {
-            Some(last) => LogOptions { since_ns: last.as_ns() + 1, tail: None, ..self.options },
+            Some(last) => LogOptions { since_ns: last.as_ns() + 1, tail: None, ..self.options.clone() },
             None if self.tasks.task_ids.binary_search_by(|given| given.as_str().cmp(id.as_str())).is_ok() => {
-                self.options
+                self.options.clone()
             }
-            None => LogOptions { tail: None, ..self.options },
+            None => LogOptions { tail: None, ..self.options.clone() },
         }
     }
 
     /// Records the lines and failures of a batch, and returns it for the client. Failures of running tasks are left
-    /// out, because their logs are requested again. Failures of ended tasks are final.
+    /// out, because their logs are requested again. Those of ended and removed tasks are final.
     fn record(&mut self, state: &State, mut batch: LogBatch) -> LogBatch {
         for line in &batch.lines {
             let last = self.last_line.entry(line.task_id().to_owned()).or_default();
@@ -120,7 +129,7 @@ impl FollowedLogs {
         }
         batch.failures.retain(|failure| {
             self.stream_ended(state, &[failure.task_id().to_owned()]);
-            self.finished.contains(failure.task_id())
+            failure.task_id.is_empty() || self.finished.contains(failure.task_id())
         });
         batch
     }
@@ -146,16 +155,12 @@ impl FollowedLogs {
 }
 
 /// The failures for tasks whose node is not connected. A task that never had a node has no log, which is no failure.
-fn disconnected(state: &State, tasks: BTreeSet<OwnedTaskId>) -> Vec<LogFailure> {
-    let failure = |task_id: OwnedTaskId| {
-        let node_id = state.task(&task_id)?.node_id()?.to_string();
-        Some(LogFailure {
-            task_id: task_id.to_string(),
-            node_id,
-            message: "the node is not connected to any manager".to_owned(),
-        })
-    };
-    tasks.into_iter().filter_map(failure).collect()
+fn disconnected(state: &State, tasks: BTreeSet<OwnedTaskId>, nodes: BTreeSet<OwnedNodeId>) -> Vec<LogFailure> {
+    let of_tasks = tasks.into_iter().filter_map(|id| Some((id.to_string(), state.task(&id)?.node_id()?.to_string())));
+    let of_removed_tasks = nodes.into_iter().map(|id| (String::new(), id.to_string()));
+    let message = "the node is not connected to any manager";
+    let failure = |(task_id, node_id)| LogFailure { task_id, node_id, message: message.to_owned() };
+    of_tasks.chain(of_removed_tasks).map(failure).collect()
 }
 
 type Batches = std::pin::Pin<Box<dyn futures::Stream<Item = Result<LogBatch, Status>> + Send>>;
@@ -186,7 +191,7 @@ impl Manager {
                 if options.follow {
                     this.follow_logs(FollowedLogs::new(tasks, options), out).await;
                 } else {
-                    this.read_logs(tasks.task_ids, options, out).await;
+                    this.read_logs(tasks, options, out).await;
                 }
             };
             tokio::select! {
@@ -198,10 +203,10 @@ impl Manager {
         Ok(reader)
     }
 
-    async fn read_logs(&self, task_ids: Vec<OwnedTaskId>, options: LogOptions, out: Sender) {
-        let view = self.store.view();
-        let opened = self.open_logs(task_ids, options).await;
-        let failures = disconnected(&view.state, opened.missing);
+    async fn read_logs(&self, tasks: LogTasks, options: LogOptions, out: Sender) {
+        let (view, removed_of) = (self.store.view(), tasks.removed_of(&options));
+        let opened = self.open_logs(tasks.task_ids, removed_of, options).await;
+        let failures = disconnected(&view.state, opened.missing, opened.missing_nodes);
         if !failures.is_empty() && out.send(LogBatch { failures, ..LogBatch::default() }).await.is_err() {
             return;
         }
@@ -223,13 +228,19 @@ impl Manager {
     async fn follow_logs(&self, mut followed: FollowedLogs, out: Sender) {
         let mut refresh = tokio::time::interval(TASK_REFRESH_INTERVAL);
         let (mut opening, mut streams) = (FuturesUnordered::new(), SelectAll::new());
+        let mut removed_of = followed.tasks.removed_of(&followed.options);
         loop {
             tokio::select! {
                 _ = refresh.tick() => {
                     let (view, now) = (self.store.view(), crate::control::now());
-                    for (tasks, options) in followed.requests(&view.state, now) {
-                        let this = self.clone();
-                        opening.push(async move { this.open_logs(tasks, options).await });
+                    let mut requests = followed.requests(&view.state, now);
+                    if removed_of.is_some() && requests.iter().all(|(_, options)| *options != followed.options) {
+                        requests.push((Vec::new(), followed.options.clone()));
+                    }
+                    for (tasks, options) in requests {
+                        // Once, with the tasks that existed at the start: a node takes all others for removed ones.
+                        let (this, removed_of) = (self.clone(), removed_of.take_if(|_| options == followed.options));
+                        opening.push(async move { this.open_logs(tasks, removed_of, options).await });
                     }
                     if streams.is_empty() && opening.is_empty() && followed.is_complete(&view.state, now) {
                         return;
@@ -237,7 +248,7 @@ impl Manager {
                 }
                 Some(opened) = opening.next(), if !opening.is_empty() => {
                     let state = &self.store.view().state;
-                    let failures = disconnected(state, opened.missing);
+                    let failures = disconnected(state, opened.missing, opened.missing_nodes);
                     let batch = followed.record(state, LogBatch { failures, ..LogBatch::default() });
                     if !batch.failures.is_empty() && out.send(batch).await.is_err() {
                         return;
@@ -251,7 +262,7 @@ impl Manager {
                 Some(item) = streams.next(), if !streams.is_empty() => match item {
                     Ok(batch) => {
                         let batch = followed.record(&self.store.view().state, batch);
-                        let is_empty = batch.lines.is_empty() && batch.failures.is_empty();
+                        let is_empty = batch == LogBatch::default();
                         if !is_empty && out.send(batch).await.is_err() {
                             return;
                         }
@@ -263,11 +274,19 @@ impl Manager {
     }
 
     /// Opens the logs of tasks at all managers.
-    async fn open_logs(&self, task_ids: Vec<OwnedTaskId>, options: LogOptions) -> OpenedLogs {
+    async fn open_logs(
+        &self,
+        task_ids: Vec<OwnedTaskId>,
+        removed_of: Option<OwnedServiceId>,
+        options: LogOptions,
+    ) -> OpenedLogs {
         let view = self.store.view();
+        let asked = removed_of.iter().flat_map(|_| view.state.nodes());
+        let mut missing_nodes: BTreeSet<OwnedNodeId> = asked.map(|node| node.id().to_owned()).collect();
         let request = TaskLogsRequest {
             task_ids: task_ids.iter().map(ToString::to_string).collect(),
             options: Some(options),
+            removed_tasks_of: removed_of.map(|id| id.to_string()).unwrap_or_default(),
             ..TaskLogsRequest::default()
         };
         let mut missing: BTreeSet<OwnedTaskId> = task_ids.into_iter().collect();
@@ -298,10 +317,13 @@ impl Manager {
                 for task in &covered {
                     missing.remove(task);
                 }
+                for node_id in &batch.covered_node_ids {
+                    missing_nodes.remove(NodeId::new(node_id));
+                }
                 streams.push((covered, stream));
             }
         }
-        OpenedLogs { streams, missing }
+        OpenedLogs { streams, missing, missing_nodes }
     }
 
     async fn remote_logs(&self, address: &str, request: TaskLogsRequest) -> Result<Batches, Status> {
@@ -403,7 +425,7 @@ mod tests {
             LogBatch { lines: vec![line("a", 70), line("a", 60)], failures: vec![failure], ..LogBatch::default() };
         let recorded = followed.record(&w.state, batch);
         assert_eq!((recorded.lines.len(), recorded.failures.len()), (2, 0));
-        let failures = disconnected(&w.state, BTreeSet::from(["b".into(), "none".into()]));
+        let failures = disconnected(&w.state, BTreeSet::from(["b".into(), "none".into()]), BTreeSet::new());
         let recorded = followed.record(&w.state, LogBatch { failures, ..LogBatch::default() });
         assert!(recorded.failures.is_empty());
         assert_eq!(shown(&followed.requests(&w.state, UnixTime::EPOCH)), ["a 71 all", "b 5 3"]);
@@ -414,7 +436,7 @@ mod tests {
         assert!(!followed.is_complete(&w.state, UnixTime::EPOCH));
         // "b" has ended and can't be read: the client gets the failure, and "b" is not requested again.
         w.task("b", TaskState::Failed);
-        let failures = disconnected(&w.state, BTreeSet::from(["b".into()]));
+        let failures = disconnected(&w.state, BTreeSet::from(["b".into()]), BTreeSet::new());
         let recorded = followed.record(&w.state, LogBatch { failures, ..LogBatch::default() });
         assert_eq!(recorded.failures.len(), 1);
         assert!(followed.requests(&w.state, UnixTime::EPOCH).is_empty());

@@ -18,7 +18,7 @@ use skep_common::frames::{self, Output};
 use skep_engine::{ContainerLog, Engine};
 use skep_proto::id::{OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{self, Driver, LocalContainer, LogBatch, LogLine, LogOptions, TaskView};
-use skep_runtime::LineGrouping;
+use skep_runtime::{LineGrouping, LinePattern};
 use tokio_util::sync::CancellationToken;
 
 use crate::facilities::{BoxStream, TaskLogs};
@@ -90,7 +90,66 @@ fn options(params: &Params) -> Result<LogOptions, ApiError> {
         tail,
         stdout,
         stderr,
+        ..LogOptions::default()
     })
+}
+
+/// Parses the query parameters for tasks, which have Skep's own two as well.
+fn task_options(params: &Params) -> Result<LogOptions, ApiError> {
+    let (options, grep) = (options(params)?, params.text("grep").to_owned());
+    if !grep.is_empty() {
+        LinePattern::new(&grep).map_err(|error| ApiError::bad_request(format!("invalid pattern: {error}")))?;
+    }
+    Ok(LogOptions {
+        // `docker service logs` fails at the first line of a task that it can't inspect, so a client has to ask.
+        history: params.flag("history") || !grep.is_empty(),
+        follow: options.follow && !(1..=clock::now_ns()).contains(&options.until_ns),
+        grep,
+        ..options
+    })
+}
+
+/// Tells the reader of a history which lines it lacks.
+struct Gaps {
+    /// Host names, by the id of the node.
+    nodes: BTreeMap<String, String>,
+    /// The reader expects all lines after this time.
+    complete_since_ns: i64,
+    /// What is sent next.
+    notes: Vec<String>,
+}
+
+impl Gaps {
+    /// Nodes remove their files at slightly different times, which is not worth a note for each.
+    const TOLERANCE_NS: i64 = 60_000_000_000;
+
+    fn new(nodes: &[v1::Node], since_ns: i64, service: Option<&v1::Service>) -> Self {
+        let name = |node: &v1::Node| Some((node.id.clone(), node.description.as_ref()?.hostname.clone()));
+        let created_ns = service.map_or(0, |service| service.meta().created_ns);
+        let note = format!("the log begins at {}, when the service was created", Self::time(created_ns));
+        let notes = if (1..created_ns).contains(&since_ns) { vec![note] } else { Vec::new() };
+        Self { nodes: nodes.iter().filter_map(name).collect(), complete_since_ns: since_ns.max(created_ns), notes }
+    }
+
+    fn time(ns: i64) -> String {
+        clock::rfc3339(ns - ns % 1_000_000_000)
+    }
+
+    /// Takes what a batch says about whole nodes. Returns the frames of all pending notes.
+    fn take(&mut self, batch: &mut LogBatch) -> Vec<u8> {
+        let name = |id: &String| self.nodes.get(id).unwrap_or(id).clone();
+        if let Some(beginning) = batch.beginning.take().filter(|it| it.at_ns > self.complete_since_ns) {
+            let (time, node) = (Self::time(beginning.at_ns), name(&beginning.node_id));
+            self.notes.push(format!("the log is complete only since {time}: node {node} has removed older lines"));
+            self.complete_since_ns = beginning.at_ns.saturating_add(Self::TOLERANCE_NS);
+        }
+        // No error, because the service may never have run there.
+        for failure in batch.failures.extract_if(.., |failure| failure.task_id.is_empty()) {
+            self.notes.push(format!("lines on node {} are missing: {}", name(&failure.node_id), failure.message));
+        }
+        let frame = |note: String| [&frames::header(Output::Note, note.len())[..], note.as_bytes()].concat();
+        self.notes.drain(..).flat_map(frame).collect()
+    }
 }
 
 /// A request for the logs of a service or a task.
@@ -119,7 +178,7 @@ pub(crate) async fn of_service(Path(reference): Path, request: TaskLogRequest) -
     let of_service = v1::ListTasksRequest { service_id: service.id.clone(), ..v1::ListTasksRequest::default() };
     let tasks = request.swarm.list_tasks(of_service).await?;
     let tty = service.spec().task().container().tty;
-    of_tasks(request, tasks, Some(service.id.into()), tty).await
+    of_tasks(request, tasks, Some(&service), tty).await
 }
 
 pub(crate) async fn of_task(Path(reference): Path, request: TaskLogRequest) -> Result<Response, ApiError> {
@@ -128,17 +187,21 @@ pub(crate) async fn of_task(Path(reference): Path, request: TaskLogRequest) -> R
     of_tasks(request, vec![view], None, tty).await
 }
 
-/// The logs of the given tasks, on any node. With `follow` and a service id, also the logs of the service's later
-/// tasks.
+/// The logs of the given tasks, on any node. With a service, also those of its later and its removed tasks, if the
+/// request asks for them.
 async fn of_tasks(
     TaskLogRequest { swarm, logs, version, params }: TaskLogRequest,
     tasks: Vec<TaskView>,
-    service_id: Option<OwnedServiceId>,
+    service: Option<&v1::Service>,
     tty: bool,
 ) -> Result<Response, ApiError> {
-    let options = options(&params)?;
+    let (options, service_id) = (task_options(&params)?, service.map(|service| service.id().to_owned()));
+    let gaps = match options.history {
+        true => Some(Gaps::new(&swarm.list_nodes().await?, options.since_ns, service)),
+        false => None,
+    };
     // `docker service logs` reads the origin of a line from the start of a frame.
-    let format = LineFormat::new(&params, if tty { Framing::Raw } else { Framing::Line });
+    let format = LineFormat::new(&params, if tty && !options.history { Framing::Raw } else { Framing::Line });
     // Tasks that are created later have the attributes of the newest one.
     let newest = tasks.iter().max_by_key(|view| view.task.as_ref().map_or(0, |task| task.meta().created_ns));
     let of_later_tasks = newest.map(attributes_of_task).unwrap_or_default();
@@ -154,7 +217,7 @@ async fn of_tasks(
         pairs.extend(own.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.to_owned())));
         joined(&pairs)
     };
-    Ok(answer(swarm.ending, version, format, batches, origin))
+    Ok(answer(swarm.ending, version, format, batches, gaps, origin))
 }
 
 /// The prefix of a line with `details`.
@@ -206,7 +269,7 @@ pub(crate) async fn of_container(
     let format = LineFormat::new(&params, Framing::of_container(spec.tty, &headers));
     let batches = read(&engine, &container, &options(&params)?, format.grouping())?;
     let details = joined(&attributes(container.log_driver.as_ref(), &spec.env, &spec.labels));
-    Ok(answer(ending, version, format, batches, move |_| details.clone()))
+    Ok(answer(ending, version, format, batches, None, move |_| details.clone()))
 }
 
 /// The output of a container on this node. The lines have no `task_id` and `node_id`.
@@ -239,14 +302,16 @@ fn answer(
     version: ApiVersion,
     format: LineFormat,
     batches: BoxStream<Result<LogBatch, ApiError>>,
+    mut gaps: Option<Gaps>,
     origin: impl Fn(&LogLine) -> String + Send + 'static,
 ) -> Response {
     let failures = Arc::new(Mutex::new(Vec::new()));
     let collected = Arc::clone(&failures);
-    let frames = batches.map(move |batch| {
+    let frames = batches.map(move |mut batch| {
+        let notes = gaps.as_mut().zip(batch.as_mut().ok()).map(|(gaps, batch)| gaps.take(batch)).unwrap_or_default();
         let (frames, mut failed) = render(batch, format, &origin);
         collected.lock().append(&mut failed);
-        frames
+        if notes.is_empty() { frames } else { [&notes[..], &frames].concat().into() }
     });
     // Clients stop reading after an error frame, so it comes last: logs of other nodes must not be lost.
     let summary = futures::stream::once(async move { summary(&failures.lock(), format) });

@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use skep_common::text;
-use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, TaskId};
+use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, TaskId, is_id};
 use skep_proto::v1::{
     AnnounceLeaderResponse, CurrentManagerResponse, FindPortOwnersRequest, FindPortOwnersResponse, GetRootCaResponse,
-    LogBatch, LogFailure, LogLine, PortConfig, PortOwner, PublishLogsRequest,
+    LogBatch, LogBeginning, LogFailure, LogLine, PortConfig, PortOwner, PublishLogsRequest,
 };
 use skep_state::State;
 
@@ -62,7 +62,8 @@ pub fn clock(answer: GetRootCaResponse) -> Checked<Duration> {
 }
 
 /// Validates a message of a node's stream of logs. `asked`: the tasks whose logs the node still has to send. A task
-/// with a failure is removed from them, so that a node reports one failure for each.
+/// with a failure is removed from them, so that a node reports one failure for each. The empty id stands for the tasks
+/// that only the node still knows.
 ///
 /// # Errors
 /// The batch is too large.
@@ -73,7 +74,7 @@ pub fn log_batch(
 ) -> Result<Checked<LogBatch>, Error> {
     // The caller has found `asked` by the id of the subscription.
     let PublishLogsRequest { subscription_id: _, batch } = message;
-    let LogBatch { lines, failures, covered_task_ids: _ } = batch.unwrap_or_default();
+    let LogBatch { lines, failures, beginning, covered_task_ids: _, covered_node_ids: _ } = batch.unwrap_or_default();
     at_most(lines.len() + failures.len(), MAX_LOG_ENTRIES, "lines in a batch of logs")?;
     let lines = lines.into_iter().filter_map(|LogLine { task_id, node_id: _, at_ns, stderr, mut data }| {
         // Clients print the name of the task before each line. A further line could start with the name of another
@@ -85,7 +86,8 @@ pub fn log_batch(
         }
         // Readers continue one nanosecond after the last line.
         let at_ns = at_ns.clamp(0, i64::MAX - 1);
-        asked.contains(TaskId::new(&task_id)).then(|| LogLine {
+        let may_be_removed = is_id(&task_id) && asked.contains(TaskId::new(""));
+        (may_be_removed || (!task_id.is_empty() && asked.contains(TaskId::new(&task_id)))).then(|| LogLine {
             task_id,
             node_id: node_id.to_string(),
             at_ns,
@@ -98,7 +100,9 @@ pub fn log_batch(
         let message = text::line(&message, MAX_ERROR_CHARS);
         asked.remove(TaskId::new(&task_id)).then(|| LogFailure { task_id, node_id: node_id.to_string(), message })
     });
-    Ok(Checked(LogBatch { lines, failures: failures.collect(), covered_task_ids: Vec::new() }))
+    let beginning = beginning
+        .map(|LogBeginning { node_id: _, at_ns }| LogBeginning { node_id: node_id.to_string(), at_ns: at_ns.max(0) });
+    Ok(Checked(LogBatch { lines, failures: failures.collect(), beginning, ..LogBatch::default() }))
 }
 
 /// What a node says about the ports and paths that a service needs.

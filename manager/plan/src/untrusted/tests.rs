@@ -3,8 +3,8 @@
 
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Action, Command, LogBatch, LogFailure, LogLine, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
-    PublishLogsRequest, SessionRequest,
+    Action, Command, LogBatch, LogBeginning, LogFailure, LogLine, Node, NodeDescription, NodeSpec, NodeState,
+    NodeStatus, PublishLogsRequest, SessionRequest,
 };
 use skep_state::State;
 
@@ -105,12 +105,15 @@ fn a_node_sends_only_lines_of_its_requested_tasks_and_one_failure_for_each() {
         lines: vec![line("other", "else", "a\n"), line("own", "else", "a\nb\n"), line("own", "else", "")],
         failures: vec![failure("own", "else"), failure("own", "else"), failure("other", "else")],
         covered_task_ids: vec!["other".into()],
+        covered_node_ids: vec!["else".into()],
+        beginning: Some(LogBeginning { node_id: "else".into(), at_ns: -1 }),
     };
     let message = PublishLogsRequest { subscription_id: "s".into(), batch: Some(batch) };
     let expected = LogBatch {
         lines: vec![line("own", "n", "a b\n"), line("own", "n", "")],
         failures: vec![failure("own", "n")],
-        covered_task_ids: Vec::new(),
+        beginning: Some(LogBeginning { node_id: "n".into(), at_ns: 0 }),
+        ..LogBatch::default()
     };
     assert_eq!(*log_batch(message, NodeId::new("n"), &mut ["own".into()].into()).unwrap(), expected);
 }

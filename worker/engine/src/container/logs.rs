@@ -1,10 +1,12 @@
 //! Reads the log of a container as log lines of the API.
 
+use std::path::PathBuf;
+
 use futures::FutureExt as _;
 use jiff::Timestamp;
 use skep_common::frames;
 use skep_proto::v1::{LogLine, LogOptions};
-use skep_runtime::{LineGrouping, LogReader, Runtime, Stream};
+use skep_runtime::{LineGrouping, LinePattern, LogReader, Runtime, Stream};
 
 /// The log of a container on this node.
 pub struct ContainerLog {
@@ -32,6 +34,12 @@ impl ContainerLog {
             .tail(options.tail.and_then(|n| usize::try_from(n).ok()))
             .follow(options.follow);
         Self { reader, stdout: options.stdout, stderr: options.stderr, error: None }
+    }
+
+    /// See [`LogReader::kept`] and [`LogReader::pattern`].
+    #[must_use]
+    pub fn search(self, kept: Option<PathBuf>, pattern: Option<LinePattern>) -> Self {
+        Self { reader: self.reader.kept(kept).pattern(pattern), ..self }
     }
 
     /// See [`LogReader::grouping`].

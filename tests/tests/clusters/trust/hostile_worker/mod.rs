@@ -345,7 +345,12 @@ fn the_terminal_gets_no_control_characters(scene: &Scene) -> Result<()> {
 
     let failure = v1::LogFailure { task_id: scene.own.task.clone(), node_id: text(), message: text() };
     let line = v1::LogLine { task_id: scene.db.task.clone(), data: "forged\n".into(), ..Default::default() };
-    let batch = v1::LogBatch { lines: vec![line], failures: vec![failure; 1000], covered_task_ids: vec![text()] };
+    let batch = v1::LogBatch {
+        lines: vec![line],
+        failures: vec![failure; 1000],
+        covered_task_ids: vec![text()],
+        ..Default::default()
+    };
     scene.impostor.script.send_modify(|script| script.logs = Some(batch));
     let logs = scene.shown("service logs own")?;
     ensure!(!logs.contains("forged") && logs.matches(&scene.own.task).count() == 1, "{logs:.500}");
