@@ -4,10 +4,13 @@
 (() => {
   const MAX_LINES = 2000;
   const MAX_GAPS = 5;
+  const MAX_NOTES = 50;
+  const MIN_PAUSE_MS = 150;
   const TYPING_MS = 250;
   const [form, list, until] = [$("#selection"), $("#lines"), $("#until")];
-  let lines = [];
-  let [total, isDue] = [0, false];
+  // The lines that have a row, and those that wait for the next drawing.
+  let [lines, arrived] = [[], []];
+  let [total, pause, timer] = [0, MIN_PAUSE_MS, null];
 
   const element = (name, properties) => Object.assign(document.createElement(name), properties);
 
@@ -31,28 +34,42 @@
     return line;
   }
 
-  // Adds the rows that are missing, and leaves the others alone, so that a selection stays.
+  const isAtEnd = () => list.scrollHeight - list.scrollTop - list.clientHeight < 30;
+  const newest = (all) => all.sort((a, b) => (a.time < b.time ? -1 : Number(a.time > b.time))).splice(-MAX_LINES);
+
+  // Adds the rows that are missing, and leaves the others alone, so that a selection stays. While the reader has scrolled
+  // back, nothing moves.
   function draw() {
-    isDue = false;
-    const follows = list.scrollHeight - list.scrollTop - list.clientHeight < 30;
-    let next = null;
-    for (const line of lines.toReversed()) next = line.row ??= list.insertBefore(row(line), next);
-    if (follows) list.scrollTop = list.scrollHeight;
+    const start = performance.now();
+    const follows = isAtEnd();
+    if (follows) {
+      const all = lines.concat(arrived.splice(0));
+      lines = newest(all);
+      for (const old of all) old.row?.remove();
+      let next = null;
+      for (const line of lines.toReversed()) next = line.row ??= list.insertBefore(row(line), next);
+      list.scrollTop = list.scrollHeight;
+    }
     const shown = total > lines.length ? `The newest ${lines.length} of ${total} lines.` : `${total || "No"} ${total === 1 ? "line" : "lines"}.`;
     const tail = form.elements.text.value || until.value ? "" : " Each task begins with its last 500; a search and a download read all.";
     const isRefused = total === 0 && $("#gaps").children.length > 0;
-    $("#count").textContent = isRefused ? "" : `${shown}${until.value ? "" : " New ones appear here."}${tail}`;
+    const count = isRefused ? "" : `${shown}${until.value ? "" : " New ones appear here."}${tail}`;
+    $("#count").textContent = follows || arrived.length === 0 ? count : "Paused. Scroll to the end for the new lines.";
+    // A slow machine draws less often, so that it has time for the reader.
+    pause = Math.max(MIN_PAUSE_MS, 4 * (performance.now() - start));
+    timer = null;
   }
+
+  const drawSoon = () => (timer ??= setTimeout(draw, pause));
 
   function add(data) {
     for (const item of JSON.parse(data)) {
-      if (item.gap === undefined) total += 1, lines.push(item);
+      if (item.time !== undefined) total += 1, arrived.push(item);
+      else if (item.note) $("#notes").children.length < MAX_NOTES && $("#notes").append(element("p", { textContent: item.note }));
       else if ($("#gaps").children.length < MAX_GAPS) $("#gaps").append(element("p", { className: "note warning", textContent: `Lines are missing. ${item.gap}` }));
     }
-    lines.sort((a, b) => (a.time < b.time ? -1 : Number(a.time > b.time)));
-    for (const old of lines.splice(0, Math.max(0, lines.length - MAX_LINES))) old.row?.remove();
-    if (!isDue) requestAnimationFrame(draw);
-    isDue = true;
+    if (arrived.length > 2 * MAX_LINES) arrived = newest(arrived);
+    drawSoon();
   }
 
   function showAbsent(data) {
@@ -62,9 +79,11 @@
   }
 
   function clear() {
-    [lines, total] = [[], 0];
+    [lines, arrived, total] = [[], [], 0];
+    clearTimeout(timer);
     list.replaceChildren();
     $("#gaps").replaceChildren();
+    $("#notes").replaceChildren();
     draw();
   }
 
@@ -79,6 +98,7 @@
     until.value = new Date(date - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
   }
   const reopen = skep.stream(url, { open: clear, lines: add, alive: showAbsent, lost: () => skep.load().catch(() => {}) });
+  list.addEventListener("scroll", drawSoon);
   let typing;
   form.addEventListener("submit", (event) => event.preventDefault());
   form.addEventListener("input", () => {

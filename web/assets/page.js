@@ -14,9 +14,12 @@ const skep = (() => {
   const SILENCE_MS = 12_000;
   const REQUEST_MS = 20_000;
 
+  // To make a format takes a hundred times as long as to use it.
+  const clocks = {};
   const clock = (date, more = {}) => {
     const day = date.toDateString() === new Date().toDateString() ? {} : { month: "short", day: "numeric" };
-    return date.toLocaleString([], { ...day, hour: "2-digit", minute: "2-digit", hourCycle: "h23", ...more });
+    const options = { ...day, hour: "2-digit", minute: "2-digit", hourCycle: "h23", ...more };
+    return (clocks[JSON.stringify(options)] ??= new Intl.DateTimeFormat([], options)).format(date);
   };
 
   function localiseTimes(root) {

@@ -104,7 +104,18 @@ await step("logs are searched across a restart, and stay text", async () => {
   await see(page, "\ufffd[2Jneedle", "#lines");
   await inspect(page);
   const [download] = await Promise.all([page.waitForEvent("download"), page.locator("#download").click()]);
-  assert.match((await (await download.createReadStream()).toArray()).join(""), /^(\S+ tools\.1 \S+needle \w+\n){2}$/);
+  assert.match((await (await download.createReadStream()).toArray()).join(""), /^tools: the log begins at .*\n(\S+ tools\.1 \S+needle \w+\n){2}$/);
+});
+
+await step("a log with 2,000 lines a second pauses for its reader", async () => {
+  await skep("service create --name loud --stop-grace-period 0s --detach busybox sh -c", "while seq 200; do usleep 100000; done");
+  await page.goto("/logs?of=service/loud");
+  await see(page, /^The newest 2000 of \d+ lines/, "#count");
+  await page.locator("#lines").evaluate((list) => list.scrollTo(0, 0));
+  await see(page, /^Paused/, "#count");
+  await page.getByRole("searchbox", { name: "Search the lines" }).fill("177");
+  await page.locator("#lines > div:first-child mark").waitFor();
+  await skep("service rm loud");
 });
 
 await step("a shell runs on another node", async () => {

@@ -44,6 +44,7 @@ pub(crate) async fn show(Extension(client): Extension<Client>, Query(selection):
         div #gaps {}
         div #lines.panel.lines tabindex="0" role="group" aria-label="Lines" {}
         p #count.faint.more {}
+        div #notes.faint {}
     };
     Ok(Screen::new(Section::Logs, "Logs", content).assets(&["logs.js"]))
 }
