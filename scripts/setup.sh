@@ -5,6 +5,7 @@
 #   setup.sh build              a C compiler, two C libraries, the libraries of the web page, and Rust; RUSTUP=no leaves Rust to you
 #   setup.sh test               packages, nextest, target/test-kernel and target/test-clients
 #   setup.sh long               what only `make test-long` needs
+#   setup.sh install            what the virtual machines of `make test-install` need, and the servers around them
 #   setup.sh programs           the larger clients of `make test-programs`
 #   setup.sh bench              load generators, peers, and the applications whose releases are measured
 #   setup.sh release            tools for packages, and a compiler for the other architecture
@@ -14,7 +15,7 @@
 . "$(dirname "$0")/common.sh"
 
 python_sdk=7.1.0
-traefik=3.7.1
+caddy=2.11.2 traefik=3.7.1
 # The conda project's own client library.
 rattler=0.28.0
 scripts=$PWD/scripts
@@ -42,7 +43,7 @@ setup_build() {
 }
 
 setup_test() {
-    set -- busybox-static bzip2 curl docker-registry e2fsprogs git iproute2 nftables openssh-client openssl procps strace tcpdump xz-utils
+    set -- busybox-static bzip2 curl docker-registry e2fsprogs git iproute2 iptables nftables openssh-client openssl procps strace tcpdump xz-utils
     # Installing Debian's Docker package would remove another installed one.
     has dockerd || set -- "$@" docker.io
     set -- "$@" btrfs-progs xfsprogs
@@ -71,6 +72,7 @@ setup_test() {
     client secilc debian from_debian secilc libsepol2
     client apparmor debian from_debian apparmor
     client openssh debian from_debian openssh-server libwrap0
+    client firewalls debian as_overlay ufw firewalld dbus-daemon
     buildx=0.13.1+ds1-3 compose=2.26.1-4
     client buildx "$buildx" from_debian_release trixie "docker-buildx=$buildx" "docker-compose=$compose"
     # The reference for the meaning of Compose files.
@@ -95,6 +97,25 @@ setup_long() {
     client tomcat debian from_debian libtomcat10-java
     client apache debian from_debian apache2-bin
     client gunicorn debian from_debian python3-gunicorn
+    example_images
+}
+
+# What tests/examples/images.py makes its images of.
+example_images() {
+    requirements=$(cat examples/*/requirements.txt)
+    # shellcheck disable=SC2086 # one word for each package
+    client python-image "$(echo "$requirements" | cksum | cut -d ' ' -f 1)" python_with $requirements
+    client mariadb debian with_matching 'mariadb-*' mariadb-server
+    client wordpress debian with_matching 'apache2-bin* media-types* php* tzdata* wordpress*' \
+        wordpress wordpress-theme-twentytwentythree
+}
+
+setup_install() {
+    packages debootstrap
+    example_images
+    client caddy "$caddy" from_conda caddy "$caddy" bin
+    rclone=1.73.3
+    client rclone "$rclone" from_conda rclone "$rclone" .
 }
 
 setup_programs() {
@@ -107,8 +128,8 @@ setup_programs() {
 }
 
 setup_bench() {
-    packages nghttp2-client pigz wrk
-    caddy=2.11.2 etcd=3.4.16
+    packages nghttp2-client pigz wrk zstd
+    etcd=3.4.16
     client etcd "$etcd" from_conda etcd "$etcd" .
     client docker-28 28 from_debian_release forky 'docker.io=28.*' containerd
     client caddy "$caddy" from_conda caddy "$caddy" bin
@@ -269,6 +290,24 @@ gunicorn_with_python() {
     with_matching 'python3*' gunicorn && chroot root /usr/bin/python3 -m compileall -q /usr/lib
 }
 
+# Packages with what they need and this machine lacks. A node of a lab mounts `usr` and `etc` over its own directories.
+as_overlay() {
+    mkdir -p $debs/partial usr &&
+        with_current_lists apt_get -y -o "Dir::Cache=$PWD/cache" -o Debug::NoLocking=1 \
+            install --reinstall --download-only --no-install-recommends "$@" &&
+        unpack . $debs/*.deb || return 1
+    for directory in bin lib sbin; do
+        [ ! -d $directory ] || cp -a $directory usr || return 1
+    done
+    rm -rf bin lib sbin cache usr/share/doc usr/share/man usr/share/locale
+}
+
+# Python with pip and these packages of PyPI, so that `pip install` needs no network for them.
+python_with() {
+    with_matching 'python3*' python3-pip && rm -f root/usr/lib/python3.*/EXTERNALLY-MANAGED &&
+        python3 -m pip install --target root/opt/python "$@" && chroot root /usr/bin/python3 -m compileall -q /usr/lib
+}
+
 debs=cache/archives
 
 # Leaves out large libraries that no test needs.
@@ -306,7 +345,7 @@ unpack() {
 }
 
 case ${1:-} in
-    build | test | long | programs | bench | release) "setup_$1" ;;
+    build | test | long | install | programs | bench | release) "setup_$1" ;;
     packages | run) "$@" ;;
-    *) fail "usage: scripts/setup.sh build | test | long | programs | bench | release | packages NAME... | run TOOL ARG..." ;;
+    *) fail "usage: scripts/setup.sh build | test | long | install | programs | bench | release | packages NAME... | run TOOL ARG..." ;;
 esac

@@ -11,6 +11,7 @@ mod distribution;
 mod floor;
 mod growth;
 mod images;
+mod logs;
 mod page;
 mod releases;
 mod report;
@@ -34,13 +35,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Measures something, and publishes the results.
 type Part = fn() -> Result<()>;
 
-const PARTS: [(&str, Part); 13] = [
+const PARTS: [(&str, Part); 14] = [
     ("cluster", cluster::compare),
     ("many", cluster::compare_many),
     ("writes", writes::compare),
     ("images", images::compare),
     ("distribution", distribution::measure),
     ("streams", streams::compare),
+    ("logs", logs::compare),
     ("networks", throughput::compare),
     ("volumes", volumes::measure),
     ("page", page::measure),

@@ -91,6 +91,63 @@ fn followed_logs_include_new_tasks_and_restarted_nodes() -> Result<()> {
     cluster.down()
 }
 
+#[test]
+fn logs_outlive_tasks_and_reboots_and_say_what_is_missing() -> Result<()> {
+    let cluster = Cluster::up("kept", 2, 1)?;
+    cluster.load_shell("n2")?;
+    let run = |line: &str, more: &[&str]| cluster.skep("n1", &[&line.split(' ').collect::<Vec<_>>(), more].concat());
+    let logs = |flags: &[&str]| {
+        let output = cluster.lab.skep("n1", &[&["service", "logs", "shop"], flags].concat())?;
+        let (lines, notes) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+        let texts = lines.lines().filter_map(|line| Some(line.split_once("    | ")?.1));
+        anyhow::Ok((texts.collect::<Vec<_>>().join(","), notes))
+    };
+    run("swarm update --task-history-limit 1", &[])?;
+    // The container's own log has room for less than 100 lines.
+    let create = "service create -d --name shop --log-opt max-size=4k --log-opt max-file=1 --stop-grace-period 0s";
+    let script = "seq 300 | sed s/^/$R-/; exec sleep 999";
+    run(&format!("{create} --constraint node.hostname==n2 -e R=a busybox sh -c"), &[script])?;
+    for (release, next) in [("a", "R=b"), ("b", "R=c"), ("c", "R=d")] {
+        eventually("the last line of the release", || {
+            ensure!(logs(&[])?.0.contains(&format!("{release}-300")));
+            Ok(())
+        })?;
+        run("service update -d shop --env-add", &[next])?;
+    }
+    eventually("the removal of the first tasks", || {
+        let (lines, _) = logs(&[])?;
+        ensure!(lines.contains("d-300") && !lines.contains("a-") && !lines.contains("b-"), "{lines}");
+        Ok(())
+    })?;
+    let (lines, notes) = logs(&["--since", "2d"])?;
+    ensure!(lines.split(',').count() == 1200 && notes.starts_with("shop: the log begins at 20"), "{lines}\n{notes}");
+    let (lines, notes) = logs(&["--grep", "^[ab]-1.?0$", "--tail", "2"])?;
+    ensure!((&*lines, &*notes) == ("a-180,a-190,b-180,b-190", ""), "{lines}\n{notes}");
+    ensure!(logs(&["--until", "1h"])?.0.is_empty());
+    ensure!(logs(&["--grep", "("])?.1.contains("unclosed group"));
+
+    cluster.lab.kill("n2")?;
+    eventually("the name of the missing node", || {
+        let (lines, notes) = logs(&["--grep", "a-1$"])?;
+        ensure!(lines.is_empty() && notes.contains("shop: lines on node n2 are missing"), "{lines}\n{notes}");
+        Ok(())
+    })?;
+    cluster.lab.restart("n2")?;
+    eventually("the first line after a reboot", || {
+        let (lines, notes) = logs(&["--grep", "a-1$"])?;
+        ensure!((&*lines, &*notes) == ("a-1", ""), "{lines}\n{notes}");
+        Ok(())
+    })?;
+    let followed = RunningCommand::start(&cluster, "n1", &["service", "logs", "-f", "--grep", "[ae]-7$", "shop"])?;
+    run("service update -d shop --env-add R=e", &[])?;
+    eventually("an old line and a new one", || {
+        let lines = followed.lines()?;
+        ensure!(lines.len() == 2 && lines.iter().all(|line| line.starts_with("shop.")), "{lines:?}");
+        Ok(())
+    })?;
+    cluster.down()
+}
+
 /// The resident memory of a node's daemon, in bytes.
 fn memory(cluster: &Cluster, node: &str) -> Result<u64> {
     let pid = cluster.lab.daemon_pid(node).context("no daemon")?;
