@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use skep_net_kernel::link::{self, FdbTarget, IpNet, Kind, RouteType};
+use skep_net_plan::sysctl;
 use skep_net_plan::{
     FdbKey, NamespaceId, ObservedLink, ObservedLinkKind, ObservedState, PolicyRule, PortFlags, Route, RouteKey,
 };
@@ -150,10 +151,11 @@ async fn sysctls(netns: &OpenNamespace, cached: Option<&ObservedState>) -> Resul
     let read = move || {
         namespace.run(|| {
             let read = |(path, value): (&String, &String)| match fs::read_to_string(format!("/proc/sys/{path}")) {
-                Ok(text) => Some((path.clone(), text.trim().to_owned())),
-                Err(_) if path.starts_with("net/bridge/") || path.starts_with("net/ipv6/") => {
+                Ok(text) if sysctl::replaced_default(path).is_some_and(|default| default != text.trim()) => {
                     Some((path.clone(), value.clone()))
                 }
+                Ok(text) => Some((path.clone(), text.trim().to_owned())),
+                Err(_) if sysctl::is_optional(path) => Some((path.clone(), value.clone())),
                 Err(_) => None,
             };
             set.iter().filter_map(read).collect()

@@ -13,6 +13,7 @@ use skep_net_kernel::ipvs;
 use skep_net_kernel::link::{self, Handle, Link};
 use skep_net_kernel::nft::{self, Batch};
 use skep_net_kernel::ns::{self, Namespace};
+use skep_net_plan::sysctl;
 use skep_net_plan::{Family, VirtualServiceChange, VirtualServices};
 use tokio::task::spawn_blocking;
 
@@ -173,19 +174,22 @@ impl OpenNamespace {
         Ok(spawn_blocking(change).await??)
     }
 
-    /// Writes sysctls. Skips those of IPv6 and bridges if this kernel doesn't have them.
+    /// Writes sysctls. Skips optional ones that this kernel doesn't have, and those that somebody else has chosen.
     pub(crate) async fn set_sysctls(&self, settings: Vec<(String, String)>) -> Result<()> {
         let namespace = self.namespace.clone();
-        let optional = |key: &str| key.starts_with("net/bridge/") || key.starts_with("net/ipv6/");
         let write = move || {
             if settings.iter().any(|(key, value)| key == FORWARD_IPV6 && value == "1") {
                 namespace.run(keep_advertised_routes)?;
             }
             let mut rest: Vec<_> = settings.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
+            rest.retain(|(key, _)| {
+                let is_current = |default| namespace.sysctl(key).is_ok_and(|current| current == default);
+                sysctl::replaced_default(key).is_none_or(is_current)
+            });
             loop {
                 match namespace.set_sysctls(&rest) {
                     Err(ns::Error::Sysctl { key, source })
-                        if source.kind() == std::io::ErrorKind::NotFound && optional(&key) =>
+                        if source.kind() == std::io::ErrorKind::NotFound && sysctl::is_optional(&key) =>
                     {
                         rest.retain(|(k, _)| *k != key);
                     }

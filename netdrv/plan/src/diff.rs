@@ -28,6 +28,7 @@ use crate::namespace::{
     PolicyRule, PortFlags, Route, RouteKey,
 };
 use crate::nft::diff_tables;
+use crate::sysctl;
 use ipnet::IpNet;
 
 /// The phase of a step. All steps of one phase, in all namespaces, run before those of the next.
@@ -45,6 +46,8 @@ pub enum Phase {
     Balance,
     /// The nftables transaction.
     Firewall,
+    /// Set the sysctls of connection tracking.
+    Tracking,
     /// Remove what is not wanted any more.
     Remove,
 }
@@ -98,7 +101,7 @@ pub enum Op {
     SetFdb { key: FdbKey, vtep: Option<IpAddr> },
     /// Remove a forwarding entry.
     DelFdb { key: FdbKey, vtep: Option<IpAddr> },
-    /// Write a sysctl. If it does not exist, that is an error, except under net/bridge and net/ipv6.
+    /// Write a sysctl. If it does not exist, that is an error, unless it is [optional](sysctl::is_optional).
     SetSysctl { path: String, value: String },
     /// Change IPVS virtual services.
     Balance { changes: Vec<VirtualServiceChange> },
@@ -352,7 +355,11 @@ impl NamespaceDiff<'_> {
             // Sysctls that new links inherit are set before the links exist. Otherwise a link could get an IPv6 address
             // before IPv6 is disabled on it.
             let of_link = path.split('/').any(|part| wanted.links.contains_key(part));
-            let phase = if of_link { Phase::Layer3 } else { Phase::Unlink };
+            let phase = match (sysctl::needs_rules(path), of_link) {
+                (true, _) => Phase::Tracking,
+                (false, true) => Phase::Layer3,
+                (false, false) => Phase::Unlink,
+            };
             if of_new_link || observed.sysctls.get(path) != Some(value) {
                 self.push(phase, Op::SetSysctl { path: path.clone(), value: value.clone() });
             }

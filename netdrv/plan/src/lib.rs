@@ -17,6 +17,7 @@ mod namespace;
 mod nft;
 mod owners;
 mod slots;
+pub mod sysctl;
 
 pub use build::{
     Balancing, Config, ConfinedSandbox, DNS_ADDRESS, DNS_PORT, Facts, NodePlan, PlannedNamespace, Planner,

@@ -9,6 +9,7 @@ mod common;
 mod confinement;
 mod drift;
 mod forged;
+mod half_close;
 mod ipv6;
 mod machine;
 mod matrix;

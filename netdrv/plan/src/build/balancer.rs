@@ -287,6 +287,7 @@ fn endpoint_rules(frontend: Frontend, family: Family, n: u32) -> Vec<Rule> {
 }
 
 fn sysctls(network: &Overlay, namespace: &mut NamespaceState) {
+    crate::sysctl::keep_half_closed(&mut namespace.sysctls, true);
     let mut set = |path: &str, value: &str| namespace.sysctls.insert(path.into(), value.into());
     set("net/ipv4/ip_forward", "1");
     // Packets of external clients arrive here with their own source addresses, and the replies leave here.

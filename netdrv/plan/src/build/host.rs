@@ -142,6 +142,7 @@ pub(super) fn detach(topology: &Topology, namespace: &mut NamespaceState, id: &s
 
 /// Enables forwarding if a container or network needs it. Otherwise Skep does not manage these sysctls.
 pub(super) fn set_forwarding(topology: &Topology, namespace: &mut NamespaceState, needed: bool) {
+    crate::sysctl::keep_half_closed(&mut namespace.sysctls, needed);
     for (setting, needed) in [(FORWARD_IPV4, needed), (FORWARD_IPV6, needed && topology.has_ipv6())] {
         if needed {
             namespace.sysctls.insert(setting.into(), "1".into());

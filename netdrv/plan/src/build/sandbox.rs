@@ -76,6 +76,7 @@ pub(super) fn namespace(
             namespace.sysctls.insert(format!("net/ipv4/conf/{link}/{setting}"), "0".into());
         }
     }
+    crate::sysctl::keep_half_closed(&mut namespace.sysctls, true);
     let mut links = Vec::new();
     for (network, attachment) in overlays(topology, sandbox) {
         let dev = link_name(attachment);
