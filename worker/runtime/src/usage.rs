@@ -18,6 +18,10 @@ pub struct Usage {
     pub anonymous_bytes: u64,
     /// In bytes; `None` without a limit.
     pub memory_limit: Option<u64>,
+    /// Processes that the kernel has killed because memory ran out.
+    pub oom_kills: u64,
+    /// The processor time that it may use in each period, and that period, in microseconds; `None` without a limit.
+    pub cpu_limit: Option<(u64, u64)>,
     /// Processor time since the container was created, in nanoseconds.
     pub cpu_ns: u64,
     /// The part of `cpu_ns` in user mode.
@@ -34,6 +38,8 @@ pub struct Usage {
     pub throttled_ns: u64,
     /// Number of processes and threads.
     pub pids: u64,
+    /// The limit of `pids`; `None` without one.
+    pub pids_limit: Option<u64>,
     /// I/O of each block device.
     pub devices: Vec<DeviceUsage>,
 }
@@ -76,6 +82,7 @@ impl Cgroups {
             (usage.cache_bytes, usage.anonymous_bytes) = (cache, anonymous);
             // Version 1 reports a huge number if there is no limit.
             usage.memory_limit = number(read(memory, limit)).filter(|limit| *limit < 1 << 60);
+            usage.oom_kills = self.oom_kills(path);
         }
         match self.controller("cpuacct") {
             Some(cpu) if cpu.unified => {
@@ -98,9 +105,17 @@ impl Cgroups {
             (usage.periods, usage.throttled_periods) = (value("nr_periods"), value("nr_throttled"));
             usage.throttled_ns =
                 if cpu.unified { value("throttled_usec").saturating_mul(1000) } else { value("throttled_time") };
+            let limit = match cpu.unified {
+                true => read(cpu, "cpu.max"),
+                false => read(cpu, "cpu.cfs_quota_us") + &read(cpu, "cpu.cfs_period_us"),
+            };
+            // Without a limit, the quota is `max` or -1.
+            let mut numbers = limit.split_whitespace().map(|word| word.parse().ok());
+            usage.cpu_limit = numbers.next().flatten().zip(numbers.next().flatten());
         }
         if let Some(pids) = self.controller("pids") {
             usage.pids = number(read(pids, "pids.current")).unwrap_or(0);
+            usage.pids_limit = number(read(pids, "pids.max"));
         }
         usage.devices = match self.controller("blkio") {
             Some(blocks) if blocks.unified => device_usage(&read(blocks, "io.stat")),

@@ -62,6 +62,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &[
             "skep-engine",
             "skep-model",
+            "skep-net-kernel",
             "skep-netdrv",
             "skep-plan",
             "skep-proto",

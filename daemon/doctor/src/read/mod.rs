@@ -58,7 +58,7 @@ fn clock(data_dir: &Path) -> Clock {
     let program = std::env::current_exe().ok().and_then(|exe| modified(&exe));
     Clock {
         newest_file: entries.chain(program).max(),
-        is_synchronized: skep_net_kernel::clock::is_synchronized(),
+        is_synchronized: skep_net_kernel::clock::synchronization().map(|clock| clock.is_active),
         now: SystemTime::now(),
     }
 }

@@ -38,6 +38,7 @@ fn cgroup(families: &mut Families, labels: &[(&'static str, &str)], container: &
         ("container_cpu_cfs_periods", "Periods of the CPU limit in which the container ran", used.periods as f64),
         ("container_cpu_cfs_throttled_periods", "Periods in which it reached its CPU limit", used.throttled_periods as f64),
         ("container_cpu_cfs_throttled_seconds", "Time that it waited because of its CPU limit", seconds(used.throttled_ns)),
+        ("container_oom_events", "Processes that were killed because memory ran out", used.oom_kills as f64),
     ] {
         families.counter(name, help).add(labels, value);
     }
@@ -51,8 +52,13 @@ fn cgroup(families: &mut Families, labels: &[(&'static str, &str)], container: &
         ("container_memory_rss", "Bytes of anonymous memory", used.anonymous_bytes as f64),
         ("container_spec_memory_limit_bytes", "The memory limit, or 0", used.memory_limit.unwrap_or(0) as f64),
         ("container_threads", "Processes and threads", used.pids as f64),
+        ("container_threads_max", "The limit of processes and threads, or 0", used.pids_limit.unwrap_or(0) as f64),
     ] {
         families.gauge(name, help).add(labels, value);
+    }
+    if let Some((quota, period)) = used.cpu_limit {
+        families.gauge("container_spec_cpu_quota", "Microseconds of CPU time for each period").add(labels, quota as f64);
+        families.gauge("container_spec_cpu_period", "The period of the CPU limit in microseconds").add(labels, period as f64);
     }
 }
 
@@ -62,9 +68,11 @@ fn devices(families: &mut Families, labels: &[(&'static str, &str)], container: 
             ("container_network_receive_bytes", "Received bytes", link.recv_bytes),
             ("container_network_receive_packets", "Received packets", link.recv_packets),
             ("container_network_receive_errors", "Errors while receiving", link.recv_errs),
+            ("container_network_receive_packets_dropped", "Received packets that were dropped", link.recv_drop),
             ("container_network_transmit_bytes", "Sent bytes", link.sent_bytes),
             ("container_network_transmit_packets", "Sent packets", link.sent_packets),
             ("container_network_transmit_errors", "Errors while sending", link.sent_errs),
+            ("container_network_transmit_packets_dropped", "Packets that were dropped before sending", link.sent_drop),
         ] {
             families.counter(name, help).add(&[labels, &[("interface", interface)]].concat(), value as f64);
         }

@@ -61,6 +61,11 @@ impl Family {
         }
     }
 
+    /// Replaces the value with these labels.
+    pub(super) fn set(&mut self, labels: &[(&'static str, &str)], number: f64) {
+        self.values.insert(owned(labels), Sample::Number(number));
+    }
+
     /// `buckets`: each upper bound with the number of values since the previous one.
     pub(super) fn set_buckets(&mut self, labels: &[(&'static str, &str)], sum: f64, buckets: Vec<(f64, u64)>) {
         self.values.insert(owned(labels), Sample::Buckets(sum, buckets));

@@ -5,13 +5,14 @@
 
 mod containers;
 mod families;
+mod hardware;
 mod machine;
 mod manager;
 mod network;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use manager::ManagerFigures;
@@ -61,6 +62,7 @@ pub(crate) fn text(figures: &NodeFigures, manager: Option<&ManagerFigures>) -> R
     identity(&mut families, figures);
     containers::add(&mut families, &figures.containers, figures.now);
     machine::add(&mut families, &figures.data_dir, figures.now);
+    hardware::add(&mut families, Path::new("/sys"));
     network::add(&mut families, figures);
     if let Some(manager) = manager {
         manager::add(&mut families, manager, figures.now);

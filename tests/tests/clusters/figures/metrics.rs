@@ -13,12 +13,18 @@ use crate::routes::{Visitor, skep};
 const REFERENCE: &str = include_str!("../../../../docs/reference/metrics.md");
 
 /// Queries of the usual dashboards for Swarm, and of the guide. Each must have a result.
-const QUERIES: [&str; 20] = [
+const QUERIES: [&str; 26] = [
     r#"count(node_meta * on(instance) group_left(nodename) node_uname_info) == 2"#,
     r#"sum(node_memory_MemTotal_bytes * on(instance) group_left(node_name) node_meta{node_id=~".+"}) by (node_name) > 1e8"#,
     r#"node_memory_MemAvailable_bytes / node_memory_MemTotal_bytes < 1"#,
     r#"100 - avg(irate(node_cpu_seconds_total{mode="idle"}[1m]) * on(instance) group_left(node_name) node_meta * 100) by (node_name) > 0"#,
     r#"node_filesystem_free_bytes{mountpoint="/"} <= node_filesystem_size_bytes"#,
+    r#"node_filesystem_avail_bytes > 0 and on (instance, device, mountpoint) node_filesystem_readonly == 0 and node_filesystem_device_error == 0"#,
+    r#"node_nf_conntrack_entries / node_nf_conntrack_entries_limit > 0 and node_filefd_allocated / node_filefd_maximum < 1"#,
+    r#"node_vmstat_pgmajfault + node_vmstat_oom_kill + node_timex_sync_status + node_timex_maxerror_seconds + node_timex_offset_seconds"#,
+    r#"rate(node_network_receive_errs_total[1m]) / rate(node_network_receive_packets_total[1m]) < 1"#,
+    r#"container_spec_cpu_quota / container_spec_cpu_period == 0.5"#,
+    r#"container_oom_events_total + container_threads_max"#,
     r#"time() - node_boot_time_seconds > node_load1 * 0 + node_load5 * 0 + node_load15 * 0"#,
     r#"sum(irate(container_cpu_usage_seconds_total{id=~"/docker/.*"}[1m])) by (container_label_com_docker_swarm_service_name) > 0"#,
     r#"count(container_last_seen{container_label_com_docker_stack_namespace="shop"}) == 2"#,
@@ -76,8 +82,9 @@ fn prometheus_and_the_history_see_the_load_of_a_service() -> Result<()> {
 
     skep(&cluster, "n1", "network create -d overlay inner")?;
     let stack = "com.docker.stack.namespace=shop";
-    let flags =
-        format!("-l {stack} --container-label {stack} -l skep.http=shop.test --limit-memory 64M --network inner");
+    let flags = format!(
+        "-l {stack} --container-label {stack} -l skep.http=shop.test --limit-memory 64M --limit-cpu 0.5 --network inner"
+    );
     skep(&cluster, "n1", &format!("service create --name shop_web --replicas 2 --update-monitor 1ms {flags} whoami"))?;
     skep(&cluster, "n1", "service create -d --name nowhere --constraint node.hostname==none whoami")?;
     skep(&cluster, "n1", "exec shop_web.1 /whoami get http://shop_web/")?;
@@ -94,7 +101,8 @@ fn prometheus_and_the_history_see_the_load_of_a_service() -> Result<()> {
     let text = curl(&cluster, &[&format!("{}/metrics", targets[0])])?;
     // It objects to the capital letters of `node_memory_MemTotal_bytes` and the like, which dashboards need. Nothing
     // else may be wrong.
-    let renamed = text.replace("node_memory_Mem", "node_memory_Mem_").replace("node_memory_Swap", "node_memory_Swap_");
+    let rename = |word: &str| if word.starts_with("node_memory_") { word.to_lowercase() } else { word.to_owned() };
+    let renamed: String = text.split_inclusive([' ', '\n']).map(rename).collect();
     fs::write(files.path().join("metrics"), renamed)?;
     let mut promtool = std::process::Command::new(programs.join("promtool"));
     let checked = promtool.args(["check", "metrics"]).stdin(fs::File::open(files.path().join("metrics"))?).output()?;
