@@ -74,9 +74,15 @@ impl Converter<'_> {
             gateway: given(subnet.gateway.clone()),
             auxiliary_addresses: options(&subnet.aux_addresses),
         };
+        let has_ipv6 = network.enable_ipv6 == Some(true);
+        let (subnets, unused): (Vec<_>, Vec<_>) =
+            network.ipam.config.iter().partition(|config| has_ipv6 || !config.subnet.contains(':'));
+        if !unused.is_empty() {
+            self.ignore("ipam.config", "the network uses its IPv6 subnet only with `enable_ipv6: true`");
+        }
         let ipam = given(Ipam {
             driver: given(network.ipam.driver.clone()).filter(|driver| driver != "default"),
-            config: given(network.ipam.config.iter().map(subnet).collect()),
+            config: given(subnets.into_iter().map(subnet).collect()),
             options: options(&network.ipam.options),
         });
         let request = NetworkCreateRequest {
@@ -87,7 +93,7 @@ impl Converter<'_> {
             internal: Some(network.internal),
             attachable: Some(network.attachable),
             enable_ipv4: network.enable_ipv4,
-            enable_ipv6: Some(network.enable_ipv6 == Some(true)),
+            enable_ipv6: Some(has_ipv6),
             ipam: ipam.map(|ipam| Ipam { driver: ipam.driver.clone().or_else(|| Some("default".to_owned())), ..ipam }),
             ..NetworkCreateRequest::default()
         };

@@ -6,8 +6,9 @@ use std::collections::HashMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_common::labels::{CPU_SHARES, CPUSET_CPUS, DEVICES, IPC, PID, PRIVILEGED};
+use skep_model::devices::cdi_names;
 use skep_model::docker::{
-    TaskSpecContainerSpecPrivileges as Privileges, TaskSpecContainerSpecPrivilegesAppArmor as AppArmor,
+    DeviceRequest, TaskSpecContainerSpecPrivileges as Privileges, TaskSpecContainerSpecPrivilegesAppArmor as AppArmor,
     TaskSpecContainerSpecPrivilegesAppArmorModeEnum as AppArmorMode, TaskSpecContainerSpecPrivilegesSeccomp as Seccomp,
     TaskSpecContainerSpecPrivilegesSeccompModeEnum as SeccompMode,
 };
@@ -22,7 +23,7 @@ impl Converter<'_> {
         let mut labels = self.labels(&service.labels);
         let settings = [
             (PRIVILEGED.name, service.privileged.then(|| true.to_string())),
-            (DEVICES.name, given(service.devices.iter().map(device).collect::<Vec<_>>().join(","))),
+            (DEVICES.name, given(devices(service)?.join(","))),
             (PID.name, self.namespace("pid", &service.pid)?),
             (IPC.name, self.namespace("ipc", &service.ipc)?),
             (CPUSET_CPUS.name, given(service.cpuset.clone())),
@@ -49,7 +50,7 @@ impl Converter<'_> {
     pub(super) fn privileges(&mut self, service: &ComposeService) -> Result<Option<Privileges>> {
         if !["", "runc", "crun", "io.containerd.runc.v2"].contains(&service.runtime.as_str()) {
             let advice =
-                "Skep has one runtime; remove the key if namespaces are enough isolation, and name GPUs in `devices`";
+                "Skep has one runtime; remove the key if namespaces are enough isolation, and ask for GPUs in `gpus`";
             return Err(Problem::Unsupported(advice).at("runtime"));
         }
         if !["", "default"].contains(&service.isolation.as_str()) {
@@ -102,6 +103,28 @@ impl Converter<'_> {
         }
         Ok(())
     }
+}
+
+/// The devices of a service, with the CDI names of its GPUs.
+fn devices(service: &ComposeService) -> Result<Vec<String>> {
+    let mut names: Vec<String> = service.devices.iter().map(device).collect();
+    for (key, requests, implied) in [
+        ("gpus", &service.gpus, Some("gpu")),
+        ("deploy.resources.reservations.devices", &service.deploy.resources.reservations.devices, None),
+    ] {
+        for request in requests {
+            let capabilities = request.capabilities.iter().cloned().chain(implied.map(str::to_owned)).collect();
+            let named = cdi_names(DeviceRequest {
+                driver: Some(request.driver.clone()),
+                count: Some(request.count),
+                device_ids: Some(request.device_ids.clone()),
+                capabilities: Some(vec![capabilities]),
+                options: None,
+            });
+            names.extend(named.map_err(|error| Problem::OutOfRange(error.to_string()).at(key))?);
+        }
+    }
+    Ok(names)
 }
 
 /// A device as its label has it, without the parts that have their default.

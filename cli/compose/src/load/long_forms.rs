@@ -83,6 +83,9 @@ impl LongForms<'_> {
         }
         if let Some(deploy) = service.get_mut("deploy") {
             pairs(deploy, "labels").map_err(|error| error.below("deploy"))?;
+            if let Some(reserved) = deploy.get_mut("resources").and_then(|all| all.get_mut("reservations")) {
+                device_requests(reserved, "devices")?;
+            }
         }
         if let Some(build) = service.get_mut("build") {
             self.build(build).map_err(|error| error.below("build"))?;
@@ -92,6 +95,7 @@ impl LongForms<'_> {
             self.path(extends, "file");
         }
         each_item(service, "devices", |item| Ok(vec![item.scalar().map_or(Ok(item), |text| short::device(&text))?]))?;
+        device_requests(service, "gpus")?;
         each_item(service, "ports", |item| {
             let Some(short) = item.scalar() else { return Ok(vec![item]) };
             let ports = short::ports(&short)?;
@@ -243,4 +247,15 @@ fn each_item(parent: &mut Yaml, key: &str, mut convert: impl FnMut(Yaml) -> Resu
     }
     *value = Yaml::List(converted);
     Ok(())
+}
+
+/// Gives each request for devices a number as its count, unless it has ids. The default is all.
+fn device_requests(parent: &mut Yaml, key: &str) -> Result<()> {
+    each_item(parent, key, |item| {
+        let mut request = wrapped(item, "count");
+        if request.text_of("count").map_or(request.get("device_ids").is_none(), |count| count == "all") {
+            request.set("count", Yaml::Integer(skep_model::devices::ALL));
+        }
+        Ok(vec![request])
+    })
 }

@@ -30,6 +30,14 @@ mappings! {
         cpus: f64,
         memory: ByteSize,
         generic_resources: Vec<ReservedResource>,
+        devices: Vec<RequestedDevices>,
+    }
+
+    struct RequestedDevices ["a request for GPUs"] {
+        driver: String,
+        count: i64,
+        device_ids: Vec<String>,
+        capabilities: Vec<String>,
     }
 
     struct ReservedResource ["generic_resources"] {

@@ -18,7 +18,6 @@ pub(crate) enum KeyRule {
 
 use KeyRule::{Refused, WithoutEffect};
 
-const GPUS: KeyRule = Refused("name a CDI device in `devices`, such as nvidia.com/gpu=all");
 const MODELS: KeyRule = Refused("run the model's server as a service");
 
 /// The section of the model, its keys, and their rule.
@@ -39,7 +38,6 @@ pub(crate) const TABLE: &[(&str, &[&str], KeyRule)] = &[
     ("a service", &["cgroup", "cgroup_parent"], Refused("each task has a cgroup of its own; remove the key")),
     ("a service", &["credential_spec"], Refused("it is for Windows; remove the key")),
     ("a service", &["device_cgroup_rules"], Refused("name the devices in `devices`")),
-    ("a service", &["gpus"], GPUS),
     (
         "a service",
         &["domainname", "uts"],
@@ -70,7 +68,7 @@ pub(crate) const TABLE: &[(&str, &[&str], KeyRule)] = &[
     ("volumes of a service", &["consistency"], WithoutEffect("only Docker Desktop uses it")),
     ("bind", &["selinux"], WithoutEffect("nodes do not relabel files; with SELinux, label them with chcon")),
     ("bind", &["recursive"], Refused("a bind mount includes the mounts below it; remove the key")),
-    ("deploy.resources.reservations", &["devices"], GPUS),
+    ("a request for GPUs", &["options"], WithoutEffect("the node's CDI file describes the device")),
     ("build", &["cache_from", "cache_to"], WithoutEffect("the node uses its own build cache")),
     ("build", &["provenance", "sbom"], WithoutEffect("builds make no attestations")),
     (

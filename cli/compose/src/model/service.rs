@@ -71,6 +71,7 @@ mappings! {
         security_opt: Vec<String>,
         privileged: bool,
         devices: Vec<ServiceDevice>,
+        gpus: Vec<super::RequestedDevices>,
         pid: String,
         ipc: String,
         userns_mode: String,

@@ -109,6 +109,14 @@ fn keys_take_effect() {
         ("cpuset: 0-1", container("Labels/skep.cpuset-cpus"), json!("0-1")),
         ("cpu_shares: 512", container("Labels/skep.cpu-shares"), json!("512")),
         ("devices: [/dev/a, '/dev/b:/dev/b:r']", container("Labels/skep.devices"), json!("/dev/a,/dev/b:/dev/b:r")),
+        ("gpus: all", container("Labels/skep.devices"), json!("gpu=all")),
+        ("gpus: [{ driver: amd, count: 2 }]", container("Labels/skep.devices"), json!("amd.com/gpu=0,amd.com/gpu=1")),
+        (
+            "deploy: { resources: { reservations: { devices: [{ driver: nvidia, capabilities: [video] }, \
+             { device_ids: ['3'], capabilities: [gpu] }, { driver: cdi, device_ids: [a.com/b=c] }] } } }",
+            container("Labels/skep.devices"),
+            json!("nvidia.com/gpu=all,gpu=3,a.com/b=c"),
+        ),
         ("configs: [{ source: c, mode: '0440' }]", container("Configs/0/File/Mode"), json!(0o440)),
         (
             "tmpfs: '/run:size=1k,mode=700,uid=5,exec'",
@@ -144,6 +152,17 @@ fn keys_take_effect() {
         );
         let converted = Example::new(&text).convert().unwrap_or_else(|error| panic!("{keys}: {error}"));
         assert_eq!(spec(&converted, "a").pointer(&path), Some(&expected), "{keys}");
+    }
+}
+
+#[test]
+fn a_network_without_ipv6_leaves_its_ipv6_subnet_unused() {
+    for (key, expected) in [("enable_ipv6: false,", 1), ("", 1), ("enable_ipv6: true,", 2)] {
+        let network = format!("{{ {key} ipam: {{ config: [{{ subnet: 10.1.0.0/24 }}, {{ subnet: 'fd00::/64' }}] }} }}");
+        let text = format!("services: {{ a: {{ image: i }} }}\nnetworks: {{ default: {network} }}");
+        let converted = Example::new(&text).convert().unwrap();
+        let subnets = converted.document.networks[0].ipam.clone().unwrap().config.unwrap();
+        assert_eq!((subnets.len(), converted.ignored.len()), (expected, 2 - expected), "{key}");
     }
 }
 
@@ -220,6 +239,11 @@ fn a_key_that_protects_and_can_not_take_effect_is_refused() {
         ("network_mode: host, ports: ['127.0.0.1:1:1']", "ports: it contradicts network_mode"),
         ("ports: ['localhost:1:1']", "ports.host_ip: invalid address"),
         ("security_opt: ['apparmor:mine']", "security_opt: invalid option \"apparmor:mine\""),
+        ("gpus: [{ count: 1, device_ids: ['0'] }]", "gpus: give either a number"),
+        (
+            "deploy: { resources: { reservations: { devices: [{ capabilities: [tpu] }] } } }",
+            "deploy.resources.reservations.devices: only GPUs",
+        ),
         ("runtime: runsc", "runtime: not possible in a swarm"),
         ("read_only: $UNSET", "read_only: write true or false"),
         ("mem_limit: $UNSET", "mem_limit: invalid size \"\""),

@@ -9,6 +9,7 @@ pub mod access;
 pub mod build;
 pub mod conditions;
 pub mod container;
+pub mod devices;
 pub mod history;
 pub mod import;
 pub mod moves;

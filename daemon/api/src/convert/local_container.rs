@@ -258,27 +258,8 @@ fn device_in(device: models::DeviceMapping) -> v1::Device {
 fn described_devices(requests: Vec<models::DeviceRequest>) -> Result<Vec<v1::Device>, Error> {
     let mut names = Vec::new();
     for request in requests {
-        let ids = request.device_ids.unwrap_or_default();
-        let driver = request.driver.unwrap_or_default();
-        let kind = match driver.as_str() {
-            "cdi" => {
-                names.extend(ids);
-                continue;
-            }
-            "" => "gpu".to_owned(),
-            vendor => format!("{vendor}.com/gpu"),
-        };
-        let is_gpu = request.capabilities.unwrap_or_default().iter().flatten().any(|capability| capability == "gpu");
-        if !is_gpu {
-            let text = "only GPUs can be asked for in this way; use --device vendor.com/class=name for others";
-            return Err(Error::value("HostConfig.DeviceRequests", text));
-        }
-        match request.count.unwrap_or(0) {
-            _ if !ids.is_empty() => names.extend(ids.iter().map(|id| format!("{kind}={id}"))),
-            -1 => names.push(format!("{kind}=all")),
-            count @ 0..=64 => names.extend((0..count).map(|number| format!("{kind}={number}"))),
-            count => return Err(Error::value("HostConfig.DeviceRequests", format!("invalid number of GPUs {count}"))),
-        }
+        let named = skep_model::devices::cdi_names(request);
+        names.extend(named.map_err(|error| Error::value("HostConfig.DeviceRequests", error.to_string()))?);
     }
     Ok(names.into_iter().map(|source| v1::Device { source, ..v1::Device::default() }).collect())
 }
