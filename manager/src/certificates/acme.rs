@@ -40,7 +40,8 @@ enum OrderError {
     Account,
     #[error("its certificate is damaged, has expired, or is for another key")]
     Unusable,
-    #[error("{0:?}")]
+    /// Never shown: the failure is stored, and gets its text there.
+    #[error("the order has failed")]
     Known(OrderFailure),
 }
 

@@ -49,7 +49,7 @@ pub enum Error {
     },
     /// The deadline passed, or the leader changed, before the outcome was known.
     #[error(
-        "no answer within {waited:?}: {reason}; the change may still take effect, so check this before repeating it"
+        "no answer within {waited:.0?}: {reason}; the change may still take effect, so check this before repeating it"
     )]
     OutcomeUnknown {
         /// Time until the error.
@@ -58,7 +58,7 @@ pub enum Error {
         reason: String,
     },
     /// The deadline passed. Nothing was changed.
-    #[error("nothing was changed within {waited:?}, while {activity}; try again")]
+    #[error("nothing was changed within {waited:.0?}, while {activity}; try again")]
     Timeout {
         /// Time until the error.
         waited: Duration,
@@ -141,7 +141,7 @@ pub enum Error {
     },
     /// A new member did not receive the log in time and was removed again.
     #[error(
-        "manager {id:x} at {address} did not receive the log within {waited:?}; check that the managers can reach this \
+        "manager {id:x} at {address} did not receive the log within {waited:.0?}; check that the managers can reach this \
          address, then add it again"
     )]
     NotCaughtUp {

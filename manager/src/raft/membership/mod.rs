@@ -115,7 +115,7 @@ impl Inner {
                 }
                 Ok(Err(status)) => (root_cause(&status), status.code() == tonic::Code::Unavailable),
                 // The error of an earlier attempt explains more than a timeout.
-                Err(_) => (last_reason.unwrap_or_else(|| format!("no answer within {:?}", end - started)), false),
+                Err(_) => (last_reason.unwrap_or_else(|| format!("no answer within {:.0?}", end - started)), false),
             };
             if !can_retry || tokio::time::Instant::now() + RETRY_DELAY >= end {
                 return Err(Error::NotReached { id, address: address.into(), reason });
@@ -298,7 +298,7 @@ impl Inner {
             return Ok(leader.clone());
         }
         self.running()?;
-        Err(Error::Transfer(format!("manager {to:x} did not become leader within {:?}", deadline.waited())))
+        Err(Error::Transfer(format!("manager {to:x} did not become leader within {:.0?}", deadline.waited())))
     }
 
     /// The voter that can become leader: `to`, or the one whose log is the most complete.

@@ -14,7 +14,18 @@ pub(super) fn cancelled() -> io::Error {
     io::Error::other("the build was cancelled")
 }
 
-/// Converts an error of `gix`, with its causes.
+/// Converts an error of `gix`, with its causes. Its own format for them is the debug form.
 pub(super) fn failed(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
-    io::Error::other(format!("{:#}", gix::Error::from_error(error)))
+    let mut text = String::new();
+    // An I/O error in the chain only shows its kind if a cause follows, and that cause has the message.
+    let is_wrapper = |cause: &(dyn std::error::Error + 'static)| {
+        cause.is::<gix::Error>() || cause.to_string().starts_with("I/O error (")
+    };
+    for cause in gix::Error::from_error(error).iter_errors().filter(|cause| !is_wrapper(*cause)) {
+        let message = cause.to_string();
+        if !text.contains(&message) {
+            text += &format!("{}{message}", if text.is_empty() { "" } else { ": " });
+        }
+    }
+    io::Error::other(text)
 }

@@ -182,7 +182,7 @@ async fn a_build_gets_the_files_of_a_commit() {
         ("/nosuch.git", "404 Not Found"),
     ] {
         let error = fetch(fragment).await.err().unwrap();
-        assert!(error.contains(why), "{error}");
+        assert!(error.matches(why).count() == 1 && !error.contains(['{', '\n']), "{error}");
     }
     for (path, file) in [
         ("outermost.git", "libs/inner/libs/inner/Dockerfile"),
