@@ -148,6 +148,16 @@ impl Engine {
         self.network().local_publisher(port.protocol, port.published)
     }
 
+    /// Whether this is the id of an image, a network or an anonymous volume of this node. The first two may be cut.
+    pub async fn has_other_object(&self, id: &str) -> bool {
+        let (store, wanted) = (Arc::clone(&self.containers.0.images), id.to_owned());
+        // Anybody who can tag an image could hide a container if its name counted.
+        let is_image = move || store.resolve(&wanted).is_ok_and(|image| image.id.contains(&format!(":{wanted}")));
+        self.volumes.find(id).is_ok_and(|volume| volume.labels.contains_key(volumes::ANONYMOUS_LABEL))
+            || self.networks.list().iter().any(|network| network.id.starts_with(id))
+            || tokio::task::spawn_blocking(is_image).await.unwrap_or(false)
+    }
+
     /// The container runtime of this node.
     pub fn runtime(&self) -> &Arc<Runtime> {
         &self.containers.0.runtime

@@ -212,8 +212,8 @@ async fn container_place(
     reply: Reply,
     uri: &Uri,
 ) -> Result<Destination, ApiError> {
-    if reply == Reply::ContainerDetails && target.node.is_none() && is_task_id(forwarder, &target.name) {
-        // `docker inspect` tries a name as a container first, and goes on to tasks only after "not found".
+    if reply == Reply::ContainerDetails && target.node.is_none() && is_other_object(forwarder, &target.name).await {
+        // `docker inspect` tries a name as a container first, and goes on to other objects only after "not found".
         return Ok(Destination::Here(None));
     }
     // Only for `exec`: `rm web` or `kill web` must not reach a task by mistake.
@@ -250,6 +250,11 @@ fn only_task(forwarder: &Forwarder, name: &str) -> Result<Option<String>, ApiErr
         }
     };
     Err(ApiError::new(StatusCode::CONFLICT, refusal))
+}
+
+/// Whether a text is the id of something else than a container. A search on all nodes would wait for a silent one.
+async fn is_other_object(forwarder: &Forwarder, text: &str) -> bool {
+    is_task_id(forwarder, text) || (is_id(text) && forwarder.engine.has_other_object(text).await)
 }
 
 /// Whether a text is the id of a task or its beginning, and neither the task's name, which has dots, nor its

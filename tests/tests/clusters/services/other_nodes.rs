@@ -221,7 +221,14 @@ fn the_tasks_of_a_node_that_is_down_do_not_count_as_running() -> Result<()> {
     cluster.wait_for_tasks("n1", "each", 2)?;
     // A paused container must not keep the machine alive.
     cluster.skep("n2", &["pause", cluster.skep("n2", &["ps", "--quiet"])?.trim()])?;
+    let others = ["images --quiet busybox", "network create local", "volume create"].map(|line| run(&cluster, line));
     cluster.lab.kill("n2")?;
+    // The ids of other objects start no search for a container, which would wait for n2 and name it.
+    for id in others {
+        let socket = UnixStream::connect(cluster.lab.socket("n1"))?;
+        let (status, answer) = request(socket, "GET", &format!("/containers/{}/json", id?), None, DEADLINE)?;
+        ensure!(status == 404 && !answer.to_string().contains("n2"), "{answer}");
+    }
     eventually("the outage in the list of services", || {
         let replicas = run(&cluster, "service ls --format {{.Replicas}}")?;
         ensure!(replicas == "1/2", "{replicas}");
