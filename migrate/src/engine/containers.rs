@@ -191,8 +191,10 @@ fn container(id: String, description: Description, mut host: Map<String, Value>)
     for member in DERIVED {
         host.remove(member);
     }
-    // The default host name is the beginning of the id.
-    if config.get("Hostname").and_then(Value::as_str).is_some_and(|hostname| id.starts_with(hostname)) {
+    // The default host name is the beginning of the id, or the machine's name in its UTS namespace.
+    if config.get("Hostname").and_then(Value::as_str).is_some_and(|hostname| id.starts_with(hostname))
+        || host.get("UTSMode").is_some_and(|mode| mode == "host")
+    {
         config.remove("Hostname");
     }
     if let Some(labels) = config.get_mut("Labels").and_then(Value::as_object_mut) {

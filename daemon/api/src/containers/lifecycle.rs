@@ -14,7 +14,7 @@ use skep_proto::NamespaceMode;
 use skep_proto::v1::{LocalAttachment, MountType};
 
 use super::exec::terminal_size;
-use crate::convert::mounts::same_path;
+use crate::convert::mounts::{same_path, volumes_from_in};
 use crate::convert::{container_update, inspect, local_container, refusals};
 use crate::protocol::body::{self, JsonBody};
 use crate::protocol::json::UnknownFields;
@@ -67,11 +67,9 @@ pub(crate) async fn create(
         }
     }
     let mut inherited = Vec::new();
-    for other in &others {
-        let (name, mode) = other.split_once(':').unwrap_or((other, ""));
-        if mode.split(',').any(|mode| !["", "ro", "rw", "z", "Z"].contains(&mode)) {
-            return Err(ApiError::bad_request(format!("invalid mode: {mode}")));
-        }
+    // The first mount of a path stays. As in Docker, that is the container's own, or that of the last other container.
+    for other in others.iter().rev() {
+        let (name, read_only) = volumes_from_in(other)?;
         // Not 404: clients would then pull the image.
         let found = engine.containers().inspect(name);
         let found = found.map_err(|_| ApiError::bad_request(format!("No such container: {name} (--volumes-from)")))?;
@@ -82,7 +80,7 @@ pub(crate) async fn create(
             .flat_map(|spec| spec.mounts.clone())
             .filter(|mount| mount.r#type() != MountType::Tmpfs)
             .collect();
-        inherited.push((mounts, mode.split(',').any(|mode| mode == "ro")));
+        inherited.push((mounts, read_only));
     }
     // `--volume /path` needs no new volume if an inherited mount has that path.
     let is_inherited = |path: &String| {

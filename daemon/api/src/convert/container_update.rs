@@ -8,10 +8,13 @@ use super::{Error, lossless, refusals, write};
 /// Converts an update request. `before` is the container's current `HostConfig` as JSON.
 pub(crate) fn update_from_model(before: &str, body: models::ContainerUpdateBody) -> Result<skep_engine::Update, Error> {
     // `ContainerUpdateBody` and `HostConfig` use the same field names.
-    let given = write(&body);
+    let mut given = write(&body);
     let mut host: models::HostConfig = serde_json::from_value(given.clone()).unwrap_or_default();
     refusals::limits(&host)?;
-    refusals::cpu_conflicts(&serde_json::from_str(before).unwrap_or_default(), &host)?;
+    let current: models::HostConfig = serde_json::from_str(before).unwrap_or_default();
+    refusals::cpu_conflicts(&current, &host)?;
+    keep_related_limits(&current, &mut host);
+    given["MemorySwap"] = host.memory_swap.into();
     let pids_unlimited = host.pids_limit.is_some_and(|limit| limit <= 0);
     // Clients send an empty name when the user gives no policy.
     let named =
@@ -28,6 +31,19 @@ pub(crate) fn update_from_model(before: &str, body: models::ContainerUpdateBody)
     }
     unused(&models::ContainerCreateBody::default(), host)?;
     Ok(update)
+}
+
+/// Adds the current values that a change would otherwise alter, because they depend on a changed one.
+fn keep_related_limits(current: &models::HostConfig, change: &mut models::HostConfig) {
+    let set = |number: Option<i64>| number.filter(|number| *number != 0);
+    // By default, memory and swap together may be twice the memory limit.
+    if set(change.memory).is_some() && set(current.memory_swap).is_none() {
+        change.memory_swap = set(change.memory_swap).or(set(current.memory).map(|bytes| bytes.saturating_mul(2)));
+    }
+    if set(change.cpu_quota).or(set(change.cpu_period)).is_some() {
+        change.cpu_quota = set(change.cpu_quota).or(current.cpu_quota);
+        change.cpu_period = set(change.cpu_period).or(current.cpu_period);
+    }
 }
 
 /// Overwrites fields of a JSON object with the non-empty fields of another one.
@@ -71,6 +87,8 @@ mod tests {
         };
         let unlimited = change(json!({ "PidsLimit": 50 }), json!({ "PidsLimit": -1 })).unwrap();
         assert_eq!(unlimited.resources.pids_limit, -1);
+        let half = change(json!({ "CpuPeriod": 50_000 }), json!({ "CpuQuota": 25_000 })).unwrap();
+        assert_eq!(half.resources.limits.unwrap().nano_cpus, 500_000_000);
         for (before, sent) in [
             (json!({ "NanoCpus": 5 }), json!({ "CpuQuota": 5000 })),
             (json!({ "CpuPeriod": 5000 }), json!({ "NanoCpus": 5 })),

@@ -579,6 +579,10 @@ mod tests {
         for (host, field) in [
             (json!({"CpuRealtimePeriod": 5}), "HostConfig.CpuRealtimePeriod"),
             (json!({"Binds": ["data:/data:fast"]}), "invalid mode: fast"),
+            (json!({"Binds": ["data:/data:z,Z"]}), "invalid mode: z,Z"),
+            (json!({"Binds": ["data:/data:shared"]}), "a propagation is for directories"),
+            (json!({"Binds": ["/tmp:/data:nocopy"]}), "nocopy is for volumes"),
+            (json!({"Binds": [":/data"]}), "invalid mount"),
             (json!({"AutoRemove": true, "RestartPolicy": {"Name": "always"}}), "HostConfig.AutoRemove"),
             (json!({"PortBindings": {"80/tcp": [{"HostPort": "70000"}]}}), "HostConfig.PortBindings"),
         ] {

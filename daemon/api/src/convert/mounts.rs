@@ -1,5 +1,7 @@
 //! Mounts in create requests of containers: `--volume`, `--tmpfs` and `--mount`. Pure.
 
+use std::path::Path;
+
 use bollard_stubs::models;
 use skep_common::container::{TmpfsOption, tmpfs_option};
 use skep_proto::v1;
@@ -30,6 +32,49 @@ pub(super) fn mounts_in(
     Ok(mounts)
 }
 
+/// The options after the last colon of `--volume` and `--volumes-from`.
+struct BindMode<'a> {
+    read_only: bool,
+    no_copy: bool,
+    propagation: &'a str,
+    relabel: &'a str,
+}
+
+impl<'a> BindMode<'a> {
+    /// Accepts at most one option of each kind.
+    fn parse(options: &'a str) -> Result<Self, Error> {
+        let [mut access, mut copy, mut propagation, mut relabel, mut consistency] = [""; 5];
+        for option in options.split(',').filter(|_| !options.is_empty()) {
+            let kind = match option {
+                "ro" | "rw" => &mut access,
+                "nocopy" => &mut copy,
+                "private" | "rprivate" | "slave" | "rslave" | "shared" | "rshared" => &mut propagation,
+                "z" | "Z" => &mut relabel,
+                // They are for Docker Desktop.
+                "consistent" | "cached" | "delegated" => &mut consistency,
+                _ => return Err(invalid_mode(options)),
+            };
+            if !std::mem::replace(kind, option).is_empty() {
+                return Err(invalid_mode(options));
+            }
+        }
+        Ok(Self { read_only: access == "ro", no_copy: !copy.is_empty(), propagation, relabel })
+    }
+}
+
+fn invalid_mode(options: &str) -> Error {
+    Error::Refused(format!("invalid mode: {options}"))
+}
+
+/// Parses `--volumes-from container[:options]`. Returns the container, and whether its mounts become read-only.
+pub(crate) fn volumes_from_in(text: &str) -> Result<(&str, bool), Error> {
+    let (container, options) = text.split_once(':').unwrap_or((text, ""));
+    match BindMode::parse(options)? {
+        BindMode { read_only, no_copy: false, propagation: "", .. } => Ok((container, read_only)),
+        _ => Err(invalid_mode(options)),
+    }
+}
+
 /// Parses a bind, `source:target[:options]`. A source without a slash is the name of a volume.
 fn bind_in(bind: &str, driver: &str) -> Result<v1::Mount, Error> {
     const FIELD: &str = "HostConfig.Binds";
@@ -37,31 +82,27 @@ fn bind_in(bind: &str, driver: &str) -> Result<v1::Mount, Error> {
     let (source, target, options) = match (parts.next(), parts.next(), parts.next(), parts.next()) {
         // An anonymous volume.
         (Some(target), None, ..) => ("", target, ""),
-        (Some(source), Some(target), options, None) => (source, target, options.unwrap_or_default()),
+        (Some(source), Some(target), options, None) if !source.is_empty() => {
+            (source, target, options.unwrap_or_default())
+        }
         _ => return Err(Error::value(FIELD, format!("invalid mount {bind:?}: write source:target[:ro]"))),
     };
     if !target.starts_with('/') {
         return Err(Error::value(FIELD, format!("invalid mount path {target:?}: it must be absolute")));
     }
-    let mut mount = v1::Mount { source: source.to_owned(), target: target.to_owned(), ..v1::Mount::default() };
-    let mut volume = v1::VolumeOptions::default();
-    for option in options.split(',').filter(|option| !option.is_empty()) {
-        match option {
-            "ro" => mount.read_only = true,
-            "nocopy" => volume.no_copy = true,
-            "private" | "rprivate" | "slave" | "rslave" | "shared" | "rshared" => {
-                option.clone_into(&mut mount.propagation)
-            }
-            "z" | "Z" => option.clone_into(&mut mount.relabel),
-            // Consistency modes are for Docker Desktop.
-            "rw" | "consistent" | "cached" | "delegated" => {}
-            _ => return Err(Error::Refused(format!("invalid mode: {options}"))),
-        }
+    let BindMode { read_only, no_copy, propagation, relabel } = BindMode::parse(options)?;
+    let (propagation, relabel) = (propagation.to_owned(), relabel.to_owned());
+    let misplaced = if source.starts_with('/') {
+        no_copy.then_some("nocopy is for volumes")
+    } else {
+        (!propagation.is_empty()).then_some("a propagation is for directories of the node")
+    };
+    if let Some(why) = misplaced {
+        return Err(Error::Refused(format!("invalid volume specification: '{bind}': {why}")));
     }
-    let has = |wanted: &str| options.split(',').any(|option| option == wanted);
-    if has("ro") && has("rw") {
-        return Err(Error::Refused(format!("invalid mode: {options}")));
-    }
+    let (source, target) = (source.to_owned(), target.to_owned());
+    let mount = v1::Mount { source: source.clone(), target, read_only, propagation, relabel, ..v1::Mount::default() };
+    let mut volume = v1::VolumeOptions { no_copy, ..v1::VolumeOptions::default() };
     if source.starts_with('/') {
         // Unlike `--mount`, `--volume` creates a missing host directory.
         return Ok(v1::Mount { r#type: v1::MountType::Bind.into(), create_source: true, ..mount });
@@ -98,5 +139,5 @@ fn tmpfs_in(target: String, options: &str) -> Result<v1::Mount, Error> {
 
 /// Whether two mounts have the same path in a container.
 pub(crate) fn same_path(one: &str, other: &str) -> bool {
-    one.trim_end_matches('/') == other.trim_end_matches('/')
+    Path::new(one) == Path::new(other)
 }

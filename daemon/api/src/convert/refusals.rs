@@ -1,6 +1,8 @@
 //! Refuses create requests whose values are invalid or exclude each other, with Docker's texts. Pure.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard_stubs::models::{ContainerCreateBody, HealthConfig, HostConfig, MountType, ResourcesBlkioWeightDevice};
@@ -41,6 +43,8 @@ pub(crate) fn check(body: &ContainerCreateBody) -> Result<(), Error> {
     memory(host)?;
     limits(host)?;
     modes(host)?;
+    namespaces(body, host)?;
+    addresses(host)?;
     mounts(host)?;
     mount_points(host)?;
     network(body, host)
@@ -57,7 +61,7 @@ pub(crate) fn warnings(body: &ContainerCreateBody) -> Vec<String> {
     ports.into_iter().chain(killer).collect()
 }
 
-/// Refuses to change a limit of processor time in one unit if it was set in another one.
+/// Refuses to change a limit of processor time in one unit if it was set in another one, and to remove it.
 pub(crate) fn cpu_conflicts(before: &HostConfig, change: &HostConfig) -> Result<(), Error> {
     let given = |number: Option<i64>| number.is_some_and(|number| number > 0);
     for (new, old, text) in [
@@ -68,7 +72,8 @@ pub(crate) fn cpu_conflicts(before: &HostConfig, change: &HostConfig) -> Result<
     ] {
         refuse_if(given(new) && given(old), format!("Conflicting options: {text} has already been set"))?;
     }
-    Ok(())
+    let removes_quota = given(before.cpu_quota) && change.cpu_quota.is_some_and(|quota| quota < 0);
+    refuse_if(removes_quota, "a CPU quota can't be removed: raise it, or create the container again")
 }
 
 /// Checks the weights for the I/O of block devices. Removes those that the node's kernel can't apply, with Docker's
@@ -96,24 +101,42 @@ pub(crate) fn block_weights(
 fn memory(host: &HostConfig) -> Result<(), Error> {
     let given = |number: Option<i64>| number.unwrap_or(0);
     let (memory, swap) = (given(host.memory), given(host.memory_swap));
-    let is_small = |bytes: i64| u64::try_from(bytes).is_ok_and(|bytes| bytes != 0 && bytes < MIN_MEMORY);
     refuse_if(is_small(memory), "Minimum memory limit allowed is 6MB")?;
-    refuse_if(
-        memory > 0 && swap > 0 && swap < memory,
-        "Minimum memoryswap limit should be larger than memory limit, see usage",
-    )?;
-    refuse_if(
-        memory == 0 && swap > 0,
-        "You should always set the Memory limit when using Memoryswap limit, see usage",
-    )?;
-    refuse_if(is_small(given(host.memory_reservation)), "Minimum memory reservation allowed is 6MB")
+    refuse_if(memory == 0 && swap > 0, "You should always set the Memory limit when using Memoryswap limit, see usage")
+}
+
+fn is_small(bytes: i64) -> bool {
+    u64::try_from(bytes).is_ok_and(|bytes| bytes != 0 && bytes < MIN_MEMORY)
+}
+
+fn namespaces(body: &ContainerCreateBody, host: &HostConfig) -> Result<(), Error> {
+    let [ipc, pid, uts] = [&host.ipc_mode, &host.pid_mode, &host.uts_mode].map(|it| it.as_deref().unwrap_or_default());
+    let is_known = ["", "none", "private", "shareable", "host"].contains(&ipc) || ipc.starts_with("container:");
+    refuse_if(!is_known, format!("Invalid IPC mode: {ipc}"))?;
+    refuse_if(!["", "host"].contains(&pid) && !pid.starts_with("container:"), format!("invalid PID mode: {pid}"))?;
+    refuse_if(!["", "host"].contains(&uts), format!("invalid UTS mode: {uts}"))?;
+    let is_named = body.hostname.as_ref().is_some_and(|name| !name.is_empty());
+    refuse_if(uts == "host" && is_named, "conflicting options: hostname and the UTS mode")
+}
+
+/// Checks the addresses for the container's `resolv.conf` and `hosts`.
+fn addresses(host: &HostConfig) -> Result<(), Error> {
+    // An IPv6 address may have brackets, and the name of a link.
+    let is_address = |text: &str| {
+        text.trim_matches(['[', ']']).split('%').next().is_some_and(|address| address.parse::<IpAddr>().is_ok())
+    };
+    for server in host.dns.iter().flatten() {
+        refuse_if(!is_address(server), format!("invalid IP address of a DNS server: {server:?}"))?;
+    }
+    for (_, address) in host.extra_hosts.iter().flatten().filter_map(|entry| entry.split_once([':', '='])) {
+        let is_valid = address == "host-gateway" || is_address(address);
+        refuse_if(!is_valid, format!("invalid IP address in add-host: {address:?}"))?;
+    }
+    Ok(())
 }
 
 /// Checks values that select something by name or number.
 fn modes(host: &HostConfig) -> Result<(), Error> {
-    let ipc = host.ipc_mode.as_deref().unwrap_or_default();
-    let is_known = ["", "none", "private", "shareable", "host"].contains(&ipc) || ipc.starts_with("container:");
-    refuse_if(!is_known, format!("Invalid IPC mode: {ipc}"))?;
     let score = host.oom_score_adj.unwrap_or(0);
     refuse_if(
         !(-1000..=1000).contains(&score),
@@ -134,6 +157,15 @@ fn modes(host: &HostConfig) -> Result<(), Error> {
 fn mounts(host: &HostConfig) -> Result<(), Error> {
     for mount in host.mounts.iter().flatten() {
         let source = mount.source.as_deref().unwrap_or_default();
+        let is_anonymous = mount.typ == Some(MountType::VOLUME) && source.is_empty();
+        let subpath = mount.volume_options.as_ref().and_then(|options| options.subpath.as_deref()).unwrap_or_default();
+        let options = [
+            (MountType::BIND, "BindOptions", is_set(&mount.bind_options)),
+            (MountType::VOLUME, "VolumeOptions", is_set(&mount.volume_options)),
+            (MountType::TMPFS, "TmpfsOptions", is_set(&mount.tmpfs_options)),
+            (MountType::IMAGE, "ImageOptions", is_set(&mount.image_options)),
+        ];
+        let misplaced = options.into_iter().find(|(kind, _, is_set)| *is_set && mount.typ != Some(*kind));
         let why = match mount.typ {
             Some(MountType::BIND | MountType::IMAGE) if source.is_empty() => {
                 "field Source must not be empty".to_owned()
@@ -143,12 +175,24 @@ fn mounts(host: &HostConfig) -> Result<(), Error> {
             }
             Some(MountType::TMPFS) if !source.is_empty() => "field Source must not be specified".to_owned(),
             _ if mount.target.as_deref() == Some("/") => "invalid specification: destination can't be '/'".to_owned(),
-            _ => continue,
+            _ if is_anonymous && mount.read_only == Some(true) => {
+                "must not set ReadOnly mode when using anonymous volumes".to_owned()
+            }
+            _ if is_anonymous && !subpath.is_empty() => "must not set Subpath when using anonymous volumes".to_owned(),
+            _ => match misplaced {
+                Some((_, field, _)) => format!("field {field} must not be specified"),
+                None => continue,
+            },
         };
         let kind = mount.typ.map(|kind| kind.to_string()).unwrap_or_default();
         return Err(Error::Refused(format!("invalid mount config for type {kind:?}: {why}")));
     }
     Ok(())
+}
+
+/// Some clients send empty options of all kinds.
+fn is_set(options: &impl serde::Serialize) -> bool {
+    !super::lossless::is_empty_value(&super::write(options))
 }
 
 fn health(check: &HealthConfig) -> Result<(), Error> {
@@ -177,6 +221,11 @@ pub(super) fn limits(host: &HostConfig) -> Result<(), Error> {
     )?;
     refuse_if(quota > 0 && quota < MIN_CPU_TIME, "CPU cfs quota can not be less than 1ms (i.e. 1000)")?;
     refuse_if(
+        (1..memory).contains(&given(host.memory_swap)),
+        "Minimum memoryswap limit should be larger than memory limit, see usage",
+    )?;
+    refuse_if(is_small(reservation), "Minimum memory reservation allowed is 6MB")?;
+    refuse_if(
         memory > 0 && reservation > memory,
         "Minimum memory limit can not be less than memory reservation limit, see usage",
     )?;
@@ -196,17 +245,13 @@ pub(super) fn limits(host: &HostConfig) -> Result<(), Error> {
 }
 
 fn mount_points(host: &HostConfig) -> Result<(), Error> {
-    let clean = |path: &str| match path.trim_end_matches('/') {
-        "" => "/".to_owned(),
-        path => path.to_owned(),
-    };
     let binds = host.binds.iter().flatten().filter_map(|bind| bind.split(':').nth(1));
     let mounts = host.mounts.iter().flatten().filter_map(|mount| mount.target.as_deref());
     let tmpfs = host.tmpfs.iter().flatten().map(|(path, _)| path.as_str());
     let mut seen = BTreeSet::new();
-    for path in tmpfs.chain(binds).chain(mounts).map(clean) {
-        refuse_if(seen.contains(&path), format!("Duplicate mount point: {path}"))?;
-        seen.insert(path);
+    for path in tmpfs.chain(binds).chain(mounts).map(Path::new) {
+        let clean: PathBuf = path.components().collect();
+        refuse_if(!seen.insert(path), format!("Duplicate mount point: {}", clean.display()))?;
     }
     Ok(())
 }
@@ -217,17 +262,19 @@ fn network(body: &ContainerCreateBody, host: &HostConfig) -> Result<(), Error> {
     let has = |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| !list.is_empty());
     let undefined = "can't be used with links. This would result in undefined behavior";
     refuse_if(mode == "host" && has(&host.links), format!("conflicting options: host type networking {undefined}"))?;
-    let endpoint = body.networking_config.as_ref().and_then(|config| config.endpoints_config.as_ref()?.get(mode));
-    let ipam = endpoint.and_then(|endpoint| endpoint.ipam_config.as_ref());
-    let has_address = ipam
-        .iter()
-        .flat_map(|ipam| [&ipam.ipv4_address, &ipam.ipv6_address])
-        .flatten()
-        .any(|address| !address.is_empty());
-    refuse_if(
-        has_address && (["none", "host"].contains(&mode) || mode.starts_with("container:")),
-        "user specified IP address is supported on user defined networks only",
-    )?;
+    for (name, endpoint) in body.networking_config.iter().flat_map(|config| &config.endpoints_config).flatten() {
+        // `default` stands for the network of the mode.
+        let name = if name == "default" { mode } else { name.as_str() };
+        let is_second = ["none", "host"].contains(&mode) && name != mode;
+        refuse_if(is_second, format!("conflicting options: a container on the network {mode} can't join {name}"))?;
+        if ["", "default", "bridge", "none", "host"].contains(&name) || name.starts_with("container:") {
+            let wanted = endpoint.ipam_config.iter().flat_map(|ipam| [&ipam.ipv4_address, &ipam.ipv6_address]);
+            let has_address = wanted.flatten().any(|address| !address.is_empty());
+            refuse_if(has_address, "user specified IP address is supported on user defined networks only")?;
+            let text = "network-scoped alias is supported only for containers in user defined networks";
+            refuse_if(has(&endpoint.aliases), text)?;
+        }
+    }
     let Some(other) = mode.strip_prefix("container:") else { return Ok(()) };
     refuse_if(other.is_empty(), "Invalid network mode: invalid container format container:<name|id>")?;
     let is_named = body.hostname.as_ref().is_some_and(|name| !name.is_empty());
@@ -270,6 +317,8 @@ mod tests {
     #[test]
     fn values_that_exclude_each_other_are_refused() {
         let shared = "container:x";
+        let mounted = |mount: serde_json::Value| json!({ "HostConfig": { "Mounts": [mount] } });
+        let joined = |mode: &str, networks: serde_json::Value| json!({ "HostConfig": { "NetworkMode": mode }, "NetworkingConfig": { "EndpointsConfig": networks } });
         for (request, expected) in [
             (json!({ "Env": ["A=1", "B"] }), ""),
             (json!({ "Env": [""] }), "invalid environment variable: "),
@@ -290,6 +339,20 @@ mod tests {
                 json!({ "HostConfig": { "Mounts": [{ "Type": "tmpfs", "Source": "x", "Target": "/x" }] } }),
                 "not be specified",
             ),
+            (mounted(json!({ "Type": "tmpfs", "VolumeOptions": { "NoCopy": true } })), "field VolumeOptions"),
+            (mounted(json!({ "Type": "volume", "TmpfsOptions": { "SizeBytes": 5 } })), "field TmpfsOptions"),
+            (mounted(json!({ "Type": "volume", "BindOptions": { "NonRecursive": false }, "TmpfsOptions": {} })), ""),
+            (mounted(json!({ "Type": "volume", "ReadOnly": true })), "anonymous volumes"),
+            (json!({ "Hostname": "a", "HostConfig": { "UTSMode": "host" } }), "hostname and the UTS mode"),
+            (json!({ "HostConfig": { "UTSMode": "private" } }), "invalid UTS mode"),
+            (json!({ "HostConfig": { "PidMode": "bad" } }), "invalid PID mode"),
+            (json!({ "HostConfig": { "Dns": ["fe80::1%eth0"], "ExtraHosts": ["a:host-gateway", "b:::1"] } }), ""),
+            (json!({ "HostConfig": { "Dns": ["bad"] } }), "DNS server"),
+            (json!({ "HostConfig": { "ExtraHosts": ["a:bad"] } }), "in add-host"),
+            (joined("own", json!({ "default": { "Aliases": ["a"] } })), ""),
+            (joined("default", json!({ "default": { "Aliases": ["a"] } })), "network-scoped alias"),
+            (joined("none", json!({ "own": {} })), "can't join own"),
+            (json!({ "HostConfig": { "Binds": ["a:/d", "b://d/."] } }), "Duplicate mount point: /d"),
             (json!({ "WorkingDir": "rel" }), "needs to be an absolute path"),
             (json!({ "StopSignal": "SIGRTMIN+3" }), ""),
             (json!({ "StopSignal": "BAD" }), "Invalid signal: BAD"),

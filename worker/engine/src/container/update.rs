@@ -34,6 +34,9 @@ impl Update {
         if self.fine_limits.cpu_shares != 0 {
             fine.cpu_shares = self.fine_limits.cpu_shares;
         }
+        if self.fine_limits.cpu_period_us != 0 {
+            fine.cpu_period_us = self.fine_limits.cpu_period_us;
+        }
         if self.fine_limits.block_weight != 0 {
             fine.block_weight = self.fine_limits.block_weight;
         }
