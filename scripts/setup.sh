@@ -97,6 +97,7 @@ setup_long() {
     client tomcat debian from_debian libtomcat10-java
     client apache debian from_debian apache2-bin
     client gunicorn debian from_debian python3-gunicorn
+    client caddy "$caddy" from_conda caddy "$caddy" bin
     example_images
 }
 

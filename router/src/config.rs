@@ -15,7 +15,7 @@ use serde_with::{As, DisplayFromStr};
 pub struct RouterConfig {
     /// Version of this value. [`RouterStatus::applied`] contains it when it is in force.
     pub generation: u64,
-    /// The services that the router may connect to, by name.
+    /// The services that the router may connect to, by name. Each further port has an entry: [`site_of_port`].
     pub sites: BTreeMap<String, Site>,
     /// Certificates by host name: `shop.example.com`, or `*.example.com` for names without one of their own.
     pub certificates: BTreeMap<String, KeyPair>,
@@ -28,7 +28,17 @@ pub struct RouterConfig {
     pub access_log: bool,
 }
 
-/// A service behind the router.
+/// The key in [`RouterConfig::sites`] for a further port of a service. Each port is balanced and judged by itself.
+pub fn site_of_port(service: &str, port: u16) -> String {
+    format!("{service}:{port}")
+}
+
+/// The name of the service in a key of [`RouterConfig::sites`].
+pub fn service_of(site: &str) -> &str {
+    site.split_once(':').map_or(site, |(service, _)| service)
+}
+
+/// A port of a service behind the router.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Site {
@@ -40,13 +50,15 @@ pub struct Site {
     pub tasks: BTreeMap<String, SocketAddr>,
     /// The standing of those that are not regular.
     pub standings: BTreeMap<String, Standing>,
+    /// The ids of those that serve HTTPS.
+    pub tls_tasks: BTreeSet<String>,
     /// For how long after the loss of its last task requests wait for the next one.
     pub hold: Duration,
     /// Whether the route's prefix is removed from the path.
     pub strip_prefix: bool,
     /// Whether requests without TLS are served instead of redirected.
     pub plain_http: bool,
-    /// Whether all requests reach the tasks as HTTP/2 without TLS. Otherwise only gRPC does.
+    /// Whether all requests reach the tasks as HTTP/2. Otherwise only gRPC does.
     pub h2c: bool,
     /// Whether a cookie keeps a client with one task.
     pub sticky: bool,
@@ -155,7 +167,7 @@ pub const MAX_FAILURES: usize = 24;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RequestFailure {
-    /// A key of [`RouterConfig::sites`].
+    /// The name of the service.
     pub site: String,
     /// They fail at this task, and not at the others. `None`: most requests of the service fail.
     pub task: Option<String>,

@@ -9,7 +9,7 @@
 //! # Walk: a host name
 //!
 //! 1. The label `skep.http` is validated (`manager/plan/src/routing/claims.rs`). The service's tasks join the ingress
-//!    network, and each keeps the port that it was created with.
+//!    network, and each keeps the ports that it was created with.
 //! 2. The leader gets the certificates that are due (`manager/plan/src/routing/certificates.rs`). An order is in the
 //!    state before the CA validates it (`manager/src/certificates/acme.rs`).
 //! 3. Nodes with a router receive all routes, keys and challenges. They acknowledge a generation when kernel and router
@@ -36,9 +36,10 @@ mod traffic;
 
 pub use config::{
     Challenge, Confidential, ForwardAuth, HostPath, KeyPair, MAX_FAILURES, RequestFailure, RouterConfig, RouterStatus,
-    Site, Standing,
+    Site, Standing, service_of, site_of_port,
 };
 pub use control::process::{COMMAND, USER, run};
 pub use control::supervisor::{Error, Places, Wanted, stop, supervise};
 pub use skep_resolver::Host;
+pub use tasks::task_connector;
 pub use traffic::{LATENCY_BOUNDS, Traffic, TrafficTotals};

@@ -6,6 +6,11 @@ use rustix::process::{Resource, getrlimit};
 
 /// The largest head of a request or response in bytes: enough for Kerberos tickets and large cookies.
 pub(crate) const MAX_HEAD: u32 = 64 << 10;
+/// The most headers of an HTTP/1 message. Space for them is reserved whenever a head is parsed.
+pub(crate) const MAX_HEADERS: usize = 500;
+/// Bodies up to this size are read first, so that their request can be sent again. Most forms and API calls are
+/// smaller.
+pub(crate) const MAX_KEPT: u64 = 16 << 10;
 /// The largest buffer for one direction of a connection. It holds the largest head.
 pub(crate) const MAX_BUFFER: usize = 128 << 10;
 /// Concurrent requests on an HTTP/2 connection: the least that RFC 9113 recommends.

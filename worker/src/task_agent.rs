@@ -1,14 +1,15 @@
 //! What the engine's supervisors of tasks get from the worker: images, secrets and configs, and a place for statuses.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use skep_engine::HttpEndpoint;
 use skep_proto::id::TaskId;
 use skep_proto::v1::{ContainerSpec, NodeDescription, TaskStatus};
 use skep_runtime::InjectedFile;
 use tokio::sync::watch;
+use tokio_rustls::TlsConnector;
 
 use crate::assignments::Assignments;
 use crate::images::Images;
@@ -31,9 +32,13 @@ impl skep_engine::Agent for TaskAgent {
         self.statuses.set(task_id, status);
     }
 
-    fn siblings(&self, task_id: &TaskId) -> Option<(String, Vec<SocketAddr>)> {
+    fn siblings(&self, task_id: &TaskId) -> Option<(String, Vec<HttpEndpoint>)> {
         let assignments = Arc::clone(&self.assigned.borrow());
         crate::router::config::siblings(&assignments, task_id)
+    }
+
+    fn tls_connector(&self, is_http2: bool) -> Option<TlsConnector> {
+        skep_router::task_connector(is_http2).ok()
     }
 
     fn forget(&self, task_id: &TaskId) {

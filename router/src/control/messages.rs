@@ -26,7 +26,12 @@ pub(super) enum Order {
     /// Accept connections on the attached sockets.
     Accept,
     /// Close the listening sockets, use only these tasks (by service and id), and exit after the last connection.
-    Retire { tasks: BTreeMap<String, BTreeMap<String, SocketAddr>> },
+    Retire {
+        tasks: BTreeMap<String, BTreeMap<String, SocketAddr>>,
+        /// The ids of those that serve HTTPS. Earlier versions ignore it, and don't send it.
+        #[serde(default)]
+        tls_tasks: BTreeSet<String>,
+    },
     /// Only answer.
     Report,
     /// Exit now.

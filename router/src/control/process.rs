@@ -101,8 +101,8 @@ async fn serve_daemon(mut connection: Connection, server: &mut HttpServer) -> io
                 answer.unusable = server.configure(config, &kept);
             }
             Order::Accept => answer.failure = accept(server, fds).err().map(|error| error.to_string()),
-            Order::Retire { tasks } => {
-                server.replace_tasks(tasks);
+            Order::Retire { tasks, tls_tasks } => {
+                server.replace_tasks(tasks, &tls_tasks);
                 server.retire().await;
             }
             Order::Report => {}

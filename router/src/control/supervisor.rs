@@ -171,7 +171,7 @@ impl Supervisor {
         match (wanted, before) {
             (Wanted::Running { config, .. }, Wanted::Running { config: old, .. }) if Arc::ptr_eq(config, old) => {}
             (Wanted::Running { config, .. }, _) => {
-                self.places.traffic.keep(config.sites.keys().map(String::as_str).chain([""]));
+                self.places.traffic.keep(config.sites.keys().map(|site| crate::service_of(site)).chain([""]));
             }
             (Wanted::Stopped { .. } | Wanted::Unknown, _) => self.places.traffic.keep(std::iter::empty()),
         }
@@ -298,6 +298,7 @@ impl Supervisor {
                 (process.accepts, process.config) = (false, Some(config.clone()));
                 Order::Retire {
                     tasks: config.sites.iter().map(|(name, site)| (name.clone(), site.best_tasks())).collect(),
+                    tls_tasks: config.sites.values().flat_map(|site| &site.tls_tasks).cloned().collect(),
                 }
             };
             match process.ask(&order, &[]).await {

@@ -3,20 +3,20 @@
 use std::borrow::Cow;
 use std::net::Ipv6Addr;
 
-use http::header::{CONNECTION, HOST, TE, UPGRADE};
+use http::header::{HOST, TE};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, Version};
 
 use super::headers::{self, FORWARDED_PREFIX, Provenance, Sender, has_item, value};
-use super::path;
 use super::rejection::Rejection;
 use super::routes::{Destination, Routes};
+use super::{path, upgrade};
 
 /// What happens with a valid request.
 pub(crate) enum Decision<'a> {
-    /// Answer an ACME challenge with this text.
-    Challenge(&'a str),
+    /// Answer with this text.
+    Answer(&'a str),
     /// Redirect to this address.
     Redirect(String),
     /// Authenticate the request, and pass it to a task.
@@ -29,7 +29,8 @@ pub(crate) struct Passage {
     pub(crate) site: usize,
     /// The normalised path with its prefix, and the query.
     pub(crate) target: PathAndQuery,
-    pub(crate) is_websocket: bool,
+    /// The other protocols that the task is offered.
+    pub(crate) upgrade: Option<HeaderValue>,
     pub(crate) is_grpc: bool,
 }
 
@@ -47,7 +48,11 @@ pub(crate) fn decide<'a>(
     }
     let authority = authority(request).ok_or(Rejection::Host)?;
     let (host, port) = authority.to_str().ok().and_then(host_and_port).ok_or(Rejection::Host)?;
-    let is_websocket = is_websocket(request, length)?;
+    // It concerns the server, and none of its services.
+    if request.method == Method::OPTIONS && request.uri.path() == "*" {
+        return Ok(Decision::Answer(""));
+    }
+    let upgrade = upgrade::offer(request, length);
     let target = match (path::normalise(request.uri.path()).ok_or(Rejection::Path)?, request.uri.path_and_query()) {
         (Cow::Borrowed(_), Some(unchanged)) if unchanged.as_str().starts_with('/') => unchanged.clone(),
         (path, _) => with_query(&path, request.uri.query())?,
@@ -55,7 +60,7 @@ pub(crate) fn decide<'a>(
     if let Some(token) = target.path().strip_prefix("/.well-known/acme-challenge/")
         && let Some(challenge) = routes.challenges.get(&*host).filter(|challenge| challenge.token == token)
     {
-        return Ok(Decision::Challenge(&challenge.key_authorization));
+        return Ok(Decision::Answer(&challenge.key_authorization));
     }
     let (prefix, index) = match routes.destination(&host).ok_or(Rejection::NoRoute)? {
         Destination::Prefixes(prefixes) => routes.longest(prefixes, target.path())?,
@@ -89,7 +94,7 @@ pub(crate) fn decide<'a>(
         request.uri = with_query(&format!("/{rest}"), target.query())?.into();
         request.headers.insert(&FORWARDED_PREFIX, value(prefix));
     }
-    Ok(Decision::Pass(Passage { site: index, target, is_websocket, is_grpc }))
+    Ok(Decision::Pass(Passage { site: index, target, upgrade, is_grpc }))
 }
 
 /// Whether a message is gRPC. gRPC-Web is ordinary HTTP.
@@ -126,18 +131,6 @@ fn host_and_port(authority: &str) -> Option<(Cow<'_, str>, Option<u16>)> {
     };
     let has_capitals = host.bytes().any(|byte| byte.is_ascii_uppercase());
     is_valid.then(|| (if has_capitals { host.to_ascii_lowercase().into() } else { host.into() }, port))
-}
-
-/// Other protocols than WebSocket are not offered to the task: requests inside them would pass no check.
-fn is_websocket(request: &Parts, length: Option<u64>) -> Result<bool, Rejection> {
-    let Parts { headers, method, version, .. } = request;
-    let is_asked = has_item(headers, &UPGRADE, "websocket") && has_item(headers, &CONNECTION, "upgrade");
-    let is_possible = method == Method::GET && *version == Version::HTTP_11 && length == Some(0);
-    if has_item(headers, &UPGRADE, "h2c") || (is_asked && !is_possible) {
-        Err(Rejection::Upgrade)
-    } else {
-        Ok(is_asked)
-    }
 }
 
 fn with_query(path: &str, query: Option<&str>) -> Result<PathAndQuery, Rejection> {

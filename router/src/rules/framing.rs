@@ -3,6 +3,9 @@
 //! hyper accepts a request with both `Content-Length` and `Transfer-Encoding`, with a repeated length, or with lines
 //! that end without a carriage return, and does not tell its caller. A proxy in front may have read such a request
 //! differently, so the router refuses it. This check only refuses: hyper alone decides what a request contains.
+//! It also finds the characters in the target of a request that [`escape`] has to replace.
+
+use super::escape;
 
 /// How much of a line is examined: more than a valid line with a length needs.
 const KEPT: usize = 64;
@@ -36,17 +39,24 @@ pub(crate) struct Framing {
     /// The start of the current line.
     line: Vec<u8>,
     last_byte: u8,
+    /// The spaces so far in the request line. The target follows the first one.
+    spaces: u8,
     /// Whether bytes follow the last complete request.
     has_rest: bool,
 }
 
 impl Framing {
-    pub(crate) fn read(&mut self, mut bytes: &[u8]) {
+    /// Returns the positions of the bytes to escape.
+    pub(crate) fn read(&mut self, all: &[u8]) -> Vec<usize> {
+        let (mut bytes, mut raw) = (all, Vec::new());
         while !bytes.is_empty() {
             self.has_rest = true;
+            if self.expected == Expected::RequestLine {
+                self.find_raw(bytes, all.len() - bytes.len(), &mut raw);
+            }
             let available = bytes.len() as u64;
             let (used, next) = match self.expected {
-                Expected::Nothing => return,
+                Expected::Nothing => break,
                 Expected::Body(left) if left > available => (bytes.len(), Expected::Body(left - available)),
                 Expected::Chunk(left) if left > available => (bytes.len(), Expected::Chunk(left - available)),
                 Expected::Body(left) => (left as usize, self.finish()),
@@ -54,6 +64,22 @@ impl Framing {
                 _ => self.read_line(bytes),
             };
             (bytes, self.expected) = (&bytes[used..], next);
+        }
+        raw
+    }
+
+    /// Examines the next part of a request line. `start`: the position of `bytes`.
+    fn find_raw(&mut self, bytes: &[u8], start: usize, raw: &mut Vec<usize>) {
+        for (position, byte) in (start..).zip(bytes) {
+            match byte {
+                b'\n' => {
+                    self.spaces = 0;
+                    return;
+                }
+                b' ' => self.spaces = self.spaces.saturating_add(1),
+                _ if self.spaces == 1 && escape::is_raw(*byte) => raw.push(position),
+                _ => {}
+            }
         }
     }
 
@@ -131,12 +157,13 @@ mod tests {
 
     #[test]
     fn the_result_does_not_depend_on_how_the_bytes_arrive() {
-        let bytes = b"PUT / HTTP/1.1\r\nContent-Length: 3\r\n\r\n\n\n\n\r\n\
-            PUT / HTTP/1.1\r\nTransfer-Encoding: Chunked\r\n\r\n2;a=b\r\n\n\n\r\n0\r\nA: b\r\n\r\n\
+        let bytes = b"PUT /< HTTP/1.1\r\nA: <\r\nContent-Length: 3\r\n\r\n\n <\r\n\
+            P#T /?# HTTP/1.1\r\nTransfer-Encoding: Chunked\r\n\r\n2;a=b\r\n\n\n\r\n0\r\nA: b\r\n\r\n\
             PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n";
         for size in 1..=bytes.len() {
             let mut framing = Framing::default();
-            bytes.chunks(size).for_each(|part| framing.read(part));
+            let raw = bytes.chunks(size).flat_map(|part| framing.read(part).into_iter().map(|position| part[position]));
+            assert_eq!(raw.collect::<Vec<_>>(), b"<#");
             assert_eq!([0, 1, 2].map(|request| framing.refuses(request)), [false, false, true], "{size}");
         }
     }

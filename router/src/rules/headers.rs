@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use http::header::{CONNECTION, CONTENT_TYPE, COOKIE, HOST};
+use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, TRANSFER_ENCODING};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
 
@@ -122,6 +122,17 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
         matches!(name, "keep-alive" | "te" | "transfer-encoding" | "upgrade" | "http2-settings")
             || matches!(name, "proxy-connection" | "proxy-authenticate" | "proxy-authorization")
     });
+}
+
+/// Removes the headers of a response that concern only its connection, and leaves at most one length.
+pub(crate) fn prepare_response(headers: &mut HeaderMap) {
+    if headers.contains_key(TRANSFER_ENCODING) {
+        headers.remove(CONTENT_LENGTH);
+    } else if let Some(first) = headers.get(CONTENT_LENGTH).cloned() {
+        // hyper would close the connection instead of answering `HEAD` with two.
+        headers.insert(CONTENT_LENGTH, first);
+    }
+    remove_hop_by_hop(headers);
 }
 
 /// Whether a task could take this header of a client for one of the router.

@@ -2,8 +2,11 @@
 
 mod certain;
 pub(crate) mod decide;
+pub(crate) mod escape;
+pub(crate) mod etag;
 pub(crate) mod framing;
 pub(crate) mod headers;
 mod path;
 pub(crate) mod rejection;
 pub(crate) mod routes;
+pub(crate) mod upgrade;

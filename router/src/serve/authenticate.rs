@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::ControlFlow::{self, Break, Continue};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::FutureExt;
-use http::header::{AUTHORIZATION, HOST};
+use http::header::{AUTHORIZATION, CACHE_CONTROL, HOST, SET_COOKIE};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, Request, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Limited};
 use tokio::time::timeout;
 
@@ -17,7 +18,7 @@ use super::state::Routing;
 use crate::config::{Confidential, ForwardAuth};
 use crate::limits::{Limits, MAX_BUFFER};
 use crate::quota::subscriber;
-use crate::rules::headers::{FORWARDED_HOST, are_twins, remove_hop_by_hop, remove_if, value};
+use crate::rules::headers::{FORWARDED_HOST, are_twins, has_item, items, prepare_response, remove_if, value};
 use crate::rules::rejection::Rejection;
 use crate::tasks::{Choice, Delivery, Upload, Visit, deliver};
 
@@ -42,7 +43,8 @@ fn credentials(headers: &HeaderMap) -> Option<(String, Vec<u8>)> {
     Some((str::from_utf8(parts.next()?).ok()?.to_owned(), parts.next()?.to_vec()))
 }
 
-/// Asks the service of `auth` about a request for `target`. Returns its response if it does not admit the request.
+/// Asks the service of `auth` about a request for `target`. Returns its response if it does not admit the request,
+/// and otherwise the cookies that it sets.
 pub(super) async fn forward(
     routing: &Routing,
     limits: &Limits,
@@ -51,7 +53,7 @@ pub(super) async fn forward(
     request: &mut Parts,
     target: &str,
     client: IpAddr,
-) -> Result<Option<Response<Payload>>, Rejection> {
+) -> Result<ControlFlow<Response<Payload>, Vec<HeaderValue>>, Rejection> {
     let index = routing.routes.position(&auth.site).ok_or(Rejection::NoTask)?;
     let is_replaced = |name: &str| auth.headers.iter().any(|replaced| are_twins(name, replaced));
     let mut question = Request::get(&auth.path).body(Upload::empty()).map_err(|_| Rejection::TaskFailed)?;
@@ -73,12 +75,12 @@ pub(super) async fn forward(
     let (mut response, mut lease) = timeout(limits.client_stall, deliver(how, lease, question, |_, _| {}))
         .await
         .map_err(|_| Rejection::SlowTask)??;
-    remove_hop_by_hop(response.headers_mut());
+    prepare_response(response.headers_mut());
     if response.status().is_informational() {
         return Err(Rejection::TaskFailed);
     }
     if !response.status().is_success() {
-        return Ok(Some(response.map(|body| Payload::of_task(body, lease, Some(limits.task_stall), None))));
+        return Ok(Break(response.map(|body| Payload::of_task(body, lease, Some(limits.task_stall), None))));
     }
     remove_if(&mut request.headers, is_replaced);
     for name in auth.headers.iter().filter_map(|name| HeaderName::try_from(name).ok()) {
@@ -86,9 +88,30 @@ pub(super) async fn forward(
             request.headers.append(&name, line.clone());
         }
     }
+    let cookies = response.headers().get_all(SET_COOKIE).iter().cloned().collect();
     // The connection is used again if the body has arrived with the head. The request does not wait for it.
     if let Some(Ok(_)) = Limited::new(response.into_body(), MAX_BUFFER).collect().now_or_never() {
         lease.complete();
     }
-    Ok(None)
+    Ok(Continue(cookies))
+}
+
+/// Adds the cookies of forward authentication to a response. Those of the task follow, so they prevail.
+pub(super) fn add_cookies(response: &mut HeaderMap, cookies: Vec<HeaderValue>) {
+    if cookies.is_empty() {
+        return;
+    }
+    let of_task: Vec<HeaderValue> = response.get_all(SET_COOKIE).iter().cloned().collect();
+    response.remove(SET_COOKIE);
+    for cookie in cookies.into_iter().chain(of_task) {
+        response.append(SET_COOKIE, cookie);
+    }
+    // The task does not know of the session in its response. A shared cache would give it to other clients.
+    if !has_item(response, &CACHE_CONTROL, "private") {
+        let others = items(response, &CACHE_CONTROL).filter(|item| !item.eq_ignore_ascii_case("public"));
+        let directives = others.chain(["private"]).collect::<Vec<_>>().join(", ");
+        response.insert(CACHE_CONTROL, value(directives));
+    }
+    // These take precedence in the caches that know them.
+    remove_if(response, |name| name.ends_with("cdn-cache-control") || name == "surrogate-control");
 }

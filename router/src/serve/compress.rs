@@ -5,20 +5,35 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use http::header::{ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, ETAG, TRAILER};
+use http::header::{ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, TRAILER};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::Body;
 
 use crate::quota::Share;
-use crate::rules::headers::{has_item, items, media_type, value};
+use crate::rules::etag;
+use crate::rules::headers::{has_item, items, media_type};
 
 /// Smaller bodies fit into one packet anyway.
 const MIN_LENGTH: u64 = 1024;
 /// A fast level, because other requests wait for the thread.
 const LEVEL: u32 = 3;
 
+/// What a request to a service with compression says about its response.
+pub(super) struct Negotiation {
+    pub(super) accepts_gzip: bool,
+    /// The tags of the responses that the client has.
+    pub(super) cached: Option<HeaderValue>,
+}
+
+impl Negotiation {
+    /// Also gives the conditions of the request the tags of the task.
+    pub(super) fn new(request: &mut HeaderMap) -> Self {
+        Self { accepts_gzip: is_accepted(request), cached: etag::restore(request) }
+    }
+}
+
 /// Whether the client accepts gzip.
-pub(super) fn is_accepted(request: &HeaderMap) -> bool {
+fn is_accepted(request: &HeaderMap) -> bool {
     items(request, &ACCEPT_ENCODING).any(|item| {
         let (coding, weight) = item.split_once(';').unwrap_or((item, "q=1"));
         coding.trim().eq_ignore_ascii_case("gzip") && weight.bytes().any(|digit| matches!(digit, b'1'..=b'9'))
@@ -51,10 +66,6 @@ impl Compressor {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         headers.remove(CONTENT_LENGTH);
         headers.remove(ACCEPT_RANGES);
-        // A strong tag promises the same bytes.
-        if let Some(tag) = headers.get_mut(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/")) {
-            *tag = value([b"W/", tag.as_bytes()].concat());
-        }
         Box::new(Self { encoder: GzEncoder::new(Vec::new(), Compression::new(LEVEL)), _share: share })
     }
 

@@ -1,4 +1,4 @@
-//! One connection of a client: the PROXY header, the TLS handshake, HTTP, and a WebSocket after it.
+//! One connection of a client: the PROXY header, the TLS handshake, HTTP, and another protocol after an upgrade.
 
 use std::io;
 use std::net::{IpAddr, TcpStream};
@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::task::Poll;
 
+use bytes::Bytes;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::upgrade::Upgraded;
@@ -17,9 +18,9 @@ use super::activity::Liveness;
 use super::batch::BatchedStream;
 use super::request::{Visitor, answer};
 use super::state::ServerState;
-use super::stream::{ClientSocket, Duplex, ObservedStream};
+use super::stream::{ClientSocket, Duplex, Http2Reader, ObservedStream};
 use super::tls;
-use crate::limits::{MAX_BUFFER, MAX_CANCELLED, MAX_HEAD, MAX_STREAMS};
+use crate::limits::{MAX_BUFFER, MAX_CANCELLED, MAX_HEAD, MAX_HEADERS, MAX_STREAMS};
 use crate::quota::Share;
 use crate::rules::framing::Framing;
 use crate::rules::headers::Sender;
@@ -28,8 +29,8 @@ use crate::rules::headers::Sender;
 const STREAM_WINDOW: u32 = 512 << 10;
 /// The unsent bytes of an HTTP/2 response below which it takes the next part from its task: one frame.
 const STREAM_BUFFER: usize = 16 << 10;
-/// The buffer for each direction of a WebSocket. Most are idle, and their messages are small.
-const WEBSOCKET_BUFFER: usize = 4096;
+/// The buffer for each direction after an upgrade. Most WebSockets are idle, and their messages are small.
+const RELAY_BUFFER: usize = 4096;
 
 /// A connection on its way to the thread that serves it.
 pub(super) struct Accepted {
@@ -47,15 +48,15 @@ pub(super) async fn serve(state: Arc<ServerState>, accepted: Accepted) -> io::Re
     let Accepted { stream, peer, has_tls, thread, share: _share } = accepted;
     let (stream, sender, is_http2) =
         Box::pin(timeout(state.limits.head, greet(&state, stream, peer, has_tls))).await??;
-    let (activity, websocket, discarded) = Default::default();
-    let visitor = Arc::new(Visitor { state, sender, thread, activity, websocket, discarded });
+    let (activity, upgraded, discarded) = Default::default();
+    let visitor = Arc::new(Visitor { state, sender, thread, activity, upgraded, discarded });
     if is_http2 {
         serve_http2(&visitor, stream).await;
         return Ok(());
     }
     let Some(mut stream) = serve_http1(&visitor, stream).await else { return Ok(()) };
-    let websocket = visitor.websocket.lock().take();
-    match websocket {
+    let upgraded = visitor.upgraded.lock().take();
+    match upgraded {
         Some(task) => Box::pin(relay(stream, task)).await,
         None => timeout(visitor.state.limits.client_stall, stream.shutdown()).await?,
     }
@@ -89,7 +90,8 @@ async fn greet(
 /// hyper keeps 16 kB of buffers for a connection. Among many connections, an idle one therefore waits without hyper.
 async fn serve_http1(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
     visitor.activity.lock().framing = Some(Framing::default());
-    let mut stream = ObservedStream { stream, activity: visitor.activity.clone(), first_byte: None };
+    let mut stream =
+        ObservedStream { stream, activity: visitor.activity.clone(), first_byte: None, escaped: Bytes::new() };
     loop {
         tokio::select! {
             biased;
@@ -114,6 +116,7 @@ async fn serve_requests(visitor: &Arc<Visitor>, stream: &mut ObservedStream) -> 
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
         .max_header_size(MAX_HEAD as usize)
+        .max_headers(MAX_HEADERS)
         .max_buf_size(MAX_BUFFER)
         .serve_connection(TokioIo::new(stream), service_fn(|request| answer(visitor.clone(), request)));
     loop {
@@ -127,9 +130,10 @@ async fn serve_requests(visitor: &Arc<Visitor>, stream: &mut ObservedStream) -> 
         tokio::select! {
             biased;
             flow = progress => {
-                if !connection.into_parts().read_buf.is_empty() {
-                    // If a WebSocket was accepted, the client has sent these bytes before it had the 101.
-                    visitor.websocket.lock().take();
+                let parts = connection.into_parts();
+                if !parts.read_buf.is_empty() || !parts.io.inner().escaped.is_empty() {
+                    // If an upgrade was accepted, the client has sent these bytes before it had the 101.
+                    visitor.upgraded.lock().take();
                 }
                 return Some(flow);
             }
@@ -145,6 +149,7 @@ async fn serve_requests(visitor: &Arc<Visitor>, stream: &mut ObservedStream) -> 
 /// The library limits CONTINUATION frames, and streams that are reset before the router has seen them.
 async fn serve_http2(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) {
     let stream = BatchedStream::new(stream);
+    let io = TokioIo::new(tokio::io::join(Http2Reader::new(stream.clone()), stream.clone()));
     let mut connection = Box::pin(
         http2::Builder::new(TokioExecutor::new())
             .max_concurrent_streams(MAX_STREAMS)
@@ -152,7 +157,7 @@ async fn serve_http2(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) {
             .max_send_buf_size(STREAM_BUFFER)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(2 * STREAM_WINDOW)
-            .serve_connection(TokioIo::new(stream.clone()), service_fn(|request| answer(visitor.clone(), request))),
+            .serve_connection(io, service_fn(|request| answer(visitor.clone(), request))),
     );
     loop {
         let ended =
@@ -182,9 +187,7 @@ async fn check(visitor: &Visitor) -> Liveness {
     visitor.activity.lock().check(interval, limits, visitor.state.is_retired() || connections.is_scarce())
 }
 
-/// Copies the bytes of a WebSocket. It has no timeout: TCP keepalive finds a dead end.
+/// Copies the bytes of an upgraded connection. It has no timeout: TCP keepalive finds a dead end.
 async fn relay(mut client: Box<dyn Duplex>, task: Upgraded) -> io::Result<()> {
-    copy_bidirectional_with_sizes(&mut client, &mut TokioIo::new(task), WEBSOCKET_BUFFER, WEBSOCKET_BUFFER)
-        .await
-        .map(drop)
+    copy_bidirectional_with_sizes(&mut client, &mut TokioIo::new(task), RELAY_BUFFER, RELAY_BUFFER).await.map(drop)
 }

@@ -91,11 +91,14 @@ impl HttpServer {
     }
 
     /// Changes the tasks, by service and id, and keeps the routes.
-    pub(crate) fn replace_tasks(&self, tasks: BTreeMap<String, BTreeMap<String, SocketAddr>>) {
+    pub(crate) fn replace_tasks(&self, tasks: BTreeMap<String, BTreeMap<String, SocketAddr>>, tls: &BTreeSet<String>) {
         let routing = self.state.routing.read();
         let hold =
             |name: &str| routing.routes.position(name).map(|at| routing.routes.sites[at].1.hold).unwrap_or_default();
-        let site = |(name, tasks): (String, _)| (Site { tasks, hold: hold(&name), ..Site::default() }, name);
+        let site = |(name, tasks): (String, BTreeMap<_, _>)| {
+            let tls_tasks = tasks.keys().filter(|id| tls.contains(*id)).cloned().collect();
+            (Site { tasks, tls_tasks, hold: hold(&name), ..Site::default() }, name)
+        };
         let sites: Vec<(Site, String)> = tasks.into_iter().map(site).collect();
         self.ready.lock().replace(sites.iter().map(|(site, name)| (name.as_str(), site)));
     }

@@ -28,6 +28,8 @@ pub(super) struct OpenRequest {
     is_answered: bool,
     /// The name of the service that it is for.
     pub(super) service: Option<Arc<str>>,
+    /// The cookies that forward authentication has set.
+    pub(super) cookies: Vec<HeaderValue>,
     pub(super) share: Option<Share>,
     pub(super) line: Option<Box<AccessLine>>,
 }
@@ -43,6 +45,7 @@ impl OpenRequest {
             is_unread: false,
             is_answered: false,
             service: None,
+            cookies: Vec::new(),
             share: None,
             line: None,
         }

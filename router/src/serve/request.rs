@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use http::header::{CONNECTION, CONTENT_LENGTH, LOCATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE, VARY};
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};
 use hyper::upgrade::Upgraded;
@@ -18,14 +18,16 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::activity::Activity;
 use super::authenticate;
-use super::compress::{self, Compressor};
+use super::compress::{self, Compressor, Negotiation};
 use super::reply::{OpenRequest, Payload, ReplyBody, page, rejection_page};
 use super::state::{Routing, ServerState};
+use crate::config::service_of;
 use crate::quota::subscriber;
 use crate::rules::decide::{Decision, Passage, decide, is_grpc};
 use crate::rules::framing::Framing;
-use crate::rules::headers::{self, Provenance, Sender, has_item, media_type, value};
+use crate::rules::headers::{self, Provenance, Sender, has_item, items, media_type, value};
 use crate::rules::rejection::Rejection;
+use crate::rules::{etag, upgrade};
 use crate::tasks::{Balancer, Choice, Delivery, Download, Lease, Upload, Visit, deliver};
 
 /// How long, and how much of the body, a refused HTTP/2 request is still read: more than a client sends before it has
@@ -39,8 +41,8 @@ pub(super) struct Visitor {
     pub(super) sender: Sender,
     pub(super) thread: usize,
     pub(super) activity: Arc<Mutex<Activity>>,
-    /// The connection to the task that has accepted a WebSocket.
-    pub(super) websocket: Mutex<Option<Upgraded>>,
+    /// The connection to the task that has accepted an upgrade.
+    pub(super) upgraded: Mutex<Option<Upgraded>>,
     /// The tasks that read the bodies of refused HTTP/2 requests. Each keeps its stream open, so the limit of streams
     /// applies.
     pub(super) discarded: Mutex<Vec<AbortOnDropHandle<()>>>,
@@ -73,16 +75,20 @@ pub(super) fn answer(
         release_read_buffer(&mut request);
     }
     Box::pin(async move {
-        let (began, wants_upgrade) = (Instant::now(), request.headers().contains_key(UPGRADE));
+        // After a refused upgrade, a proxy in front may believe that it has a tunnel. Clients that ask for HTTP/2 with
+        // each request keep their connection.
+        let may_be_tunnel = request.headers().contains_key(UPGRADE)
+            && (upgrade::protocols(request.headers()).next().is_some() || visitor.state.trusts(visitor.sender.address));
+        let began = Instant::now();
         let (head, mut body) = request.map(Some).into_parts();
         let result = visitor.respond(head, &mut body, &mut open).await;
         if let Some(body) = body.filter(|body| !is_http1 && !body.is_end_stream()) {
             visitor.discard(body);
         }
-        // After a refused upgrade, a proxy in front may believe that it has a tunnel.
         let closes =
-            wants_upgrade || visitor.state.is_retired() || result.as_ref().is_err_and(|rejection| rejection.closes());
+            may_be_tunnel || visitor.state.is_retired() || result.as_ref().is_err_and(|rejection| rejection.closes());
         let mut response = result.unwrap_or_else(rejection_page);
+        authenticate::add_cookies(response.headers_mut(), std::mem::take(&mut open.cookies));
         *response.version_mut() = Version::HTTP_11;
         if is_http1 && closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -95,7 +101,7 @@ pub(super) fn answer(
             let length = std::mem::take(text).len();
             response.headers_mut().insert(CONTENT_LENGTH, length.into());
         }
-        let service = open.service.as_deref().unwrap_or_default();
+        let service = open.service.as_deref().map(service_of).unwrap_or_default();
         visitor.state.traffic.count(visitor.thread, service, response.status(), began.elapsed());
         if let Some(line) = &mut open.line {
             line.status = response.status().as_u16();
@@ -165,38 +171,29 @@ impl Visitor {
             body.as_ref().map(Body::size_hint).or(upload.as_ref().map(Body::size_hint)).and_then(|size| size.exact());
         let passage = match decide(&routing.routes, &self.sender, from, &mut head, length)? {
             Decision::Pass(passage) => passage,
-            Decision::Challenge(text) => return Ok(Break(page(StatusCode::OK, text.to_owned()))),
+            Decision::Answer(text) => return Ok(Break(page(StatusCode::OK, text.to_owned()))),
             Decision::Redirect(location) => {
                 let mut response = page(StatusCode::PERMANENT_REDIRECT, String::new());
                 response.headers_mut().insert(LOCATION, value(location));
                 return Ok(Break(response));
             }
         };
-        if passage.is_websocket && !self.framing(|framing| framing.ends_with(open.number)) {
-            return Err(Rejection::Upgrade);
-        }
         let (name, site) = &routing.routes.sites[passage.site];
         open.service = Some(name.clone());
         if let Some(line) = &mut open.line {
-            line.service = Some(name.to_string());
+            line.service = Some(service_of(name).to_owned());
         }
         open.share = Some(self.state.requests.take(Some(from.client)).ok_or(Rejection::Overloaded)?);
         if let Some(users) = &site.basic_auth {
             Box::pin(authenticate::basic(&self.state.passwords, users, &mut head.headers, from.client)).await?;
         }
-        if let Some(auth) = &site.forward_auth
-            && let Some(denial) = Box::pin(authenticate::forward(
-                &routing,
-                &self.state.limits,
-                self.thread,
-                auth,
-                &mut head,
-                passage.target.as_str(),
-                from.client,
-            ))
-            .await?
-        {
-            return Ok(Break(denial));
+        if let Some(auth) = &site.forward_auth {
+            let (limits, target) = (&self.state.limits, passage.target.as_str());
+            let verdict = authenticate::forward(&routing, limits, self.thread, auth, &mut head, target, from.client);
+            match Box::pin(verdict).await? {
+                Break(denial) => return Ok(Break(denial)),
+                Continue(cookies) => open.cookies.extend(cookies),
+            }
         }
         let balancer = routing.balancers[passage.site].clone();
         let crate::config::Site { sticky, compress, h2c, max_body, .. } = *site;
@@ -207,10 +204,13 @@ impl Visitor {
             let stall = (!passage.is_grpc).then_some(self.state.limits.client_stall);
             *upload = Some(Upload::new(body, head.version, max_body, stall).await?);
         }
+        if passage.upgrade.is_some() && !self.framing(|framing| framing.ends_with(open.number)) {
+            return Err(Rejection::Upgrade);
+        }
         let preferred = sticky.then(|| headers::cookie(&head.headers, &balancer.cookie)).flatten().map(Vec::from);
         let is_safe = matches!(head.method, Method::GET | Method::HEAD)
             && matches!(upload, Some(Upload::Kept(_)))
-            && !passage.is_websocket;
+            && passage.upgrade.is_none();
         let visit = Visit::new(subscriber(from.client), &head.method, &head.uri);
         let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe, visit };
         let lease = balancer.lease_or_hold(choice).await.ok_or(Rejection::NoTask)?;
@@ -226,11 +226,11 @@ impl Visitor {
     ) -> Result<Response<Payload>, Rejection> {
         let AdmittedRequest { mut head, passage, from, visit, balancer, lease, preferred, sticky, compress, h2c } =
             request;
-        let accepts_gzip = compress && compress::is_accepted(&head.headers);
-        if passage.is_websocket {
-            set_upgrade(&mut head.headers);
+        let negotiation = compress.then(|| Negotiation::new(&mut head.headers));
+        if let Some(offer) = &passage.upgrade {
+            upgrade::set(&mut head.headers, offer.clone());
         }
-        let (limits, is_http2) = (&self.state.limits, (h2c || passage.is_grpc) && !passage.is_websocket);
+        let (limits, is_http2) = (&self.state.limits, (h2c || passage.is_grpc) && passage.upgrade.is_none());
         let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe: false, visit };
         let how = Delivery { balancer: &balancer, limits, is_http2, choice };
         let note = |task: &str, error: &dyn Error| open.line.iter_mut().for_each(|line| line.note_failure(task, error));
@@ -243,28 +243,27 @@ impl Visitor {
             let cookie = format!("{}={}; Path=/; HttpOnly; SameSite=Lax{secure}", balancer.cookie, lease.task.tag);
             response.headers_mut().append(SET_COOKIE, value(cookie));
         }
-        match response.status() {
-            StatusCode::SWITCHING_PROTOCOLS if passage.is_websocket => {
-                Box::pin(self.switch(response, open.number)).await
+        match (response.status(), &passage.upgrade) {
+            (StatusCode::SWITCHING_PROTOCOLS, Some(offer)) => Box::pin(self.switch(response, offer, open.number)).await,
+            (StatusCode::SWITCHING_PROTOCOLS, None) => Err(Rejection::TaskFailed),
+            // The client would get the coded bytes without the header that says so.
+            _ if items(response.headers(), &TRANSFER_ENCODING).any(|coding| !is_known_coding(coding)) => {
+                Err(Rejection::TaskFailed)
             }
-            StatusCode::SWITCHING_PROTOCOLS => Err(Rejection::TaskFailed),
-            _ => Ok(self.prepare(response, lease, compress, accepts_gzip)),
+            _ => Ok(self.prepare(response, lease, negotiation)),
         }
     }
 
-    /// Turns the response of a task into that for the client.
+    /// Turns the response of a task into that for the client. `negotiation`: `None` without compression.
     fn prepare(
         &self,
         mut response: Response<Download>,
         mut lease: Lease,
-        compresses: bool,
-        accepts_gzip: bool,
+        negotiation: Option<Negotiation>,
     ) -> Response<Payload> {
-        let (is_compressible, headers) = (compresses && compress::is_useful(&response), response.headers_mut());
-        if headers.contains_key(TRANSFER_ENCODING) {
-            headers.remove(CONTENT_LENGTH);
-        }
-        headers::remove_hop_by_hop(headers);
+        let is_compressible = negotiation.is_some() && compress::is_useful(&response);
+        let (is_unmodified, headers) = (response.status() == StatusCode::NOT_MODIFIED, response.headers_mut());
+        headers::prepare_response(headers);
         let has_events = media_type(headers).eq_ignore_ascii_case("text/event-stream");
         if has_events {
             lease.stop_counting();
@@ -273,23 +272,29 @@ impl Visitor {
         if is_compressible && !has_item(headers, &VARY, "accept-encoding") {
             headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
         }
-        let share = (is_compressible && accepts_gzip).then(|| self.state.compressors.take(None)).flatten();
-        let compressor = share.map(|share| Compressor::new(headers, share));
+        let compressor = negotiation.and_then(|Negotiation { accepts_gzip, cached }| {
+            let share = (is_compressible && accepts_gzip).then(|| self.state.compressors.take(None)).flatten();
+            etag::mark(headers, share.is_some(), cached.as_ref().filter(|_| is_unmodified));
+            share.map(|share| Compressor::new(headers, share))
+        });
         response.map(|body| Payload::of_task(body, lease, stall, compressor))
     }
 
-    /// Takes the connection of a task that has accepted a WebSocket.
-    async fn switch(&self, mut response: Response<Download>, request: u64) -> Result<Response<Payload>, Rejection> {
-        if !has_item(response.headers(), &UPGRADE, "websocket") {
-            return Err(Rejection::TaskFailed);
-        }
+    /// Takes the connection of a task that has accepted one of the protocols of `offer`.
+    async fn switch(
+        &self,
+        mut response: Response<Download>,
+        offer: &HeaderValue,
+        request: u64,
+    ) -> Result<Response<Payload>, Rejection> {
+        let protocol = upgrade::accepted(offer, response.headers()).ok_or(Rejection::TaskFailed)?;
         let task = hyper::upgrade::on(&mut response).await.map_err(|_| Rejection::TaskFailed)?;
         if !self.framing(|framing| framing.ends_with(request)) {
             return Err(Rejection::Upgrade);
         }
-        *self.websocket.lock() = Some(task);
+        *self.upgraded.lock() = Some(task);
         headers::remove_hop_by_hop(response.headers_mut());
-        set_upgrade(response.headers_mut());
+        upgrade::set(response.headers_mut(), protocol);
         Ok(response.map(|_| Payload::Page(bytes::Bytes::new())))
     }
 
@@ -308,7 +313,6 @@ fn release_read_buffer(request: &mut Request<Incoming>) {
     }
 }
 
-fn set_upgrade(headers: &mut HeaderMap) {
-    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+fn is_known_coding(coding: &str) -> bool {
+    coding.eq_ignore_ascii_case("chunked") || coding.eq_ignore_ascii_case("identity")
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use proxy_header::{ParseConfig, ProxyHeader};
 use socket2::{SockRef, TcpKeepalive};
@@ -15,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
 use super::activity::Activity;
+use crate::rules::escape::{self, Http2Paths};
 
 /// The longest PROXY header. Those of cloud providers have about 100 bytes.
 const MAX_PROXY_HEADER: usize = 4096;
@@ -151,6 +153,8 @@ pub(super) struct ObservedStream {
     pub(super) activity: Arc<Mutex<Activity>>,
     /// The byte that has ended the wait of an idle connection.
     pub(super) first_byte: Option<u8>,
+    /// Bytes with an escaped target that hyper has not read yet.
+    pub(super) escaped: Bytes,
 }
 
 impl AsyncRead for ObservedStream {
@@ -159,6 +163,9 @@ impl AsyncRead for ObservedStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if pass_on(&mut self.escaped, buffer) {
+            return Poll::Ready(Ok(()));
+        }
         let start = buffer.filled().len();
         if let Some(byte) = self.first_byte.take_if(|_| buffer.remaining() > 0) {
             buffer.put_slice(&[byte]);
@@ -167,13 +174,19 @@ impl AsyncRead for ObservedStream {
         if Pin::new(&mut self.stream).poll_read(context, buffer)?.is_pending() && buffer.filled().len() == start {
             return Poll::Pending;
         }
-        let Activity { framing, requests, .. } = &mut *self.activity.lock();
+        let Self { activity, escaped, .. } = &mut *self;
+        let Activity { framing, requests, .. } = &mut *activity.lock();
         if let Some(framing) = framing {
-            framing.read(&buffer.filled()[start..]);
+            let raw = framing.read(&buffer.filled()[start..]);
             // The body of the current request is invalid. Its task must not see an end of it.
             if requests.checked_sub(1).is_some_and(|current| framing.refuses(current)) {
                 buffer.set_filled(start);
                 return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
+            }
+            if !raw.is_empty() {
+                *escaped = escape::at(&buffer.filled()[start..], &raw).into();
+                buffer.set_filled(start);
+                pass_on(escaped, buffer);
             }
         }
         Poll::Ready(Ok(()))
@@ -216,4 +229,41 @@ impl AsyncWrite for ObservedStream {
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
+}
+
+/// The bytes of an HTTP/2 client, with escaped paths.
+pub(super) struct Http2Reader<R> {
+    reader: R,
+    paths: Http2Paths,
+    escaped: Bytes,
+}
+
+impl<R> Http2Reader<R> {
+    pub(super) fn new(reader: R) -> Self {
+        Self { reader, paths: Http2Paths::new(), escaped: Bytes::new() }
+    }
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for Http2Reader<R> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (Self { reader, paths, escaped }, start) = (self.get_mut(), buffer.filled().len());
+        while !pass_on(escaped, buffer) {
+            ready!(Pin::new(&mut *reader).poll_read(context, buffer))?;
+            if buffer.filled().len() == start {
+                break;
+            }
+            *escaped = paths.read(&buffer.filled()[start..]).into();
+            buffer.set_filled(start);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Moves as many bytes as fit. Returns whether there were any.
+fn pass_on(bytes: &mut Bytes, buffer: &mut ReadBuf<'_>) -> bool {
+    // An idle connection keeps no buffer.
+    let part =
+        if bytes.len() > buffer.remaining() { bytes.split_to(buffer.remaining()) } else { std::mem::take(bytes) };
+    buffer.put_slice(&part);
+    !part.is_empty() || !bytes.is_empty()
 }

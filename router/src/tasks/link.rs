@@ -11,13 +11,16 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::pace::PacedReader;
+use super::tls::task_connector;
 use super::upload::Upload;
-use crate::limits::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS};
+use crate::limits::{MAX_BUFFER, MAX_HEAD, MAX_HEADERS, MAX_STREAMS};
 
 /// Idle connections are closed after this time, which is before Node.js and Apache close them (5 s).
 const MAX_IDLE: Duration = Duration::from_secs(3);
@@ -31,37 +34,67 @@ const STREAM_WINDOW: u32 = 256 << 10;
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(5)).with_retries(3);
 
+/// What a request needs of its connection.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct LinkKind {
+    pub(super) is_http2: bool,
+    /// The name in the TLS handshake; `None`: no TLS. Servers refuse a request for another name than this one.
+    pub(super) server_name: Option<ServerName<'static>>,
+}
+
 /// A connection to a task. It is closed when its last user drops it.
-pub(super) enum Link {
-    Http1 { sender: http1::SendRequest<Upload>, _driver: AbortOnDropHandle<()> },
-    Http2 { sender: http2::SendRequest<Upload>, driver: Arc<AbortOnDropHandle<()>> },
+pub(super) struct Link {
+    pub(super) kind: LinkKind,
+    sender: RequestSender,
+    driver: Arc<AbortOnDropHandle<()>>,
+}
+
+enum RequestSender {
+    Http1(http1::SendRequest<Upload>),
+    Http2(http2::SendRequest<Upload>),
 }
 
 impl Link {
-    pub(super) async fn open(address: SocketAddr, is_http2: bool) -> io::Result<Self> {
+    pub(super) async fn open(address: SocketAddr, kind: LinkKind) -> io::Result<Self> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
+        match kind.server_name.clone() {
+            None => Self::start(stream.into_split(), kind).await,
+            Some(name) => {
+                let stream = Box::pin(task_connector(kind.is_http2)?.connect(name, stream)).await?;
+                Self::start(tokio::io::split(stream), kind).await
+            }
+        }
+    }
+
+    async fn start(
+        (reader, writer): (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Send + Unpin + 'static),
+        kind: LinkKind,
+    ) -> io::Result<Self> {
         // The error of a connection also reaches its requests.
-        if is_http2 {
+        let (sender, driver) = if kind.is_http2 {
             let mut builder = http2::Builder::new(TokioExecutor::new());
             // Clients that don't read can't use up the window of the others.
             builder
                 .initial_stream_window_size(STREAM_WINDOW)
                 .initial_connection_window_size(STREAM_WINDOW * MAX_STREAMS);
             builder.max_header_list_size(MAX_HEAD).max_send_buf_size(MAX_BUFFER);
-            let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-            Ok(Self::Http2 { sender, driver: Arc::new(AbortOnDropHandle::new(tokio::spawn(connection.map(drop)))) })
+            let stream = TokioIo::new(tokio::io::join(reader, writer));
+            let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+            (RequestSender::Http2(sender), tokio::spawn(connection.map(drop)))
         } else {
-            let (reader, writer) = stream.into_split();
+            let mut builder = http1::Builder::new();
+            // The client gets each header in its regular form, so it can't read one differently.
+            builder
+                .allow_spaces_after_header_name_in_responses(true)
+                .allow_obsolete_multiline_headers_in_responses(true);
+            builder.max_buf_size(MAX_BUFFER).max_headers(MAX_HEADERS);
             let stream = TokioIo::new(tokio::io::join(PacedReader::new(reader), writer));
-            let handshake = http1::Builder::new().max_buf_size(MAX_BUFFER).handshake(stream);
-            let (sender, connection) = handshake.await.map_err(io::Error::other)?;
-            Ok(Self::Http1 {
-                sender,
-                _driver: AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades().map(drop))),
-            })
-        }
+            let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+            (RequestSender::Http1(sender), tokio::spawn(connection.with_upgrades().map(drop)))
+        };
+        Ok(Self { kind, sender, driver: Arc::new(AbortOnDropHandle::new(driver)) })
     }
 
     /// The error contains the request if nothing of it was sent.
@@ -69,26 +102,26 @@ impl Link {
         &mut self,
         request: Request<Upload>,
     ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Upload>>>> + use<> {
-        match self {
-            Self::Http1 { sender, .. } => Either::Left(sender.try_send_request(request)),
-            Self::Http2 { sender, .. } => Either::Right(sender.try_send_request(request)),
+        match &mut self.sender {
+            RequestSender::Http1(sender) => Either::Left(sender.try_send_request(request)),
+            RequestSender::Http2(sender) => Either::Right(sender.try_send_request(request)),
         }
     }
 
     /// Another handle, if the connection carries several requests at a time.
     pub(super) fn share(&self) -> Option<Self> {
-        match self {
-            Self::Http1 { .. } => None,
-            Self::Http2 { sender, driver } => Some(Self::Http2 { sender: sender.clone(), driver: driver.clone() }),
-        }
+        let RequestSender::Http2(sender) = &self.sender else { return None };
+        Some(Self {
+            kind: self.kind.clone(),
+            sender: RequestSender::Http2(sender.clone()),
+            driver: self.driver.clone(),
+        })
     }
 
-    fn can_send(&self, is_http2: bool) -> bool {
-        match self {
-            Self::Http1 { sender, .. } => !is_http2 && sender.is_ready(),
-            Self::Http2 { sender, driver } => {
-                is_http2 && sender.is_ready() && Arc::strong_count(driver) < MAX_STREAMS as usize
-            }
+    fn can_send(&self) -> bool {
+        match &self.sender {
+            RequestSender::Http1(sender) => sender.is_ready(),
+            RequestSender::Http2(sender) => sender.is_ready() && Arc::strong_count(&self.driver) < MAX_STREAMS as usize,
         }
     }
 }
@@ -98,14 +131,14 @@ impl Link {
 pub(super) struct LinkPool(Vec<(Link, Instant)>);
 
 impl LinkPool {
-    pub(super) fn take(&mut self, is_http2: bool, is_repeatable: bool) -> Option<Link> {
-        let index = self.0.iter().rposition(|(link, _)| link.can_send(is_http2))?;
+    pub(super) fn take(&mut self, kind: &LinkKind, is_repeatable: bool) -> Option<Link> {
+        let index = self.0.iter().rposition(|(link, _)| link.kind == *kind && link.can_send())?;
         let (link, used) = self.0.remove(index);
         (is_repeatable || used.elapsed() < SAFE_IDLE).then_some(link)
     }
 
     pub(super) fn put(&mut self, link: Link) {
-        let is_closed = matches!(&link, Link::Http1 { sender, .. } if sender.is_closed());
+        let is_closed = matches!(&link.sender, RequestSender::Http1(sender) if sender.is_closed());
         if self.0.len() < MAX_POOLED && !is_closed {
             self.0.push((link, Instant::now()));
         }

@@ -50,7 +50,11 @@ impl<R: AsyncRead + Unpin> AsyncRead for PacedReader<R> {
         let (limit, start) = (self.limit(Instant::now()), buffer.filled().len());
         let polled = Pin::new(&mut (&mut self.reader).take(limit)).poll_read(context, buffer);
         self.received += buffer.filled().len() - start;
-        polled
+        match polled {
+            // Many servers close a connection without ending TLS. hyper notices a body that is shorter than announced.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            polled => polled,
+        }
     }
 }
 

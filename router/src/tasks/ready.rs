@@ -13,8 +13,8 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::evidence::{Outage, ServiceEvidence, Sibling, Tally, TaskEvidence, Visit, compare};
-use super::link::{Link, LinkPool};
-use crate::config::{MAX_FAILURES, RequestFailure, Site, Standing};
+use super::link::{Link, LinkKind, LinkPool};
+use crate::config::{MAX_FAILURES, RequestFailure, Site, Standing, service_of};
 use crate::limits::Limits;
 use crate::quota::Quota;
 
@@ -33,6 +33,7 @@ pub(crate) struct ReadyTask {
     /// Identifies the task in a cookie. It is the same on all nodes, and tells nothing about the cluster.
     pub(crate) tag: String,
     pub(super) address: SocketAddr,
+    pub(super) has_tls: bool,
     /// One for each thread, so that a request does not wake another thread.
     pools: Box<[Mutex<LinkPool>]>,
     requests: AtomicUsize,
@@ -104,13 +105,13 @@ impl Lease {
 
     /// The response is complete, so the connection can take another request.
     pub(crate) fn complete(&mut self) {
-        if let Some(link @ Link::Http1 { .. }) = self.link.take() {
+        if let Some(link) = self.link.take().filter(|link| !link.kind.is_http2) {
             self.offer(link);
         }
     }
 
-    pub(super) fn pooled(&self, is_http2: bool, is_repeatable: bool) -> Option<Link> {
-        self.task.pools[self.thread].lock().take(is_http2, is_repeatable)
+    pub(super) fn pooled(&self, kind: &LinkKind, is_repeatable: bool) -> Option<Link> {
+        self.task.pools[self.thread].lock().take(kind, is_repeatable)
     }
 
     /// Keeps the connection open until the request ends.
@@ -321,7 +322,7 @@ impl ReadyTasks {
         for (name, site) in wanted {
             let balancer = known.remove(name).unwrap_or_else(|| {
                 let (tasks, turn, evidence, hold_seconds, outage_seconds, queue) = Default::default();
-                let (cookie, hold_quota) = (format!("skep_{}", tag(name)), self.hold_quota.clone());
+                let (cookie, hold_quota) = (format!("skep_{}", tag(service_of(name))), self.hold_quota.clone());
                 Arc::new(Balancer { cookie, tasks, turn, evidence, hold_seconds, outage_seconds, queue, hold_quota })
             });
             self.update(&balancer, site);
@@ -351,6 +352,7 @@ impl ReadyTasks {
             let (requests, is_removed, avoided_seconds, probe, tally, evidence, unchecked_seconds) = Default::default();
             let tag = tag(&id);
             let task = ReadyTask {
+                has_tls: site.tls_tasks.contains(&id),
                 id,
                 tag,
                 address,
@@ -377,7 +379,7 @@ impl ReadyTasks {
         for (name, balancer) in &self.balancers {
             let Some(evidence) = balancer.evidence.get() else { continue };
             let failure = |task: Option<&String>, status| RequestFailure {
-                site: name.clone(),
+                site: service_of(name).to_owned(),
                 task: task.cloned(),
                 status,
                 ..RequestFailure::default()
@@ -391,6 +393,9 @@ impl ReadyTasks {
             }
         }
         found.sort_by_key(|(order, _)| *order);
+        // A failure at several ports is reported once.
+        let mut subjects = BTreeSet::new();
+        found.retain(|(_, failure)| subjects.insert((failure.site.clone(), failure.task.clone())));
         // Stacks take turns, so that one can't hide the failures of the others.
         let mut counts = BTreeMap::<String, usize>::new();
         for (order, failure) in &mut found {

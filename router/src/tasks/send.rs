@@ -10,13 +10,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
+use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Body;
+use rustls::pki_types::ServerName;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::download::Download;
 use super::evidence::LATE;
-use super::link::Link;
+use super::link::{Link, LinkKind};
 use super::ready::{Balancer, Choice, Lease, ReadyTask};
 use super::upload::{Upload, UploadProgress};
 use crate::limits::Limits;
@@ -93,11 +95,16 @@ impl Delivery<'_> {
     ) -> Result<Delivered, Rejection> {
         let (task, mut status) = (lease.task.clone(), 0);
         let attempt = async {
-            let link = match lease.pooled(self.is_http2, false) {
+            let kind = self.kind(&task, &copy);
+            let link = match lease.pooled(&kind, false) {
                 Some(link) => link,
-                None => self.connect(&task, &[]).await?,
+                None => self.connect(&task, kind, &[]).await?,
             };
-            let response = lease.attach(link).send(copy).await.map_err(|error| io::Error::other(error.into_error()))?;
+            let response = lease
+                .attach(link)
+                .send(with_scheme(copy, &task))
+                .await
+                .map_err(|error| io::Error::other(error.into_error()))?;
             let (head, body) = response.into_parts();
             if head.status.is_server_error() {
                 status = head.status.as_u16();
@@ -149,12 +156,13 @@ impl Delivery<'_> {
                 }
             };
             let task = lease.task.clone();
+            let kind = self.kind(&task, &request);
             // A task that has closed one idle connection has often closed all.
-            let pooled = if attempt == 0 { lease.pooled(self.is_http2, is_repeatable) } else { None };
+            let pooled = if attempt == 0 { lease.pooled(&kind, is_repeatable) } else { None };
             let is_new = pooled.is_none();
             let link = match pooled {
                 Some(link) => Ok(link),
-                None => Box::pin(self.connect(&task, &failed)).await,
+                None => Box::pin(self.connect(&task, kind, &failed)).await,
             };
             let Ok(link) = link.map_err(|error| on_failure(&task.id, &error)) else {
                 task.tally.add_fault(0);
@@ -163,7 +171,7 @@ impl Delivery<'_> {
             };
             let is_safe = request.method().is_safe();
             let copy = if is_repeatable && sent + 1 < MAX_SENT { copy(&request) } else { None };
-            let response = lease.attach(link).send(request);
+            let response = lease.attach(link).send(with_scheme(request, &task));
             let successes = progress.is_none().then(|| task.tally.successes());
             let mut unanswered = Unanswered { how: self, task, since: Instant::now(), is_safe, successes };
             let abandoned = async {
@@ -218,11 +226,22 @@ impl Delivery<'_> {
         }
     }
 
-    async fn connect(&self, task: &ReadyTask, failed: &[SocketAddr]) -> io::Result<Link> {
+    /// The connection that a request needs at this task.
+    fn kind(&self, task: &ReadyTask, request: &Request<Upload>) -> LinkKind {
+        let name = || {
+            let host =
+                request.uri().host().or_else(|| request.headers().get(HOST)?.to_str().ok()?.split(':').next())?;
+            ServerName::try_from(host.to_ascii_lowercase()).ok()
+        };
+        let server_name = task.has_tls.then(|| name().unwrap_or_else(|| task.address.ip().into()));
+        LinkKind { is_http2: self.is_http2, server_name }
+    }
+
+    async fn connect(&self, task: &ReadyTask, kind: LinkKind, failed: &[SocketAddr]) -> io::Result<Link> {
         // The last task gets the time for three lost packets: its queue of connections may be full.
         let is_last = !task.is_avoided() && !self.balancer.has_alternative(task, failed);
         let limit = self.limits.connect * if is_last { 6 } else { 1 };
-        let link = timeout(limit, Link::open(task.address, self.is_http2)).await;
+        let link = timeout(limit, Link::open(task.address, kind)).await;
         link.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|_| task.avoid())
     }
 
@@ -278,6 +297,19 @@ fn set_protocol(request: &mut Request<Upload>, is_http2: bool) -> Option<()> {
             Uri::builder().scheme("http").authority(host.as_bytes()).path_and_query(target).build().ok()?;
     }
     Some(())
+}
+
+/// Gives an HTTP/2 request the scheme of its connection. Some servers refuse another one.
+fn with_scheme(mut request: Request<Upload>, task: &ReadyTask) -> Request<Upload> {
+    let scheme = if task.has_tls { Scheme::HTTPS } else { Scheme::HTTP };
+    if request.uri().scheme().is_some_and(|own| *own != scheme) {
+        let mut parts = request.uri().clone().into_parts();
+        parts.scheme = Some(scheme);
+        if let Ok(uri) = Uri::from_parts(parts) {
+            *request.uri_mut() = uri;
+        }
+    }
+    request
 }
 
 fn copy(request: &Request<Upload>) -> Option<Request<Upload>> {

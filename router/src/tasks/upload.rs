@@ -12,11 +12,8 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Sleep, sleep};
 
+use crate::limits::MAX_KEPT;
 use crate::rules::rejection::Rejection;
-
-/// Bodies up to this size are read first, so that their request can be sent again. Most forms and API calls are
-/// smaller.
-const MAX_KEPT: u64 = 16 << 10;
 
 /// Limits the time for which a body has no data.
 pub(crate) struct Stall {

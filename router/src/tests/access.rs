@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::rig::{ManualTask, Rig, config, get, has, head, mirror, site};
+use super::rig::{ManualTask, OK, Rig, config, get, has, head, mirror, site};
 use crate::{Challenge, Confidential, ForwardAuth, KeyPair, Site};
 
 fn login(credentials: &str) -> String {
@@ -25,9 +25,9 @@ async fn no_spelling_of_a_protected_path_reaches_the_open_route() -> Result<()> 
     let rig =
         Rig::new(config([site("a", &task), closed, allowed, site("a/admin/public", &task), site("open", &task)]))?;
     for (paths, status) in [
-        ("admin admin/ ./admin public/../admin x/%2e%2e/admin %61dmin admin/public/.. admin#x", "403"),
+        ("admin admin/ ./admin public/../admin x/%2e%2e/admin %61dmin admin/public/..", "403"),
         (r"ADMIN admin;x admin%2Fx %2Fadmin \admin x/..;/admin x/..%2Fadmin x\..\admin %2561dmin", "400"),
-        ("/admin admin. admin%20 ;/admin admin%3F admin%2Fpublic admin/public/..%2Fx admin%2F..%2Fx", "400"),
+        ("/admin admin#x admin. admin%20 ;/admin admin%3F admin%2Fpublic admin/public/..%2Fx admin%2F..%2Fx", "400"),
         ("administrator x/admin a%2Fb admin/public/a%2Fb near", "200"),
         (";%2fa/admin/x ;%5ca/admin ;%252fa/admin /host/admin ad%09min adm%C4%B1n %EF%BD%81dmin", "400"),
         ("x/.%09./admin x/%c0%ae%c0%ae/admin x/%25u002e./admin x%25252f..%25252fadmin admin//public", "400"),
@@ -81,6 +81,7 @@ async fn another_service_admits_requests_and_only_it_names_the_user() -> Result<
     let request = head("POST", "a/app/x/../y?q", forged) + "body";
     for (verdict, expected) in [
         ("204 OK\r\nRemote-User: ann\r\nOther: evil", "web: POST /y?q |remote-user: ann|body|!evil"),
+        ("204 OK\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2", "web: |cookie: a=1\r\nset-cookie: b=2|control: private"),
         ("302 Found\r\nLocation: /login", "1.1 302|location: /login"),
         ("nonsense", "1.1 502"),
     ] {
@@ -147,6 +148,30 @@ async fn only_a_ca_gets_the_certificate_of_a_challenge() -> Result<()> {
         stream.shutdown().await?;
         stream.read_to_end(&mut answer).await?;
         answer.windows(expected.len()).find(|part| *part == expected).context(protocol)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_task_with_tls_gets_each_host_name_in_its_handshake() -> Result<()> {
+    let (key, listener) = (rcgen::KeyPair::generate()?, tokio::net::TcpListener::bind("127.0.0.1:0").await?);
+    let certificate = rcgen::CertificateParams::new(["other".to_owned()])?.self_signed(&key)?;
+    let key = rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into());
+    let server =
+        rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(vec![certificate.into()], key)?;
+    let (acceptor, task) = (tokio_rustls::TlsAcceptor::from(Arc::new(server)), listener.local_addr()?);
+    let rig = Rig::new(config([Site { tls_tasks: [task.to_string()].into(), ..site("*.test", &[task]) }]))?;
+    let mut idle = Vec::new();
+    // The last response ends with its connection, and without the end of TLS.
+    for (host, response) in [("a.test", OK), ("b.test", "HTTP/1.0 200 OK\r\n\r\nok")] {
+        let mut client = rig.send(get(&format!("{host}:80"), "")).await?;
+        let accepted = tokio::time::timeout(skep_net_testkit::DEADLINE, listener.accept()).await??;
+        let mut served = acceptor.accept(accepted.0).await?;
+        assert_eq!(served.get_ref().1.server_name(), Some(host));
+        assert!(served.read(&mut [0; 1000]).await? > 0);
+        served.write_all(response.as_bytes()).await?;
+        idle.extend((response == OK).then_some(served));
+        has(&client.message().await?, "1.1 200|ok");
     }
     Ok(())
 }

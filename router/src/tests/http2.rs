@@ -14,17 +14,17 @@ use super::rig::{ManualTask, OK, Rig, Wire, config, has, limits, mirror, site};
 use crate::limits::Limits;
 
 const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RESET: u8 = 3;
+pub(super) const HEADERS: u8 = 1;
+pub(super) const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
-const GOAWAY: u8 = 7;
+pub(super) const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
-const WHOLE: u8 = END_STREAM | END_HEADERS;
+pub(super) const WHOLE: u8 = END_STREAM | END_HEADERS;
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
@@ -36,12 +36,17 @@ fn request(stream: u32, flags: u8, path: &str, more: &[(&str, &str)]) -> Vec<u8>
     frame(HEADERS, flags, stream, &fields.iter().chain(more).flat_map(literal).collect::<Vec<_>>())
 }
 
+/// The start of a connection with these frames.
+pub(super) fn opening(frames: &[Vec<u8>]) -> Vec<u8> {
+    [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[]), frames.concat()].concat()
+}
+
 async fn connect(rig: &Rig, frames: &[Vec<u8>]) -> Result<Wire> {
-    rig.send([b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[]), frames.concat()].concat()).await
+    rig.send(opening(frames)).await
 }
 
 /// The payload of the next frame of one of these kinds.
-async fn next(client: &mut Wire, kinds: &[u8]) -> Result<Vec<u8>> {
+pub(super) async fn next(client: &mut Wire, kinds: &[u8]) -> Result<Vec<u8>> {
     loop {
         let head = client.bytes(9).await?;
         let payload = client.bytes(u16::from_be_bytes([head[1], head[2]]).into()).await?;
@@ -68,8 +73,8 @@ async fn fields_that_would_split_a_request_reach_no_task_and_cookies_are_joined(
             connect(&rig, &[request(1, END_HEADERS, path, &[field]), frame(DATA, END_STREAM, 1, b"body")]).await?;
         next(&mut client, &[RESET, GOAWAY, DATA]).await?;
     }
-    let mut client = connect(&rig, &[request(1, WHOLE, "/", &[("cookie", "a=1"), ("cookie", "b=2")])]).await?;
-    has(&String::from_utf8(next(&mut client, &[DATA]).await?)?, "cookie: a=1; b=2\r|content-length: 0");
+    let mut client = connect(&rig, &[request(1, WHOLE, "/?\"", &[("cookie", "a=1"), ("cookie", "b=2")])]).await?;
+    has(&String::from_utf8(next(&mut client, &[DATA]).await?)?, "POST /?%22 |cookie: a=1; b=2\r|content-length: 0");
     assert_eq!(seen.lock().len(), 1);
     Ok(())
 }

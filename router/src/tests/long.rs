@@ -1,10 +1,13 @@
 //! Compares the router with Debian's web servers: no generated path gets a protected file through an open route.
 #![allow(clippy::print_stdout)]
 
+mod caddy;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -63,14 +66,8 @@ async fn fetch(server: SocketAddr, address: &str, header: &str) -> Result<String
     Wire::open(1, server, get(address, &format!("Connection: close\r\n{header}"))).await?.rest().await
 }
 
-/// `script` serves the directory `ROOT` at `$PORT`, with the unpacked package in `$PACKAGE`.
+/// `script` serves the directory `ROOT`.
 async fn compare(name: &str, script: &str) -> Result<()> {
-    let own = std::env::current_exe()?;
-    let Some(package) = own.ancestors().map(|above| above.join("test-clients").join(name)).find(|it| it.exists())
-    else {
-        println!("UNTESTED: {name} is not in test-clients of the build directory: `make setup-long` installs it");
-        return Ok(());
-    };
     let directory = tempfile::tempdir()?;
     fs::set_permissions(&directory, fs::Permissions::from_mode(0o755))?;
     for (path, content) in FILES {
@@ -78,17 +75,30 @@ async fn compare(name: &str, script: &str) -> Result<()> {
         fs::create_dir_all(path.parent().context("no directory")?)?;
         fs::write(path, content)?;
     }
+    let Some((server, _group)) = start(name, script, directory.path()).await? else { return Ok(()) };
+    attack(name, server).await
+}
+
+/// Runs a `script` that listens at `$PORT`, with the unpacked package in `$PACKAGE`, and waits until it answers
+/// `a/admin/x` with [`SECRET`]. `None`: the package is missing.
+async fn start(name: &str, script: &str, directory: &Path) -> Result<Option<(SocketAddr, ProcessGroup)>> {
+    let own = std::env::current_exe()?;
+    let Some(package) = own.ancestors().map(|above| above.join("test-clients").join(name)).find(|it| it.exists())
+    else {
+        println!("UNTESTED: {name} is not in test-clients of the build directory: `make setup-long` installs it");
+        return Ok(None);
+    };
     let server = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let mut command = Command::new("sh");
-    command.args(["-c", &format!("exec > log 2>&1\n{script}")]).current_dir(&directory).process_group(0);
+    command.args(["-c", &format!("exec > log 2>&1\n{script}")]).current_dir(directory).process_group(0);
     let mut group = ProcessGroup(command.env("PACKAGE", package).env("PORT", server.port().to_string()).spawn()?);
     let (began, mut attempts) = (std::time::Instant::now(), tokio::time::interval(Duration::from_millis(200)));
     while !fetch(server, "a/admin/x", "").await.is_ok_and(|answer| answer.contains(SECRET)) {
         let is_starting = group.0.try_wait()?.is_none() && began.elapsed() < START_TIMEOUT;
-        ensure!(is_starting, "{name} does not serve: {}", fs::read_to_string(directory.path().join("log"))?);
+        ensure!(is_starting, "{name} does not serve: {}", fs::read_to_string(directory.join("log"))?);
         attempts.tick().await;
     }
-    attack(name, server).await
+    Ok(Some((server, group)))
 }
 
 async fn attack(name: &str, server: SocketAddr) -> Result<()> {

@@ -31,6 +31,7 @@ async fn requests_are_routed_by_host_and_normalised_path() -> Result<()> {
         ("a.test//api//evil.test", "api: GET /evil.test "),
         ("a.test/api/a%2Fb%2f%20//c", "api: GET /a%2Fb%2f%20//c "),
         ("a.test/api%2Fx", "web: GET /api%2Fx "),
+        ("a.test/api/<é>?q=up{job=\"a\"}#", "api: GET /%3C%C3%A9%3E?q=up{job=%22a%22}%23 "),
         ("x.a.test", "api: "),
         ("x.y.a.test", "1.1 404"),
         ("own.a.test", "1.1 404"),
@@ -75,7 +76,8 @@ async fn smuggled_and_malformed_requests_reach_no_task_and_close_the_connection(
         (chunks("1;x\na\r\n"), 400),
         (chunks("1\r\na\n"), 400),
         (chunks("10000000000000001\r\na\r\n"), 400),
-        (get("a", "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AA\r\n"), 400),
+        (get("a", "Connection: Upgrade\r\nUpgrade: other\r\n"), 400),
+        (head("G\"T", "a", ""), 400),
         (get("a", WEBSOCKET), 400),
         (get("a", "Host: b\r\n"), 400),
         (get("b@a", ""), 400),
@@ -86,7 +88,7 @@ async fn smuggled_and_malformed_requests_reach_no_task_and_close_the_connection(
         ("GET http://a/ HTTP/1.1\r\nHost: b\r\n\r\n".into(), 400),
         ("CONNECT a:80 HTTP/1.1\r\nHost: a:80\r\n\r\n".into(), 405),
         (get("a", &format!("A: {}\r\n", "b".repeat(70_000))), 431),
-        (get("a", &"A: b\r\n".repeat(200)), 431),
+        (get("a", &"A: b\r\n".repeat(600)), 431),
     ] {
         let answers = rig.send(get("unknown", "") + &request + &get("a/smuggled", "")).await?.rest().await?;
         let statuses: Vec<_> = answers.split("HTTP/1.").skip(1).map(|answer| &answer[2..5]).collect();
@@ -125,7 +127,7 @@ async fn only_trusted_proxies_can_say_who_the_client_is() -> Result<()> {
         (1, get("a", "Connection: X-Real-IP, Host, A\r\nA: evil\r\nTE: evil\r\n"), "!evil|ip: 127.0.0.1|\nhost: a"),
         (1, get("a", "Connection: Content-Length\r\nContent-Length: 1\r\n") + "b", "\r\n\r\nb"),
         (1, get("a", "Trailer: A\r\nTransfer-Encoding: chunked\r\n") + "1\r\nb\r\n0\r\nA: evil\r\n\r\n", "\nb\r|!evil"),
-        (1, get("a", "Connection: Upgrade\r\nUpgrade: evil\r\n"), "web: |!evil"),
+        (1, get("a", "Upgrade: evil\r\n"), "web: |!evil"),
         (2, get("a", "X-Forwarded-For: 6.6.6.6, 9.9.9.9\r\n"), "ip: 9.9.9.9|for: 6.6.6.6, 9.9.9.9, 127.0.0.2\r"),
         (2, get("a", "X-Forwarded-For: 6.6.6.6, unknown\r\n"), "ip: 0.0.0.0"),
         (1, get("tls", "X-Forwarded-Proto: https\r\n"), "1.1 308"),

@@ -5,8 +5,8 @@ use std::io::Write;
 use anyhow::Result;
 use skep_net_testkit::until;
 
-use super::rig::{ManualTask, OK, Rig, WEBSOCKET, config, get, has, head, mirror, site};
-use crate::Site;
+use super::rig::{ManualTask, OK, Rig, WEBSOCKET, Wire, config, get, has, head, mirror, site};
+use crate::{RouterConfig, Site};
 
 #[tokio::test]
 async fn changes_of_routes_close_nothing_and_a_removed_task_is_busy_until_it_has_answered() -> Result<()> {
@@ -60,6 +60,68 @@ async fn a_refused_websocket_is_no_tunnel() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_task_may_change_to_any_protocol_that_carries_no_requests() -> Result<()> {
+    let task = ManualTask::new().await?;
+    let rig = Rig::new(config([site("a", &[task.address])]))?;
+    let ask = |protocols: &str| {
+        head("POST", "a", &format!("Connection: Upgrade\r\nUpgrade: {protocols}\r\nContent-Length: 1\r\n")) + "b"
+    };
+    let accept = |protocol: &str| format!("HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n");
+    for protocol in ["h2c", "H2C-14", "HTTP/2.0", "TLS/1.2", "SPDY/3.1", "websocket", "\"h2c\""] {
+        // The task accepts it, whether it is the only one or hides behind another.
+        for (protocols, offer) in [(protocol.to_owned(), "!upgrade"), (format!("a, {protocol}"), "upgrade: a\r")] {
+            let mut client = rig.send(ask(&protocols)).await?;
+            let mut served = task.accept().await?;
+            has(&served.message().await?, offer);
+            served.send(accept(protocol)).await?;
+            has(&client.message().await?, "1.1 502");
+        }
+    }
+    let mut client = rig.send(ask("control/1, other")).await?;
+    let mut served = task.accept().await?;
+    has(&served.message().await?, "upgrade: control/1, other\r|\r\n\r\nb");
+    served.send(accept("control/1")).await?;
+    has(&client.message().await?, "1.1 101|upgrade: control/1\r");
+    client.send("<ping>\n").await?;
+    served.until("<ping>\n").await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_client_that_asks_for_http2_gets_http1_and_keeps_its_connection() -> Result<()> {
+    let sites = config([site("a", &[mirror("web").await?.0])]);
+    let rig = Rig::new(RouterConfig { trusted_proxies: vec!["127.0.0.2/32".parse()?], ..sites })?;
+    let request = get("a", "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AA\r\n");
+    let mut client = rig.send(request.repeat(2)).await?;
+    for _ in 0..2 {
+        has(&client.message().await?, "web: GET|!h2c|!settings|!close");
+    }
+    has(&Wire::open(2, rig.http, request + &get("a/smuggled", "")).await?.rest().await?, "web: GET|!smuggled");
+    Ok(())
+}
+
+#[tokio::test]
+async fn conditions_work_with_the_tag_of_a_compressed_response() -> Result<()> {
+    let task = ManualTask::new().await?;
+    let rig = Rig::new(config([Site { compress: true, ..site("a", &[task.address]) }]))?;
+    for (condition, passed, status, tag, expected) in [
+        (r#"If-Match: "1-gzip", "2""#, r#"match: "1", "2""#, 204, r#""3""#, r#""3""#),
+        (r#"If: (["1-gzip"])"#, r#"if: (["1"])"#, 204, r#""3""#, r#""3""#),
+        (r#"If-None-Match: W/"1-gzip""#, r#"match: W/"1""#, 304, r#"W/"1""#, r#"W/"1-gzip""#),
+        (r#"If-None-Match: "1""#, r#"match: "1""#, 304, r#""1""#, r#""1""#),
+        (r#"If-Range: "1-gzip""#, r#"range: "1-gzip""#, 204, r#""1""#, r#""1""#),
+        (r#"If-Match: "own-gzip-gzip""#, r#"match: "own-gzip""#, 204, r#""own-gzip""#, r#""own-gzip-gzip""#),
+    ] {
+        let mut client = rig.send(get("a", &format!("{condition}\r\n"))).await?;
+        let mut served = task.accept().await?;
+        has(&served.message().await?, passed);
+        served.send(format!("HTTP/1.1 {status} OK\r\nConnection: close\r\nETag: {tag}\r\n\r\n")).await?;
+        has(&client.message().await?, &format!("etag: {expected}\r"));
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn large_bodies_arrive_whole_on_a_connection_that_releases_its_buffers() -> Result<()> {
     let rig = Rig::new(config([site("a", &[mirror("web").await?.0])]))?;
     let mut client = rig.send("").await?;
@@ -88,7 +150,7 @@ async fn text_is_compressed_part_by_part() -> Result<()> {
         ("gzip", "image/png", "!gzip|!vary"),
         ("gzip", "text/html\r\nContent-Encoding: br", "!gzip"),
         ("gzip", "text/html\r\nCache-Control: no-transform", "!gzip"),
-        ("br, gzip", "application/json\r\nETag: \"1\"", "content-encoding: gzip|etag: W/\"1\"|!length"),
+        ("br, gzip", "application/json\r\nETag: \"1\"", "content-encoding: gzip|etag: \"1-gzip\"|!length"),
     ] {
         let mut client = rig.send(get("a", &format!("Accept-Encoding: {accepted}\r\n"))).await?;
         let mut served =

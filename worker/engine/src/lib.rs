@@ -75,7 +75,7 @@ pub use network::record::{DEFAULT_NETWORK, NewAddresses, NewNetwork};
 pub use network::settings::{NetworkSettings, Pool};
 pub use skep_lifecycle::{Exit, Health, HealthStatus, Owner, Phase};
 pub use tasks::admission::{check_http_port, check_image, missing_paths};
-pub use tasks::{Agent, DiskLimit, TaskContainer, Tasks, task_container_id};
+pub use tasks::{Agent, DiskLimit, HttpEndpoint, TaskContainer, Tasks, task_container_id};
 pub use volumes::{
     ANONYMOUS_LABEL, ContentUsage, DRIVER as VOLUME_DRIVER, IncomingVolume, LastBackup, NewVolume, PresentVolume,
     VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace, Volumes,

@@ -1,15 +1,18 @@
 //! Translates assignments into the desired state of the router. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use skep_common::labels::{HttpAddress, HttpSettings};
+use skep_engine::HttpEndpoint;
 use skep_proto::id::TaskId;
 use skep_proto::network::shown;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{self, AcmeChallenge, NetworkAssignment, RouterSettings, ServiceEndpoint, SiteAssignment};
-use skep_router::{Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RouterConfig, Site, Standing};
+use skep_router::{
+    Challenge, Confidential, ForwardAuth, HostPath, KeyPair, RouterConfig, Site, Standing, site_of_port,
+};
 
 use crate::assignments::Assignments;
 
@@ -20,15 +23,19 @@ pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: 
         access_log: settings.access_log,
         ..RouterConfig::default()
     };
-    let (mut sites, mut tasks) = (Vec::new(), BTreeMap::<&str, Site>::new());
+    let (mut sites, mut tasks) = (Vec::new(), BTreeMap::<(&str, Option<u16>), Site>::new());
     for kind in assignments.kinds() {
         match kind {
             Kind::Site(site) => sites.push(site),
             Kind::Endpoint(endpoint) => {
-                if let Some(address) = ready_at(endpoint, ingress) {
-                    let site = tasks.entry(&endpoint.service_id).or_default();
-                    site.tasks.insert(endpoint.task_id.clone(), address);
-                    site.standings.extend(standing(endpoint).map(|standing| (endpoint.task_id.clone(), standing)));
+                let Some(HttpEndpoint { address, other_ports, has_tls }) = ready_at(endpoint, ingress) else {
+                    continue;
+                };
+                for port in other_ports.into_iter().map(Some).chain([None]) {
+                    let (site, id) = (tasks.entry((&endpoint.service_id, port)).or_default(), &endpoint.task_id);
+                    site.tasks.insert(id.clone(), SocketAddr::new(address.ip(), port.unwrap_or(address.port())));
+                    site.standings.extend(standing(endpoint).map(|standing| (id.clone(), standing)));
+                    site.tls_tasks.extend(has_tls.then(|| id.clone()));
                 }
             }
             Kind::Host(host) => {
@@ -50,8 +57,12 @@ pub(super) fn of(assignments: &Assignments, settings: &RouterSettings, ingress: 
         }
     }
     for assigned in sites {
-        let tasks = tasks.remove(assigned.service_id.as_str()).unwrap_or_default();
-        config.sites.extend(site(assigned, tasks).map(|site| (assigned.name.clone(), site)));
+        let Some(http) = HttpSettings::read(&assigned.labels) else { continue };
+        for port in http.other_ports.values().copied().map(Some).chain([None]).collect::<BTreeSet<_>>() {
+            let name = port.map_or_else(|| assigned.name.clone(), |port| site_of_port(&assigned.name, port));
+            let tasks = tasks.remove(&(assigned.service_id.as_str(), port)).unwrap_or_default();
+            config.sites.insert(name, site(assigned, http.clone(), port, tasks));
+        }
     }
     config
 }
@@ -64,7 +75,7 @@ pub(super) fn ingress(assignments: &Assignments) -> Option<&NetworkAssignment> {
 }
 
 /// See [`skep_engine::Agent::siblings`].
-pub(crate) fn siblings(assignments: &Assignments, id: &TaskId) -> Option<(String, Vec<SocketAddr>)> {
+pub(crate) fn siblings(assignments: &Assignments, id: &TaskId) -> Option<(String, Vec<HttpEndpoint>)> {
     let (task, ingress) = (assignments.task(id)?.task.as_ref()?, ingress(assignments)?);
     let addresses = assignments.kinds().filter_map(|kind| match kind {
         Kind::Endpoint(other) if other.service_id == task.service_id && other.task_id != task.id => {
@@ -84,22 +95,33 @@ fn standing(endpoint: &ServiceEndpoint) -> Option<Standing> {
     }
 }
 
-fn ready_at(endpoint: &ServiceEndpoint, ingress: &NetworkAssignment) -> Option<SocketAddr> {
+fn ready_at(endpoint: &ServiceEndpoint, ingress: &NetworkAssignment) -> Option<HttpEndpoint> {
     let port = endpoint.http_port.filter(|port| endpoint.ready && *port != 0)?.try_into().ok()?;
-    Some(SocketAddr::new(shown(ingress.ipv6.as_ref(), &ingress.subnet, &endpoint.address).first()?.addr(), port))
+    let address = shown(ingress.ipv6.as_ref(), &ingress.subnet, &endpoint.address).first()?.addr();
+    Some(HttpEndpoint::new(SocketAddr::new(address, port), endpoint.http_listeners.as_deref()))
 }
 
-fn site(assigned: &SiteAssignment, Site { tasks, standings, .. }: Site) -> Option<Site> {
-    let http = HttpSettings::read(&assigned.labels)?;
+/// `port`: one of the further ports; `None`: the first one.
+fn site(
+    assigned: &SiteAssignment,
+    http: HttpSettings,
+    port: Option<u16>,
+    Site { tasks, standings, tls_tasks, .. }: Site,
+) -> Site {
     let is_own = |address: &String| !assigned.shadowed.contains(address);
-    let routes = http.routes.into_iter().filter(|route| is_own(&route.to_string()));
+    let routes = http
+        .routes
+        .into_iter()
+        .filter(|route| http.other_ports.get(route).copied() == port && is_own(&route.to_string()));
+    let redirects = http.redirects.iter().filter(|_| port.is_none());
     let users = assigned.users.iter().map(|(user, hash)| (user.clone(), Confidential(hash.clone())));
     let headers = http.forward_auth_headers.iter().map(ToString::to_string).collect();
-    Some(Site {
+    Site {
         routes: routes.map(|HttpAddress { host, prefix }| HostPath { host: host.to_string(), prefix }).collect(),
-        redirects: http.redirects.iter().map(ToString::to_string).filter(is_own).collect(),
+        redirects: redirects.map(ToString::to_string).filter(is_own).collect(),
         tasks,
         standings,
+        tls_tasks,
         hold: if assigned.is_stopped { Duration::ZERO } else { http.hold_timeout },
         strip_prefix: http.strip_prefix,
         plain_http: !http.tls,
@@ -114,5 +136,5 @@ fn site(assigned: &SiteAssignment, Site { tasks, standings, .. }: Site) -> Optio
             path: verifier.path,
             headers,
         }),
-    })
+    }
 }

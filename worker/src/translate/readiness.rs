@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use skep_engine::HttpEndpoint;
 use skep_proto::network::shown;
 use skep_proto::v1::{PortConfig, Protocol, PublishMode, Task};
 
@@ -27,10 +28,11 @@ fn tcp_target(port: &PortConfig) -> Option<u16> {
 }
 
 /// The address to which routers connect. Port 0: the one that the image exposes.
-pub(crate) fn routed_at(assignments: &Assignments, task: &Task) -> Option<SocketAddr> {
+pub(crate) fn routed_at(assignments: &Assignments, task: &Task) -> Option<HttpEndpoint> {
     // After a restart of the daemon, the image may be gone.
     let port = task.http_port.map(|port| if port == 0 { task.status().http_port } else { port })?;
-    Some(SocketAddr::new(ingress_address(assignments, task)?, port.try_into().ok()?))
+    let address = SocketAddr::new(ingress_address(assignments, task)?, port.try_into().ok()?);
+    Some(HttpEndpoint::new(address, task.http_listeners.as_deref()))
 }
 
 fn ingress_address(assignments: &Assignments, task: &Task) -> Option<IpAddr> {

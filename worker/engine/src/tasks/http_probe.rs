@@ -8,9 +8,13 @@ use std::time::Duration;
 use skep_common::labels::HttpProbe;
 use skep_lifecycle::Answer;
 use skep_netdrv::Namespace;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use skep_proto::v1::HttpListeners;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use super::Agent;
 
 /// Permits one lost packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -21,10 +25,41 @@ const MAX_RESPONSE: u64 = 1 << 20;
 /// How long the rest of a response is read.
 const REST_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Asks the task at `address` from a network namespace. `None`: it accepts no connection.
-pub(super) async fn ask(namespace: PathBuf, address: SocketAddr, probe: &HttpProbe, limit: Duration) -> Option<Answer> {
+/// Where and how routers connect to a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpEndpoint {
+    /// The address for the names of `skep.http`.
+    pub address: SocketAddr,
+    /// The ports of further names.
+    pub other_ports: Vec<u16>,
+    /// Whether the task serves HTTPS.
+    pub has_tls: bool,
+}
+
+impl HttpEndpoint {
+    /// Adds what a task or an endpoint has besides its first port.
+    pub fn new(address: SocketAddr, listeners: Option<&HttpListeners>) -> Self {
+        let other_ports = listeners.iter().flat_map(|it| &it.other_ports).filter_map(|port| (*port).try_into().ok());
+        Self { address, other_ports: other_ports.collect(), has_tls: listeners.is_some_and(|it| it.tls) }
+    }
+
+    /// The address with each port.
+    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+        let others = self.other_ports.iter().map(|port| SocketAddr::new(self.address.ip(), *port));
+        [self.address].into_iter().chain(others).collect()
+    }
+}
+
+/// Asks a task at its first port from a network namespace. `None`: it accepts no connection.
+pub(super) async fn ask(
+    agent: &dyn Agent,
+    namespace: PathBuf,
+    task: HttpEndpoint,
+    probe: &HttpProbe,
+    limit: Duration,
+) -> Option<Answer> {
     let connect = async || {
-        let namespace = namespace.clone();
+        let (namespace, address) = (namespace.clone(), task.address);
         let open = move || Namespace::open(&namespace)?.tcp_connect(address, CONNECT_TIMEOUT);
         let stream = tokio::task::spawn_blocking(open).await.ok()?.ok()?;
         stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).ok()
@@ -36,11 +71,20 @@ pub(super) async fn ask(namespace: PathBuf, address: SocketAddr, probe: &HttpPro
          Connection: close\r\n\r\n",
         if *tls { "https" } else { "http" }
     );
-    match timeout(limit, exchange(connect().await?, request.as_bytes())).await {
+    let send = async |stream: TcpStream, is_http2: bool| {
+        let request = if is_http2 { HTTP2_PREFACE } else { request.as_bytes() };
+        if !task.has_tls {
+            return exchange(stream, request).await;
+        }
+        let connector = agent.tls_connector(is_http2).ok_or(io::ErrorKind::Unsupported)?;
+        let name = ServerName::try_from(host.clone()).unwrap_or_else(|_| task.address.ip().into());
+        exchange(connector.connect(name, stream).await?, request).await
+    };
+    match timeout(limit, send(connect().await?, false)).await {
         Ok(Ok(start)) => Some(answer(&start)),
         Err(_) => Some(Answer::Silence),
         // A server for gRPC may close the connection without a response. One for HTTP/1 would refuse the preface.
-        Ok(Err(_)) => match timeout(limit, exchange(connect().await?, HTTP2_PREFACE)).await {
+        Ok(Err(_)) => match timeout(limit, send(connect().await?, true)).await {
             Ok(Ok([0, _, _, 4, ..])) => Some(Answer::Good),
             _ => Some(Answer::Silence),
         },
@@ -48,9 +92,10 @@ pub(super) async fn ask(namespace: PathBuf, address: SocketAddr, probe: &HttpPro
 }
 
 /// Returns the start of the response: a status line up to its code, or the header of a frame.
-async fn exchange(mut stream: TcpStream, request: &[u8]) -> io::Result<[u8; 12]> {
+async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8]) -> io::Result<[u8; 12]> {
     let mut start = [0; 12];
     stream.write_all(request).await?;
+    stream.flush().await?;
     stream.read_exact(&mut start[..9]).await?;
     if start.starts_with(b"HTTP/") {
         stream.read_exact(&mut start[9..]).await?;
@@ -69,7 +114,8 @@ fn answer(start: &[u8; 12]) -> Answer {
 pub(super) fn other_listener(pid: i32, wanted: &[SocketAddr]) -> Option<SocketAddr> {
     let mut found = crate::network::listeners::of_process(pid);
     let is_wanted = |at: &SocketAddr| wanted.iter().any(|wanted| wanted.port() == at.port());
-    found.retain(|at| at.ip().is_loopback() == is_wanted(at));
+    let open: Vec<u16> = found.iter().filter(|at| !at.ip().is_loopback()).map(SocketAddr::port).collect();
+    found.retain(|at| if is_wanted(at) { !open.contains(&at.port()) } else { !at.ip().is_loopback() });
     found.into_iter().min_by_key(|at| (!is_wanted(at), at.port()))
 }
 

@@ -183,9 +183,9 @@ impl ManagerLink {
             "the states of a task only move forward, but {state:?} follows {:?}",
             self.status
         );
-        let http_port = task.http_address(record).map(|address| address.port());
+        let routed_at = task.http_endpoint(record);
         let mut next = is_needed.then(|| {
-            status(&task.container.id, state, &lifecycle.facts, is_paused, http_port, task.http_probe.as_ref())
+            status(&task.container.id, state, &lifecycle.facts, is_paused, routed_at.as_ref(), task.http_probe.as_ref())
         });
         if let (Some(next), TaskState::Failed, Some(why)) = (&mut next, state, self.disk_refusal()) {
             next.error = why;

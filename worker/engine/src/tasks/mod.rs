@@ -39,6 +39,7 @@ use crate::error::Result;
 use crate::events::Observer;
 pub(crate) use changes::TaskChanges;
 pub use disk::DiskLimit;
+pub use http_probe::HttpEndpoint;
 use manager_link::TaskContext;
 pub(crate) use manager_link::{AssignedTask, ManagerLink};
 use permits::Permits;
@@ -65,7 +66,7 @@ pub struct TaskContainer {
     /// Addresses, in its own namespace, that have to accept connections before it receives traffic.
     pub ready_at: Vec<SocketAddr>,
     /// Where routers connect to it, which has to accept connections too. Port 0: the one that its image exposes.
-    pub routed_at: Option<SocketAddr>,
+    pub routed_at: Option<HttpEndpoint>,
     /// The request that it has to answer at `routed_at`.
     pub http_probe: Option<HttpProbe>,
     /// The timeout for these probes; `None`: the task receives traffic at once.
@@ -84,14 +85,14 @@ impl TaskContainer {
 
     /// [`Self::routed_at`] with its port. `None` also if that needs the image, and `record` does not expose exactly one
     /// TCP port.
-    fn http_address(&self, record: &LocalContainer) -> Option<SocketAddr> {
-        let mut address = self.routed_at?;
-        if address.port() == 0 {
+    fn http_endpoint(&self, record: &LocalContainer) -> Option<HttpEndpoint> {
+        let mut endpoint = self.routed_at.clone()?;
+        if endpoint.address.port() == 0 {
             let mut exposed = record.exposed_ports.iter().filter(|port| port.protocol() == Protocol::Tcp);
             let only = exposed.next().filter(|_| exposed.next().is_none())?;
-            address.set_port(only.target_port.try_into().ok()?);
+            endpoint.address.set_port(only.target_port.try_into().ok()?);
         }
-        Some(address)
+        Some(endpoint)
     }
 
     /// A container of which only the task's id is known.
@@ -124,7 +125,9 @@ pub trait Agent: Send + Sync + 'static {
     /// Receives the newest status of a task. Must not block.
     fn report(&self, task_id: &TaskId, status: TaskStatus);
     /// The id of the ingress network, and the addresses there of the regular tasks that serve the same route.
-    fn siblings(&self, task_id: &TaskId) -> Option<(String, Vec<SocketAddr>)>;
+    fn siblings(&self, task_id: &TaskId) -> Option<(String, Vec<HttpEndpoint>)>;
+    /// Starts TLS with a task as routers do.
+    fn tls_connector(&self, is_http2: bool) -> Option<tokio_rustls::TlsConnector>;
     /// Discards the status of a removed task.
     fn forget(&self, task_id: &TaskId);
     /// Brings the image of a container to this node, if it is not here.

@@ -8,6 +8,8 @@ use skep_lifecycle::{Container, Facts, Flaw, Probe, Readiness};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
 
+use super::HttpEndpoint;
+
 /// Maximum length of a reported error in characters. Managers refuse statuses over 8 KiB.
 const MAX_ERROR: usize = 1024;
 
@@ -16,7 +18,7 @@ pub(super) fn status(
     state: TaskState,
     facts: &Facts,
     is_paused: bool,
-    http_port: Option<u16>,
+    routed_at: Option<&HttpEndpoint>,
     probe: Option<&HttpProbe>,
 ) -> TaskStatus {
     let flaw = match facts.readiness {
@@ -34,7 +36,7 @@ pub(super) fn status(
         (None, TaskState::Failed, Some(why)) => format!("task: {NON_ZERO_EXIT} ({code}): {why}"),
         (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Failed, None) => format!("task: {NON_ZERO_EXIT} ({code})"),
-        (None, TaskState::Running, _) => flaw.map(|flaw| flaw_error(flaw, http_port, probe)).unwrap_or_default(),
+        (None, TaskState::Running, _) => flaw.map(|flaw| flaw_error(flaw, routed_at, probe)).unwrap_or_default(),
         _ => String::new(),
     };
     // The time of the change, which may be long before this daemon started.
@@ -78,17 +80,23 @@ pub(super) fn status(
         }),
         unready,
         unhealthy,
-        http_port: http_port.map_or(0, u32::from),
+        http_port: routed_at.map_or(0, |at| at.address.port().into()),
         http_status: if let Some(Flaw::Error(status)) = flaw { status.into() } else { 0 },
         // Its exit status is unknown.
         lost: exit.is_some_and(|exit| exit.code == 255 && exit.error.is_some() && !exit.oom_killed),
     }
 }
 
-fn flaw_error(flaw: Flaw, http_port: Option<u16>, probe: Option<&HttpProbe>) -> String {
-    let ports = http_port.map_or_else(|| "its published ports".to_owned(), |port| format!("port {port} of its route"));
+fn flaw_error(flaw: Flaw, routed_at: Option<&HttpEndpoint>, probe: Option<&HttpProbe>) -> String {
+    let routed: Vec<String> = routed_at.iter().flat_map(|at| at.addresses()).map(|at| at.port().to_string()).collect();
+    let (ports, http_port) = match &routed[..] {
+        [] => ("its published ports".to_owned(), None),
+        [port] => (format!("port {port} of its route"), Some(port)),
+        _ => (format!("one of the ports {} of its routes", routed.join(", ")), None),
+    };
     let closed = format!("task: it accepts no connections on {ports}");
-    let request = format!("GET {}", probe.map_or("/", |probe| &probe.path));
+    let protocol = if routed_at.is_some_and(|at| at.has_tls) { " over TLS" } else { "" };
+    let request = format!("GET {}{protocol}", probe.map_or("/", |probe| &probe.path));
     let advice = format!("if that is normal, give the label {HTTP_READY} another path");
     match (flaw, http_port) {
         (Flaw::ClosedPorts(None), _) => closed,

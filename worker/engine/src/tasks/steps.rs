@@ -51,8 +51,8 @@ const OWN_LABELS: [&str; 5] = [spec::IMAGE_LABEL, spec::MOUNTED_LABEL, HEALTH_LA
 pub(crate) enum RequiredPorts {
     /// Each one, until the readiness timeout.
     All,
-    /// At least one, afterwards: many services publish a port that they do not use. For a routed task, the port of its
-    /// route.
+    /// At least one, afterwards: many services publish a port that they do not use. For a routed task, all ports of
+    /// its routes.
     Any,
 }
 
@@ -77,8 +77,7 @@ pub(crate) trait TaskSteps: Send + Sync + 'static {
         pid: i32,
     ) -> impl Future<Output = Option<SocketAddr>> + Send;
     /// Sends the task its HTTP probe, and waits for the answer for at most `limit`.
-    fn ask(&self, entry: &ContainerEntry, task: &TaskContainer, limit: Duration)
-    -> impl Future<Output = Answer> + Send;
+    fn ask(&self, entry: &ContainerEntry, task: &AssignedTask, limit: Duration) -> impl Future<Output = Answer> + Send;
     /// The best answer of other tasks of its service to the same probe. `None`: none of them can be asked.
     fn ask_siblings(&self, task: &AssignedTask) -> impl Future<Output = Option<Answer>> + Send;
     /// Lists the tasks that have a container or network namespace on this node.
@@ -159,7 +158,7 @@ impl TaskSteps for NodeSteps {
                 .await?;
         }
         let image = self.0.fetch_image(task, &spec).await?;
-        let needs_port = task.container.routed_at.is_some_and(|address| address.port() == 0);
+        let needs_port = task.container.routed_at.as_ref().is_some_and(|at| at.address.port() == 0);
         admission::check_image(&spec, &image.config, needs_port).map_err(|why| Error::Invalid(why.into()))?;
         self.0.check_paths(spec).await?;
         // The id is kept, because the name may refer to another image when the container is created or renewed.
@@ -168,9 +167,9 @@ impl TaskSteps for NodeSteps {
     }
 
     async fn is_ready(&self, entry: &ContainerEntry, task: &TaskContainer, required: RequiredPorts) -> bool {
-        let addresses: Vec<_> = match (required, task.http_address(&entry.record())) {
-            (RequiredPorts::Any, Some(routed)) => vec![routed],
-            (_, routed) => task.ready_at.iter().copied().chain(routed).collect(),
+        let (addresses, needed) = match (required, task.http_endpoint(&entry.record()).map(|at| at.addresses())) {
+            (RequiredPorts::Any, Some(routed)) => (routed, RequiredPorts::All),
+            (_, routed) => (task.ready_at.iter().copied().chain(routed.into_iter().flatten()).collect(), required),
         };
         if addresses.is_empty() {
             return true;
@@ -179,13 +178,13 @@ impl TaskSteps for NodeSteps {
         let probe = move || {
             let namespace = Namespace::open(&path)?;
             for address in addresses {
-                match (required, namespace.accepts_tcp(address, PROBE_TIMEOUT)?) {
+                match (needed, namespace.accepts_tcp(address, PROBE_TIMEOUT)?) {
                     (RequiredPorts::All, false) => return Ok(false),
                     (RequiredPorts::Any, true) => return Ok(true),
                     (RequiredPorts::All, true) | (RequiredPorts::Any, false) => {}
                 }
             }
-            Ok::<_, NamespaceError>(required == RequiredPorts::All)
+            Ok::<_, NamespaceError>(needed == RequiredPorts::All)
         };
         match tokio::task::spawn_blocking(probe).await {
             Ok(Ok(ready)) => ready,
@@ -199,16 +198,17 @@ impl TaskSteps for NodeSteps {
     }
 
     async fn other_listener(&self, entry: &ContainerEntry, task: &TaskContainer, pid: i32) -> Option<SocketAddr> {
-        let wanted = task.http_address(&entry.record()).map_or_else(|| task.ready_at.clone(), |routed| vec![routed]);
+        let wanted = task.http_endpoint(&entry.record()).map_or_else(|| task.ready_at.clone(), |at| at.addresses());
         tokio::task::spawn_blocking(move || http_probe::other_listener(pid, &wanted)).await.ok()?
     }
 
-    async fn ask(&self, entry: &ContainerEntry, task: &TaskContainer, limit: Duration) -> Answer {
-        let Some((probe, address)) = task.http_probe.as_ref().zip(task.http_address(&entry.record())) else {
+    async fn ask(&self, entry: &ContainerEntry, task: &AssignedTask, limit: Duration) -> Answer {
+        let (agent, task) = (task.agent(), &task.container);
+        let Some((probe, endpoint)) = task.http_probe.as_ref().zip(task.http_endpoint(&entry.record())) else {
             return Answer::Good;
         };
         let namespace = self.0.0.networks.node.sandboxes().join(task.task_id.as_str());
-        http_probe::ask(namespace, address, probe, limit).await.unwrap_or(Answer::Silence)
+        http_probe::ask(agent, namespace, endpoint, probe, limit).await.unwrap_or(Answer::Silence)
     }
 
     async fn ask_siblings(&self, task: &AssignedTask) -> Option<Answer> {
@@ -216,7 +216,7 @@ impl TaskSteps for NodeSteps {
         let (network, addresses) = task.agent().siblings(&task.container.task_id)?;
         // Tasks can't reach each other on that network.
         let namespace = self.0.0.networks.node.driver().balancer(&network)?;
-        let ask = |address| http_probe::ask(namespace.clone(), address, probe, SIBLING_TIMEOUT);
+        let ask = |endpoint| http_probe::ask(task.agent(), namespace.clone(), endpoint, probe, SIBLING_TIMEOUT);
         let answers = futures::future::join_all(addresses.into_iter().take(MAX_SIBLINGS).map(ask)).await;
         answers.into_iter().flatten().max_by_key(|answer| answer.quality())
     }

@@ -67,7 +67,7 @@ impl TaskSteps for Fake {
     async fn other_listener(&self, _: &ContainerEntry, _: &TaskContainer, _: i32) -> Option<std::net::SocketAddr> {
         None
     }
-    async fn ask(&self, _: &ContainerEntry, _: &TaskContainer, _: Duration) -> skep_lifecycle::Answer {
+    async fn ask(&self, _: &ContainerEntry, _: &AssignedTask, _: Duration) -> skep_lifecycle::Answer {
         skep_lifecycle::Answer::Good
     }
     async fn ask_siblings(&self, _: &AssignedTask) -> Option<skep_lifecycle::Answer> {
@@ -168,7 +168,10 @@ impl Statuses {
 }
 
 impl Agent for Statuses {
-    fn siblings(&self, _: &TaskId) -> Option<(String, Vec<std::net::SocketAddr>)> {
+    fn siblings(&self, _: &TaskId) -> Option<(String, Vec<HttpEndpoint>)> {
+        None
+    }
+    fn tls_connector(&self, _: bool) -> Option<tokio_rustls::TlsConnector> {
         None
     }
     fn report(&self, task_id: &TaskId, status: TaskStatus) {

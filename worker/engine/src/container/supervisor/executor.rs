@@ -330,7 +330,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 }
                 (Readiness::Ready, Some(probe)) => {
                     let limit = age().clamp(ANSWER_TIMEOUT_MIN, ANSWER_TIMEOUT_MAX);
-                    let answer = self.steps.ask(&self.entry, container, limit).await;
+                    let answer = self.steps.ask(&self.entry, task, limit).await;
                     if answer != Answer::Good {
                         facts.former_answer = self.steps.ask_siblings(task).await.or(facts.former_answer);
                     }
