@@ -12,6 +12,7 @@ pub mod report;
 mod secrets;
 pub mod settings;
 mod table;
+pub(crate) mod traefik;
 
 pub use table::{AppliedRoutes, acknowledgements};
 pub(crate) use table::{RouteTable, runs_router, unattended_routers};

@@ -7,7 +7,7 @@ use skep_state::State;
 
 use super::error::{Error, invalid};
 use crate::routing::claims::{self, ClaimError};
-use crate::routing::{RouteTable, report};
+use crate::routing::{RouteTable, report, traefik};
 
 /// `old`: the service to update. `on_host`: its tasks use the network `host`.
 pub(super) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>, on_host: bool) -> Result<(), Error> {
@@ -37,7 +37,8 @@ pub(super) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>, on
 pub fn warnings(state: &State, spec: &ServiceSpec, old: Option<&Service>) -> Vec<String> {
     let of_router = || report::stale_router_warning(state).map(|warning| format!("Labels: {warning}"));
     let Some(http) = spec.http() else {
-        return old.and_then(|old| old.spec().http()).and_then(|_| of_router()).into_iter().collect();
+        let of_router = old.and_then(|old| old.spec().http()).and_then(|_| of_router());
+        return of_router.into_iter().chain(traefik::warning(state, spec)).collect();
     };
     let table = RouteTable::of(state);
     let verifier = http.forward_auth.iter().map(|it| &it.service).find(|name| !table.services.contains_key(*name));
