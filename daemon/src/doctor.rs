@@ -6,7 +6,7 @@ use skep_doctor::{Finding, NeededPort, Protocol, Settings, Severity};
 use skep_net_plan::Ipv4Net;
 
 use crate::config::{self, Config, Options};
-use crate::{addresses, member, new_cluster};
+use crate::{addresses, member, new_cluster, node_ports};
 
 /// The MTU of bridge networks without another one in the settings.
 const BRIDGE_MTU: u32 = 1500;
@@ -50,6 +50,8 @@ fn settings(config: &Config) -> Settings {
     Settings {
         data_dir: config.data_dir.clone(),
         ports,
+        node_ports: node_ports::of(listen, data_path, None),
+        manage_firewall: config.manage_firewall,
         subnets: gateway.into_iter().chain(default).collect(),
         overlay_pool: new_cluster::DEFAULT_POOL.parse().unwrap_or_default(),
         bridge_mtu: mtu.unwrap_or(BRIDGE_MTU),

@@ -22,6 +22,7 @@ mod logging;
 mod member;
 mod new_cluster;
 mod node;
+mod node_ports;
 mod pem;
 mod program;
 mod servers;

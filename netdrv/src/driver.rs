@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use skep_net_kernel::ipvs;
 use skep_net_kernel::ns::Namespace;
@@ -14,9 +15,11 @@ use skep_resolver::{Client, QueryCounts, Role};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::Config;
 use crate::error::{Error, Result};
+use crate::firewall::{self, Firewall, Obstacle};
 use crate::paths::{self, NarrowPaths};
 use crate::peer_probe::PeerProbe;
 use crate::pins::{self, Opened, Opening, OpeningGuard, Pins};
@@ -52,6 +55,7 @@ pub struct Driver {
 struct Inner {
     requests: mpsc::Sender<DriverRequest>,
     status: watch::Receiver<Arc<Status>>,
+    obstacle: watch::Receiver<Option<Obstacle>>,
     desired: watch::Receiver<Arc<Desired>>,
     pins: Pins,
     opening: Opening,
@@ -93,8 +97,12 @@ impl Driver {
         let (narrow_paths, measured) = watch::channel(NarrowPaths::new());
         // Ends with the loop, which owns the receiver.
         tokio::spawn(paths::watch(desired.clone(), pins.clone(), config.measure, narrow_paths));
-        let task = tokio::spawn(run(reconciler, (desired.clone(), measured), incoming, status, config.verify));
-        let inner = Inner { requests, status: status_rx, desired, pins, opening, task: Mutex::new(Some(task)) };
+        let (found, obstacle) = watch::channel(None);
+        let firewall = Firewall::new(node_of(&config)?, config.names()?, config.manage_firewall);
+        let firewall = AbortOnDropHandle::new(tokio::spawn(firewall.run(desired.clone(), found)));
+        let rounds = run(reconciler, (desired.clone(), measured), incoming, status, config.verify);
+        let task = Mutex::new(Some(tokio::spawn(rounds.map(|()| drop(firewall)))));
+        let inner = Inner { requests, status: status_rx, obstacle, desired, pins, opening, task };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -102,6 +110,12 @@ impl Driver {
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Arc<Status>> {
         self.inner.status.clone()
+    }
+
+    /// What the firewall of another program still drops of the traffic of containers.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        self.inner.obstacle.borrow().clone()
     }
 
     /// Where the namespace of a network's balancer is pinned. `None`: it does not exist yet.
@@ -167,24 +181,27 @@ impl Driver {
     }
 
     /// Removes everything that drivers with this configuration created on this node: sandboxes, balancers, links,
-    /// nftables tables and processes. Continues after a failure, and returns the first error. No driver may be running.
+    /// nftables tables, rules in firewalls, and processes. Continues after a failure, and returns the first error. No
+    /// driver may be running.
     ///
     /// # Errors
     /// Something could not be removed.
     pub async fn teardown(config: &Config) -> Result<()> {
         let (reconciler, _) = open(config, Opening::default())?;
-        reconciler.teardown().await
+        let removed = reconciler.teardown().await;
+        removed.and(firewall::teardown(&node_of(config)?).await)
     }
+}
+
+fn node_of(config: &Config) -> Result<Namespace> {
+    Ok(config.node_ns.clone().map_or_else(Namespace::current, Ok)?)
 }
 
 fn open(config: &Config, opening: Opening) -> Result<(Reconciler, Pins)> {
     let mut names = config.names()?;
     let pins = Pins::new(&config.run_dir);
     pins.prepare()?;
-    let node = match &config.node_ns {
-        Some(node) => node.clone(),
-        None => Namespace::current()?,
-    };
+    let node = node_of(config)?;
     if names.balancing == Balancing::Ipvs
         && let Err(error) = ipvs::Socket::open(&node)
     {

@@ -19,7 +19,7 @@ pub enum Error {
     /// An id is no valid file name.
     #[error("{0:?} can't name a namespace; ids have 1 to 128 letters, digits, '-', '_' and '.'")]
     BadId(String),
-    /// A directory can't be created.
+    /// A directory or file can't be changed.
     #[error("{}: {source}", path.display())]
     Directory {
         /// The directory.
@@ -72,6 +72,19 @@ pub enum Error {
     /// Sandboxes of an earlier daemon could not be read yet.
     #[error("gateway addresses wait until sandboxes of an earlier daemon can be read ({0}); trying again")]
     UnreadSandboxes(String),
+    /// The rules of another program's firewall can't be changed.
+    #[error("the firewall can't be changed: {0}")]
+    Firewall(String),
+    /// The program of a firewall has failed.
+    #[error("{command}: {reason}")]
+    Program {
+        /// The program with its arguments.
+        command: String,
+        /// Its exit status, if it has ended by itself.
+        status: Option<i32>,
+        /// Its message, or why it has none.
+        reason: String,
+    },
     /// A helper thread panicked or was cancelled.
     #[error("a helper thread of the network driver ended unexpectedly")]
     Lost(#[from] tokio::task::JoinError),

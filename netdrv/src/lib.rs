@@ -6,9 +6,7 @@
 //! other programs, and a restart doesn't interrupt connections. Generation 0 means that the desired state is unknown,
 //! not that it is empty. Only the worker uses this crate.
 //!
-//! The driver can't override base chains of other programs that drop forwarded packets, such as a FORWARD policy of
-//! DROP. On such hosts, an administrator must accept packets from and to links whose names start with the prefix, the
-//! gateway bridge, and bridges whose names users chose. docs/guides/networks.md has the rules.
+//! The exception is [`firewall`]: it adds rules for Skep's own links to a firewall that drops forwarded packets.
 
 #![forbid(unsafe_code)]
 
@@ -16,6 +14,7 @@ mod apply;
 mod bridges;
 mod driver;
 mod error;
+pub mod firewall;
 mod gateway;
 mod observe;
 mod open_namespace;
@@ -72,6 +71,8 @@ pub struct Config {
     pub encryption: Option<Encryption>,
     /// Where the DNS resolver and the proxy for IPv6 clients run.
     pub resolver: ResolverHost,
+    /// Whether iptables and firewalld get rules for Skep's links. If not, earlier ones are removed.
+    pub manage_firewall: bool,
 }
 
 impl Config {
@@ -90,6 +91,7 @@ impl Config {
             balancing: names.balancing,
             encryption: None,
             resolver: ResolverHost::default(),
+            manage_firewall: true,
         }
     }
 

@@ -235,7 +235,7 @@ impl Assignments {
     }
 
     /// What the managers want of this node itself.
-    pub(crate) fn node(&self) -> Option<&NodeAssignment> {
+    pub fn node(&self) -> Option<&NodeAssignment> {
         if let Kind::Node(node) = self.get(AssignmentKind::Node, "")? { Some(node) } else { None }
     }
 

@@ -56,6 +56,9 @@ pub trait NodeInfo: Send + Sync + 'static {
 
     /// A warning that the advertised address must be forwarded to this node; `None` if the machine has that address.
     fn address_warning(&self) -> Option<String>;
+
+    /// Warnings about ports between nodes that a firewall closes. `remote`: the manager at which this node has joined.
+    fn port_warnings(&self, remote: Option<String>) -> BoxFuture<'_, Vec<String>>;
 }
 
 /// Properties of the node at one moment.

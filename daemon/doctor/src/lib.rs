@@ -1,7 +1,7 @@
 //! Checks whether a machine can be a node: kernel, control groups, ports, firewalls of other programs, clock, routes,
 //! disk and memory.
 //!
-//! [`Machine::read`] collects a record without external programs, in some milliseconds. [`findings::of`] is pure: it
+//! [`Machine::read`] collects a record in some milliseconds. [`findings::of`] is pure: it
 //! turns the record into findings, each with a severity and what to do. `skep doctor` prints them, and the daemon logs
 //! them at its start.
 #![forbid(unsafe_code)]
@@ -14,10 +14,10 @@ use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
+use skep_netdrv::firewall::NodePorts;
 
 pub use machine::{
-    CgroupVersion, Clock, Disk, DropChain, Feature, Firewall, Hook, HostRoute, Kernel, Machine, Memory, Protocol,
-    Uplink, UsedPort,
+    CgroupVersion, Clock, Disk, Feature, Firewall, HostRoute, Kernel, Machine, Memory, Protocol, Uplink, UsedPort,
 };
 
 /// The prefix length of the widest route that overlay networks avoid. Wider routes are summaries, such as all of
@@ -42,6 +42,10 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The ports that the daemon needs.
     pub ports: Vec<NeededPort>,
+    /// Those of them that other nodes need.
+    pub node_ports: NodePorts,
+    /// Whether the daemon adds rules for its links to a firewall.
+    pub manage_firewall: bool,
     /// The configured subnets of this node, by the names of their settings.
     pub subnets: Vec<(&'static str, Ipv4Net)>,
     /// Where overlay networks get their subnets from.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use ipnet::Ipv4Net;
+use skep_netdrv::firewall::Obstacle;
 
 /// The observed state of a machine. `None`: the value could not be read, usually because that needs root.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,32 +109,10 @@ pub struct UsedPort {
 /// The packet filters of other programs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Firewall {
-    /// Chains that drop packets which no rule has accepted.
-    pub drops: Vec<DropChain>,
-    /// Rules of `iptables-legacy` exist. They can't be read here.
+    /// What they drop of the packets of containers and of other nodes.
+    pub obstacles: Vec<Obstacle>,
+    /// Rules of `iptables-legacy` exist. Only their default for forwarded packets is checked.
     pub has_legacy_rules: bool,
-}
-
-/// The packets that a chain filters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hook {
-    /// Packets to this machine.
-    Input,
-    /// Packets between containers and other machines.
-    Forward,
-}
-
-/// A chain that drops packets which no rule has accepted.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DropChain {
-    /// Family, table and name, such as `ip filter INPUT`.
-    pub name: String,
-    /// Which packets the chain filters.
-    pub hook: Hook,
-    /// The program that manages the table: `ufw`, `firewalld`, `docker`, or empty.
-    pub manager: &'static str,
-    /// A rule of the table mentions what Skep needs: its port for managers, or the names of its links.
-    pub has_exception: bool,
 }
 
 /// A link to other machines.

@@ -81,6 +81,7 @@ struct File {
     selinux: Option<bool>,
     gateway_subnet: Option<String>,
     balancer: Option<String>,
+    manage_firewall: Option<bool>,
     default_address_pools: Option<Vec<PoolEntry>>,
     default_network_opts: Option<BTreeMap<String, String>>,
     bip: Option<String>,
@@ -152,6 +153,8 @@ pub struct Config {
     pub gateway_subnet: String,
     /// The load balancer for services.
     pub balancing: Balancing,
+    /// Whether iptables and firewalld get rules for Skep's links.
+    pub manage_firewall: bool,
     /// Settings of bridge networks.
     pub networks: NetworkSettings,
     /// DNS settings of containers.
@@ -280,6 +283,7 @@ impl Config {
             ("selinux", self.containers.selinux != other.containers.selinux),
             ("gateway-subnet", self.gateway_subnet != other.gateway_subnet),
             ("balancer", self.balancing != other.balancing),
+            ("manage-firewall", self.manage_firewall != other.manage_firewall),
             ("default-address-pools", self.networks.pools != other.networks.pools),
             ("default-network-opts", self.networks.options != other.networks.options),
             ("bip", self.networks.default_gateway != other.networks.default_gateway),
@@ -408,6 +412,7 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
             selinux: file.selinux.unwrap_or_default(),
         },
         gateway_subnet: file.gateway_subnet.unwrap_or_else(|| "172.19.0.0/16".into()),
+        manage_firewall: file.manage_firewall.unwrap_or(true),
         balancing: match file.balancer.as_deref() {
             None | Some("nftables") => Balancing::Nftables,
             Some("ipvs") => Balancing::Ipvs,

@@ -76,7 +76,7 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
             "default-address-pools" => "[{ base = '10.9.0.0/16', size = 24 }]",
             "default-network-opts" => "{ 'com.docker.network.driver.mtu' = '1400' }",
             "ipv6" => "true",
-            "allow-upgrade" => "false",
+            "allow-upgrade" | "manage-firewall" => "false",
             "dns" => "['10.9.9.9']",
             "dns-search" | "dns-opts" => "['a']",
             "listen-addr" | "advertise-addr" | "data-path-addr" => "'10.9.9.9'",

@@ -71,7 +71,18 @@ impl NodeInfo for InfoFacility {
             };
             let successor = self.0.manager().and_then(|manager| manager.control().successor());
             let conflict = successor.map(|successor| successor.conflict().to_string());
-            of_worker.into_iter().chain(self.address_warning()).chain(conflict).collect()
+            let obstacle = self.0.engine().network().driver().obstacle();
+            let obstacle = obstacle.map(|it| format!("WARNING: {}; {}", it.message, it.advice));
+            of_worker.into_iter().chain(obstacle).chain(self.address_warning()).chain(conflict).collect()
+        })
+    }
+
+    fn port_warnings(&self, remote: Option<String>) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async move {
+            match self.0.member() {
+                Some(member) => crate::node_ports::warnings(&member, remote).await,
+                None => Vec::new(),
+            }
         })
     }
 

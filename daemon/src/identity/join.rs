@@ -19,6 +19,8 @@ use tonic::{Code, Status};
 
 use super::dial::{ConnectError, MAX_ANSWER, channel_over, connect};
 use super::{Clock, Error, Identity, clock, dial, tls};
+use crate::member::VXLAN_PORT;
+use crate::node_ports;
 
 /// The deadline of the TCP connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
@@ -38,11 +40,8 @@ pub enum JoinError {
     #[error(transparent)]
     Token(#[from] token::Error),
     /// There is no TCP connection to the address.
-    #[error("{}", Hinted::new(
-        format!("{address} can't be reached: {source}"),
-        "is a manager listening there, and does a firewall let 2377/tcp pass?",
-    ))]
-    Unreachable { address: String, source: io::Error },
+    #[error("{}", Hinted::new(format!("{address} can't be reached: {source}"), hint))]
+    Unreachable { address: String, source: io::Error, hint: String },
     /// Another kind of server answers at the address.
     #[error("{address} is not a manager: {reason}")]
     NotAManager { address: String, reason: String },
@@ -98,7 +97,13 @@ pub struct JoiningNode {
 pub async fn join(address: &str, join_token: &str, node: &JoiningNode, clock: &Clock) -> Result<Identity, JoinError> {
     let token = JoinToken::parse(join_token)?;
     let address = crate::addresses::with_port(address);
-    let found = fetch_root(&address, clock).await?;
+    let found = fetch_root(&address, clock).await.map_err(|error| match error {
+        JoinError::Unreachable { address, source, .. } if node_ports::is_filtered(&source) => {
+            let advice = node_ports::advice_for_manager(&address, VXLAN_PORT, node.data_path);
+            JoinError::Unreachable { address, source, hint: format!("if a manager runs there, {advice}") }
+        }
+        other => other,
+    })?;
     let not_a_manager = |e: root::Error| JoinError::NotAManager { address: address.clone(), reason: e.to_string() };
     let digest = root::digest(&found.root_pem).map_err(not_a_manager)?;
     if !root::is_named_by(&found.root_pem, &token.digest()).map_err(not_a_manager)? {
@@ -179,7 +184,10 @@ fn manager_time(found: &GetRootCaResponse) -> String {
 
 fn connect_error(error: ConnectError, clocks: impl Fn() -> (String, String)) -> JoinError {
     match error {
-        ConnectError::Unreachable { address, source } => JoinError::Unreachable { address, source },
+        ConnectError::Unreachable { address, source } => {
+            let hint = "is a manager listening there, and does a firewall let 2377/tcp pass?".to_owned();
+            JoinError::Unreachable { address, source, hint }
+        }
         ConnectError::NotAManager { address, reason } | ConnectError::Untrusted { address, reason } => {
             JoinError::NotAManager { address, reason }
         }

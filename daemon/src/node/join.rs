@@ -213,8 +213,10 @@ impl Node {
                 ) => {
                     return Err(JoinFailure::Final(ApiError::bad_request(error)));
                 }
-                Err(JoinError::Unreachable { source, address }) if source.kind() == ErrorKind::ConnectionRefused => {
-                    last = JoinFailure::Refused(JoinError::Unreachable { source, address }.to_string());
+                Err(JoinError::Unreachable { source, address, hint })
+                    if source.kind() == ErrorKind::ConnectionRefused =>
+                {
+                    last = JoinFailure::Refused(JoinError::Unreachable { source, address, hint }.to_string());
                 }
                 Err(error @ (JoinError::Unreachable { .. } | JoinError::Unavailable { .. })) => {
                     last = JoinFailure::NoManager(error.to_string());

@@ -98,6 +98,7 @@ pub(crate) fn network_config(config: &Config) -> Result<netdrv::Config> {
     Ok(netdrv::Config {
         encryption: disk::encryption(config)?,
         balancing: config.balancing,
+        manage_firewall: config.manage_firewall,
         resolver: netdrv::ResolverHost::Process,
         ..netdrv::Config::new(config.run_dir.join("net"))
     })

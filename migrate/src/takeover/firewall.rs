@@ -8,6 +8,8 @@ use crate::{Error, Result};
 
 /// The chain for rules of users. It stays if it has some.
 const USER_CHAIN: &str = "DOCKER-USER";
+/// The chain that Skep's daemon adds.
+const OWN_CHAIN: &str = "SKEP-FORWARD";
 /// Docker marks packets of encrypted networks with this number.
 const ENCRYPTED: &str = "0xd0c4e3";
 
@@ -18,9 +20,6 @@ pub struct Firewall {
     pub removed: usize,
     /// Rules of users in the chain `DOCKER-USER`.
     pub kept: Vec<String>,
-    /// Forwarded packets are dropped unless a rule allows them. Rules of other programs are in the same chain, so this
-    /// stays.
-    pub drops_forwarded: bool,
 }
 
 /// Removes Docker's rules for IPv4 and IPv6. `bridges`: names of Docker's bridges. Without `iptables`, there are no
@@ -38,7 +37,6 @@ pub fn remove_firewall(bridges: &[String]) -> Result<Firewall> {
         }
         all.removed += found.removed;
         all.kept.extend(found.kept);
-        all.drops_forwarded |= found.drops_forwarded;
     }
     Ok(all)
 }
@@ -64,7 +62,8 @@ fn removal(saved: &str, bridges: &[String]) -> (String, Firewall) {
     let subnets = subnets(saved, bridges);
     for table in saved.split_inclusive("COMMIT\n") {
         let Some(name) = table.lines().find_map(|line| line.strip_prefix('*')) else { continue };
-        let rules: Vec<&str> = table.lines().filter_map(|line| line.strip_prefix("-A ")).collect();
+        let rules = table.lines().filter_map(|line| line.strip_prefix("-A "));
+        let rules: Vec<&str> = rules.filter(|rule| !rule.contains(OWN_CHAIN)).collect();
         let kept = rules.iter().filter(|rule| rule.starts_with("DOCKER-USER ") && **rule != "DOCKER-USER -j RETURN");
         let kept: Vec<String> = kept.map(|rule| (*rule).to_owned()).collect();
         let is_kept = |chain: &str| chain == USER_CHAIN && !kept.is_empty();
@@ -85,13 +84,10 @@ fn removal(saved: &str, bridges: &[String]) -> (String, Firewall) {
             let _ = writeln!(changes, "{option} {chain}");
         }
         let drops = name == "filter" && table.lines().any(|line| line.starts_with(":FORWARD DROP"));
-        if drops && !changes.is_empty() {
-            let others = rules.iter().any(|rule| rule.starts_with("FORWARD ") && !deleted.contains(&rule));
-            if others {
-                result.drops_forwarded = true;
-            } else {
-                changes.push_str("-P FORWARD ACCEPT\n");
-            }
+        // Rules of other programs may rely on the policy that Docker has set.
+        let has_others = rules.iter().any(|rule| rule.starts_with("FORWARD ") && !deleted.contains(&rule));
+        if drops && !changes.is_empty() && !has_others {
+            changes.push_str("-P FORWARD ACCEPT\n");
         }
         result.removed += deleted.len() + rules.iter().filter(of_chain).count();
         result.kept.extend(kept);
@@ -143,7 +139,7 @@ mod tests {
     fn all_rules_of_docker_are_removed_and_no_other_one() {
         let (script, result) = removal(SAVED, &bridges());
         let rules = SAVED.lines().filter(|line| line.starts_with("-A")).count();
-        assert_eq!((result.removed, result.kept.len(), result.drops_forwarded), (rules, 0, false));
+        assert_eq!((result.removed, result.kept.len()), (rules, 0));
         assert!(script.contains("-P FORWARD ACCEPT") && script.contains("-X DOCKER-USER"), "{script}");
         assert_eq!(removal(&SAVED.replace("-m u32 --u32", "-m bpf --bytecode"), &bridges()).1.removed, rules);
 
@@ -151,7 +147,6 @@ mod tests {
         let saved = SAVED.replacen("-A FORWARD -j DOCKER-USER\n", &format!("-A FORWARD -j DOCKER-USER\n{own}"), 1);
         let (script, result) = removal(&saved, &bridges());
         assert_eq!(result.kept, ["DOCKER-USER -s 192.0.2.0/24 -j DROP"]);
-        assert!(result.drops_forwarded);
         for kept in ["eth1", "192.0.2.0", "DOCKER-USER", "-P"] {
             assert!(!script.contains(kept), "{kept}: {script}");
         }

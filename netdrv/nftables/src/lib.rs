@@ -7,6 +7,7 @@
 
 mod chain;
 mod expr;
+mod foreign;
 mod rule;
 mod set;
 mod table;
@@ -16,6 +17,7 @@ pub use expr::{
     Base, Checksum, CmpOp, CtDirection, CtKey, Expr, FibAddress, Meta, NatKind, Numgen, Reg, Reject, Verdict, ct_state,
     ct_status,
 };
+pub use foreign::{ForeignChain, ForeignSet, ForeignTable, Instruction};
 pub use rule::{Rule, link_name};
 pub use set::{Data, Element, Elements, Field, Set, Type, Value, concatenate};
 pub use table::{Family, NftOp, Table, TableId};

@@ -10,6 +10,7 @@
 mod build;
 mod desired;
 mod diff;
+pub mod firewall;
 mod flush;
 
 mod names;

@@ -48,6 +48,7 @@ pub(crate) enum FaultSource {
     Clock,
     Certificate,
     Network,
+    Firewall,
     Overlay,
     Backups,
     Images,

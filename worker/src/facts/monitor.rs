@@ -13,7 +13,7 @@ use skep_engine::spec::TASK_LABEL;
 use skep_netdrv::PeerProbe;
 use skep_proto::time::unix_ns;
 use skep_proto::v1::node_fault::Kind;
-use skep_proto::v1::{CertificateFault, LimitFault, NetworkFault, OverlayFault};
+use skep_proto::v1::{CertificateFault, FirewallFault, LimitFault, NetworkFault, OverlayFault};
 use skep_runtime::{LimitHit, Resource};
 
 use super::disk::Disks;
@@ -61,7 +61,7 @@ impl Monitor {
 
     async fn watch_machine(mut self) {
         let (facts, driver) = (&self.facts, self.engine.network().driver().status());
-        let [mut memory, mut network, mut certificate]: [ConfirmedFault; 3] = Default::default();
+        let [mut memory, mut network, mut firewall, mut certificate]: [ConfirmedFault; 4] = Default::default();
         loop {
             let started = Instant::now();
             let disks = self.disks.check(self.engine.volumes()).await;
@@ -71,9 +71,13 @@ impl Monitor {
             report_limits(facts, &self.engine);
             let error = driver.borrow().last_error.clone().map(|error| Kind::Network(NetworkFault { error }));
             facts.set_faults(FaultSource::Network, network.observe(error));
+            let obstacle = self.engine.network().driver().obstacle();
+            let obstacle = obstacle.map(|it| Kind::Firewall(FirewallFault { error: it.message, advice: it.advice }));
+            facts.set_faults(FaultSource::Firewall, firewall.observe(obstacle));
             let expiry = self.connector.overdue_certificate().map(|at| CertificateFault { expires_ns: unix_ns(at) });
             facts.set_faults(FaultSource::Certificate, certificate.observe(expiry.map(Kind::Certificate)));
-            let is_calm = self.disks.is_calm() && [&memory, &network, &certificate].iter().all(|it| it.is_calm());
+            let is_calm =
+                self.disks.is_calm() && [&memory, &network, &firewall, &certificate].iter().all(|it| it.is_calm());
             pause(started, if is_calm { INTERVAL } else { FAULT_INTERVAL }).await;
         }
     }

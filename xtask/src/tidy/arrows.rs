@@ -52,7 +52,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-router", &["skep-net-kernel", "skep-net-plan", "skep-resolver"]),
     ("skep-netdrv", &["skep-net-plan", "skep-net-kernel", "skep-resolver", "skep-tunnel"]),
     ("skep-net-testkit", &["skep-net-kernel"]),
-    ("skep-doctor", &["skep-net-kernel"]),
+    ("skep-doctor", &["skep-net-kernel", "skep-netdrv"]),
     ("skep-model", &[]),
     ("skep-client", &["skep-model"]),
     ("skep-top", &["skep-client", "skep-model"]),

@@ -117,12 +117,6 @@ pub(super) async fn clean_up(engine: &Engine, exec_root: &Path) -> Result<()> {
     for rule in &firewall.kept {
         warning(&format!("your own firewall rule stays, and applies to the containers of Skep: {rule}"));
     }
-    if firewall.drops_forwarded {
-        warning(
-            "the firewall drops forwarded packets unless a rule allows them. Docker has set this, and your own rules may rely \
-             on it. If containers have no connection: iptables -P FORWARD ACCEPT",
-        );
-    }
     Ok(())
 }
 

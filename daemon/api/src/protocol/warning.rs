@@ -8,7 +8,7 @@ pub(crate) fn with_warning(answer: impl IntoResponse, warning: Option<&str>) -> 
     let mut response = answer.into_response();
     let value = |text: &str| HeaderValue::from_str(&format!("299 skep \"{}\"", text.replace(['"', '\n'], " "))).ok();
     if let Some(value) = warning.and_then(value) {
-        response.headers_mut().insert(header::WARNING, value);
+        response.headers_mut().append(header::WARNING, value);
     }
     response
 }

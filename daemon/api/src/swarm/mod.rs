@@ -11,7 +11,7 @@ pub mod unlock_key;
 use std::time::Duration;
 
 use axum::Json;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use bollard_stubs::models::SwarmSpec;
 use http::StatusCode;
 use serde_json::Value;
@@ -51,7 +51,14 @@ pub(crate) async fn init(swarm: Swarm, JsonBody(body): JsonBody<InitRequest>) ->
     }
     let node_id = swarm.cluster.init(request).await?;
     swarm.follower.catch_up().await;
-    Ok(with_warning(Json(node_id.to_string()), swarm.node.address_warning().as_deref()))
+    Ok(with_advice(&swarm, Json(node_id.to_string()).into_response(), None).await)
+}
+
+/// Adds what may keep other nodes from reaching a new member. `remote`: the manager at which it has joined.
+async fn with_advice(swarm: &Swarm, response: Response, remote: Option<String>) -> Response {
+    let of_ports = swarm.node.port_warnings(remote).await;
+    let warnings = swarm.node.address_warning().into_iter().chain(of_ports);
+    warnings.fold(response, |response, warning| with_warning(response, Some(&warning)))
 }
 
 /// Removes `ForceRotate`: a new swarm has a new CA, so there is nothing to rotate.
@@ -76,11 +83,12 @@ pub(crate) async fn join(swarm: Swarm, JsonBody(body): JsonBody<JoinRequest>) ->
     if request.token.is_empty() {
         return Err(ApiError::bad_request("a join token is required; \"swarm join-token\" on a manager shows it"));
     }
+    let remote = request.remotes.first().cloned();
     swarm.cluster.join(request).await?;
     if swarm.cluster.control().is_some() {
         swarm.follower.catch_up().await;
     }
-    Ok(with_warning(StatusCode::OK, swarm.node.address_warning().as_deref()))
+    Ok(with_advice(&swarm, StatusCode::OK.into_response(), remote).await)
 }
 
 pub(crate) async fn leave(swarm: Swarm, params: Params) -> Result<Response, ApiError> {

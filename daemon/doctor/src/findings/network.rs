@@ -1,10 +1,11 @@
 //! Findings about ports, firewalls, MTU and addresses.
 
 use ipnet::Ipv4Net;
+use skep_netdrv::firewall::Obstacle;
 
 use super::{finding, or_ok};
 use crate::Severity::{Error, Note, Warning};
-use crate::{DropChain, Finding, Firewall, Hook, HostRoute, Protocol, Settings, Uplink, UsedPort};
+use crate::{Finding, Firewall, HostRoute, Protocol, Settings, Uplink, UsedPort};
 
 /// VXLAN adds 50 bytes to each packet, and IPv6 needs packets of 1280 bytes.
 const SMALLEST_MTU: u32 = 1280 + 50;
@@ -32,47 +33,21 @@ pub(super) fn ports(used: &[UsedPort], settings: &Settings) -> Vec<Finding> {
 }
 
 pub(super) fn firewall(firewall: &Firewall) -> Vec<Finding> {
-    let mut problems: Vec<Finding> =
-        firewall.drops.iter().filter(|chain| !chain.has_exception).map(dropped_packets).collect();
+    let mut problems: Vec<Finding> = firewall.obstacles.iter().map(dropped_packets).collect();
     if firewall.has_legacy_rules {
-        let message = "rules of iptables-legacy exist, and can't be checked";
-        let advice = "See that they accept the ports of other nodes, and packets of links skep*: iptables-legacy -S";
+        let message = "rules of iptables-legacy exist, and the ports between nodes can't be checked in them";
+        let advice = "See that they accept the ports of other nodes: iptables-legacy -S";
         problems.push(finding("firewall", Note, message, advice));
     }
     or_ok("firewall", problems, "no other program drops packets that Skep needs")
 }
 
-fn dropped_packets(chain: &DropChain) -> Finding {
-    let (what, advice) = match (chain.hook, chain.manager) {
-        (Hook::Input, "ufw") => (
-            INPUT,
-            "Accept the other nodes, where SUBNET is theirs: ufw allow proto tcp from SUBNET to any port 2377,7946 && \
-             ufw allow proto udp from SUBNET to any port 4789,4790",
-        ),
-        (_, "firewalld") => (
-            if chain.hook == Hook::Input { INPUT } else { FORWARD },
-            "Trust the other nodes, where SUBNET is theirs, and the links of containers: firewall-cmd --permanent \
-             --zone=trusted --add-source=SUBNET --add-interface=skep+ && firewall-cmd --reload",
-        ),
-        (Hook::Input, _) => (
-            INPUT,
-            "Accept the other nodes, where SUBNET is theirs: iptables -I INPUT -s SUBNET -p tcp -m multiport --dports \
-             2377,7946 -j ACCEPT && iptables -I INPUT -s SUBNET -p udp -m multiport --dports 4789,4790 -j ACCEPT",
-        ),
-        (Hook::Forward, "docker") => (
-            FORWARD,
-            "Accept them: iptables -I DOCKER-USER -i skep+ -j ACCEPT && iptables -I DOCKER-USER -o skep+ -j ACCEPT",
-        ),
-        (Hook::Forward, _) => {
-            (FORWARD, "Accept them: iptables -I FORWARD -i skep+ -j ACCEPT && iptables -I FORWARD -o skep+ -j ACCEPT")
-        }
-    };
-    let manager = if chain.manager.is_empty() { String::new() } else { format!(" of {}", chain.manager) };
-    finding("firewall", Warning, format!("the chain {}{manager} drops {what}", chain.name), advice)
+fn dropped_packets(Obstacle { message, advice, awaits_daemon }: &Obstacle) -> Finding {
+    match awaits_daemon {
+        true => finding("firewall", Note, format!("{message}, until the daemon has added its rules"), ""),
+        false => finding("firewall", Warning, message, advice),
+    }
 }
-
-const INPUT: &str = "packets from other nodes";
-const FORWARD: &str = "packets between containers and other machines";
 
 pub(super) fn mtu(uplink: Option<&Uplink>, settings: &Settings) -> Vec<Finding> {
     let Some(Uplink { name, mtu }) = uplink else {

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
+use skep_netdrv::firewall::{NodePorts, Obstacle};
+use skep_netdrv::plan::Family;
 
 use super::*;
 use crate::Severity::{Error, Note, Ok as Fine, Warning};
 use crate::{
-    CgroupVersion, Clock, Disk, DropChain, Feature, Firewall, Hook, HostRoute, Kernel, Memory, NeededPort, Protocol,
-    Uplink, UsedPort,
+    CgroupVersion, Clock, Disk, Feature, Firewall, HostRoute, Kernel, Memory, NeededPort, Protocol, Uplink, UsedPort,
 };
 
 /// Changes a healthy machine.
@@ -22,6 +23,8 @@ fn settings() -> Result<Settings> {
             NeededPort { port: 2377, protocol: Protocol::Tcp, purpose: "for managers" },
             NeededPort { port: 4789, protocol: Protocol::Udp, purpose: "for VXLAN" },
         ],
+        node_ports: NodePorts { ports: Vec::new(), family: Family::Ip, peer: None },
+        manage_firewall: true,
         subnets: vec![("gateway-subnet", "172.19.0.0/16".parse()?)],
         overlay_pool: "10.0.0.0/8".parse()?,
         bridge_mtu: 1500,
@@ -58,10 +61,10 @@ fn lacks(feature: Feature) -> impl Fn(&mut Machine) {
     move |machine| machine.kernel.missing = Some(BTreeMap::from([(feature, "refused".to_owned())]))
 }
 
-fn drops(hook: Hook, manager: &'static str, has_exception: bool) -> impl Fn(&mut Machine) {
+fn drops(awaits_daemon: bool) -> impl Fn(&mut Machine) {
     move |machine| {
-        let chain = DropChain { name: "ip filter X".into(), hook, manager, has_exception };
-        machine.firewall = Some(Firewall { drops: vec![chain], has_legacy_rules: false });
+        let obstacle = Obstacle { message: "ufw drops".into(), advice: "ufw route allow".into(), awaits_daemon };
+        machine.firewall = Some(Firewall { obstacles: vec![obstacle], has_legacy_rules: false });
     }
 }
 
@@ -135,12 +138,10 @@ fn each_problem_has_one_finding() -> Result<()> {
         ),
         row(port(Some(("nginx", 7))), "ports", Error, "used by nginx", "Stop that program"),
         row(port(None), "ports", Error, "used by another program", "ss -tulpn"),
-        row(drops(Hook::Input, "ufw", false), "firewall", Warning, "packets from other nodes", "ufw allow"),
-        row(drops(Hook::Input, "", false), "firewall", Warning, "ip filter X drops", "iptables -I INPUT"),
-        row(drops(Hook::Forward, "docker", false), "firewall", Warning, "of docker drops", "DOCKER-USER"),
-        row(drops(Hook::Forward, "firewalld", false), "firewall", Warning, "between containers", "firewall-cmd"),
+        row(drops(false), "firewall", Warning, "ufw drops", "ufw route allow"),
+        row(drops(true), "firewall", Note, "until the daemon", ""),
         row(
-            |machine| machine.firewall = Some(Firewall { drops: Vec::new(), has_legacy_rules: true }),
+            |machine| machine.firewall = Some(Firewall { obstacles: Vec::new(), has_legacy_rules: true }),
             "firewall",
             Note,
             "can't be checked",
@@ -199,8 +200,7 @@ fn what_is_allowed_or_unknown_is_no_problem() -> Result<()> {
         machine.memory = Memory::default();
         machine.disk = None;
     };
-    let changes: [Change; 5] = [
-        Box::new(drops(Hook::Input, "ufw", true)),
+    let changes: [Change; 4] = [
         Box::new(route("10.8.0.0/16", true)),
         Box::new(route("192.168.1.0/24", true)),
         Box::new(behind(Duration::from_secs(5))),

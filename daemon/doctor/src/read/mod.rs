@@ -19,7 +19,7 @@ impl Machine {
     #[must_use]
     pub fn read(settings: &Settings) -> Self {
         let is_root = rustix::process::geteuid().is_root();
-        let network = network::read(is_root);
+        let network = network::read(settings, is_root);
         Self {
             is_root,
             kernel: kernel::read(is_root),

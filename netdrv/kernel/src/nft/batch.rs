@@ -270,13 +270,22 @@ impl Batch {
 
     /// Appends a rule to a chain. If the rule has a tag, its comment consists of the tag and the [`digest`].
     pub fn add_rule(&mut self, table: &TableId, chain: &str, rule: &Rule) -> &mut Self {
+        self.insert_rule(table, chain, rule, None)
+    }
+
+    /// The same before the rule with this handle. `None`: at the end.
+    pub fn insert_rule(&mut self, table: &TableId, chain: &str, rule: &Rule, before: Option<u64>) -> &mut Self {
+        let flags = if before.is_some() { F_CREATE } else { F_CREATE | F_APPEND };
         let comment = (!rule.tag.is_empty()).then(|| format!("{}{DIGEST_SEPARATOR}{:08x}", rule.tag, digest(rule)));
         if comment.as_ref().is_some_and(|c| c.len() > MAX_COMMENT) {
             self.too_long.get_or_insert_with(|| format!("add rule {table} {chain}"));
         }
-        self.message(message::NEW_RULE, F_CREATE | F_APPEND, "add rule", table, Some(chain), |w| {
+        self.message(message::NEW_RULE, flags, "add rule", table, Some(chain), |w| {
             w.text(1, &table.name);
             w.text(2, chain);
+            if let Some(handle) = before {
+                w.be64(6, handle);
+            }
             w.nest(4, |w| write_expressions(w, rule));
             if let Some(comment) = &comment {
                 w.attribute(7, &user_comment(comment));

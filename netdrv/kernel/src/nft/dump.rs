@@ -185,25 +185,8 @@ impl Socket {
         Ok(lists.into_iter().flatten().collect())
     }
 
-    /// Whether a rule of the table or an element of its sets contains one of these byte strings. Slow, and it can't
-    /// tell what the bytes mean.
-    pub fn mentions(&mut self, table: &TableId, wanted: &[&[u8]]) -> Result<bool> {
-        let contains = |bytes: &[u8]| wanted.iter().any(|text| bytes.windows(text.len()).any(|part| part == *text));
-        let in_rule = |attributes: Attributes<'_>| Some(attributes.get(4).is_some_and(contains));
-        let in_rules = self.list_in(table, "list rules", message::GET_RULE, in_rule)?;
-        if in_rules.contains(&true) {
-            return Ok(true);
-        }
-        for set in self.sets(table)? {
-            if self.elements(table, &set.name)?.iter().any(|(key, _)| contains(key)) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     /// Lists the objects of one table. The kernel can also return those of others.
-    fn list_in<T>(
+    pub(super) fn list_in<T>(
         &mut self,
         table: &TableId,
         what: &str,
@@ -217,7 +200,7 @@ impl Socket {
         })
     }
 
-    fn list<T>(
+    pub(super) fn list<T>(
         &mut self,
         what: &str,
         kind: u16,

@@ -10,6 +10,7 @@ mod batch;
 mod dump;
 mod element;
 mod encode;
+mod foreign;
 
 use rustix::io::Errno;
 

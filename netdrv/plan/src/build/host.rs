@@ -2,7 +2,7 @@
 //! table. Other programs have links and tables here too. Skep changes only what has its own names.
 //!
 //! A chain of another program can still drop forwarded packets (for instance a FORWARD policy of DROP), because each
-//! base chain of a hook sees the packet. docs/guides/networks.md has the rules to add there.
+//! base chain of a hook sees the packet. [`crate::firewall`] plans the rules for such chains.
 
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -1,6 +1,7 @@
 //! Overlay networks, names and published ports.
 
 pub(crate) mod addresses;
+pub(crate) mod firewall;
 pub(crate) mod growth;
 pub(crate) mod mesh;
 pub(crate) mod names;

@@ -48,6 +48,10 @@ impl NodeInfo for Fake {
         Box::pin(async { Ok(Counts::default()) })
     }
 
+    fn port_warnings(&self, _: Option<String>) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async { Vec::new() })
+    }
+
     fn address_warning(&self) -> Option<String> {
         None
     }

@@ -1,0 +1,284 @@
+//! The firewalls of other programs. Each base chain of a hook sees a packet, so Skep's own table can't accept what
+//! another one drops.
+//!
+//! [`iptables`] plans the rules that admit Skep's [`Links`]. [`blocked_links`] and [`closed_ports`] follow packets
+//! through all tables, and say what is dropped and what an administrator can do. The driver's module `firewall` calls
+//! them.
+
+pub mod iptables;
+mod trace;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::Ipv4Net;
+use skep_common::Subnet;
+use skep_nftables::{Family, ForeignTable, Hook};
+
+use crate::Config;
+use crate::desired::{BridgeLink, Desired, Protocol};
+use trace::{Packet, dropping_chain};
+
+/// The name of firewalld's table.
+pub const FIREWALLD: &str = "firewalld";
+/// The name of Skep's zone in firewalld.
+pub const ZONE: &str = "skep";
+
+/// The links of the node that carry packets of containers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Links {
+    /// The start of the names that Skep chooses.
+    pub prefix: String,
+    /// The bridges that Skep has created with other names.
+    pub named: BTreeSet<String>,
+    /// The bridges whose containers reach other machines, each with an address of its subnet.
+    routed: Vec<(String, Ipv4Addr)>,
+}
+
+impl Links {
+    /// The links of a node that has only the gateway bridge, with this subnet. `None`: not even that one.
+    #[must_use]
+    pub fn new(config: &Config, gateway: Option<Ipv4Net>) -> Self {
+        let mut links = Self { prefix: config.prefix.clone(), named: BTreeSet::new(), routed: Vec::new() };
+        if let Some(subnet) = gateway {
+            links.add_own(&config.gateway_bridge);
+            links.routed.push((config.gateway_bridge.clone(), subnet.host()));
+        }
+        links
+    }
+
+    /// The links of a desired state.
+    #[must_use]
+    pub fn of(config: &Config, desired: &Desired) -> Self {
+        let mut links = Self::new(config, desired.swarm.as_ref().map(|_| desired.gateway));
+        for bridge in desired.networks.values().filter_map(|network| network.bridge()) {
+            let name = match &bridge.link {
+                BridgeLink::Unnamed => config.bridge_link(&bridge.id),
+                BridgeLink::Named(name) | BridgeLink::Existing(name) => name.clone(),
+            };
+            // A bridge that existed before may carry the packets of others.
+            if bridge.link.is_ours() {
+                links.add_own(&name);
+            }
+            if !bridge.internal {
+                links.routed.push((name, bridge.gateway.host()));
+            }
+        }
+        links
+    }
+
+    /// Leaves out a name that a firewall could read as a pattern, such as `eth+`.
+    fn add_own(&mut self, name: &str) {
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        if is_plain && !name.starts_with(&self.prefix) {
+            self.named.insert(name.to_owned());
+        }
+    }
+
+    /// The name of a link in a rule for all links like it. `wildcard`: that of the firewall.
+    fn pattern(&self, link: &str, wildcard: char) -> String {
+        if link.starts_with(&self.prefix) { format!("{}{wildcard}", self.prefix) } else { link.to_owned() }
+    }
+}
+
+/// Packets that Skep needs and a firewall drops.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    /// Who drops what.
+    pub message: String,
+    /// What an administrator can do on the node.
+    pub advice: String,
+    /// A daemon removes the obstacle, and none has done so yet.
+    pub awaits_daemon: bool,
+}
+
+/// The program with which an administrator changes a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Program {
+    Ufw,
+    Firewalld,
+    Iptables,
+    Nft,
+}
+
+impl Program {
+    fn of(table: &ForeignTable) -> Self {
+        let has = |start: &str| table.chains.keys().any(|chain| chain.starts_with(start));
+        match () {
+            () if table.id.name == FIREWALLD => Self::Firewalld,
+            () if has("ufw-") || has("ufw6-") => Self::Ufw,
+            () if table.id.family != Family::Inet && (has("INPUT") || has(iptables::FORWARD)) => Self::Iptables,
+            () => Self::Nft,
+        }
+    }
+
+    fn subject(self, table: &ForeignTable, chain: &str) -> String {
+        match self {
+            Self::Ufw => "ufw".to_owned(),
+            Self::Firewalld => FIREWALLD.to_owned(),
+            Self::Iptables | Self::Nft => format!("the chain {} {chain}", table.id),
+        }
+    }
+}
+
+/// Whether this is firewalld's table, and Skep's zone is active in it.
+#[must_use]
+pub fn has_zone(table: &ForeignTable) -> bool {
+    table.id.name == FIREWALLD && table.chains.contains_key(&format!("filter_FWD_{ZONE}"))
+}
+
+/// The tables that drop all IPv4 connections from or to the containers of a bridge. `uplink`: the link of the default
+/// route. `is_managed`: whether Skep may add its rules.
+#[must_use]
+pub fn blocked_links(tables: &[ForeignTable], links: &Links, uplink: Option<&str>, is_managed: bool) -> Vec<Obstacle> {
+    let of_table = |table: &ForeignTable| {
+        links.routed.iter().find_map(|(link, address)| {
+            let (link, source) = (link.as_str(), Some(IpAddr::V4(*address)));
+            let (family, protocol, incoming) = (Family::Ip, Protocol::Tcp, Some(link));
+            let from =
+                Packet { family, incoming, outgoing: uplink, source, protocol, port: None, is_translated: false };
+            let to = Packet { incoming: uplink, outgoing: Some(link), source: None, is_translated: true, ..from };
+            let (chain, what) = match [from, to].map(|packet| dropping_chain(table, &Hook::Forward, packet)) {
+                [None, None] => return None,
+                [Some(chain), None] => (chain, "the connections of containers to other machines"),
+                [None, Some(chain)] => (chain, "the connections to published ports"),
+                [Some(chain), Some(_)] => (chain, "the connections to published ports, and those of containers"),
+            };
+            let program = Program::of(table);
+            let is_supported = program == Program::Firewalld || iptables::is_filter(table);
+            let has_rules = has_zone(table) || table.chains.contains_key(iptables::CHAIN);
+            let commands = admit_link(program, table, chain, links, link);
+            let advice = match is_supported && !is_managed {
+                true => format!("remove manage-firewall = false from the settings, or run: {commands}"),
+                false => commands,
+            };
+            let message = format!("{} drops {what} (link {link})", program.subject(table, chain));
+            Some(Obstacle { message, advice, awaits_daemon: is_supported && is_managed && !has_rules })
+        })
+    };
+    tables.iter().filter_map(of_table).collect()
+}
+
+fn admit_link(program: Program, table: &ForeignTable, chain: &str, links: &Links, link: &str) -> String {
+    let (id, name) = (&table.id, links.pattern(link, if program == Program::Nft { '*' } else { '+' }));
+    match program {
+        Program::Ufw => format!("ufw route allow in on {name} && ufw route allow out on {name}"),
+        Program::Firewalld => {
+            format!("firewall-cmd --permanent --zone=trusted --change-interface={name} && firewall-cmd --reload")
+        }
+        Program::Iptables => admit_in(&format!("iptables -t {}", id.name), &name),
+        Program::Nft => format!(
+            "nft 'insert rule {id} {chain} iifname \"{name}\" accept; \
+             insert rule {id} {chain} oifname \"{name}\" accept'"
+        ),
+    }
+}
+
+fn admit_in(iptables: &str, name: &str) -> String {
+    format!("{iptables} -I FORWARD -i {name} -j ACCEPT && {iptables} -I FORWARD -o {name} -j ACCEPT")
+}
+
+/// The obstacle in the output of `iptables-legacy -S`: `FORWARD` drops by default, and no rule names Skep's links.
+#[must_use]
+pub fn blocked_by_legacy(rules: &str, links: &Links) -> Option<Obstacle> {
+    let defaults = ["-P FORWARD DROP", "-A FORWARD -j DROP", "-A FORWARD -j REJECT"];
+    let drops = rules.lines().any(|rule| defaults.iter().any(|default| rule.starts_with(default)));
+    let name = format!("{}+", links.prefix);
+    (drops && !rules.contains(&format!(" {name} "))).then(|| Obstacle {
+        message: "iptables-legacy drops forwarded packets, and Skep can't add rules to it".to_owned(),
+        advice: admit_in("iptables-legacy", &name),
+        awaits_daemon: false,
+    })
+}
+
+/// The ports on which a node receives from other nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodePorts {
+    /// The ports.
+    pub ports: Vec<(Protocol, u16)>,
+    /// The address family of the nodes.
+    pub family: Family,
+    /// The address of another node, if one is known.
+    pub peer: Option<IpAddr>,
+}
+
+impl NodePorts {
+    /// The commands for both common firewalls, for a machine whose firewall is not known.
+    #[must_use]
+    pub fn commands(&self) -> String {
+        format!("with ufw: {}; with firewalld: {}", self.in_ufw(), self.in_firewalld())
+    }
+
+    fn source(&self) -> String {
+        self.peer.map_or_else(|| "ADDRESS".to_owned(), |peer| peer.to_string())
+    }
+
+    /// One command for each protocol. `command` gets its name, and its ports with commas.
+    fn by_protocol(&self, command: impl Fn(&str, &str) -> String) -> String {
+        let of = |protocol| {
+            let ports = self.ports.iter().filter(|(of, _)| *of == protocol).map(|(_, port)| port.to_string());
+            let ports = ports.collect::<Vec<_>>().join(",");
+            (!ports.is_empty()).then(|| command(name_of(protocol), &ports))
+        };
+        [Protocol::Tcp, Protocol::Udp].into_iter().filter_map(of).collect::<Vec<_>>().join(" && ")
+    }
+
+    fn in_ufw(&self) -> String {
+        let source = self.source();
+        self.by_protocol(|protocol, ports| format!("ufw allow proto {protocol} from {source} to any port {ports}"))
+    }
+
+    fn in_firewalld(&self) -> String {
+        let (family, source) = (if self.family == Family::Ip6 { "ipv6" } else { "ipv4" }, self.source());
+        let rule = |(protocol, port): &(Protocol, u16)| {
+            let port = format!("port port={port} protocol={}", name_of(*protocol));
+            format!(" --add-rich-rule='rule family={family} source address={source} {port} accept'")
+        };
+        format!("firewall-cmd --permanent{} && firewall-cmd --reload", self.ports.iter().map(rule).collect::<String>())
+    }
+
+    fn open_in(&self, program: Program, table: &ForeignTable, chain: &str) -> String {
+        let (id, source, six) = (&table.id, self.source(), if self.family == Family::Ip6 { "6" } else { "" });
+        match program {
+            Program::Ufw => self.in_ufw(),
+            Program::Firewalld => self.in_firewalld(),
+            Program::Iptables => self.by_protocol(|protocol, ports| {
+                format!("ip{six}tables -I INPUT -s {source} -p {protocol} -m multiport --dports {ports} -j ACCEPT")
+            }),
+            Program::Nft => self.by_protocol(|protocol, ports| {
+                format!("nft 'insert rule {id} {chain} ip{six} saddr {source} {protocol} dport {{ {ports} }} accept'")
+            }),
+        }
+    }
+}
+
+fn name_of(protocol: Protocol) -> &'static str {
+    if protocol == Protocol::Udp { "udp" } else { "tcp" }
+}
+
+/// The tables that close ports for other nodes, on each of the `links` through which their packets may arrive.
+#[must_use]
+pub fn closed_ports(tables: &[ForeignTable], wanted: &NodePorts, links: &[String]) -> Vec<Obstacle> {
+    let of_table = |table: &ForeignTable| {
+        let (mut closed, mut chain) = (NodePorts { ports: Vec::new(), ..*wanted }, None);
+        for &(protocol, port) in &wanted.ports {
+            let (family, source, is_translated) = (wanted.family, wanted.peer, false);
+            let packet =
+                Packet { family, incoming: None, outgoing: None, source, protocol, port: Some(port), is_translated };
+            let on = links.iter().map(|link| Packet { incoming: Some(link), ..packet });
+            let chains: Option<Vec<_>> = on.map(|packet| dropping_chain(table, &Hook::Input, packet)).collect();
+            if let Some(found) = chains.and_then(|chains| chains.first().copied()) {
+                closed.ports.push((protocol, port));
+                chain = Some(found);
+            }
+        }
+        let (chain, program) = (chain?, Program::of(table));
+        let ports: Vec<_> = closed.ports.iter().map(|(it, port)| format!("{port}/{}", name_of(*it))).collect();
+        Some(Obstacle {
+            message: format!("{} closes {} for other nodes", program.subject(table, chain), ports.join(", ")),
+            advice: format!("For the address of each other node, run: {}", closed.open_in(program, table, chain)),
+            awaits_daemon: false,
+        })
+    };
+    tables.iter().filter_map(of_table).collect()
+}

@@ -1,0 +1,325 @@
+//! Makes the firewalls of other programs admit Skep's links, and reports what they still drop.
+//!
+//! iptables (with ufw and Docker) gets a chain, and firewalld a zone. Other tables are only read. The loop runs beside
+//! the driver's, because `firewall-cmd` takes seconds. `skep doctor` and `swarm join` call the functions that only read.
+
+mod firewalld;
+
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::net::IpAddr;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_net_kernel::nft::{self, Batch, Chain, Family, ForeignTable, Hook};
+use skep_net_kernel::ns::Namespace;
+use skep_net_kernel::watch::Watcher;
+use skep_net_plan::firewall::{self as plan, FIREWALLD, iptables};
+pub use skep_net_plan::firewall::{Links, NodePorts, Obstacle};
+use skep_net_plan::{Config as Names, Desired, table_id};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::{Error, Result};
+
+/// The shortest pause after a round. A reload of a firewall is a series of changes.
+const PAUSE: Duration = Duration::from_millis(250);
+/// The time between rounds without a notification. The kernel sends none for iptables-legacy.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// The first and the longest wait after `firewall-cmd` has failed. firewalld has a table before it answers.
+const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+/// The deadline of another program. A reload of firewalld with long block lists is slow.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often a change of iptables is planned while other programs change the ruleset.
+const ATTEMPTS: usize = 8;
+/// A router can have a million routes.
+const MAX_ROUTES: usize = 10_000;
+
+/// The loop's state.
+pub(crate) struct Firewall {
+    node: Namespace,
+    names: Names,
+    is_managed: bool,
+    /// The links that firewalld's zone has.
+    in_zone: Option<Links>,
+    has_reloaded: bool,
+    /// After a failure of `firewall-cmd`: its error, when it happened, and the wait until the next attempt.
+    failure: Option<(String, Instant, Duration)>,
+    /// The last result for iptables-legacy, with its time.
+    legacy: Option<(Instant, Option<Obstacle>)>,
+}
+
+impl Firewall {
+    /// `is_managed`: see [`crate::Config::manage_firewall`].
+    pub(crate) fn new(node: Namespace, names: Names, is_managed: bool) -> Self {
+        Self { node, names, is_managed, in_zone: None, has_reloaded: false, failure: None, legacy: None }
+    }
+
+    /// Runs until it is dropped, and publishes the first obstacle that remains.
+    pub(crate) async fn run(
+        mut self,
+        mut desired: watch::Receiver<Arc<Desired>>,
+        obstacle: watch::Sender<Option<Obstacle>>,
+    ) {
+        let watcher = Watcher::new().and_then(|mut watcher| watcher.add(&self.node, false).map(|_| watcher));
+        let mut watcher = watcher.inspect_err(|error| tracing::warn!(%error, "no notifications of the kernel")).ok();
+        loop {
+            let latest = desired.borrow_and_update().clone();
+            let mut wait = INTERVAL;
+            if latest.generation > 0 {
+                match self.round(Links::of(&self.names, &latest)).await {
+                    Ok(found) => publish(&obstacle, found),
+                    Err(error) => tracing::warn!(%error, "the firewall can't be read; trying again"),
+                }
+                wait = self.failure.as_ref().map_or(wait, |(_, _, retry)| wait.min(*retry));
+                drop(latest);
+                sleep(PAUSE).await;
+            }
+            tokio::select! {
+                Ok(()) = desired.changed() => {}
+                () = notified(watcher.as_mut()) => {}
+                () = sleep(wait) => {}
+            }
+        }
+    }
+
+    async fn round(&mut self, links: Links) -> Result<Option<Obstacle>> {
+        let wanted = self.is_managed.then(|| links.clone());
+        let (mut tables, mut error) = edit_iptables(&self.node, wanted.clone()).await?;
+        if let Some(table) = tables.iter().find(|table| table.id.name == FIREWALLD) {
+            if self.edit_firewalld(wanted, plan::has_zone(table)).await {
+                tables = within(&self.node, || foreign_tables(&mut nft::Socket::here()?, &Hook::Forward)).await??;
+            }
+            error = error.or_else(|| self.failure.as_ref().map(|(error, ..)| error.clone()));
+        } else {
+            self.failure = None;
+        }
+        let is_due = self.legacy.as_ref().is_none_or(|(checked, _)| checked.elapsed() >= INTERVAL);
+        let (uplink, has_legacy) = within(&self.node, || (uplink(), has_legacy_rules())).await?;
+        if !has_legacy {
+            self.legacy = None;
+        } else if is_due {
+            self.legacy = Some((Instant::now(), blocked_by_legacy(&self.node, &links).await));
+        }
+        let mut found = plan::blocked_links(&tables, &links, uplink.as_deref(), self.is_managed).into_iter().next();
+        if let (Some(found), Some(error)) = (&mut found, error) {
+            found.message = format!("{}, and Skep can't add its rules: {error}", found.message);
+        }
+        Ok(found.or_else(|| self.legacy.clone()?.1))
+    }
+
+    /// Returns whether firewalld may have changed its table.
+    async fn edit_firewalld(&mut self, wanted: Option<Links>, has_zone: bool) -> bool {
+        let is_current = match &wanted {
+            Some(links) => has_zone && self.in_zone.as_ref().is_some_and(|known| known.named == links.named),
+            None => !has_zone,
+        };
+        if is_current {
+            self.failure = None;
+        }
+        if is_current || self.failure.as_ref().is_some_and(|(_, failed, retry)| failed.elapsed() < *retry) {
+            return false;
+        }
+        let result = match &wanted {
+            Some(links) => firewalld::admit(&self.node, links, &mut self.has_reloaded).await,
+            None => firewalld::remove(&self.node).await,
+        };
+        self.in_zone = wanted.filter(|_| result.is_ok());
+        let retry = self.failure.take().map_or(RETRY.0, |(_, _, retry)| RETRY.1.min(retry * 2));
+        self.failure = result.err().map(|error| {
+            tracing::warn!(%error, "firewalld can't be changed; trying again");
+            (error.to_string(), Instant::now(), retry)
+        });
+        true
+    }
+}
+
+fn publish(sender: &watch::Sender<Option<Obstacle>>, found: Option<Obstacle>) {
+    if *sender.borrow() != found {
+        if let Some(Obstacle { message, advice, .. }) = &found {
+            tracing::warn!(advice, "{message}");
+        }
+        sender.send_replace(found);
+    }
+}
+
+async fn notified(watcher: Option<&mut Watcher>) {
+    if let Some(watcher) = watcher {
+        while watcher.changed().await.is_ok() {
+            if !watcher.collect().is_empty() {
+                return;
+            }
+        }
+    }
+    std::future::pending().await
+}
+
+/// Removes Skep's rules from the firewalls of other programs.
+pub(crate) async fn teardown(node: &Namespace) -> Result<()> {
+    let (tables, error) = edit_iptables(node, None).await?;
+    // Without a table in this namespace, the files belong to the firewalld of another one, or to none that runs.
+    if tables.iter().any(|table| table.id.name == FIREWALLD) {
+        firewalld::remove(node).await?;
+    }
+    error.map_or(Ok(()), |error| Err(Error::Firewall(error)))
+}
+
+/// Makes the tables of iptables admit these links, or removes Skep's rules. Returns all tables that filter forwarded
+/// packets, and the error of a change that has failed.
+async fn edit_iptables(node: &Namespace, links: Option<Links>) -> Result<(Vec<ForeignTable>, Option<String>)> {
+    let edit = move || -> nft::Result<_> {
+        let mut socket = nft::Socket::here()?;
+        let mut error = None;
+        for _ in 0..ATTEMPTS {
+            let mut batch = Batch::new();
+            batch.expect_generation(socket.generation()?.id);
+            let tables = foreign_tables(&mut socket, &Hook::Forward)?;
+            tables.iter().for_each(|table| add_edit(&mut batch, table, links.as_ref()));
+            if batch.is_empty() {
+                return Ok((tables, None));
+            }
+            match batch.commit(&mut socket) {
+                Ok(()) => tracing::info!(chain = iptables::CHAIN, "the rules for containers in iptables were updated"),
+                Err(changed @ nft::Error::Changed) => error = Some(changed.to_string()),
+                Err(refused) => return Ok((tables, Some(refused.to_string()))),
+            }
+        }
+        Ok((foreign_tables(&mut socket, &Hook::Forward)?, error))
+    };
+    Ok(within(node, edit).await??)
+}
+
+fn add_edit(batch: &mut Batch, table: &ForeignTable, links: Option<&Links>) {
+    let Some(iptables::Edit { old_jumps, rules, before }) = iptables::edit(table, links) else { return };
+    let id = &table.id;
+    for handle in old_jumps {
+        batch.delete_rule(id, iptables::FORWARD, handle);
+    }
+    let Some(rules) = rules else {
+        batch.delete_chain(id, iptables::CHAIN);
+        return;
+    };
+    if table.chains.contains_key(iptables::CHAIN) {
+        batch.flush_chain(id, iptables::CHAIN);
+    }
+    batch.add_chain(id, iptables::CHAIN, &Chain { base: None, rules });
+    batch.insert_rule(id, iptables::FORWARD, &iptables::jump(), before);
+}
+
+/// The tables of other programs that filter IP packets at a hook.
+fn foreign_tables(socket: &mut nft::Socket, hook: &Hook) -> nft::Result<Vec<ForeignTable>> {
+    let mut tables = Vec::new();
+    for id in socket.tables()?.into_iter().map(|found| found.table) {
+        if matches!(id.family, Family::Ip | Family::Ip6 | Family::Inet) && id != table_id(id.family) {
+            tables.extend(socket.foreign_table(&id, hook)?);
+        }
+    }
+    Ok(tables)
+}
+
+/// What the firewalls in the namespace of the calling thread drop of the traffic of containers. Changes nothing.
+///
+/// # Errors
+/// The rules can't be read, for example without root's rights.
+pub async fn blocked_links(links: &Links, is_managed: bool) -> Result<Vec<Obstacle>> {
+    let tables = foreign_tables(&mut nft::Socket::here()?, &Hook::Forward)?;
+    let mut found = plan::blocked_links(&tables, links, uplink().as_deref(), is_managed);
+    if has_legacy_rules() {
+        found.extend(blocked_by_legacy(&Namespace::current()?, links).await);
+    }
+    Ok(found)
+}
+
+/// The ports that these firewalls close for other nodes. Blocks for some milliseconds.
+///
+/// # Errors
+/// The rules can't be read.
+pub fn closed_ports(wanted: &NodePorts) -> Result<Vec<Obstacle>> {
+    let tables = foreign_tables(&mut nft::Socket::here()?, &Hook::Input)?;
+    let prefix = Names::default().prefix;
+    let is_of_containers = |link: &str| [prefix.as_str(), "docker", "br-"].iter().any(|it| link.starts_with(it));
+    let routes = routes().filter(|route| !is_of_containers(&route.link));
+    let mut links: Vec<String> = match wanted.peer {
+        Some(IpAddr::V4(peer)) => {
+            let to_peer = routes.filter(|route| u32::from(peer) & route.mask == route.destination);
+            Vec::from_iter(to_peer.min_by_key(|route| !route.mask).map(|route| route.link))
+        }
+        _ => routes.map(|route| route.link).collect(),
+    };
+    links.sort();
+    links.dedup();
+    Ok(plan::closed_ports(&tables, wanted, &links))
+}
+
+/// Whether iptables-legacy has a table that filters packets, in the namespace of the calling thread.
+#[must_use]
+pub fn has_legacy_rules() -> bool {
+    let names = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
+    names.lines().any(|table| table == "filter")
+}
+
+async fn blocked_by_legacy(node: &Namespace, links: &Links) -> Option<Obstacle> {
+    // Systems that have only this kind call it `iptables`.
+    for program in ["iptables-legacy", "iptables"] {
+        if let Ok(rules) = run(node, program, &["--wait", "--list-rules"]).await {
+            return plan::blocked_by_legacy(&rules, links);
+        }
+    }
+    None
+}
+
+struct Route {
+    link: String,
+    destination: u32,
+    mask: u32,
+}
+
+/// The first routes of the main IPv4 table, in the namespace of the calling thread. Default routes come first.
+fn routes() -> impl Iterator<Item = Route> {
+    let file = File::open("/proc/thread-self/net/route").into_iter();
+    file.flat_map(|file| BufReader::new(file).lines().map_while(std::io::Result::ok)).take(MAX_ROUTES).filter_map(
+        |line| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            let address = |column: usize| u32::from_str_radix(fields.get(column)?, 16).ok().map(u32::from_be);
+            Some(Route { link: (*fields.first()?).to_owned(), destination: address(1)?, mask: address(7)? })
+        },
+    )
+}
+
+/// The link of the default route, or else any link to other machines.
+fn uplink() -> Option<String> {
+    let prefix = Names::default().prefix;
+    let is_other = |route: &Route| !route.link.starts_with(&prefix) && !route.link.starts_with("docker");
+    routes().find(|route| route.mask == 0).or_else(|| routes().find(is_other)).map(|route| route.link)
+}
+
+async fn within<T: Send + 'static>(node: &Namespace, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    let node = node.clone();
+    Ok(spawn_blocking(move || node.run(work)).await??)
+}
+
+/// Runs a program in the node's namespace, and returns its output.
+async fn run(node: &Namespace, program: &str, arguments: &[&str]) -> Result<String> {
+    let failed = |status, reason: String| Error::Program {
+        command: format!("{program} {}", arguments.join(" ")),
+        status,
+        reason,
+    };
+    let mut command = tokio::process::Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let runtime = tokio::runtime::Handle::current();
+    let spawn = move || {
+        let _entered = runtime.enter();
+        command.spawn()
+    };
+    let child = within(node, spawn).await?.map_err(|error| failed(None, error.to_string()))?;
+    let output = timeout(PROGRAM_TIMEOUT, child.wait_with_output()).await;
+    let output = output.map_err(|_| failed(None, format!("no answer within {PROGRAM_TIMEOUT:?}")))?;
+    let output = output.map_err(|error| failed(None, error.to_string()))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    Err(failed(output.status.code(), String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+}
