@@ -348,10 +348,7 @@ pub(super) fn remove(batch: &mut StepBatch, stack: &str, object: &StackObject) -
         kind @ (Kind::Secret | Kind::Config) => {
             let found = FileVersion::current(&batch.state, kind, &object.name);
             let Some(version) = found.filter(|version| is_own(&version.annotations)) else { return Ok(None) };
-            let uses = |spec: &ServiceSpec| {
-                let is_routed = || spec.http().is_some_and(|http| http.secrets().any(|name| name == object.name));
-                content::files_of(spec).iter().any(|(used, _)| used == object) || kind == Kind::Secret && is_routed()
-            };
+            let uses = |spec: &ServiceSpec| content::names(spec, object);
             if let Some(text) = stays(&batch.state, &uses) {
                 return Ok(Some(text));
             }

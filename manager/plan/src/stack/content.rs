@@ -274,6 +274,18 @@ pub(super) fn files_of(spec: &ServiceSpec) -> Vec<(StackObject, &str)> {
     secrets.chain(configs).collect()
 }
 
+/// Whether a specification has the name of a network, secret or config.
+pub(super) fn names(spec: &ServiceSpec, object: &StackObject) -> bool {
+    let is_routed = || spec.http().is_some_and(|http| http.secrets().any(|name| name == object.name));
+    match object.kind() {
+        Kind::Service => false,
+        Kind::Network => spec.task().networks.iter().any(|used| used.target == object.name),
+        kind @ (Kind::Secret | Kind::Config) => {
+            files_of(spec).iter().any(|(used, _)| used == object) || kind == Kind::Secret && is_routed()
+        }
+    }
+}
+
 /// Whether a kept revision, or the rollback after a failure, needs this version of a secret or config.
 pub(crate) fn keeps_version(state: &State, annotations: &Annotations, id: &str) -> bool {
     let Some(stack) = annotations.stack().and_then(|name| state.stack(StackId::new(name))) else { return false };

@@ -168,7 +168,10 @@ fn deploy(
     let defined: Vec<StackObject> = content::objects(&given).into_iter().map(|(object, _)| object).collect();
     let members = content::members(state, &stack.id);
     let mut others: Vec<StackObject> = members.iter().filter(|object| !defined.contains(object)).cloned().collect();
-    let removals = if request.prune { others.as_slice() } else { &[] };
+    // A file can name an object of its own stack as external.
+    let is_used = |object: &StackObject| given.services.iter().any(|service| content::names(service.spec(), object));
+    let unused: Vec<StackObject> = others.iter().filter(|object| !is_used(object)).cloned().collect();
+    let removals = if request.prune { unused.as_slice() } else { &[] };
     let goal = Goal {
         rights: deployment.rights.as_ref(),
         stack: &stack.id,
@@ -186,7 +189,7 @@ fn deploy(
         check_leftover_writers(state, &stack.id, &given, &others)?;
         preview
             .notes
-            .extend(others.iter().map(|object| format!("{object} is not in the file, and stays without --prune")));
+            .extend(unused.iter().map(|object| format!("{object} is not in the file, and stays without --prune")));
     }
     // The revision has the objects as they will be, so a rollback to it is exact, and equal files give equal revisions.
     let mut content = StackRevision::default();

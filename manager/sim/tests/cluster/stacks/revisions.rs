@@ -147,6 +147,19 @@ fn a_rollback_restores_what_was_pruned_removes_what_was_added_and_runs_no_job() 
 }
 
 #[test]
+fn an_object_of_the_stack_that_the_file_names_as_external_is_no_leftover() {
+    let mut shop = Shop::new();
+    let defining = with_objects(document([service("web", "1")]), "own", "one");
+    shop.deploy(defining.clone());
+    for prune in [false, true] {
+        let answer = shop.send(&DeployStackRequest { prune, ..request(document(defining.services.clone())) }).unwrap();
+        assert!(answer.changes.is_empty() && answer.notes.is_empty(), "{answer:#?}");
+    }
+    let answer = shop.send(&request(document([service("web", "1")]))).unwrap();
+    assert_eq!(answer.notes.iter().filter(|note| note.contains("is not in the file")).count(), 2, "{answer:#?}");
+}
+
+#[test]
 fn a_stack_of_labels_is_adopted_with_its_tasks_and_is_the_first_good_revision() {
     for (image, expected) in [("1", DeploymentResult::Deployed), (BROKEN, DeploymentResult::RolledBack)] {
         let mut shop = Shop::new();
