@@ -305,7 +305,7 @@ as_overlay() {
 
 # Python with pip and these packages of PyPI, so that `pip install` needs no network for them.
 python_with() {
-    with_matching 'python3*' python3-pip && rm -f root/usr/lib/python3.*/EXTERNALLY-MANAGED &&
+    with_matching 'python3* tzdata*' python3-pip tzdata && rm -f root/usr/lib/python3.*/EXTERNALLY-MANAGED &&
         python3 -m pip install --target root/opt/python "$@" && chroot root /usr/bin/python3 -m compileall -q /usr/lib
 }
 
