@@ -107,12 +107,15 @@ test-upgrade: setup-test ## upgrade a cluster from the last tag, or FROM=commit 
 test-vm: setup-test compile-tests ## run only the tests with virtual machines (root)
 	$(CLUSTER_TESTS) machines:: -- --nocapture
 
-test-install: setup-test ## install, upgrade and remove Skep in virtual machines (root)
-	@$(SETUP) packages debootstrap
-	$(MAKE) release PROFILE=dev ARCHS="$(ARCH)"
+test-install: setup-test ## install Skep and follow the guide to production in virtual machines (root)
+	@$(SETUP) install
+	$(MAKE) release ARCHS="$(ARCH)"
 	"$(CARGO)" build --locked -p skep-whoami -p skep-image
+	"$(CARGO)" build --locked -p skep-tests --bin follow
 	@$(SCRIPT)/build.sh test-image
-	tests/install/run.sh "$(OUT)/dist" "$(abspath $(OUT))/test-debian" "$(TESTED)/whoami.tar"
+	tests/install/run.sh "$(OUT)/dist" "$(abspath $(OUT))/test-debian" install "$(TESTED)/whoami.tar"
+	tests/install/run.sh "$(OUT)/dist" "$(abspath $(OUT))/test-debian" production \
+		"$(abspath $(TESTED))/follow" "$(abspath $(OUT))/test-clients"
 
 test-arm64: ## run the ARM64 program of `make release` in an emulator
 	@$(SETUP) packages cpio kmod qemu-system-arm

@@ -1,26 +1,30 @@
 #!/bin/sh
-# Starts three virtual machines with Debian and systemd, and runs machine.sh on the first one. `make test-install` calls it after it
-# has made the packages. Prints each command with its output and duration.
+# Starts new virtual machines with Debian and systemd, and runs a test in them. `make test-install` calls it after it has made the
+# packages. Prints each command with its output and duration.
 #
 # The machines are in a network namespace of their own, and end with this script. Nothing outside of $2 is changed.
 #
-# $1: the directory with the release. $2: a directory for the Debian. $3: the archive of whoami.
+#   run.sh DIST WORK install WHOAMI               runs machine.sh on the first of three machines
+#   run.sh DIST WORK production FOLLOW CLIENTS    follows docs/guides/production.md on a server and a laptop
+#
+# DIST: the directory with the release. WORK: a directory for the Debian. WHOAMI: the archive of that image.
+# FOLLOW: the program of tests/src/bin/follow.rs. CLIENTS: target/test-clients. All but DIST and WHOAMI are absolute paths.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
-dist=$1 work=$2 whoami=$3
-machines="1 2 3"
+dist=$1 work=$2 test=$3
+packages=linux-image-cloud-amd64,systemd-sysv,udev,dbus,iproute2,openssh-server,procps,nftables,curl,openssl,rpm
+packages=$packages,ca-certificates,git,ufw
 
 # Makes the disk from which all machines boot. Each one gets its address by its name.
 make_debian() {
     root=$work/root
     rm -rf "$root"
     mkdir -p "$work"
-    packages=linux-image-cloud-amd64,systemd-sysv,udev,dbus,iproute2,openssh-server,procps,nftables,curl,openssl,rpm
     unshare --mount debootstrap --variant=minbase --include=$packages bookworm "$root" > "$work/debootstrap.log"
     rm -rf "$root/var/cache/apt/archives" "$root/var/lib/apt/lists" "$root/etc/hostname"
     : > "$root/etc/machine-id"
     : > "$root/etc/resolv.conf"
-    for n in $machines; do
+    for n in 1 2 3; do
         printf '[Match]\nName=eth0\nHost=m%s\n[Network]\nAddress=192.0.2.%s/24\nGateway=192.0.2.254\n' "$n" "$n" \
             > "$root/etc/systemd/network/m$n.network"
     done
@@ -32,23 +36,29 @@ make_debian() {
     cp "$root/root/.ssh/id_ed25519" "$root/vmlinuz" "$root/initrd.img" "$work"
     mkfs.ext4 -q -F -d "$root" "$work/disk.new" 16G
     mv "$work/disk.new" "$work/disk"
+    echo "$packages" > "$work/packages"
     rm -rf "$root"
 }
 
 if [ $$ != 1 ]; then
     [ "$(uname -m)" = x86_64 ] || { echo "this test needs an x86-64 machine" >&2; exit 1; }
-    if [ ! -e "$work/disk" ]; then echo "fetching Debian"; make_debian; fi
+    if ! grep -qsx "$packages" "$work/packages"; then echo "fetching Debian"; make_debian; fi
     exec timeout --foreground --signal KILL "${LIMIT:-3600}" unshare --fork --kill-child --pid --net "$0" "$@"
 fi
 trap 'exit 1' INT TERM
+case $test in
+    install) machines="1 2 3" ;;
+    production) machines="1 2" ;;
+esac
 
-emulator="qemu-system-x86_64 -nodefaults -display none -no-reboot -m 1536"
+emulator="qemu-system-x86_64 -nodefaults -display none -m 2048"
 # Some hosts have /dev/kvm and can't run a kernel with it. A kernel that runs panics here, because it has no disk.
 accelerator=tcg
 # shellcheck disable=SC2086 # several words
-if timeout 10 $emulator -accel kvm -kernel "$work/vmlinuz" -append 'console=ttyS0 panic=-1' -serial stdio < /dev/null 2>&1 |
+if timeout 10 $emulator -no-reboot -accel kvm -kernel "$work/vmlinuz" -append 'console=ttyS0 panic=-1' -serial stdio < /dev/null 2>&1 |
     grep -q 'Kernel panic'; then accelerator=kvm; fi
 echo "starting the machines with $accelerator; their consoles are in $work"
+ip link set lo up
 ip link add switch up type bridge
 ip address add 192.0.2.254/24 dev switch
 for n in $machines; do
@@ -61,15 +71,35 @@ for n in $machines; do
         -netdev "tap,id=lan,ifname=tap$n,script=no,downscript=no" -device "virtio-net-pci,netdev=lan,mac=02:00:00:00:00:0$n" &
 done
 
-# Runs the command $2 on the machine with the number $1.
-on() {
-    ssh -F /dev/null -i "$work/id_ed25519" -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR \
-        -o BatchMode=yes -o ConnectTimeout=60 "root@192.0.2.$1" "$2"
-}
+export SSH_KEY="$work/id_ed25519"
+# shellcheck source=tests/install/ssh.sh
+. "$here/ssh.sh"
 for n in $machines; do
     until on "$n" true 2> /dev/null; do sleep 2; done
 done
-tar -C "$dist" -c . | on 1 'mkdir release && tar -C release -x'
-on 1 'cat > release/whoami.tar' < "$whoami"
-on 1 'cat > machine.sh' < "$here/machine.sh"
-on 1 'sh machine.sh'
+
+test_install() {
+    tar -C "$dist" -c . | on 1 'mkdir release && tar -C release -x'
+    on 1 'cat > release/whoami.tar' < "$1"
+    on 1 'cat > machine.sh' < "$here/machine.sh"
+    on 1 'sh machine.sh'
+}
+
+# Prepares only what the guide asks of its reader, and an internet. apt has no source there, so the disk has ufw already, turned off.
+test_production() {
+    rm -rf "$work/internet"
+    "$here/internet.sh" "$2" "$work/internet" 192.0.2.254 192.0.2.1
+    for n in $machines; do
+        on "$n" 'cat >> /etc/ssl/certs/ca-certificates.crt' < "$work/internet/roots.pem"
+        on "$n" 'echo nameserver 192.0.2.254 > /etc/resolv.conf && : > /etc/apt/sources.list'
+    done
+    tar -C "$dist" -c . | on 2 'mkdir release && tar -C release -x'
+    tar -C "$here/../.." -c examples | on 2 'mkdir skep && tar -C skep -x'
+    on 2 'git config --global user.name Anna && git config --global user.email anna@example.com'
+    "$1" "$here/../../docs/guides/production.md" "$here/type.sh"
+    on 1 'ufw status' | grep -x 'Status: active'
+    echo "everything works"
+}
+
+shift 3
+"test_$test" "$@"

@@ -4,6 +4,7 @@
 
 pub mod clock;
 pub mod cost;
+pub mod documents;
 pub mod lookups;
 pub mod notes;
 pub mod peer;
