@@ -43,6 +43,12 @@ impl Credentials {
         if text.is_empty() { Ok(BTreeMap::new()) } else { decode(text) }
     }
 
+    /// The host and port that a login connects to.
+    #[must_use]
+    pub fn registry(&self) -> &str {
+        crate::endpoint::registry_of_login(&self.serveraddress)
+    }
+
     /// Whether there are no credentials.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -288,8 +288,7 @@ impl Registries {
 
     /// Checks credentials.
     pub async fn login(&self, credentials: &Credentials) -> Result<()> {
-        let registry = endpoint::registry_of_login(&credentials.serveraddress);
-        self.connect(registry, "", Access::Login, credentials).await?.login().await
+        self.connect(credentials.registry(), "", Access::Login, credentials).await?.login().await
     }
 }
 

@@ -70,6 +70,15 @@ pub(crate) async fn image(
     Ok(())
 }
 
+/// Refuses a login at a registry without a grant, if that is on a node.
+pub(crate) async fn registry(permit: &Permit, resolver: &dyn ImageResolver, registry: &str) -> Result<(), ApiError> {
+    if !resolver.is_registry_closed(registry).await {
+        return Ok(());
+    }
+    let stack = permit.rights().stacks.first().map_or("STACK", String::as_str);
+    Err(grants::missing(stack, GrantKind::Image, &format!("{registry:.253}/NAME")).into())
+}
+
 /// Checks an image for a request that names no stack.
 pub(crate) async fn image_of_any_stack(
     permit: &Permit,

@@ -106,10 +106,18 @@ pub(crate) async fn distribution(
     })))
 }
 
+/// `docker login`. The client stores the credentials if the registry accepts them.
 pub(crate) async fn login(
-    State(images): State<Images>,
+    State(mut images): State<Images>,
+    axum::Extension(caller): axum::Extension<Caller>,
     JsonBody(credentials): JsonBody<Credentials>,
 ) -> Result<Json<Value>, ApiError> {
+    // A token reaches the servers that it reaches with the name of an image, and no others.
+    let registry = credentials.registry();
+    if let Some(permit) = caller.permit().filter(|permit| !permit.has_registry_grant(registry)) {
+        images = images.limited_by(Some(permit));
+        admission::registry(permit, &images, registry).await?;
+    }
     images.registries.login(&credentials).await?;
     Ok(Json(json!({ "Status": "Login Succeeded", "IdentityToken": "" })))
 }

@@ -203,7 +203,8 @@ pub(super) fn engine() -> Vec<Row<SharedContext<EngineContext>>> {
         docker(Post, "/images/{*name}", images::change, Change(On::Machine), Never),
         docker(Delete, "/images/{*name}", images::remove, Change(On::Machine), Never),
         docker(Post, "/commit", commit::commit, Change(On::Machine), OwnContainer),
-        docker(Post, "/auth", registries::login, Read(On::Machine), Never),
+        // The node tries the credentials, and stores nothing.
+        docker(Post, "/auth", registries::login, Change(On::Image), Never),
         // The node connects to the registry. Clients ask this before they change a service.
         docker(Get, "/distribution/{*name}", registries::distribution, Change(On::Image), Never),
 

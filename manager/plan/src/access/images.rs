@@ -54,6 +54,16 @@ impl Permit {
         stacks.any(|stack| self.require(Right::Deploy, stack).is_ok() && self.is_image_granted(stack, name))
     }
 
+    /// Whether one of the caller's stacks has a grant for some image of a registry, which is a host and perhaps a port.
+    pub fn has_registry_grant(&self, registry: &str) -> bool {
+        let start = format!("{registry}/");
+        let is_there = |pattern: &str| pattern.starts_with(&start) || matches(pattern, &start);
+        let mut stacks = self.state.all_stack_grants().map(|it| &it.id);
+        stacks.any(|stack| {
+            self.require(Right::Deploy, stack).is_ok() && is_granted(&self.state, stack, GrantKind::Image, is_there)
+        })
+    }
+
     /// Whether an address is that of a node, or reachable from nodes only.
     pub fn is_of_nodes(&self, address: IpAddr) -> bool {
         is_of_nodes(&self.state, address)

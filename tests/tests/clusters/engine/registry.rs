@@ -427,6 +427,55 @@ fn nodes_pass_on_an_image_that_they_are_receiving() -> Result<()> {
     cluster.down()
 }
 
+#[test]
+fn the_login_of_a_token_serves_only_its_client_and_reaches_no_node() -> Result<()> {
+    if !tools() {
+        return Ok(());
+    }
+    let cluster = Cluster::staged("ci-login", 1, 1, Stage::Swarm)?;
+    let (lab, homes) = (&cluster.lab, tempfile::tempdir()?);
+    let registry = Registry::start(lab, true)?;
+    fs::write(lab.settings("n1"), format!("registry-certificates = [\"{}\"]\n", registry.certificates().display()))?;
+    lab.restart_daemon("n1")?;
+    // Each user has a directory for credentials, and all but `root` have a token.
+    let run = |(user, token): (&str, Option<&str>), line: &str| -> Result<String> {
+        let mut command = Command::new(program("skep")?);
+        command.args(line.replace("HOST", &registry.address).split(' ')).env("DOCKER_CONFIG", homes.path().join(user));
+        command.env("SKEP_HOST", format!("unix://{}", lab.socket("n1").display()));
+        let output = command.envs(token.map(|token| ("SKEP_TOKEN", token))).output()?;
+        ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+    };
+    let (root, login) = (("root", None), "login -u ann -p secret");
+    let token = |flags: &str| run(root, &format!("token create {flags}"));
+    let shop = eventually("the manager is back", || token("shop --role deploy --stack shop"))?;
+    let (bank, view) = (token("bank --role deploy --stack bank")?, token("view --role view")?);
+    let (shop, bank) = (("shop", Some(&*shop)), ("bank", Some(&*bank)));
+    cluster.load_shell("n1")?;
+    for line in ["image tag busybox HOST/private", &format!("{login} HOST"), "push HOST/private", "rmi HOST/private"] {
+        run(root, line)?;
+    }
+
+    assert_refused(run(("view", Some(&view)), &format!("{login} HOST")), "deploy")?;
+    ensure!(run(shop, "login -u ann -p wrong HOST").is_err());
+    run(shop, &format!("{login} HOST"))?;
+    let create = "service create -d --with-registry-auth --stop-signal KILL --name";
+    run(shop, &format!("{create} shop_web HOST/private sleep 999"))?;
+    cluster.wait_for_tasks("n1", "shop_web", 1)?;
+    assert_refused(run(bank, &format!("{create} bank_web HOST/private sleep 999")), "log in")?;
+
+    for server in ["localhost:9", "0x7f.1:9", "x@127.0.0.1:9", "169.254.169.254", &format!("{}:9", lab.address("n1")?)]
+    {
+        assert_refused(run(shop, &format!("{login} {server}")), "a grant for image").context(server.to_owned())?;
+    }
+    run(root, "grant add shop --image localhost:9/web")?;
+    let refusal = run(shop, &format!("{login} localhost:9")).err().context("nothing listens there")?.to_string();
+    ensure!(!refusal.contains("grant"), "{refusal}");
+    assert_refused(run(bank, &format!("{login} localhost:9")), "a grant for image")?;
+    drop(registry);
+    cluster.down()
+}
+
 /// The worker's daemon restarts while it waits for the registry, so it needs the credentials from a manager again.
 #[test]
 fn a_worker_does_not_store_credentials_and_pulls_after_a_restart() -> Result<()> {
