@@ -62,7 +62,7 @@ fn kinds(noun: &str, argument: &str) -> &'static [Kind] {
         ("lab", _) => &[],
         ("status", "name") => &[Kind::Service, Kind::Node, Kind::Stack],
         ("service", "scales") => &[Kind::Scale],
-        ("service", "target") | ("exec", "container") | (_, "service" | "services") => &[Kind::Service],
+        ("service", "target") | ("exec" | "logs", "container") | (_, "service" | "services") => &[Kind::Service],
         ("volume", "volume" | "volumes" | "from") => &[Kind::Volume],
         ("run" | "create" | "container", "volume") => &[Kind::VolumeMount],
         (_, "node" | "nodes") => &[Kind::Node],

@@ -115,7 +115,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
     match command {
         Command::Swarm(command) => commands::swarm::run(client, command).await?,
         Command::Node(command) => commands::node::run(client, command).await?,
-        Command::Service(command) => commands::service::run(client, *command).await?,
+        Command::Service(command) => return commands::service::run(client, *command).await,
         Command::Status(args) => return commands::status::run(client, args).await,
         Command::Ui(args) => commands::page::run(client, args).await?,
         Command::Route(command) => commands::route::run(client, command).await?,

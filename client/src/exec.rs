@@ -10,7 +10,7 @@ use crate::{Client, Connection, Result, escape};
 pub struct Execs<'a>(pub(crate) &'a Client);
 
 impl Execs<'_> {
-    /// Prepares a process, and returns its id. On a manager, `container` may also be a service with one running task.
+    /// Prepares a process, and returns its id. On a manager, `container` may also be a service.
     pub async fn create(self, container: &str, config: &ExecConfig) -> Result<String> {
         Ok(self.0.post(containers::path(container, "exec")).body(config).json::<IdResponse>().await?.id)
     }

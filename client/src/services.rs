@@ -4,10 +4,11 @@ use skep_common::labels::{REPLICAS, SCALE_ON};
 use skep_model::conditions::TaskFailure;
 use skep_model::docker::{ServiceSpec, TaskSpec, TaskSpecContainerSpec};
 use skep_model::service::{
-    Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, ScalingStep, Service, ServiceMoves, Updated,
+    Created, JobRuns, OneOffStatus, Progress, Rebalance, RebalanceQuery, Revision, ScalingStep, Service, ServiceMoves,
+    Updated,
 };
 
-use crate::{Client, Filters, Frames, LogOptions, Request, Result, escape, frames};
+use crate::{Client, Filters, Frames, LogOptions, Messages, Request, Result, escape, frames};
 
 /// The calls for services. A `service` is a name, an id or a prefix of an id.
 #[derive(Debug, Clone, Copy)]
@@ -50,6 +51,18 @@ impl<'a> Services<'a> {
     pub async fn rollback(self, current: &Service, revision: Option<u64>) -> Result<Updated> {
         let to = revision.map_or_else(|| "previous".to_owned(), |revision| revision.to_string());
         self.change(current).query("rollback", to).json().await
+    }
+
+    /// Replaces the tasks of a service, unless it has changed since `current` was read. They keep their image.
+    pub async fn restart(self, current: &Service) -> Result<Updated> {
+        let request = self.0.post(format!("{}/restart", path(&current.id))).version(Some(&current.version));
+        request.json().await.map_err(|error| error.or_without_route("restart a service"))
+    }
+
+    /// Starts a task of a service for one command. The task ends when the result is dropped.
+    pub async fn run(self, service: &str) -> Result<Messages<OneOffStatus>> {
+        let request = self.0.post(format!("{}/run", path(service)));
+        request.messages().await.map_err(|error| error.or_without_route("run a command for a service"))
     }
 
     fn change(self, current: &Service) -> Request<'a> {

@@ -13,6 +13,7 @@ pub(crate) mod missing;
 pub(crate) mod moves;
 pub(crate) mod names;
 pub(crate) mod output;
+pub(crate) mod process;
 pub(crate) mod progress;
 pub(crate) mod prompt;
 pub(crate) mod services;

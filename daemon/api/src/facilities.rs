@@ -261,9 +261,9 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// Finds the container of a task by the task's id, by its name with or without the id, or by the container's id.
     fn task_container(&self, reference: &str) -> Option<TaskContainer>;
 
-    /// The names of the running tasks of the service with this name, without their ids: `web.1`. `None`: there is no
-    /// such service.
-    fn running_tasks(&self, service_name: &str) -> Option<Vec<String>>;
+    /// The name of the task that `exec` enters for the service with this name; an error if none runs. `None`: there is
+    /// no such service.
+    fn task_for_exec(&self, service_name: &str) -> Option<Result<String, ApiError>>;
 
     /// Opens a connection to the Engine API of another node.
     fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<NodeConnection, ApiError>>;

@@ -107,8 +107,8 @@ impl OtherNodes for ClusterFacility {
         super::engines::task_container(&self.0, reference)
     }
 
-    fn running_tasks(&self, service_name: &str) -> Option<Vec<String>> {
-        super::engines::running_tasks(&self.0, service_name)
+    fn task_for_exec(&self, service_name: &str) -> Option<Result<String, ApiError>> {
+        super::engines::task_for_exec(&self.0, service_name)
     }
 
     fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<NodeConnection, ApiError>> {

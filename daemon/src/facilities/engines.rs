@@ -1,6 +1,5 @@
 //! Finds the containers of tasks, and connects to the Engine API of their nodes.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,15 +90,16 @@ fn candidates<'a>(state: &'a State, reference: &'a str) -> Vec<&'a Arc<Task>> {
     }
 }
 
-/// The names of the running tasks of a service, in the order of their slots; `None` if no service has this name.
-pub(crate) fn running_tasks(node: &Node, service_name: &str) -> Option<Vec<String>> {
+/// See [`skep_api::facilities::OtherNodes::task_for_exec`].
+pub(crate) fn task_for_exec(node: &Node, service_name: &str) -> Option<Result<String, ApiError>> {
     let state = node.manager()?.store().view().state;
-    let id = state.services().find(|known| known.name() == service_name)?.id();
-    let is_running = |task: &Task| task.in_service() && task.observed() == TaskState::Running;
-    let running = state.tasks_of_service(id).filter(|task| is_running(task));
-    // During an update that starts the new task first, a slot has two tasks and still one name.
-    let slots: BTreeSet<(u64, &str)> = running.filter_map(|task| Some((task.slot, slot_name(task)?))).collect();
-    Some(slots.into_iter().map(|(_, name)| name.to_owned()).collect())
+    let tasks = state.tasks_of_service(state.service_named(service_name)?.id());
+    let running = tasks.filter(|task| task.in_service() && task.observed() == TaskState::Running);
+    Some(skep_plan::access::task_for_exec(running).map(|task| task.name.clone()).ok_or_else(|| {
+        let name = service_name;
+        let hint = format!("see why: skep service ps {name}; or use a new task: skep service run {name} -- COMMAND");
+        ApiError::conflict(Hinted::new(format!("service {name} has no running task"), hint))
+    }))
 }
 
 /// The name of a task without its id: `web.1`.

@@ -24,6 +24,7 @@ pub mod membership;
 pub mod moves;
 pub mod nodes;
 pub mod notifications;
+pub mod one_off;
 pub mod orchestrate;
 pub mod progress;
 pub mod proof;

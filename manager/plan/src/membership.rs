@@ -47,7 +47,7 @@ pub fn departure(state: &State, node_id: &NodeId) -> Vec<Action> {
     let may_answer = |task: &&Arc<Task>| {
         task.observed() == TaskState::Running
             && !task.networks.is_empty()
-            && state.service(task.service_id()).is_some_and(|service| service.attached_container().is_none())
+            && state.service(task.service_id()).is_some_and(|service| !service.is_hidden())
     };
     let deregister =
         |task: &Arc<Task>| Action::new(TaskChange { id: task.id.clone(), deregister: true, ..TaskChange::default() });

@@ -75,7 +75,7 @@ pub fn relocations(state: &State, service: &Service, now: UnixTime) -> Result<Ve
 ///
 /// The tasks are chosen together and stored. If each service chose its own, all would fill the same empty node.
 pub fn all(state: &State, now: UnixTime) -> (Vec<Action>, Vec<ServiceRelocations>) {
-    let is_listed = |service: &&Arc<Service>| !service.removing && service.attached_container().is_none();
+    let is_listed = |service: &&Arc<Service>| !service.removing && !service.is_hidden();
     let mut services: Vec<&Arc<Service>> = state.services().filter(is_listed).collect();
     services.sort_by(|a, b| a.name().cmp(b.name()));
     let (tasks, obstacles): (Vec<_>, Vec<_>) = services

@@ -33,7 +33,8 @@ macro_rules! versions {
                 // The log refuses the same action, with the same error for the client.
                 let _ = next.apply_action(0, UnixTime::EPOCH, action);
             }
-            for service in state.services().filter(|it| !it.removing && !stack::runs_with_deployments(state, it)) {
+            let services = state.services().filter(|it| !it.removing && !it.is_hidden());
+            for service in services.filter(|it| !stack::runs_with_deployments(state, it)) {
                 let (mut spec, mut is_used) = (service.spec().clone(), false);
                 let containers = spec.task.iter_mut().flat_map(|task| &mut task.container);
                 let references = containers.flat_map(|container| &mut container.$references);

@@ -3,13 +3,13 @@
 use std::time::Instant;
 
 use skep_plan::conditions::{TaskCounts, count_tasks};
-use skep_plan::validate;
+use skep_plan::{one_off, validate};
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
-    Action, CreateServiceRequest, CreateServiceResponse, GetRequest, ListServicesRequest, ListServicesResponse,
-    ObjectKind, RebalanceAllRequest, RebalanceAllResponse, RebalanceServiceRequest, RebalanceServiceResponse,
-    RemoveServiceResponse, Service, ServiceProgress, ServiceSpec, ServiceView, UpdateServiceRequest,
-    UpdateServiceResponse,
+    Action, CreateOneOffRequest, CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest,
+    ListServicesResponse, ObjectKind, RebalanceAllRequest, RebalanceAllResponse, RebalanceServiceRequest,
+    RebalanceServiceResponse, RemoveServiceResponse, Service, ServiceProgress, ServiceSpec, ServiceView,
+    UpdateServiceRequest, UpdateServiceResponse,
 };
 use skep_state::State;
 use tonic::Status;
@@ -28,18 +28,26 @@ pub(super) async fn create(
     control.change(call, vec![Action::put(spec.into_service(ServiceId::new(&request.id), &call.author))], answer).await
 }
 
-/// Creates a one-off task of a service.
+/// Creates the hidden job for a one-off task of a service.
 pub(super) async fn create_one_off(
-    _: &Control,
-    _: &Call,
-    _: skep_proto::v1::CreateOneOffRequest,
+    control: &Control,
+    call: &Call,
+    request: CreateOneOffRequest,
 ) -> Result<Service, Status> {
-    Err(Status::unimplemented("one-off tasks"))
+    let (state, id) = (&call.view.state, ServiceId::new(&request.id));
+    let service = find_visible(state, &request.reference)?;
+    let job = one_off::create(state, &service, id, &call.author).map_err(Status::failed_precondition)?;
+    control.change(call, vec![Action::put(job)], Service { id: request.id.clone(), ..Service::default() }).await
 }
 
-/// Keeps a one-off task for another while.
-pub(super) async fn renew_one_off(_: &Control, _: &Call, _: GetRequest) -> Result<skep_proto::v1::Empty, Status> {
-    Err(Status::unimplemented("one-off tasks"))
+/// Stores the job of a one-off task again. Its lease counts from its last change.
+pub(super) async fn renew_one_off(control: &Control, call: &Call, request: GetRequest) -> Result<Empty, Status> {
+    let plan = |state: &State| {
+        let job = state.service(ServiceId::new(&request.reference)).filter(|it| it.one_off().is_some() && !it.removing);
+        let job = job.ok_or_else(|| Status::not_found("the one-off task has ended"))?;
+        Ok((vec![Action::put(job.as_ref().clone())], Empty {}))
+    };
+    control.change_current(call, plan).await
 }
 
 /// Changes the specification of a service, or restores the previous one.
@@ -50,7 +58,7 @@ pub(super) async fn update(
 ) -> Result<UpdateServiceResponse, Status> {
     // Repeated if the leader has changed the service's addresses or update status at the same time.
     let plan = |state: &State| {
-        let service = find(state, &request.reference)?;
+        let service = find_visible(state, &request.reference)?;
         errors::versioned(ObjectKind::Service, &request.reference, service.meta.as_ref(), request.version)?;
         let mut remarks = Vec::new();
         let requested = if request.rollback {
@@ -197,12 +205,8 @@ pub(super) async fn progress(control: &Control, request: GetRequest) -> Result<S
 /// All services, with the numbers of their tasks.
 pub(super) async fn list(control: &Control, _: ListServicesRequest) -> Result<ListServicesResponse, Status> {
     let view = control.current().await?;
-    let services = view
-        .state
-        .services()
-        .filter(|s| !s.removing && s.attached_container().is_none())
-        .map(|s| count(&view.state, s))
-        .collect();
+    let services =
+        view.state.services().filter(|s| !s.removing && !s.is_hidden()).map(|s| count(&view.state, s)).collect();
     Ok(ListServicesResponse { services })
 }
 
@@ -219,12 +223,18 @@ fn find(state: &State, reference: &str) -> Result<std::sync::Arc<Service>, Statu
     Ok(service)
 }
 
+/// Like [`find`], without the services that no user has created.
+fn find_visible(state: &State, reference: &str) -> Result<std::sync::Arc<Service>, Status> {
+    let service = Some(find(state, reference)?).filter(|service| !service.is_hidden());
+    service.ok_or_else(|| Status::not_found(format!("service {reference} not found")))
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use skep_proto::id::{NodeId, ServiceId};
     use skep_proto::v1::{
-        Annotations, Command, ConfigReference, ContainerSpec, Empty, Endpoint, Meta, Node, Secret, SecretReference,
+        Annotations, Command, ConfigReference, ContainerSpec, Endpoint, Meta, Node, Secret, SecretReference,
         SecretSpec, TaskSpec, UpdateNodeRequest,
     };
     use tonic::Code;

@@ -23,8 +23,10 @@ pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result
     // This manager has answered the first page, too, and its state has not become older since.
     let view = if request.from_id.is_empty() { control.current().await? } else { control.store.view() };
     let state = &view.state;
-    let is_listed =
-        |service: Option<&Service>| service.and_then(Service::attached_container).is_some() == request.attachments;
+    let is_listed = |service: Option<&Service>| match request.attachments {
+        true => service.and_then(Service::attached_container).is_some(),
+        false => !service.is_some_and(Service::is_hidden),
+    };
     let is_on_node = |task: &&Arc<Task>| request.node_id.is_empty() || task.node_id == request.node_id;
     let show_whole = |task: &Arc<Task>| show_whole(state, task);
     let mut next_id = String::new();

@@ -110,7 +110,7 @@ impl Change {
             | Value::NodeFacts(_)
             | Value::ServiceFailures(_) => return None,
             Value::Node(node) => node.description().hostname.as_str(),
-            Value::Service(service) if service.attached_container().is_some() => return None,
+            Value::Service(service) if service.is_hidden() => return None,
             Value::Service(service) => service.name(),
             Value::Network(network) => network.name(),
             Value::Secret(secret) => secret.name(),

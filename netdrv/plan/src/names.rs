@@ -162,6 +162,9 @@ impl Entries {
     }
 
     fn add_reverse(&mut self, allocated: Ipv4Addr, name: &str, zone: &Zone) {
+        if name.is_empty() {
+            return;
+        }
         let name = format!("{name}.{}", zone.network);
         self.reverse.extend(addresses(allocated, self.ipv6.as_ref()).map(|address| (address, name.clone())));
     }

@@ -35,6 +35,8 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Res
         return Ok(None);
     }
     let mut users = engine.containers().running_users(volume);
+    // Someone's shell in a one-off task must not make the choice ambiguous.
+    users.retain(|container| !container.record.spec.as_ref().is_some_and(|spec| spec.is_idle()));
     if !plan.container.is_empty() {
         users.retain(|container| is_named(container, &plan.container));
     }

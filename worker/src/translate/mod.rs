@@ -279,12 +279,18 @@ fn expand_file(
         skep_budget::check()?;
         let what = format!("template {}", file.path.display());
         let text = String::from_utf8(file.bytes).map_err(|_| InvalidTask::BinaryTemplate(what.clone()))?;
-        let service = (assignment.service_name.as_str(), &assignment.service_labels);
+        let service = service_in_templates(assignment);
         let placeholder = |field: &Field| skep_proto::placeholder(field, task, service, node);
         let expanded = template::expand_file(&text, placeholder, value);
         file.bytes = expanded.map_err(|error| InvalidTask::Placeholder { place: what, error })?.into_bytes();
     }
     Ok(file)
+}
+
+/// The name and the labels for the placeholders `.Service`. A one-off task gets the name of the service that it copies.
+fn service_in_templates(assignment: &TaskAssignment) -> (&str, &BTreeMap<String, String>) {
+    let one_off = assignment.spec.as_ref().and_then(|spec| spec.one_off.as_ref());
+    (one_off.map_or(&assignment.service_name, |of| &of.service_name), &assignment.service_labels)
 }
 
 /// Replaces the placeholders in environment, host name and volumes. Other fields can't have any.
@@ -294,7 +300,7 @@ fn template(
     assignment: &TaskAssignment,
     node: &NodeDescription,
 ) -> Result<v1::ContainerSpec, InvalidTask> {
-    let service = (assignment.service_name.as_str(), &assignment.service_labels);
+    let service = service_in_templates(assignment);
     let value = |field: &Field| {
         skep_budget::checkpoint();
         skep_proto::placeholder(field, task, service, node)

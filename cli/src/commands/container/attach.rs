@@ -3,19 +3,16 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use skep_client::containers::{ContainerExt as _, WaitFor};
 use skep_client::{Client, Connection};
-use skep_common::Hinted;
 use skep_common::phrases::{NO_SUCH_FILE, NOT_IN_PATH, PERMISSION_DENIED};
 use skep_model::docker::{ContainerInspectResponse, ExecConfig};
 
 use super::create::{self, Flags};
 use crate::ui::output::{self, error_text, line};
+use crate::ui::process::{self, EXIT_NOT_STARTED, ProcessFlags, exit_code};
 use crate::ui::terminal::{SessionEnd, attach_streams};
-
-/// Exit code if a container could not be started.
-const EXIT_NOT_STARTED: u8 = 125;
 
 /// Flags of `run`.
 #[derive(Debug, clap::Args)]
@@ -33,9 +30,6 @@ pub(crate) struct ExecArgs {
     /// Run command in the background
     #[arg(short, long)]
     detach: bool,
-    /// Set environment variables
-    #[arg(short, long)]
-    env: Vec<String>,
     /// Keep STDIN open even if not attached
     #[arg(short, long)]
     interactive: bool,
@@ -45,13 +39,9 @@ pub(crate) struct ExecArgs {
     /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
-    /// Username or UID (format: <name|uid>[:<group|gid>])
-    #[arg(short, long, default_value = "")]
-    user: String,
-    /// Working directory inside the container
-    #[arg(short, long, default_value = "")]
-    workdir: String,
-    /// Container, task (web.1), or a service with one running task
+    #[command(flatten)]
+    process: ProcessFlags,
+    /// Container, task (web.1), or service: its first running task
     container: String,
     /// Command and its arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
@@ -123,39 +113,16 @@ async fn follow(
 
 /// Runs another process in a container.
 pub(super) async fn exec(client: &Client, args: ExecArgs) -> Result<ExitCode> {
-    let (api, attached) = (client.execs(), !args.detach);
-    // A short program would end before the first resize.
-    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|_| args.tty);
     let config = ExecConfig {
-        cmd: Some(args.command),
-        env: Some(args.env),
-        user: Some(args.user),
-        working_dir: Some(args.workdir),
         tty: Some(args.tty),
-        console_size: size.map(|size| vec![size.ws_row.into(), size.ws_col.into()]),
         privileged: Some(args.privileged),
-        attach_stdin: Some(args.interactive && attached),
-        attach_stdout: Some(attached),
-        attach_stderr: Some(attached),
-        ..ExecConfig::default()
+        attach_stdin: Some(args.interactive && !args.detach),
+        ..args.process.config(args.command)
     };
-    let id = api.create(&args.container, &config).await?;
     if args.detach {
-        api.start_detached(&id).await?;
+        let id = client.execs().create(&args.container, &config).await?;
+        client.execs().start_detached(&id).await?;
         return Ok(ExitCode::SUCCESS);
     }
-    let connection = api.start(&id, args.tty).await?;
-    Ok(match attach_streams(connection, args.interactive, args.tty, async |size| api.resize(&id, size).await).await? {
-        SessionEnd::Detached => ExitCode::SUCCESS,
-        SessionEnd::Closed => exit_code(api.get(&id).await?.exit_code.ok_or_else(|| {
-            anyhow!(Hinted::new(
-                format!("the connection to {} was lost before the end of the process", args.container),
-                "the process may still run; check that before you start it again"
-            ))
-        })?),
-    })
-}
-
-fn exit_code(code: i64) -> ExitCode {
-    ExitCode::from(u8::try_from(code).unwrap_or(EXIT_NOT_STARTED))
+    Ok(process::run(client, &args.container, config).await?.unwrap_or(ExitCode::SUCCESS))
 }

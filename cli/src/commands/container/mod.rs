@@ -14,12 +14,18 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Subcommand;
+use skep_client::containers::ContainerExt as _;
+use skep_client::services::ServiceSpecExt as _;
 use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
+use skep_model::docker::ContainerInspectResponse;
 
-use crate::ui::logs::LogFlags;
+use crate::ui::logs::{self, LogFlags, LogSource};
 use crate::ui::{batch, output, prompt, terminal};
 pub(crate) use list::{LsArgs, ls};
+
+/// The digits of an id that lists show.
+const SHORT_ID: usize = 12;
 
 /// Manage the containers of this node
 #[derive(Debug, Subcommand)]
@@ -57,7 +63,7 @@ pub(crate) enum Command {
 pub(crate) struct LogsArgs {
     #[command(flatten)]
     flags: LogFlags,
-    /// Container
+    /// Container, task (web.1), or service
     container: String,
 }
 
@@ -80,8 +86,20 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the logs of one container.
+/// Prints the logs of one container, or those of a service.
 pub(crate) async fn logs(client: &Client, args: LogsArgs) -> Result<()> {
-    let container = client.containers().get(&args.container).await?;
+    let name = args.container;
+    let found = client.containers().get(&name).await;
+    // A name such as `db` is also the beginning of some ids.
+    let is_named = |it: &ContainerInspectResponse| {
+        it.name.as_deref().and_then(|own| own.strip_prefix('/')) == Some(name.as_str()) || name.len() >= SHORT_ID
+    };
+    if !found.as_ref().is_ok_and(|it| is_named(it) || !it.id().starts_with(&name))
+        && let Ok(service) = client.services().get(&name).await
+        && service.spec.name() == name
+    {
+        return Box::pin(logs::print(client, &[LogSource::Service(&service)], &args.flags.into())).await;
+    }
+    let container = found?;
     terminal::print(client.containers().logs(&container, &args.flags.options()?).await?).await
 }

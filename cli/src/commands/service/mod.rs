@@ -5,12 +5,15 @@ mod create;
 mod failures;
 mod flags;
 mod history;
+mod one_off;
 mod port_forward;
 mod pretty;
 mod rebalance;
 mod runs;
 mod spec;
 mod update;
+
+use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
@@ -57,6 +60,16 @@ pub(crate) enum Command {
     },
     /// Forward ports of this machine to one task of a service
     PortForward(port_forward::Args),
+    /// Run a command in a new task of a service, which gets no traffic and is removed afterwards
+    Run(one_off::Args),
+    /// Replace the tasks of services one after the other, with the same image and settings
+    Restart {
+        #[command(flatten)]
+        waiting: WaitFlags,
+        /// Services
+        #[arg(required = true)]
+        services: Vec<String>,
+    },
     /// Scale one or multiple replicated services
     Scale(Scale),
     /// Update a service
@@ -133,8 +146,10 @@ pub(crate) struct Scale {
 }
 
 /// Runs a command.
-pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
-    match command {
+pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
+    let done = match command {
+        Command::Run(args) => return Box::pin(one_off::run(client, args)).await,
+        Command::Restart { waiting, services } => restart(client, waiting, &services).await,
         Command::Create(args) => create::run(client, *args).await,
         Command::Ls(args) => crate::ui::services::print(client, args).await,
         Command::Ps { args, services } => ps(client, args, services).await,
@@ -149,7 +164,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::History { format, service } => history::print(client, &service, format.as_deref()).await,
         Command::Rollback { waiting, to, service } => rollback(client, waiting, to.as_deref(), &service).await,
         Command::Rm { services } => batch::change(&services, |name| client.services().remove(name)).await,
-    }
+    };
+    done.map(|()| ExitCode::SUCCESS)
 }
 
 /// Applies a change to a service, and prints the node's warnings. If the managers have modified the service in the
@@ -275,6 +291,17 @@ async fn scale_one(client: &Client, reference: &str, replicas: u64) -> Result<Ch
         Ok(client.services().update(service, &spec, false).await?)
     };
     update_with_retry(client, reference, scaled).await
+}
+
+/// Stops at the first failure, which the next service may share.
+async fn restart(client: &Client, waiting: WaitFlags, services: &[String]) -> Result<()> {
+    for name in services {
+        let request = async |service: &Service| Ok(client.services().restart(service).await?);
+        let changed = update_with_retry(client, name, request).await?;
+        line(name)?;
+        wait(client, waiting, &changed, Operation::Change).await?;
+    }
+    Ok(())
 }
 
 async fn rollback(client: &Client, waiting: WaitFlags, to: Option<&str>, reference: &str) -> Result<()> {

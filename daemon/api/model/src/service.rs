@@ -7,6 +7,18 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::docker;
 
+/// A line of `POST /services/{id}/run`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct OneOffStatus {
+    /// The container for `exec`, as `NODE/ID`. Empty: it does not run. Its `Args` are the service's entry point.
+    pub container: String,
+    /// What its start waits for, if that takes long.
+    pub waiting: String,
+    /// Why the task has ended, or can't start. Only the last line has this.
+    pub error: String,
+}
+
 /// A service as in `GET /services/{id}`. Docker's type lacks `PreviousSpec`, the health check and the addresses of
 /// ports.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -77,7 +89,7 @@ pub struct Created {
 }
 
 /// The answer to `POST /services/{id}/update`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Updated {
     /// `None` instead of an empty list.

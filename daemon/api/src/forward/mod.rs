@@ -17,7 +17,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Extension, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
-use http::{Method, StatusCode, Uri, header};
+use http::{Method, Uri, header};
 use serde_json::Value;
 use skep_common::Hinted;
 use skep_engine::Engine;
@@ -39,8 +39,6 @@ use forwarder::{ExecNodes, Forwarder, SilentNodes};
 /// The value of the filter `scope` that selects the containers of all nodes. Lists accept `swarm` too, but for events
 /// Docker has given that value another meaning.
 const CLUSTER_SCOPE: &str = "cluster";
-/// The most names of tasks in a hint; more would not fit on a line or two.
-const MAX_LISTED_TASKS: usize = 10;
 
 /// Where a request is answered.
 enum Destination {
@@ -218,7 +216,7 @@ async fn container_place(
     }
     // Only for `exec`: `rm web` or `kill web` must not reach a task by mistake.
     let is_exec = reply == Reply::NewExec && target.node.is_none();
-    let task = if is_exec { only_task(forwarder, &target.name)? } else { None };
+    let task = if is_exec { task_of_service(forwarder, &target.name)? } else { None };
     let wanted = task.as_ref().unwrap_or(&target.name);
     let (node, container) = locate(forwarder, version, target.node.as_deref(), wanted).await?;
     let uri = with_path(uri, &target.path_with(&container));
@@ -229,27 +227,14 @@ async fn container_place(
     })
 }
 
-/// The name of the only running task of a service; `None` if the name is not that of a service, or is that of a
+/// The name of a running task of a service; `None` if the name is not that of a service, or is that of a
 /// container of this node.
-fn only_task(forwarder: &Forwarder, name: &str) -> Result<Option<String>, ApiError> {
+fn task_of_service(forwarder: &Forwarder, name: &str) -> Result<Option<String>, ApiError> {
     // The name must be exact: `db` is also the beginning of some ids.
     if forwarder.engine.containers().inspect(name).is_ok_and(|container| container.record.name == name) {
         return Ok(None);
     }
-    let Some(tasks) = forwarder.others.running_tasks(name) else { return Ok(None) };
-    let refusal = match tasks.as_slice() {
-        [only] => return Ok(Some(only.clone())),
-        [] => Hinted::new(format!("service {name} has no running task"), format!("see why: skep service ps {name}")),
-        several => {
-            let names = several[..several.len().min(MAX_LISTED_TASKS)].join(", ");
-            let more = if several.len() > MAX_LISTED_TASKS { ", …" } else { "" };
-            Hinted::new(
-                format!("service {name} has {} running tasks", several.len()),
-                format!("name one: {names}{more}"),
-            )
-        }
-    };
-    Err(ApiError::new(StatusCode::CONFLICT, refusal))
+    forwarder.others.task_for_exec(name).transpose()
 }
 
 /// Whether a text is the id of something else than a container. A search on all nodes would wait for a silent one.

@@ -38,6 +38,8 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         services::runs,
         services::rebalance,
         services::rebalance_all,
+        services::restart,
+        services::one_off::run,
         stacks::list,
         stacks::inspect,
         stacks::remove,

@@ -122,6 +122,8 @@ pub(super) fn swarm() -> Vec<Row<SharedContext<SwarmContext>>> {
         skep(Get, "/services/{id}/runs", services::runs, Read(On::Service), Never),
         skep(Get, "/services/{id}/failures", conditions::failures, Logs(On::Service), Never),
         skep(Post, "/services/{id}/rebalance", services::rebalance, Change(On::Service), Never),
+        skep(Post, "/services/{id}/restart", services::restart, Change(On::Service), Never),
+        skep(Post, "/services/{id}/run", services::one_off::run, ExecAndFiles(On::Service), Never),
 
         skep(Get, "/routes", host_names::list, Read(On::Swarm), Never),
         skep(Get, "/routes/ca", host_names::local_ca, Read(On::Swarm), Never),

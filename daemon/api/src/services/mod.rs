@@ -3,6 +3,7 @@
 pub(crate) mod host_names;
 pub(crate) mod image;
 pub(crate) mod names;
+pub(crate) mod one_off;
 pub(crate) mod page;
 
 use std::sync::Arc;
@@ -287,6 +288,28 @@ pub(crate) async fn update(
     let warnings = (!response.warnings.is_empty()).then_some(response.warnings);
     // The revision is an extension. The API counts revisions from 1.
     Ok(with_warning(SortedJson(Updated { warnings, revision: response.revision + 1 }), warning.as_deref()))
+}
+
+/// Replaces the tasks of a service by its update policy, with the same image.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/services/{id}/restart", operation_id = "ServiceRestart",
+    params(("version" = u64, Query, description = "The version of the service, as for an update.")),
+    responses((status = 200, description = "The update has begun.", body = Updated)),
+))]
+pub(crate) async fn restart(
+    swarm: Swarm,
+    Path(reference): Path,
+    params: Params,
+) -> Result<SortedJson<Updated>, ApiError> {
+    let version = params.number("version")?;
+    let v1::Service { id, mut spec, .. } = swarm.get_service(reference).await?;
+    for task in spec.iter_mut().flat_map(|spec| &mut spec.task) {
+        task.force_update = task.force_update.wrapping_add(1);
+    }
+    let request = v1::UpdateServiceRequest { reference: id, version, spec, ..v1::UpdateServiceRequest::default() };
+    let response = swarm.control().await?.update_service(swarm.deciding_call(request, StatusCode::OK)).await?;
+    let v1::UpdateServiceResponse { warnings, revision } = response.into_inner();
+    Ok(SortedJson(Updated { warnings: (!warnings.is_empty()).then_some(warnings), revision: revision + 1 }))
 }
 
 pub(crate) async fn remove(swarm: Swarm, Path(reference): Path) -> Result<Response, ApiError> {

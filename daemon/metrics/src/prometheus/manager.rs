@@ -70,7 +70,7 @@ fn objects(families: &mut Families, state: &State) {
         let count = state.nodes().filter(|node| node.status().state() == known).count();
         nodes.add(&[("state", &last_word(known.as_str_name()))], count as f64);
     }
-    for service in state.services().filter(|service| !service.removing && service.attached_container().is_none()) {
+    for service in state.services().filter(|service| !service.removing && !service.is_hidden()) {
         let labels = [("service", service.name()), ("stack", service.spec().annotations().stack().unwrap_or_default())];
         let tasks = count_tasks(state, service);
         families

@@ -217,7 +217,10 @@ impl Permit {
     }
 
     fn check_stored_service(&self, service: &Service) -> Result<(), Denial> {
-        let Some(old) = self.state.service(service.id()) else { return self.check_service(service.spec()) };
+        let Some(old) = self.state.service(service.id()) else {
+            let spec = service.spec();
+            return if spec.one_off().is_some() { self.check_one_off(spec) } else { self.check_service(spec) };
+        };
         self.check_owner(old.spec().annotations())?;
         if service.removing {
             return Ok(());
@@ -227,6 +230,13 @@ impl Permit {
             service.previous_spec.iter().try_for_each(|spec| self.check_service(spec))?;
         }
         self.check_service(service.spec())
+    }
+
+    /// A one-off task gives what `exec` in a task of its service gives. Only managers make such a specification.
+    fn check_one_off(&self, spec: &ServiceSpec) -> Result<(), Denial> {
+        let stack = spec.annotations().stack().ok_or_else(Denial::administration)?;
+        self.require(Right::Exec, stack)?;
+        self.check_entry(spec.task(), stack)
     }
 
     fn check_removal(&self, kind: ObjectKind, id: &str) -> Result<(), Denial> {

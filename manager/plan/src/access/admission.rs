@@ -20,7 +20,9 @@ use crate::round::draft::{Draft, PROVISIONAL};
 /// Checks a command just before it is proposed, and completes it. `rights`: those of a caller with limits.
 pub fn admit(state: &State, rights: Option<&Rights>, actions: &mut Vec<Action>) -> Result<(), Denial> {
     rights.map_or(Ok(()), |rights| Permit::new(state, rights).check_actions(actions))?;
-    let by_token = rights.is_some();
+    // Like `exec`, a one-off task deploys nothing.
+    let is_one_off = |object: &object::Kind| matches!(object, object::Kind::Service(it) if it.one_off().is_some());
+    let by_token = rights.is_some() && !objects(actions).all(|it| is_one_off(it));
     let mut stacks: BTreeSet<String> = objects(actions).filter_map(|it| changed_stack(it)).map(str::to_owned).collect();
     stacks.retain(|stack| by_token || records::record(state, stack).meta.is_some());
     if !stacks.is_empty() {

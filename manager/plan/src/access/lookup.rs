@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_common::Hinted;
 use skep_proto::id::{ServiceId, TaskId, VolumeId, task_container_id};
 use skep_proto::v1::{Annotations, GrantKind, Network, ObjectKind, Service, Task, TaskState};
 
@@ -64,8 +63,8 @@ impl Permit {
         found.ok_or_else(|| self.absent(reference, right, Denial::not_found(kind.word(), reference)))
     }
 
-    /// Finds the container of a task by its id, or by the task's id or name. For `exec`, a service with one task may
-    /// stand for it.
+    /// Finds the container of a task by its id, or by the task's id or name. For `exec`, a service stands for the first
+    /// of its running tasks.
     pub fn resolve_container(&self, reference: &str, right: Right) -> Result<Resolved, Denial> {
         let is_running_as = |task: &&Arc<Task>| {
             let rest = task.name.strip_prefix(reference).and_then(|rest| rest.strip_prefix('.'));
@@ -75,20 +74,8 @@ impl Permit {
         };
         // The name of a task begins with that of its service and a dot.
         let names = reference.match_indices('.').map(|(at, _)| &reference[..at]).chain([reference]);
-        let running: Vec<_> =
-            self.tasks_of(names.filter_map(|name| self.state.service_named(name))).filter(is_running_as).collect();
-        let slots: BTreeSet<_> = running.iter().filter_map(|task| Some(task.name.rsplit_once('.')?.0)).collect();
-        if let (2.., Some(first)) = (slots.len(), slots.first()) {
-            return Err(Denial::Hidden(
-                Hinted::new(
-                    format!("service {reference} has {} running tasks", slots.len()),
-                    format!("name one, such as {first}"),
-                )
-                .to_string(),
-            ));
-        }
-        let task =
-            self.identified_task(reference).or_else(|| running.into_iter().max_by_key(|task| task.meta().created_ns));
+        let running = self.tasks_of(names.filter_map(|name| self.state.service_named(name))).filter(is_running_as);
+        let task = self.identified_task(reference).or_else(|| task_for_exec(running));
         let task = task
             .ok_or_else(|| self.absent(reference, right, Denial::Hidden(format!("No such container: {reference}"))))?;
         let found = self.container_of(task);
@@ -200,4 +187,11 @@ impl Permit {
     fn stack_of(&self, id: &ServiceId) -> Option<String> {
         self.state.service(id)?.spec().annotations().stack().map(str::to_owned)
     }
+}
+
+/// The task that `exec` enters if a name means several: a ready one, of the first slot or node, the newest.
+pub fn task_for_exec<'a>(running: impl Iterator<Item = &'a Arc<Task>>) -> Option<&'a Arc<Task>> {
+    running.min_by_key(|&task| {
+        (!task.is_ready(), task.slot, (task.slot == 0).then_some(&task.node_id), -task.meta().created_ns)
+    })
 }

@@ -26,7 +26,7 @@ pub use admission::admit;
 pub(crate) use claims::restrict_volumes;
 pub use denial::{Denial, Right};
 pub use images::{ImageSource, image_trust, registry_host, repository};
-pub use lookup::Resolved;
+pub use lookup::{Resolved, task_for_exec};
 pub(crate) use owners::has_deploy_tokens;
 pub use permit::{Permit, is_unlimited};
 pub use visible::{HIDDEN, Visible, hide_variable};

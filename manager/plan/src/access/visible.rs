@@ -202,6 +202,7 @@ impl Visible for v1::HealthReport {
         self.selected.retain(|it| sees(&it.subject));
         let services =
             permit.state.services().filter(|it| !it.removing && permit.sees(it.spec().annotations().stack()));
+        let services = services.filter(|it| !it.is_hidden());
         let names: Vec<&str> = services.map(|service| service.name()).collect();
         self.selected.iter_mut().for_each(|it| it.tasks.retain(|service, _| names.contains(&service.as_str())));
         let kept: Vec<u32> =

@@ -131,7 +131,8 @@ pub(super) fn data_path_address(node: &Node) -> &str {
 /// The assignment for a service, if it is on the network.
 pub(super) fn service(state: &State, service: &Service, network_id: &NetworkId) -> Option<Kind> {
     let endpoint = service.endpoint();
-    let virtual_ip = endpoint.virtual_ips.iter().find(|v| v.network_id() == network_id)?;
+    let virtual_ip =
+        endpoint.virtual_ips.iter().find(|v| v.network_id() == network_id).filter(|_| service.one_off().is_none())?;
 
     // Another service may already have the name and the ports of a service that is being removed. Open connections
     // continue.
@@ -161,7 +162,7 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
         task.id
     );
     let is_ingress = state.ingress().is_some_and(|ingress| ingress.id() == network_id);
-    Some(Kind::Endpoint(ServiceEndpoint {
+    let endpoint = ServiceEndpoint {
         task_id: task.id.clone(),
         service_id: task.service_id.clone(),
         name: task.name.clone(),
@@ -178,6 +179,11 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Op
         http_listeners: task.http_listeners.clone().filter(|_| is_ingress),
         // The predecessor of a held task may have the same name, and only that one answers.
         hostname: hostname(state, task).filter(|_| !task.is_held() && !task.withdrawn).unwrap_or_default(),
+    };
+    // A one-off task counts as its service for the lists of callers, and nobody finds it.
+    Some(Kind::Endpoint(match task.job.then(|| state.spec_of(task)?.one_off.clone()).flatten() {
+        Some(of) => ServiceEndpoint { service_id: of.service_id, name: String::new(), ready: false, ..endpoint },
+        None => endpoint,
     }))
 }
 

@@ -62,7 +62,7 @@ fn failure(state: &State, report: &TaskStatusReport) -> Option<TaskFailure> {
         return None;
     }
     let task = state.task(report.task_id()).filter(|task| task.node_id == report.node_id)?;
-    let service = state.service(task.service_id()).filter(|service| service.attached_container().is_none())?;
+    let service = state.service(task.service_id()).filter(|service| !service.is_hidden())?;
     let (node, spec) = (state.node_of(&task)?, state.spec_of(&task)?);
     let container = status.container.as_ref().filter(|_| !status.lost);
     (!task.observed().is_terminal()).then(|| TaskFailure {

@@ -105,7 +105,7 @@ fn derive(state: &State, observed: &Observations) -> Findings {
 }
 
 fn report(state: &State, observed: &Observations, findings: Findings) -> HealthReport {
-    let with_tasks = state.services().filter(|service| service.attached_container().is_none());
+    let with_tasks = state.services().filter(|service| !service.is_hidden());
     let totals = SwarmTotals {
         nodes: state.node_count() as u64,
         managers: state.nodes().filter(|node| node.spec().role() == Role::Manager).count() as u64,

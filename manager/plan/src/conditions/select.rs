@@ -52,7 +52,7 @@ pub(super) fn find(state: &State, reference: &str) -> Result<Selected, FindError
         return Err(FindError::NotFound);
     }
     match state.find_service(reference) {
-        Ok(service) if !service.removing && service.attached_container().is_none() => one(subjects::service(&service)),
+        Ok(service) if !service.removing && !service.is_hidden() => one(subjects::service(&service)),
         Ok(_) | Err(FindError::NotFound) => one(subjects::node(state.find_node(reference)?.as_ref())),
         Err(error) => Err(error),
     }
@@ -117,7 +117,7 @@ fn tasks_of_node(state: &State, subject: &ConditionSubject) -> BTreeMap<String, 
     if subject.kind() == SubjectKind::Node {
         let tasks = state.tasks_of_node(NodeId::new(&subject.id)).filter(|task| task.in_service());
         let services = tasks.filter_map(|task| state.service(task.service_id()));
-        for service in services.filter(|service| service.attached_container().is_none()) {
+        for service in services.filter(|service| !service.is_hidden()) {
             *counts.entry(service.name().to_owned()).or_default() += 1;
         }
     }

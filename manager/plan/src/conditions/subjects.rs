@@ -61,5 +61,5 @@ pub(super) fn node_name(state: &State, task: &Task) -> String {
 
 /// The services that users see.
 pub(crate) fn listed_services(state: &State) -> impl Iterator<Item = &Arc<Service>> {
-    state.services().filter(|service| !service.removing && service.attached_container().is_none())
+    state.services().filter(|service| !service.removing && !service.is_hidden())
 }

@@ -30,7 +30,7 @@ const MAX_LISTED: usize = 1000;
 /// What a drain of `node` would do. `others`: the nodes that are drained at the same time.
 pub fn forecast(state: &State, node: &Node, others: &[OwnedNodeId], now: UnixTime) -> DrainForecast {
     let mut forecast = DrainPlan::of(state, node, others, now).forecast;
-    let services = state.services().filter(|service| service.attached_container().is_none());
+    let services = state.services().filter(|service| !service.is_hidden());
     forecast.shortfalls = services.filter_map(|service| shortfall(state, service, now)).collect();
     // The client watches those that it has seen on the node, so a cut must not hit them first.
     forecast.shortfalls.sort_by_key(|lacking| !forecast.services.contains(&lacking.service));
@@ -184,7 +184,7 @@ impl<'a> DrainPlan<'a> {
         let (state, node, others) = (self.state, self.node, self.others);
         let Some(service) = state.service(task.service_id()) else { return };
         // Tasks of global services end with the drain, and containers of users are no tasks.
-        let is_replaced = !service.is_global() && service.attached_container().is_none() && !service.removing;
+        let is_replaced = !service.is_global() && !service.is_hidden() && !service.removing;
         if !is_replaced || self.decided.contains(&(service.id().to_owned(), task.slot)) {
             return;
         }

@@ -10,6 +10,7 @@ use super::scale;
 use super::settle::{awaits_end, read_slots};
 use super::slots::{Slot, SlotState, Slots};
 use super::target::Target;
+use crate::one_off;
 use crate::retire::deregistration::stop;
 use crate::round::draft::Draft;
 use crate::round::slot_key::SlotKey;
@@ -26,6 +27,22 @@ pub(super) fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Service, 
     if !awaits_end(draft, view, service, &others) && !service.has_run {
         let target = Target::new(view, service);
         let slots = read_slots(draft, &target, &tasks);
+        run(draft, &target, slots, ids);
+    }
+}
+
+/// Reconciles the job of a one-off task. Its task is never replaced: the command is not known, and may have had an
+/// effect.
+pub(super) fn reconcile_one_off(draft: &mut Draft<'_>, view: &State, service: &Service, ids: &mut Ids<'_>) {
+    let left = one_off::time_left(view, service, draft.now, &draft.inputs);
+    if left.is_zero() {
+        draft.put_service(Service { removing: true, ..service.clone() });
+        return;
+    }
+    draft.wake_at(draft.now + left);
+    let (target, tasks) = (Target::new(view, service), view.tasks_of_service(service.id()).collect::<Vec<_>>());
+    let slots = read_slots(draft, &target, &tasks);
+    if tasks.is_empty() {
         run(draft, &target, slots, ids);
     }
 }

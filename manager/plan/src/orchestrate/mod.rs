@@ -61,6 +61,8 @@ pub(crate) struct Orchestrator {
     services: DirtyServices,
     /// The services in which nothing waits for the start of a task. Most reports are about such starts.
     steady: BTreeSet<OwnedServiceId>,
+    /// The jobs of one-off tasks. They end with another service, so each round looks at them.
+    one_offs: BTreeSet<OwnedServiceId>,
     timers: ServiceTimers,
 }
 
@@ -70,12 +72,14 @@ pub(crate) fn run(draft: &mut Draft<'_>, memory: &mut Orchestrator, ids: &mut Id
     let mut due = memory.services.take(&view, |_| true);
     due.retain(|id, part| *part != Dirty::NOTHING || !memory.steady.contains(id));
     due.extend(memory.timers.expired(draft.now).map(|id| (id, Dirty::Service)));
+    due.extend(std::mem::take(&mut memory.one_offs).into_iter().map(|id| (id, Dirty::Service)));
     let dismissed = draft.dismissed.keys().filter_map(|id| view.task(id));
     due.extend(dismissed.map(|task| (task.service_id().to_owned(), Dirty::Service)));
     for id in due.into_keys() {
         memory.timers.set(&id, None);
         memory.steady.remove(&id);
         let Some(service) = view.service(&id) else { continue };
+        memory.one_offs.extend(service.one_off().map(|_| id.clone()));
         let mut is_steady = false;
         match draft.observe(|draft| is_steady = reconcile(draft, &view, &service, ids)) {
             StepResult::Decided => memory.services.keep(id, Dirty::Service),
@@ -92,6 +96,8 @@ pub(crate) fn run(draft: &mut Draft<'_>, memory: &mut Orchestrator, ids: &mut Id
 fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>, ids: &mut Ids<'_>) -> bool {
     if service.removing {
         effects::stop_all(draft, view, service, "its service is removed");
+    } else if service.one_off().is_some() {
+        job::reconcile_one_off(draft, view, service, ids);
     } else if service.is_yielding() && !handover::run(draft, view, service) {
         // It continues in the next round.
     } else if let Some(schedule) = &view.settings(service).schedule {

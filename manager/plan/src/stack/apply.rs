@@ -80,6 +80,7 @@ impl Goal<'_> {
     fn update_other_users(&self, batch: &mut StepBatch, file: &StackObject, id: &str) -> Result<(), Stop> {
         let is_outdated = |service: &&Arc<Service>| {
             !service.removing
+                && !service.is_hidden()
                 && content::files_of(service.spec()).iter().any(|(used, version)| used == file && *version != id)
                 && self.spec_of(service.name()).is_none()
                 && !runs_with_deployments(&batch.state, service)
@@ -323,7 +324,8 @@ impl Goal<'_> {
 pub(super) fn remove(batch: &mut StepBatch, stack: &str, object: &StackObject) -> Result<Option<String>, Stop> {
     let is_own = |annotations: &Annotations| annotations.stack() == Some(stack);
     let stays = |state: &State, uses: &dyn Fn(&ServiceSpec) -> bool| {
-        let user = state.services().find(|service| !service.removing && uses(service.spec()))?;
+        let mut users = state.services().filter(|service| !service.removing && uses(service.spec()));
+        let user = users.find(|service| !crate::one_off::is_orphan(state, service))?;
         Some(match user.attached_container() {
             Some(container) => format!("{object} stays, because container {container:.12} uses it"),
             None => format!("{object} stays, because service {} uses it", user.name()),

@@ -87,9 +87,9 @@ pub(super) fn network(state: &State, name: &str) -> Option<Arc<Network>> {
     state.find_network(name).ok().filter(|network| network.name() == name)
 }
 
-/// The stack of a service. The attachments of users' containers belong to none, whatever labels their nodes give them.
+/// The stack of a service. Hidden ones belong to none, whatever their labels are.
 pub(super) fn stack_of(service: &Service) -> Option<&str> {
-    service.spec().annotations().stack().filter(|_| service.attached_container().is_none())
+    service.spec().annotations().stack().filter(|_| !service.is_hidden())
 }
 
 /// The objects that have the label of a stack: services, secrets, configs and networks, each by name. That is an order

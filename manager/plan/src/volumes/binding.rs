@@ -94,7 +94,7 @@ impl<'a> Consumer<'a> {
     /// fill, and, with one replica, files that may exist only beside the Compose file.
     pub(super) fn read_paths(self) -> impl Iterator<Item = &'a Mount> {
         let is_shared = VOLUME_SHARED.parse(&self.container().labels).unwrap_or(true);
-        let applies = self.stack().is_some() && !self.spec.is_global() && !is_shared;
+        let applies = self.stack().is_some() && !self.spec.is_global() && !is_shared && self.spec.one_off().is_none();
         self.container().mounts.iter().filter(move |mount| {
             let is_read = applies && mount.r#type() == MountType::Bind && mount.read_only;
             is_read
@@ -110,6 +110,10 @@ impl<'a> Consumer<'a> {
 
     /// The binding for one of the container's exclusive mounts. `None`: it has no data to follow.
     pub(crate) fn binding(self, mount: &Mount, slot: u64) -> Option<Binding> {
+        // A one-off task was sent to the data of its service, and leaves no record of its own.
+        if self.spec.one_off().is_some() {
+            return None;
+        }
         if mount.r#type() == MountType::Bind {
             let directory = Binding { source: mount.source.clone(), reach: Reach::Directory, by_slot: false };
             return self.is_single().then_some(directory);

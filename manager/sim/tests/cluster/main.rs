@@ -13,6 +13,7 @@ mod memory;
 mod moves;
 mod nodes;
 mod notifications;
+mod one_offs;
 mod placement;
 mod random;
 mod readiness;

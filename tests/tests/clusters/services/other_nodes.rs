@@ -239,7 +239,7 @@ fn the_tasks_of_a_node_that_is_down_do_not_count_as_running() -> Result<()> {
     cluster.down()
 }
 
-/// The name of a service means its task if exactly one runs. `db` has two.
+/// The name of a service means its first running task. `db` has two.
 fn exec_takes_the_name_of_a_service(cluster: &Cluster) -> Result<()> {
     let skep = |line: &str| cluster.skep("n1", &line.split(' ').collect::<Vec<_>>());
     let refused = |line: &str, expected: &str| {
@@ -247,7 +247,7 @@ fn exec_takes_the_name_of_a_service(cluster: &Cluster) -> Result<()> {
         ensure!(error.contains(expected), "{line}: {error}");
         Ok(())
     };
-    refused("exec db true", "name one: db.1, db.2")?;
+    ensure!(skep("exec db hostname")? == skep("exec db.1 hostname")?);
     skep(
         "service create --detach --name single --replicas 0 --constraint node.hostname==n3 --stop-grace-period 1ms busybox sleep 1000",
     )?;

@@ -366,7 +366,8 @@ impl Containers {
         self.protect_directories(container.spec.iter_mut().flat_map(|spec| &mut spec.mounts));
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         let service = container.name.split('.').next().unwrap_or_default();
-        volumes::mark_for_task(&container.id, service, task.container.limited_stack(), &mut mounts);
+        let lasting = Some(service).filter(|_| !container.spec.as_ref().is_some_and(ContainerSpec::is_idle));
+        volumes::mark_for_task(&container.id, lasting, task.container.limited_stack(), &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
         self.0.volumes.wait_until_thawed(&volumes).await;
         self.0.volumes.create_for_task(&container.id, service, mounts).await?;

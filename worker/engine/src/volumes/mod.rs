@@ -466,12 +466,18 @@ fn anonymous_name(container: &str, target: &str) -> String {
 
 /// Marks the anonymous volumes among the mounts of a task's container, so that a later daemon can remove them without
 /// the container. `limited_stack`: the task's stack, if it has to spare the disk; its volumes then go with their data.
-pub(crate) fn mark_for_task(container: &str, service: &str, limited_stack: Option<&str>, mounts: &mut [v1::Mount]) {
+/// So do those without a `service`, which belong to a one-off task.
+pub(crate) fn mark_for_task(
+    container: &str,
+    service: Option<&str>,
+    limited_stack: Option<&str>,
+    mounts: &mut [v1::Mount],
+) {
     for mount in mounts.iter_mut().filter(|mount| mount.source == anonymous_name(container, &mount.target)) {
         let value = format!("{container} {}", mount.target);
         let labels = &mut mount.volume.get_or_insert_default().labels;
         labels.insert(TASK_MOUNT_LABEL.to_owned(), value);
-        labels.insert(anonymous::SERVICE_LABEL.to_owned(), service.to_owned());
+        labels.extend(service.map(|service| (anonymous::SERVICE_LABEL.to_owned(), service.to_owned())));
         labels.extend(limited_stack.map(|stack| (anonymous::TRANSIENT_LABEL.to_owned(), stack.to_owned())));
     }
 }

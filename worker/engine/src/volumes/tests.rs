@@ -158,7 +158,7 @@ fn the_anonymous_volumes_of_a_stack_leave_room_for_others() {
     let taken: Vec<_> = (0..MAX_VOLUMES / 5)
         .map(|number| {
             let mut mounts = all_mounts("c1", &v1::ContainerSpec::default(), [&format!("/{number}")]);
-            mark_for_task("c1", "db", Some("shop"), &mut mounts);
+            mark_for_task("c1", Some("db"), Some("shop"), &mut mounts);
             let NewVolume { name, labels, .. } = wanted(&mounts[0]);
             Arc::new(LocalVolume { name, labels, ..LocalVolume::default() })
         })
@@ -174,7 +174,7 @@ async fn an_anonymous_volume_with_data_outlives_its_task() {
         let dir = tempfile::tempdir().unwrap();
         let volumes = open(dir.path()).unwrap();
         let mut mounts = all_mounts("c1", &v1::ContainerSpec::default(), [&"/data".to_owned()]);
-        mark_for_task("c1", "db", is_transient.then_some("shop"), &mut mounts);
+        mark_for_task("c1", Some("db"), is_transient.then_some("shop"), &mut mounts);
         volumes.create_for_task("c1", "db", mounts).await.unwrap();
         let record = volumes.list().remove(0);
         std::fs::write(volumes.mountpoint(&record.name).join("file"), content).unwrap();

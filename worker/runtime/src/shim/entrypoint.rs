@@ -5,6 +5,7 @@ use std::ffi::{CString, c_char};
 use std::os::fd::RawFd;
 
 use rustix::pipe::{PipeFlags, pipe_with};
+use skep_common::container::IDLE_PROGRAM;
 use skep_common::phrases::{NO_SUCH_FILE, NOT_IN_PATH, PERMISSION_DENIED};
 use skep_tree::user::{self, Identity};
 
@@ -37,7 +38,9 @@ impl Entrypoint {
         if let Err(error) = ready.and_then(|()| self.security.set_labels()) {
             self.fail(EXIT_CANNOT_ENTER, &error.to_string());
         }
-        if self.init {
+        if self.init && program.args.first().is_some_and(|name| name.as_bytes() == IDLE_PROGRAM.as_bytes()) {
+            idle()
+        } else if self.init {
             self.run_as_init(program)
         } else {
             reset_signals();
@@ -190,26 +193,42 @@ impl Entrypoint {
         hide_command_line();
         // The call below closes it with all other descriptors.
         std::mem::forget(closed);
-        // This process executes nothing, so close-on-exec has no effect. The program must not find these descriptors in
-        // /proc.
-        // SAFETY: this function never returns to the values that own descriptors above 2.
-        unsafe { libc::syscall(libc::SYS_close_range, 3u32, u32::MAX, 0u32) };
-        if child < 0 {
-            // SAFETY: see above.
-            unsafe { libc::_exit(126) };
+        serve_as_init(&set, Some(child))
+    }
+}
+
+/// An init without a program: keeps the container for the processes of `exec`, until it gets `SIGTERM`.
+fn idle() -> ! {
+    reset_signals();
+    let set = block_signals(true);
+    hide_command_line();
+    serve_as_init(&set, None)
+}
+
+/// Closes the descriptors of the shim, and then handles the blocked signals. `child`: the result of the fork for the
+/// program.
+fn serve_as_init(blocked: &libc::sigset_t, child: Option<i32>) -> ! {
+    // This process executes nothing, so close-on-exec has no effect. The program must not find these descriptors in
+    // /proc.
+    // SAFETY: this function never returns to the values that own descriptors above 2.
+    unsafe { libc::syscall(libc::SYS_close_range, 3u32, u32::MAX, 0u32) };
+    if child.is_some_and(i32::is_negative) {
+        // SAFETY: see above.
+        unsafe { libc::_exit(126) };
+    }
+    loop {
+        let mut signal = 0;
+        // SAFETY: both point to live values.
+        if unsafe { libc::sigwait(blocked, &mut signal) } != 0 {
+            continue;
         }
-        loop {
-            let mut signal = 0;
-            // SAFETY: both point to live values.
-            if unsafe { libc::sigwait(&set, &mut signal) } != 0 {
-                continue;
-            }
-            if signal == libc::SIGCHLD {
-                reap_until(child);
-            } else {
-                // SAFETY: the child has not been reaped yet, so its number is still valid.
-                unsafe { libc::kill(child, signal) };
-            }
+        match (signal, child) {
+            (libc::SIGCHLD, _) => reap_until(child),
+            // SAFETY: the child has not been reaped yet, so its number is still valid.
+            (_, Some(child)) => _ = unsafe { libc::kill(child, signal) },
+            // SAFETY: ends process 1, and with it the container.
+            (libc::SIGTERM, None) => unsafe { libc::_exit(0) },
+            (_, None) => {}
         }
     }
 }
@@ -228,7 +247,7 @@ fn hide_command_line() {
 }
 
 /// Reaps children that have exited. Exits when `main` has.
-fn reap_until(main: i32) {
+fn reap_until(main: Option<i32>) {
     loop {
         let mut status = 0;
         // SAFETY: waits for any child without blocking.
@@ -236,7 +255,7 @@ fn reap_until(main: i32) {
         if pid <= 0 {
             return;
         }
-        if pid == main {
+        if Some(pid) == main {
             // SAFETY: ends process 1, and with it the container.
             unsafe { libc::_exit(exit_code(status)) };
         }

@@ -52,7 +52,7 @@ pub(super) fn derive(
             findings.add(finding);
         }
     }
-    for service in state.services().filter(|it| it.removing && it.attached_container().is_none()) {
+    for service in state.services().filter(|it| it.removing && !it.is_hidden()) {
         slow_removal(state, now, service).into_iter().for_each(|finding| _ = findings.add(finding));
     }
 }

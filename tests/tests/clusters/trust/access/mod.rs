@@ -2,6 +2,7 @@
 
 mod budget;
 mod disk;
+mod one_off;
 mod pipeline;
 mod reach;
 mod sockets;

@@ -26,13 +26,14 @@ const OPENED: [(&str, &str); 6] = [
         "exec",
         "GET /containers/{id}/attach/ws /containers/{id}/archive /containers/{id}/export /containers/{id}/changes
          /exec/{id}/json HEAD /containers/{id}/archive PUT /containers/{id}/archive POST /containers/{id}/resize
-         /containers/{id}/attach /containers/{id}/exec /containers/{id}/port-forward /exec/{id}/start /exec/{id}/resize",
+         /containers/{id}/attach /containers/{id}/exec /containers/{id}/port-forward /exec/{id}/start /exec/{id}/resize
+         /services/{id}/run",
     ),
     (
         "deploy",
         "POST /services/create /services/{id}/update /services/{id}/rebalance /stacks/{name}/deploy /stacks/{name}/rollback
          /secrets/create /secrets/{id}/update /configs/create /configs/{id}/update /networks/create /build /session
-         /routes/{name}/renew
+         /routes/{name}/renew /services/{id}/restart /auth
          DELETE /services/{id} /stacks/{name} /secrets/{id} /configs/{id} /networks/{id} GET /distribution/{*name}",
     ),
     ("tokens", "GET /tokens /audit POST /tokens DELETE /tokens/{name}"),
@@ -130,7 +131,7 @@ fn send(cluster: &Cluster, token: &str, (method, path): (&str, &str), object: &s
         if method == "POST" { "?" } else { "" },
     )?;
     let is_endless =
-        status < 300 && ["/wait", "/attach", "/export", "/swarm/changes"].iter().any(|end| path.ends_with(end));
+        status < 300 && ["/wait", "/attach", "/export", "/swarm/changes", "/run"].iter().any(|end| path.ends_with(end));
     Ok((status, if is_endless { String::new() } else { body(stream)? }))
 }
 

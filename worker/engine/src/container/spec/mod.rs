@@ -53,6 +53,8 @@ pub fn process(spec: &v1::ContainerSpec, image: &ImageConfig) -> Result<ProcessS
     };
     if !spec.args.is_empty() {
         args.extend(spec.args.iter().cloned());
+    } else if spec.is_idle() {
+        args.extend(image.entrypoint.iter().flatten().cloned());
     } else if spec.command.is_empty() || spec.command == [""] {
         args.extend(image.cmd.iter().flatten().cloned());
     }

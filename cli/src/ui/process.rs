@@ -1,0 +1,71 @@
+//! Runs another process in a container with this program's streams, for `exec` and `service run`.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use skep_client::Client;
+use skep_common::Hinted;
+use skep_model::docker::ExecConfig;
+
+use crate::ui::terminal::{SessionEnd, attach_streams};
+
+/// Exit code if a container could not be started.
+pub(crate) const EXIT_NOT_STARTED: u8 = 125;
+
+/// Flags for the environment of a process.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ProcessFlags {
+    /// Set environment variables
+    #[arg(short, long)]
+    env: Vec<String>,
+    /// Username or UID (format: <name|uid>[:<group|gid>])
+    #[arg(short, long, default_value = "")]
+    user: String,
+    /// Working directory inside the container
+    #[arg(short, long, default_value = "")]
+    workdir: String,
+}
+
+impl ProcessFlags {
+    /// A process with these flags, and without streams.
+    pub(crate) fn config(self, command: Vec<String>) -> ExecConfig {
+        let Self { env, user, workdir } = self;
+        ExecConfig {
+            cmd: Some(command),
+            env: Some(env),
+            user: Some(user),
+            working_dir: Some(workdir),
+            ..ExecConfig::default()
+        }
+    }
+}
+
+/// Runs a process until it ends, and returns its exit code. `None`: the user has detached.
+pub(crate) async fn run(client: &Client, container: &str, config: ExecConfig) -> Result<Option<ExitCode>> {
+    let (api, tty, input) = (client.execs(), config.tty == Some(true), config.attach_stdin == Some(true));
+    // A short program would end before the first resize.
+    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|_| tty);
+    let config = ExecConfig {
+        console_size: size.map(|size| vec![size.ws_row.into(), size.ws_col.into()]),
+        attach_stdout: Some(true),
+        attach_stderr: Some(true),
+        ..config
+    };
+    let id = api.create(container, &config).await?;
+    let connection = api.start(&id, tty).await?;
+    if attach_streams(connection, input, tty, async |size| api.resize(&id, size).await).await? == SessionEnd::Detached {
+        return Ok(None);
+    }
+    let code = api.get(&id).await?.exit_code.ok_or_else(|| {
+        Hinted::new(
+            format!("the connection to {container} was lost before the end of the process"),
+            "the process may still run; check that before you start it again",
+        )
+    })?;
+    Ok(Some(exit_code(code)))
+}
+
+/// The exit code of this program for that of a process.
+pub(crate) fn exit_code(code: i64) -> ExitCode {
+    ExitCode::from(u8::try_from(code).unwrap_or(EXIT_NOT_STARTED))
+}
