@@ -12,7 +12,7 @@ use skep_net_kernel::ipvs;
 use skep_net_kernel::ns::Namespace;
 use skep_net_plan::{Balancing, Desired};
 use skep_resolver::{Client, QueryCounts, Role};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -56,6 +56,7 @@ struct Inner {
     requests: mpsc::Sender<DriverRequest>,
     status: watch::Receiver<Arc<Status>>,
     obstacle: watch::Receiver<Option<Obstacle>>,
+    listeners: Arc<Notify>,
     desired: watch::Receiver<Arc<Desired>>,
     pins: Pins,
     opening: Opening,
@@ -99,10 +100,12 @@ impl Driver {
         tokio::spawn(paths::watch(desired.clone(), pins.clone(), config.measure, narrow_paths));
         let (found, obstacle) = watch::channel(None);
         let firewall = Firewall::new(node_of(&config)?, config.names()?, config.manage_firewall);
-        let firewall = AbortOnDropHandle::new(tokio::spawn(firewall.run(desired.clone(), found)));
+        let listeners = Arc::new(Notify::new());
+        let firewall = firewall.run(desired.clone(), (status_rx.clone(), listeners.clone()), found);
+        let firewall = AbortOnDropHandle::new(tokio::spawn(firewall));
         let rounds = run(reconciler, (desired.clone(), measured), incoming, status, config.verify);
         let task = Mutex::new(Some(tokio::spawn(rounds.map(|()| drop(firewall)))));
-        let inner = Inner { requests, status: status_rx, obstacle, desired, pins, opening, task };
+        let inner = Inner { requests, status: status_rx, obstacle, listeners, desired, pins, opening, task };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -110,6 +113,11 @@ impl Driver {
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Arc<Status>> {
         self.inner.status.clone()
+    }
+
+    /// Call when the router may have opened or closed its ports, so that the firewall follows.
+    pub fn check_listeners(&self) {
+        self.inner.listeners.notify_one();
     }
 
     /// What the firewall of another program still drops of the traffic of containers.

@@ -163,6 +163,6 @@ echo "the database has $rows rows, and $acknowledged were acknowledged"
 [ "$(on 1 skep node ls --quiet | sort)" = "$nodes" ] || { echo "FAILED: the nodes have other ids"; exit 1; }
 if [ "$way" = node-by-node ] && grep -q failed "$work"/{shop,blog}.requests; then echo "FAILED: requests are lost"; exit 1; fi
 for n in 1 2 3 4 5; do
-    if on $n iptables-save | grep -v SKEP-FORWARD | grep '^-A'; then echo "FAILED: n$n has firewall rules of Docker"; exit 1; fi
+    if on $n iptables-save | grep -v SKEP- | grep '^-A'; then echo "FAILED: n$n has firewall rules of Docker"; exit 1; fi
 done
 echo "everything works"

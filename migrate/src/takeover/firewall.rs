@@ -8,8 +8,8 @@ use crate::{Error, Result};
 
 /// The chain for rules of users. It stays if it has some.
 const USER_CHAIN: &str = "DOCKER-USER";
-/// The chain that Skep's daemon adds.
-const OWN_CHAIN: &str = "SKEP-FORWARD";
+/// The start of the names of the chains that Skep's daemon adds.
+const OWN_CHAIN: &str = "SKEP-";
 /// Docker marks packets of encrypted networks with this number.
 const ENCRYPTED: &str = "0xd0c4e3";
 

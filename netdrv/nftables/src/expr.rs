@@ -343,6 +343,9 @@ pub enum Expr {
         /// First register of the key.
         key: Reg,
     },
+    /// Matches a TCP destination port as iptables does, whose older versions can't read the native form. The rule must
+    /// match TCP before.
+    IptablesTcpPort(u16),
     /// Counts packets and bytes.
     Counter,
     /// Matches if more than this many of the connections that have reached it are still open (`ct count over`).

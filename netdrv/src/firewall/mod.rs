@@ -1,28 +1,31 @@
-//! Makes the firewalls of other programs admit Skep's links, and reports what they still drop.
+//! Makes the firewalls of other programs admit Skep's links and listeners, and reports what they still drop.
 //!
-//! iptables (with ufw and Docker) gets a chain, and firewalld a zone. Other tables are only read. The loop runs beside
+//! iptables (with ufw and Docker) gets chains, and firewalld a zone. Other tables are only read. The loop runs beside
 //! the driver's, because `firewall-cmd` takes seconds. `skep doctor` and `swarm join` call the functions that only read.
 
 mod firewalld;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_net_kernel::nft::{self, Batch, Chain, Family, ForeignTable, Hook};
+use skep_net_kernel::nft::{self, Batch, Chain, Family, ForeignTable};
 use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::watch::Watcher;
-use skep_net_plan::firewall::{self as plan, FIREWALLD, iptables};
+use skep_net_plan::firewall::{self as plan, Admitted, FIREWALLD, iptables};
 pub use skep_net_plan::firewall::{Links, NodePorts, Obstacle};
-use skep_net_plan::{Config as Names, Desired, table_id};
-use tokio::sync::watch;
+use skep_net_plan::{Config as Names, Desired, ROUTER_USER, table_id};
+use skep_resolver::PROXY_OWNER;
+use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Error, Result};
+use crate::status::Status;
 
 /// The shortest pause after a round. A reload of a firewall is a series of changes.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -42,8 +45,8 @@ pub(crate) struct Firewall {
     node: Namespace,
     names: Names,
     is_managed: bool,
-    /// The links that firewalld's zone has.
-    in_zone: Option<Links>,
+    /// What firewalld admits.
+    in_zone: Option<Admitted>,
     has_reloaded: bool,
     /// After a failure of `firewall-cmd`: its error, when it happened, and the wait until the next attempt.
     failure: Option<(String, Instant, Duration)>,
@@ -57,16 +60,19 @@ impl Firewall {
         Self { node, names, is_managed, in_zone: None, has_reloaded: false, failure: None, legacy: None }
     }
 
-    /// Runs until it is dropped, and publishes the first obstacle that remains.
+    /// Runs until it is dropped, and publishes the first obstacle that remains. `status` changes with the listeners of
+    /// the proxy, and `router` is notified for those of the router.
     pub(crate) async fn run(
         mut self,
         mut desired: watch::Receiver<Arc<Desired>>,
+        (mut status, router): (watch::Receiver<Arc<Status>>, Arc<Notify>),
         obstacle: watch::Sender<Option<Obstacle>>,
     ) {
         let watcher = Watcher::new().and_then(|mut watcher| watcher.add(&self.node, false).map(|_| watcher));
         let mut watcher = watcher.inspect_err(|error| tracing::warn!(%error, "no notifications of the kernel")).ok();
         loop {
             let latest = desired.borrow_and_update().clone();
+            status.mark_unchanged();
             let mut wait = INTERVAL;
             if latest.generation > 0 {
                 match self.round(Links::of(&self.names, &latest)).await {
@@ -79,6 +85,8 @@ impl Firewall {
             }
             tokio::select! {
                 Ok(()) = desired.changed() => {}
+                Ok(()) = status.changed() => {}
+                () = router.notified() => {}
                 () = notified(watcher.as_mut()) => {}
                 () = sleep(wait) => {}
             }
@@ -86,24 +94,25 @@ impl Firewall {
     }
 
     async fn round(&mut self, links: Links) -> Result<Option<Obstacle>> {
-        let wanted = self.is_managed.then(|| links.clone());
+        let admitted = Admitted { links, listeners: within(&self.node, listeners).await? };
+        let wanted = self.is_managed.then(|| admitted.clone());
         let (mut tables, mut error) = edit_iptables(&self.node, wanted.clone()).await?;
         if let Some(table) = tables.iter().find(|table| table.id.name == FIREWALLD) {
             if self.edit_firewalld(wanted, plan::has_zone(table)).await {
-                tables = within(&self.node, || foreign_tables(&mut nft::Socket::here()?, &Hook::Forward)).await??;
+                tables = within(&self.node, || foreign_tables(&mut nft::Socket::here()?)).await??;
             }
             error = error.or_else(|| self.failure.as_ref().map(|(error, ..)| error.clone()));
         } else {
             self.failure = None;
         }
         let is_due = self.legacy.as_ref().is_none_or(|(checked, _)| checked.elapsed() >= INTERVAL);
-        let (uplink, has_legacy) = within(&self.node, || (uplink(), has_legacy_rules())).await?;
-        if !has_legacy {
+        if !within(&self.node, has_legacy_rules).await? {
             self.legacy = None;
         } else if is_due {
-            self.legacy = Some((Instant::now(), blocked_by_legacy(&self.node, &links).await));
+            self.legacy = Some((Instant::now(), blocked_by_legacy(&self.node, &admitted.links).await));
         }
-        let mut found = plan::blocked_links(&tables, &links, uplink.as_deref(), self.is_managed).into_iter().next();
+        let is_managed = self.is_managed;
+        let mut found = within(&self.node, move || obstacles(&tables, &admitted, is_managed)).await?.into_iter().next();
         if let (Some(found), Some(error)) = (&mut found, error) {
             found.message = format!("{}, and Skep can't add its rules: {error}", found.message);
         }
@@ -111,9 +120,12 @@ impl Firewall {
     }
 
     /// Returns whether firewalld may have changed its table.
-    async fn edit_firewalld(&mut self, wanted: Option<Links>, has_zone: bool) -> bool {
+    async fn edit_firewalld(&mut self, wanted: Option<Admitted>, has_zone: bool) -> bool {
         let is_current = match &wanted {
-            Some(links) => has_zone && self.in_zone.as_ref().is_some_and(|known| known.named == links.named),
+            Some(new) => {
+                let is_same = |old: &Admitted| old.links.named == new.links.named && old.listeners == new.listeners;
+                has_zone && self.in_zone.as_ref().is_some_and(is_same)
+            }
             None => !has_zone,
         };
         if is_current {
@@ -123,7 +135,7 @@ impl Firewall {
             return false;
         }
         let result = match &wanted {
-            Some(links) => firewalld::admit(&self.node, links, &mut self.has_reloaded).await,
+            Some(admitted) => firewalld::admit(&self.node, admitted, &mut self.has_reloaded).await,
             None => firewalld::remove(&self.node).await,
         };
         self.in_zone = wanted.filter(|_| result.is_ok());
@@ -166,54 +178,95 @@ pub(crate) async fn teardown(node: &Namespace) -> Result<()> {
     error.map_or(Ok(()), |error| Err(Error::Firewall(error)))
 }
 
-/// Makes the tables of iptables admit these links, or removes Skep's rules. Returns all tables that filter forwarded
-/// packets, and the error of a change that has failed.
-async fn edit_iptables(node: &Namespace, links: Option<Links>) -> Result<(Vec<ForeignTable>, Option<String>)> {
+/// Makes the tables of iptables admit this, or removes Skep's rules. Returns the tables of all other programs,
+/// and the error of a change that has failed.
+async fn edit_iptables(node: &Namespace, wanted: Option<Admitted>) -> Result<(Vec<ForeignTable>, Option<String>)> {
     let edit = move || -> nft::Result<_> {
         let mut socket = nft::Socket::here()?;
         let mut error = None;
         for _ in 0..ATTEMPTS {
             let mut batch = Batch::new();
             batch.expect_generation(socket.generation()?.id);
-            let tables = foreign_tables(&mut socket, &Hook::Forward)?;
-            tables.iter().for_each(|table| add_edit(&mut batch, table, links.as_ref()));
+            let tables = foreign_tables(&mut socket)?;
+            for table in &tables {
+                iptables::edits(table, wanted.as_ref()).into_iter().for_each(|it| add_edit(&mut batch, table, it));
+            }
             if batch.is_empty() {
                 return Ok((tables, None));
             }
             match batch.commit(&mut socket) {
-                Ok(()) => tracing::info!(chain = iptables::CHAIN, "the rules for containers in iptables were updated"),
+                Ok(()) => tracing::info!("the rules for containers in iptables were updated"),
                 Err(changed @ nft::Error::Changed) => error = Some(changed.to_string()),
                 Err(refused) => return Ok((tables, Some(refused.to_string()))),
             }
         }
-        Ok((foreign_tables(&mut socket, &Hook::Forward)?, error))
+        Ok((foreign_tables(&mut socket)?, error))
     };
     Ok(within(node, edit).await??)
 }
 
-fn add_edit(batch: &mut Batch, table: &ForeignTable, links: Option<&Links>) {
-    let Some(iptables::Edit { old_jumps, rules, before }) = iptables::edit(table, links) else { return };
-    let id = &table.id;
+fn add_edit(batch: &mut Batch, table: &ForeignTable, edit: iptables::Edit) {
+    let (id, iptables::Edit { base, chain, old_jumps, rules, before }) = (&table.id, edit);
     for handle in old_jumps {
-        batch.delete_rule(id, iptables::FORWARD, handle);
+        batch.delete_rule(id, base, handle);
     }
     let Some(rules) = rules else {
-        batch.delete_chain(id, iptables::CHAIN);
+        batch.delete_chain(id, &chain);
         return;
     };
-    if table.chains.contains_key(iptables::CHAIN) {
-        batch.flush_chain(id, iptables::CHAIN);
+    if table.chains.contains_key(&chain) {
+        batch.flush_chain(id, &chain);
     }
-    batch.add_chain(id, iptables::CHAIN, &Chain { base: None, rules });
-    batch.insert_rule(id, iptables::FORWARD, &iptables::jump(), before);
+    batch.add_chain(id, &chain, &Chain { base: None, rules });
+    batch.insert_rule(id, base, &iptables::jump(&chain), before);
 }
 
-/// The tables of other programs that filter IP packets at a hook.
-fn foreign_tables(socket: &mut nft::Socket, hook: &Hook) -> nft::Result<Vec<ForeignTable>> {
+/// Call in the node's namespace.
+fn obstacles(tables: &[ForeignTable], admitted: &Admitted, is_managed: bool) -> Vec<Obstacle> {
+    if tables.is_empty() {
+        return Vec::new();
+    }
+    let uplinks = uplinks(None);
+    let default = routes().find(|route| route.mask == 0).map(|route| route.link).or_else(|| uplinks.first().cloned());
+    let mut found = plan::blocked_links(tables, &admitted.links, default.as_deref(), is_managed);
+    found.extend(plan::blocked_router(tables, admitted, &uplinks));
+    found
+}
+
+/// Where the router and the proxy listen for other machines, in the namespace of the calling thread. The kernel is
+/// asked, because these processes outlive the daemon, and because another program may have their port.
+fn listeners() -> BTreeSet<SocketAddr> {
+    const LISTEN: &str = "0A";
+    let own = |line: String| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let (address, port) = fields.get(1)?.split_once(':')?;
+        // Words of 32 bits in the machine's byte order.
+        let word = |at: usize| u32::from_str_radix(address.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+        let bytes: Vec<u8> = (0..).step_by(8).map_while(word).flatten().collect();
+        let address = match <[u8; 16]>::try_from(bytes) {
+            Ok(bytes) => IpAddr::from(bytes),
+            Err(bytes) => IpAddr::from(<[u8; 4]>::try_from(bytes).ok()?),
+        };
+        let is_own = [ROUTER_USER, PROXY_OWNER].contains(&fields.get(7)?.parse().ok()?);
+        (is_own && !address.is_loopback()).then_some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+    };
+    // Listeners come before the connections, of which there may be very many.
+    let of = |file| lines_of(file).skip(1).take_while(|line| line.split_whitespace().nth(3) == Some(LISTEN));
+    of("tcp").chain(of("tcp6")).filter_map(own).collect()
+}
+
+/// The lines of a file of `/proc/net`, in the namespace of the calling thread.
+fn lines_of(name: &'static str) -> impl Iterator<Item = String> {
+    let file = File::open(format!("/proc/thread-self/net/{name}")).into_iter();
+    file.flat_map(|file| BufReader::new(file).lines().map_while(std::io::Result::ok))
+}
+
+/// The tables of other programs that filter IP packets.
+fn foreign_tables(socket: &mut nft::Socket) -> nft::Result<Vec<ForeignTable>> {
     let mut tables = Vec::new();
     for id in socket.tables()?.into_iter().map(|found| found.table) {
         if matches!(id.family, Family::Ip | Family::Ip6 | Family::Inet) && id != table_id(id.family) {
-            tables.extend(socket.foreign_table(&id, hook)?);
+            tables.extend(socket.foreign_table(&id)?);
         }
     }
     Ok(tables)
@@ -224,8 +277,8 @@ fn foreign_tables(socket: &mut nft::Socket, hook: &Hook) -> nft::Result<Vec<Fore
 /// # Errors
 /// The rules can't be read, for example without root's rights.
 pub async fn blocked_links(links: &Links, is_managed: bool) -> Result<Vec<Obstacle>> {
-    let tables = foreign_tables(&mut nft::Socket::here()?, &Hook::Forward)?;
-    let mut found = plan::blocked_links(&tables, links, uplink().as_deref(), is_managed);
+    let tables = foreign_tables(&mut nft::Socket::here()?)?;
+    let mut found = obstacles(&tables, &Admitted { links: links.clone(), listeners: listeners() }, is_managed);
     if has_legacy_rules() {
         found.extend(blocked_by_legacy(&Namespace::current()?, links).await);
     }
@@ -237,11 +290,16 @@ pub async fn blocked_links(links: &Links, is_managed: bool) -> Result<Vec<Obstac
 /// # Errors
 /// The rules can't be read.
 pub fn closed_ports(wanted: &NodePorts) -> Result<Vec<Obstacle>> {
-    let tables = foreign_tables(&mut nft::Socket::here()?, &Hook::Input)?;
+    let tables = foreign_tables(&mut nft::Socket::here()?)?;
+    Ok(plan::closed_ports(&tables, wanted, &uplinks(wanted.peer)))
+}
+
+/// The link to an IPv4 `peer`, or else all links to other machines.
+fn uplinks(peer: Option<IpAddr>) -> Vec<String> {
     let prefix = Names::default().prefix;
     let is_of_containers = |link: &str| [prefix.as_str(), "docker", "br-"].iter().any(|it| link.starts_with(it));
     let routes = routes().filter(|route| !is_of_containers(&route.link));
-    let mut links: Vec<String> = match wanted.peer {
+    let mut links: Vec<String> = match peer {
         Some(IpAddr::V4(peer)) => {
             let to_peer = routes.filter(|route| u32::from(peer) & route.mask == route.destination);
             Vec::from_iter(to_peer.min_by_key(|route| !route.mask).map(|route| route.link))
@@ -250,14 +308,13 @@ pub fn closed_ports(wanted: &NodePorts) -> Result<Vec<Obstacle>> {
     };
     links.sort();
     links.dedup();
-    Ok(plan::closed_ports(&tables, wanted, &links))
+    links
 }
 
 /// Whether iptables-legacy has a table that filters packets, in the namespace of the calling thread.
 #[must_use]
 pub fn has_legacy_rules() -> bool {
-    let names = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
-    names.lines().any(|table| table == "filter")
+    lines_of("ip_tables_names").any(|table| table == "filter")
 }
 
 async fn blocked_by_legacy(node: &Namespace, links: &Links) -> Option<Obstacle> {
@@ -278,21 +335,11 @@ struct Route {
 
 /// The first routes of the main IPv4 table, in the namespace of the calling thread. Default routes come first.
 fn routes() -> impl Iterator<Item = Route> {
-    let file = File::open("/proc/thread-self/net/route").into_iter();
-    file.flat_map(|file| BufReader::new(file).lines().map_while(std::io::Result::ok)).take(MAX_ROUTES).filter_map(
-        |line| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            let address = |column: usize| u32::from_str_radix(fields.get(column)?, 16).ok().map(u32::from_be);
-            Some(Route { link: (*fields.first()?).to_owned(), destination: address(1)?, mask: address(7)? })
-        },
-    )
-}
-
-/// The link of the default route, or else any link to other machines.
-fn uplink() -> Option<String> {
-    let prefix = Names::default().prefix;
-    let is_other = |route: &Route| !route.link.starts_with(&prefix) && !route.link.starts_with("docker");
-    routes().find(|route| route.mask == 0).or_else(|| routes().find(is_other)).map(|route| route.link)
+    lines_of("route").take(MAX_ROUTES).filter_map(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let address = |column: usize| u32::from_str_radix(fields.get(column)?, 16).ok().map(u32::from_be);
+        Some(Route { link: (*fields.first()?).to_owned(), destination: address(1)?, mask: address(7)? })
+    })
 }
 
 async fn within<T: Send + 'static>(node: &Namespace, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {

@@ -31,6 +31,8 @@ fn listen(address: IpAddr, port: u16) -> io::Result<TcpListener> {
     }
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
+    // By this owner, the network driver knows which ports to open in a firewall. Only root can set it.
+    let _ = std::os::unix::fs::fchown(&socket, Some(skep_net_plan::ROUTER_USER), None);
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())

@@ -23,7 +23,7 @@ use crate::serve::HttpServer;
 /// The argument of `skep` that runs the process.
 pub const COMMAND: &str = "router";
 /// The id of the process's user and group. Debian reserves its range, and images use 65532 and 65534.
-pub const USER: u32 = 65_443;
+pub const USER: u32 = skep_net_plan::ROUTER_USER;
 
 /// The main function of `skep router DIRECTORY`. Standard input is the listener for the daemon. Call before the process
 /// has opened a file or has a second thread: the kernel changes the user of one thread only.

@@ -83,7 +83,7 @@ impl RouterLoop {
 
     async fn acknowledge(&self, mut router: watch::Receiver<RouterStatus>) {
         let mut kernel = self.engine.network().driver().status();
-        let (mut busy, mut fault) = (BTreeSet::new(), None);
+        let (mut busy, mut fault, mut served) = (BTreeSet::new(), None, None);
         loop {
             let _ = timeout(SHORT_REQUEST, router.wait_for(|status| status.busy.is_subset(&busy))).await;
             let (network, status) = (Arc::clone(&kernel.borrow_and_update()), router.borrow_and_update().clone());
@@ -91,6 +91,10 @@ impl RouterLoop {
             // A router that does not serve uses no task.
             let generation = if status.problem.is_some() { in_kernel } else { in_kernel.min(status.applied) };
             self.report_failures(&status.failures);
+            let serves = Some((status.applied, status.problem.is_none()));
+            if std::mem::replace(&mut served, serves) != serves {
+                self.engine.network().driver().check_listeners();
+            }
             let problem = self.taken_port().or(status.problem);
             let is_needed_first = !status.busy.is_subset(&busy) || problem != fault;
             if (&status.busy, &problem) != (&busy, &fault) {

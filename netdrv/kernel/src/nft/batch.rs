@@ -283,6 +283,13 @@ impl Batch {
         self.message(message::NEW_RULE, flags, "add rule", table, Some(chain), |w| {
             w.text(1, &table.name);
             w.text(2, chain);
+            if rule.expressions.iter().any(|expr| matches!(expr, super::Expr::IptablesTcpPort(_))) {
+                // `NFTA_RULE_COMPAT`: the protocol for which the kernel checks the match, and no inversion.
+                w.nest(5, |w| {
+                    w.be32(1, 6);
+                    w.be32(2, 0);
+                });
+            }
             if let Some(handle) = before {
                 w.be64(6, handle);
             }

@@ -116,6 +116,7 @@ fn expression_name(expr: &Expr) -> &'static str {
         Expr::Jhash { .. } => "hash",
         Expr::NextHop { .. } => "rt",
         Expr::Update { .. } => "dynset",
+        Expr::IptablesTcpPort(_) => "match",
         Expr::Counter => "counter",
         Expr::ConnectionsOver(_) => "connlimit",
         Expr::Reject(_) => "reject",
@@ -218,6 +219,12 @@ fn write_expression(w: &mut Writer, expr: &Expr) {
             // `NFT_DYNSET_OP_UPDATE`.
             w.be32(3, 1);
             w.be32(4, register(*key));
+        }
+        Expr::IptablesTcpPort(port) => {
+            w.text(1, "tcp");
+            w.be32(2, 0);
+            // `struct xt_tcp` with its padding: the ranges of source and destination ports, and no flags.
+            w.attribute(3, [0, u16::MAX, *port, *port, 0, 0, 0, 0].map(u16::to_ne_bytes).as_flattened());
         }
         Expr::Counter => {
             w.be64(1, 0);

@@ -15,8 +15,8 @@ const SET_INTERVAL: u32 = 4;
 const SMALL_KEY_TYPES: [u32; 2] = [13, 41];
 
 impl Socket {
-    /// Reads a table of another program. `None`: it has no chain that filters at `hook`.
-    pub fn foreign_table(&mut self, id: &TableId, hook: &Hook) -> Result<Option<ForeignTable>> {
+    /// Reads a table of another program. `None`: it has no chain that filters packets to the machine or through it.
+    pub fn foreign_table(&mut self, id: &TableId) -> Result<Option<ForeignTable>> {
         let mut chains = BTreeMap::new();
         for chain in self.chains(id)? {
             let hook = match (chain.kind.as_deref(), chain.hook) {
@@ -27,7 +27,7 @@ impl Socket {
             let drops = hook.is_some() && !chain.accepts;
             chains.insert(chain.name, ForeignChain { hook, drops, rules: Vec::new() });
         }
-        if !chains.values().any(|chain| chain.hook.as_ref() == Some(hook)) {
+        if chains.values().all(|chain| chain.hook.is_none()) {
             return Ok(None);
         }
         let rules = self.list_in(id, "list rules", message::GET_RULE, |rule| {

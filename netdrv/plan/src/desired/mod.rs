@@ -63,6 +63,8 @@ pub struct Desired {
 
 /// The TCP ports of the routers of host names.
 pub const ROUTER_PORTS: [u16; 2] = [80, 443];
+/// The user id of their processes, which also owns their listening sockets.
+pub const ROUTER_USER: u32 = 65_443;
 
 /// The nodes of a swarm, as destinations of confined containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

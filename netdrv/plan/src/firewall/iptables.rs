@@ -1,105 +1,143 @@
-//! Skep's chain in the table `filter` of iptables, which ufw and Docker use too.
+//! Skep's chains in the table `filter` of iptables, which ufw and Docker use too.
 //!
-//! `FORWARD` jumps to it after the rules of all others, so it replaces only the default for packets of Skep's links.
-//! The chain accepts all packets to these links, because Skep's own table limits them to replies and published ports.
+//! `FORWARD` and `INPUT` jump to them after the rules of all others, so they replace only the default. The first accepts
+//! all packets to Skep's links, because Skep's own table limits them to replies and published ports.
 //!
-//! `iptables` refuses to read a table with an expression that it would not write itself, so the rules match only names
-//! of links. They have no tags: those would not survive `iptables-save` and `iptables-restore` unchanged.
+//! `iptables` refuses to read a table with an expression that it would not write itself, so the rules have its form.
+//! They have no tags: those would not survive `iptables-save` and `iptables-restore` unchanged.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 
-use skep_nftables::{CmpOp, Expr, Family, ForeignTable, Instruction, Meta, Rule, Verdict};
+use skep_nftables::{Base, CmpOp, Expr, Family, ForeignTable, Instruction, Meta, Rule, Verdict};
 
-use super::Links;
+use super::Admitted;
+use crate::desired::Protocol;
 
-/// The name of Skep's chain.
-pub const CHAIN: &str = "SKEP-FORWARD";
-/// The name of the base chain.
-pub const FORWARD: &str = "FORWARD";
+pub(super) const FORWARD: &str = "FORWARD";
+pub(super) const INPUT: &str = "INPUT";
 
-/// One transaction in a table of iptables.
+/// The changes for one base chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Edit {
-    /// The handles of the rules to remove from [`FORWARD`].
+    /// The name of the base chain.
+    pub base: &'static str,
+    /// The name of Skep's chain.
+    pub chain: String,
+    /// The handles of the rules to remove from the base chain.
     pub old_jumps: Vec<u64>,
-    /// The new rules of [`CHAIN`]; `None`: the chain is removed.
+    /// The new rules of Skep's chain; `None`: the chain is removed.
     pub rules: Option<Vec<Rule>>,
-    /// The handle of the rule that follows the new [`jump`]; `None`: that becomes the last rule.
+    /// The handle of the rule that follows the new jump; `None`: that becomes the last rule.
     pub before: Option<u64>,
 }
 
-/// The rule of [`FORWARD`] that leads to [`CHAIN`].
-pub fn jump() -> Rule {
-    Rule::new().expr(Expr::Counter).verdict(Verdict::Jump(CHAIN.to_owned()))
+/// The rule that leads to Skep's chain.
+pub fn jump(chain: &str) -> Rule {
+    Rule::new().expr(Expr::Counter).verdict(Verdict::Jump(chain.to_owned()))
 }
 
-/// Whether this is the table of iptables or ip6tables.
-pub(super) fn is_filter(table: &ForeignTable) -> bool {
-    table.id.name == "filter" && table.id.family != Family::Inet && table.chains.contains_key(FORWARD)
+pub(super) fn own_chain(base: &str) -> String {
+    format!("SKEP-{base}")
 }
 
-/// What to change so that a table admits `links`. Without them, what removes Skep's rules. `None`: nothing.
+/// Whether this is the table of iptables or ip6tables, and has this base chain.
+pub(super) fn is_filter(table: &ForeignTable, base: &str) -> bool {
+    table.id.name == "filter" && table.id.family != Family::Inet && table.chains.contains_key(base)
+}
+
+/// What to change so that a table admits this. Without it, what removes Skep's rules.
 #[must_use]
-pub fn edit(table: &ForeignTable, links: Option<&Links>) -> Option<Edit> {
-    let forward = table.chains.get(FORWARD).filter(|_| is_filter(table))?;
-    let is_own = |rule: &[Instruction]| matches!(rule, [Instruction::Verdict(Verdict::Jump(to))] if to == CHAIN);
-    let old_jumps: Vec<u64> = forward.rules.iter().filter(|(_, rule)| is_own(rule)).map(|(id, _)| *id).collect();
-    let own = table.chains.get(CHAIN);
-    let Some(links) = links else { return own.map(|_| Edit { old_jumps, rules: None, before: None }) };
+pub fn edits(table: &ForeignTable, admitted: Option<&Admitted>) -> Vec<Edit> {
+    let listeners = |it: &Admitted| -> Vec<OwnRule> {
+        it.listeners.iter().filter(|at| Family::of(at.ip()) == table.id.family).map(OwnRule::for_port).collect()
+    };
+    let forward = edit(table, FORWARD, admitted.map(|it| for_links(table, it)));
+    forward.into_iter().chain(edit(table, INPUT, admitted.map(listeners).filter(|it| !it.is_empty()))).collect()
+}
 
-    let end = forward.rules.iter().position(|(_, rule)| starts_default(rule)).unwrap_or(forward.rules.len());
-    let before = forward.rules.get(end).map(|(handle, _)| *handle);
+fn edit(table: &ForeignTable, base: &'static str, wanted: Option<Vec<OwnRule>>) -> Option<Edit> {
+    let (found, chain) = (table.chains.get(base).filter(|_| is_filter(table, base))?, own_chain(base));
+    let is_own = |rule: &[Instruction]| matches!(rule, [Instruction::Verdict(Verdict::Jump(to))] if *to == chain);
+    let old_jumps: Vec<u64> = found.rules.iter().filter(|(_, rule)| is_own(rule)).map(|(id, _)| *id).collect();
+    let own = table.chains.get(&chain);
+    let Some(wanted) = wanted else { return own.map(|_| Edit { base, chain, old_jumps, rules: None, before: None }) };
+
+    let end = found.rules.iter().position(|(_, rule)| starts_default(rule)).unwrap_or(found.rules.len());
+    let before = found.rules.get(end).map(|(handle, _)| *handle);
     // An existing chain stays while the policy accepts: a reload of ufw sets that policy for a moment.
-    if own.is_none() && !forward.drops && before.is_none() {
+    if own.is_none() && !found.drops && before.is_none() {
         return None;
     }
-    let wanted = rules(table, links);
-    let is_in_place = old_jumps.len() == 1 && forward.rules[..end].last().is_some_and(|(_, rule)| is_own(rule));
-    let is_current = own
-        .is_some_and(|own| own.rules.iter().map(|(_, rule)| LinkRule::read(rule)).eq(wanted.iter().cloned().map(Some)));
-    let rules = Some(wanted.into_iter().map(LinkRule::rule).collect());
-    (!is_in_place || !is_current).then_some(Edit { old_jumps, rules, before })
+    let is_in_place = old_jumps.len() == 1 && found.rules[..end].last().is_some_and(|(_, rule)| is_own(rule));
+    let is_current = own.is_some_and(|own| own.rules.iter().map(|(_, it)| it).eq(wanted.iter().map(|it| &it.read)));
+    let rules = Some(wanted.into_iter().map(|it| it.written).collect());
+    (!is_in_place || !is_current).then_some(Edit { base, chain, old_jumps, rules, before })
 }
 
 /// Whether the rules for all remaining packets start here: ufw logs them as blocked, or a rule refuses them.
 fn starts_default(rule: &[Instruction]) -> bool {
     match rule {
-        [Instruction::Verdict(Verdict::Jump(to))] => to.starts_with("ufw") && to.ends_with("-after-logging-forward"),
+        [Instruction::Verdict(Verdict::Jump(to))] => to.starts_with("ufw") && to.contains("-after-logging-"),
         [Instruction::Verdict(Verdict::Drop)] => true,
         _ => false,
     }
 }
 
-fn rules(table: &ForeignTable, links: &Links) -> Vec<LinkRule> {
+fn for_links(table: &ForeignTable, Admitted { links, .. }: &Admitted) -> Vec<OwnRule> {
     let exact = links.named.iter().map(|name| [name.as_bytes(), &[0]].concat());
     let names: Vec<Vec<u8>> = [links.prefix.as_bytes().to_vec()].into_iter().chain(exact).collect();
-    let accept = |link| names.iter().map(move |name| LinkRule { link, name: name.clone(), verdict: Verdict::Accept });
+    let accept = |link| names.iter().map(move |name| OwnRule::for_link(link, name, Verdict::Accept));
     // Before version 28, Docker protects the unpublished ports of its containers with the default of the chain.
-    let all = table.chains.values().flat_map(|chain| &chain.rules).filter_map(|(_, rule)| LinkRule::read(rule));
-    let of_docker = all.filter(|rule| rule.link == Meta::OifName && rule.verdict.target() == Some("DOCKER"));
-    let of_docker: BTreeSet<Vec<u8>> = of_docker.map(|rule| rule.name).collect();
-    let of_docker = of_docker.into_iter().map(|name| LinkRule { link: Meta::OifName, name, verdict: Verdict::Return });
+    let all = table.chains.values().flat_map(|chain| &chain.rules);
+    let of_docker: BTreeSet<&[u8]> = all.filter_map(|(_, rule)| bridge_of_docker(rule)).collect();
+    let of_docker = of_docker.into_iter().map(|name| OwnRule::for_link(Meta::OifName, name, Verdict::Return));
     accept(Meta::OifName).chain(of_docker).chain(accept(Meta::IifName)).collect()
 }
 
-/// A rule that matches only a link, such as `-i skep+ -j ACCEPT`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct LinkRule {
-    link: Meta,
-    /// A prefix, or a whole name with its NUL.
-    name: Vec<u8>,
-    verdict: Verdict,
+/// The name in a rule `-o NAME -j DOCKER`.
+fn bridge_of_docker(rule: &[Instruction]) -> Option<&[u8]> {
+    use Instruction::{Equal, Meta as Load, Verdict as End};
+    let [Load { key, .. }, Equal { value, invert: false, .. }, End(verdict)] = rule else { return None };
+    (*key == Meta::OifName as u32 && verdict.target() == Some("DOCKER")).then_some(value)
 }
 
-impl LinkRule {
-    fn read(rule: &[Instruction]) -> Option<Self> {
-        use Instruction::{Equal, Meta as Load, Verdict as End};
-        let [Load { key, .. }, Equal { value, invert: false, .. }, End(verdict)] = rule else { return None };
-        let link = [Meta::IifName, Meta::OifName].into_iter().find(|link| *link as u32 == *key)?;
-        Some(Self { link, name: value.clone(), verdict: verdict.clone() })
+/// A rule as it is written, and as it is read from the kernel.
+struct OwnRule {
+    written: Rule,
+    read: Vec<Instruction>,
+}
+
+impl OwnRule {
+    /// `name`: a prefix, or a whole name with its NUL.
+    fn for_link(link: Meta, name: &[u8], verdict: Verdict) -> Self {
+        Self { written: Rule::new(), read: Vec::new() }.meta(link, name).verdict(verdict)
     }
 
-    fn rule(self) -> Rule {
-        Rule::new().meta(self.link, CmpOp::Eq, &self.name).expr(Expr::Counter).verdict(self.verdict)
+    fn for_port(listener: &SocketAddr) -> Self {
+        let mut rule = Self { written: Rule::new(), read: Vec::new() }.meta(Meta::L4Proto, &[Protocol::Tcp.number()]);
+        if !listener.ip().is_unspecified() {
+            let (offset, value) = match listener.ip() {
+                IpAddr::V4(address) => (16, address.octets().to_vec()),
+                IpAddr::V6(address) => (24, address.octets().to_vec()),
+            };
+            rule.written = rule.written.destination_in(listener.ip().into());
+            rule.read.push(Instruction::Payload { base: Base::Network as u32, offset, len: value.len(), to: 0 });
+            rule.read.push(Instruction::Equal { from: 0, value, invert: false });
+        }
+        rule.written = rule.written.expr(Expr::IptablesTcpPort(listener.port()));
+        rule.read.push(Instruction::Ports(vec![listener.port()..=listener.port()]));
+        rule.verdict(Verdict::Accept)
+    }
+
+    fn meta(mut self, key: Meta, value: &[u8]) -> Self {
+        self.read.push(Instruction::Meta { key: key as u32, to: 0 });
+        self.read.push(Instruction::Equal { from: 0, value: value.to_vec(), invert: false });
+        Self { written: self.written.meta(key, CmpOp::Eq, value), read: self.read }
+    }
+
+    fn verdict(mut self, verdict: Verdict) -> Self {
+        self.read.push(Instruction::Verdict(verdict.clone()));
+        Self { written: self.written.expr(Expr::Counter).verdict(verdict), read: self.read }
     }
 }

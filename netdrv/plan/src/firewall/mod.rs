@@ -1,7 +1,7 @@
 //! The firewalls of other programs. Each base chain of a hook sees a packet, so Skep's own table can't accept what
 //! another one drops.
 //!
-//! [`iptables`] plans the rules that admit Skep's [`Links`]. [`blocked_links`] and [`closed_ports`] follow packets
+//! [`iptables`] plans the rules for what is [`Admitted`]. [`blocked_links`] and [`closed_ports`] follow packets
 //! through all tables, and say what is dropped and what an administrator can do. The driver's module `firewall` calls
 //! them.
 
@@ -9,20 +9,29 @@ pub mod iptables;
 mod trace;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::Ipv4Net;
 use skep_common::Subnet;
 use skep_nftables::{Family, ForeignTable, Hook};
 
 use crate::Config;
-use crate::desired::{BridgeLink, Desired, Protocol};
+use crate::desired::{BridgeLink, Desired, Protocol, ROUTER_PORTS};
 use trace::{Packet, dropping_chain};
 
 /// The name of firewalld's table.
 pub const FIREWALLD: &str = "firewalld";
 /// The name of Skep's zone in firewalld.
 pub const ZONE: &str = "skep";
+
+/// What a firewall has to admit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Admitted {
+    /// For forwarded packets.
+    pub links: Links,
+    /// Where the router and the proxy for IPv6 clients listen for other machines, with TCP.
+    pub listeners: BTreeSet<SocketAddr>,
+}
 
 /// The links of the node that carry packets of containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,7 +116,7 @@ impl Program {
         match () {
             () if table.id.name == FIREWALLD => Self::Firewalld,
             () if has("ufw-") || has("ufw6-") => Self::Ufw,
-            () if table.id.family != Family::Inet && (has("INPUT") || has(iptables::FORWARD)) => Self::Iptables,
+            () if table.id.family != Family::Inet && (has(iptables::INPUT) || has(iptables::FORWARD)) => Self::Iptables,
             () => Self::Nft,
         }
     }
@@ -145,8 +154,8 @@ pub fn blocked_links(tables: &[ForeignTable], links: &Links, uplink: Option<&str
                 [Some(chain), Some(_)] => (chain, "the connections to published ports, and those of containers"),
             };
             let program = Program::of(table);
-            let is_supported = program == Program::Firewalld || iptables::is_filter(table);
-            let has_rules = has_zone(table) || table.chains.contains_key(iptables::CHAIN);
+            let is_supported = program == Program::Firewalld || iptables::is_filter(table, iptables::FORWARD);
+            let has_rules = has_zone(table) || table.chains.contains_key(&iptables::own_chain(iptables::FORWARD));
             let commands = admit_link(program, table, chain, links, link);
             let advice = match is_supported && !is_managed {
                 true => format!("remove manage-firewall = false from the settings, or run: {commands}"),
@@ -256,19 +265,50 @@ fn name_of(protocol: Protocol) -> &'static str {
     if protocol == Protocol::Udp { "udp" } else { "tcp" }
 }
 
+/// The tables that close all ports of a router that listens, on each of the `uplinks`.
+#[must_use]
+pub fn blocked_router(tables: &[ForeignTable], admitted: &Admitted, uplinks: &[String]) -> Vec<Obstacle> {
+    let listens = |port: &u16| admitted.listeners.contains(&(Ipv4Addr::UNSPECIFIED, *port).into());
+    let ports: Vec<u16> = ROUTER_PORTS.into_iter().filter(listens).collect();
+    let of_table = |table: &ForeignTable| {
+        let chains = ports.iter().map(|port| closing_chain(table, Family::Ip, None, (Protocol::Tcp, *port), uplinks));
+        let (chain, program) = (*chains.collect::<Option<Vec<_>>>()?.first()?, Program::of(table));
+        let advice = match program {
+            Program::Ufw => "ufw allow 80,443/tcp".to_owned(),
+            Program::Firewalld => {
+                "firewall-cmd --permanent --add-port=80/tcp --add-port=443/tcp && firewall-cmd --reload".to_owned()
+            }
+            Program::Iptables => "iptables -I INPUT -p tcp -m multiport --dports 80,443 -j ACCEPT".to_owned(),
+            Program::Nft => format!("nft 'insert rule {} {chain} tcp dport {{ 80, 443 }} accept'", table.id),
+        };
+        let message = format!("{} closes the ports of the router of host names", program.subject(table, chain));
+        Some(Obstacle { message, advice, awaits_daemon: false })
+    };
+    tables.iter().filter_map(of_table).collect()
+}
+
+/// A base chain that drops connections to a port of the node, if the table does so on each of these links.
+fn closing_chain<'a>(
+    table: &'a ForeignTable,
+    family: Family,
+    source: Option<IpAddr>,
+    (protocol, port): (Protocol, u16),
+    links: &'a [String],
+) -> Option<&'a str> {
+    let (port, is_translated) = (Some(port), false);
+    let packet = Packet { family, incoming: None, outgoing: None, source, protocol, port, is_translated };
+    let chains = links.iter().map(|it| dropping_chain(table, &Hook::Input, Packet { incoming: Some(it), ..packet }));
+    chains.collect::<Option<Vec<_>>>()?.first().copied()
+}
+
 /// The tables that close ports for other nodes, on each of the `links` through which their packets may arrive.
 #[must_use]
 pub fn closed_ports(tables: &[ForeignTable], wanted: &NodePorts, links: &[String]) -> Vec<Obstacle> {
     let of_table = |table: &ForeignTable| {
         let (mut closed, mut chain) = (NodePorts { ports: Vec::new(), ..*wanted }, None);
-        for &(protocol, port) in &wanted.ports {
-            let (family, source, is_translated) = (wanted.family, wanted.peer, false);
-            let packet =
-                Packet { family, incoming: None, outgoing: None, source, protocol, port: Some(port), is_translated };
-            let on = links.iter().map(|link| Packet { incoming: Some(link), ..packet });
-            let chains: Option<Vec<_>> = on.map(|packet| dropping_chain(table, &Hook::Input, packet)).collect();
-            if let Some(found) = chains.and_then(|chains| chains.first().copied()) {
-                closed.ports.push((protocol, port));
+        for &port in &wanted.ports {
+            if let Some(found) = closing_chain(table, wanted.family, wanted.peer, port, links) {
+                closed.ports.push(port);
                 chain = Some(found);
             }
         }

@@ -17,6 +17,10 @@ struct Scene {
     files: tempfile::TempDir,
 }
 
+fn ipv6(machine: &str) -> String {
+    format!("fd00:77::{}", machine.strip_prefix('n').unwrap_or("ff"))
+}
+
 impl Scene {
     fn new(what: &str, nodes: usize) -> Result<Option<Self>> {
         if client("firewalls").is_none() {
@@ -45,6 +49,7 @@ impl Scene {
     }
 
     fn serve(&self, machine: &str) -> Result<()> {
+        self.sh(machine, &format!("ip address add {}/64 dev eth0 nodad", ipv6(machine)))?;
         self.sh(machine, &format!("busybox httpd -p 9000 -h {} >/dev/null", self.files.path().display())).map(drop)
     }
 
@@ -67,7 +72,7 @@ impl Scene {
         for node in self.cluster.lab.nodes() {
             self.sh(
                 &node,
-                "skep network create --opt com.docker.network.bridge.name=shop0 named
+                "skep network create --driver bridge --opt com.docker.network.bridge.name=shop0 named
                  skep run --detach --restart always --publish 8082:80 whoami
                  skep run --detach --restart always --publish 8083:80 --network named whoami",
             )?;
@@ -95,6 +100,7 @@ impl Scene {
         for port in [8080, 8081, 8082, 8083, 80] {
             eventually(&format!("port {port} of {node}"), || self.get(OUTSIDE, None, &format!("{own}:{port}")))?;
         }
+        eventually("a client with IPv6", || self.get(OUTSIDE, None, &format!("[{}]:8080", ipv6(node))))?;
         for name in NETWORKS {
             for address in [format!("{outside}:9000"), format!("{own}:8080")] {
                 eventually(&format!("{address} from {name} on {node}"), || self.get(node, Some(name), &address))?;
@@ -146,6 +152,8 @@ fn containers_work_behind_ufw_and_leave_no_rule() -> Result<()> {
     scene.works("n1")?;
     require_healthy(&scene.cluster.lab, "n1")?;
 
+    scene.sh("n1", "iptables -S SKEP-INPUT | grep 'dport 443' && skep service rm web")?;
+    eventually("closed ports", || scene.sh("n1", "! (iptables -S; ip6tables -S) | grep -E 'dport (443|8080)'"))?;
     scene.halt("n1")?;
     let rules = scene.sh("n1", "iptables -S; ip6tables -S")?;
     ensure!(rules.contains("-P FORWARD DROP") && !rules.to_lowercase().contains("skep"), "{rules}");
