@@ -30,6 +30,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::Inputs;
+use crate::cluster::features::require_on_all_nodes;
 use crate::nodes::node_state;
 use crate::volumes::{Consumer, Mounters, Site};
 
@@ -47,10 +48,7 @@ const OWN_LABELS: &str = "skep.";
 /// The service has too many of them, or a task of it could not reach its data now.
 pub fn create(state: &State, service: &Service, id: &ServiceId, author: &str) -> Result<Service, Hinted> {
     let name = service.name();
-    if state.cluster().is_none_or(|cluster| cluster.wire_version < ONE_OFFS) {
-        let why = "a manager runs a version of Skep that does not know one-off tasks";
-        return Err(Hinted::new(why, "complete the upgrade with `skep upgrade`"));
-    }
+    require_on_all_nodes(state, ONE_OFFS, "one-off tasks")?;
     let is_sibling = |other: &Service| !other.removing && other.one_off().is_some_and(|of| of.service_id == service.id);
     if state.services().filter(|other| is_sibling(other)).count() >= MAX_OF_SERVICE {
         return Err(Hinted::new(format!("service {name} has {MAX_OF_SERVICE} one-off tasks"), "end one of them"));

@@ -14,6 +14,7 @@ use skep_state::State;
 
 use super::secrets::{self, OwnCertificate, Unusable};
 use super::table::{RouteTable, RoutedService, Signer};
+use crate::cluster::features::require_on_all_nodes;
 use crate::rollout::{self, Rollout};
 
 /// The ports on which routers listen.
@@ -52,11 +53,8 @@ pub(crate) enum ClaimError {
     Timeout,
     #[error("host names can lead to at most {MAX_OTHER_PORTS} further ports of a service")]
     TooManyPorts,
-    #[error("{}", Hinted::new(
-        format!("{HTTP_TASK_TLS} and host names for further ports need a newer version on all managers"),
-        "complete the upgrade of the managers",
-    ))]
-    OldManagers,
+    #[error(transparent)]
+    OldNodes(Hinted),
 }
 
 /// Checks a specification against the other services. `old`: the service to update.
@@ -74,8 +72,10 @@ pub(crate) fn check(state: &State, spec: &ServiceSpec, old: Option<&Service>) ->
         if listeners.other_ports.len() > MAX_OTHER_PORTS {
             return Err(ClaimError::TooManyPorts);
         }
-        if state.cluster().is_some_and(|cluster| cluster.wire_version < formats::HTTP_LISTENERS) {
-            return Err(ClaimError::OldManagers);
+        // An older router would connect without TLS, and to the first port. Other changes of the service stay possible.
+        if old.and_then(|old| old.spec().task_http_listeners()) != Some(listeners) {
+            let feature = format!("{HTTP_TASK_TLS} and host names for further ports");
+            require_on_all_nodes(state, formats::HTTP_LISTENERS, &feature).map_err(ClaimError::OldNodes)?;
         }
     }
     let mut wanted = check_settings(&http)?;

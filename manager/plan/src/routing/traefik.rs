@@ -16,6 +16,8 @@ const PREFIX: &str = "traefik.";
 const ROUTERS: &str = "traefik.http.routers.";
 const SERVICES: &str = "traefik.http.services.";
 const MIDDLEWARES: &str = "traefik.http.middlewares.";
+/// The usual names of entry points for ports 80 and 443. Another one may be open to few clients only.
+const PUBLIC_ENTRYPOINTS: [&str; 5] = ["web", "http", "websecure", "web-secure", "https"];
 /// The most labels that are translated, and the longest value. They limit the work and the warning.
 const MAX_LABELS: usize = 100;
 const MAX_VALUE: usize = 1000;
@@ -50,7 +52,7 @@ fn advice(given: Labels) -> String {
     if translation.given.len() <= MAX_LABELS && translation.given.values().all(|value| value.len() <= MAX_VALUE) {
         translation.run();
     }
-    let Translation { given, used, labels, missing, has_mixed_routers } = translation;
+    let Translation { given, used, labels, missing, has_mixed_routers, .. } = translation;
     if labels::check(Object::Service, &labels, &[]).is_err() || HTTP.text(&labels).is_none() {
         return format!("give the service a host name with the label {HTTP}");
     }
@@ -69,6 +71,8 @@ struct Translation {
     /// Those of the names that are translated, or that need no counterpart.
     used: BTreeSet<String>,
     labels: Labels,
+    /// For labels of routers, the value of the middleware that each translates.
+    sources: BTreeMap<&'static str, String>,
     /// Middlewares that other labels than these define.
     missing: BTreeSet<String>,
     /// Whether the names of the service have different settings.
@@ -86,7 +90,10 @@ impl Translation {
             let key = |name: &str| format!("{ROUTERS}{router}.{name}");
             let Some(addresses) = self.given.get(&key("rule")).and_then(|rule| addresses(rule)) else { continue };
             self.take(&key("rule"));
-            let entrypoints = self.take(&key("entrypoints")).unwrap_or_default();
+            let entrypoints = self.given.get(&key("entrypoints")).cloned().unwrap_or_default();
+            if entrypoints.split(',').all(|name| PUBLIC_ENTRYPOINTS.contains(&name.trim())) {
+                self.take(&key("entrypoints"));
+            }
             let has_tls = self.take(&key("tls")).is_some_and(|value| value != "false")
                 | self.take_all(&key("tls.certresolver"))
                 | self.take_all(&key("tls.domains"));
@@ -156,19 +163,23 @@ impl Translation {
             ("ipallowlist.sourcerange", ALLOW_FROM.name),
             ("ipwhitelist.sourcerange", ALLOW_FROM.name),
             ("buffering.maxrequestbodybytes", HTTP_MAX_BODY.name),
-            ("forwardauth.authresponseheaders", HTTP_FORWARD_AUTH_HEADERS.name),
         ] {
-            settings.extend(self.take(&key(option)).map(|value| (label.to_owned(), value.replace(' ', ""))));
+            settings.extend(self.take_for(label, &key(option)).map(|value| (label.to_owned(), value)));
         }
-        if let Some(url) = self.take(&key("forwardauth.address")) {
+        if let Some(url) = self.take_for(HTTP_FORWARD_AUTH.name, &key("forwardauth.address")) {
             let address = url.split_once("://").map_or(&*url, |(_, address)| address);
             let path = address.find('/').map_or("", |start| &address[start..]);
             // The label needs the full name of a service, which the address need not have.
             HTTP_FORWARD_AUTH.set(settings, format_args!("SERVICE{path}"));
+            let label = HTTP_FORWARD_AUTH_HEADERS.name;
+            let headers = self.take_for(label, &key("forwardauth.authresponseheaders"));
+            settings.extend(headers.map(|value| (label.to_owned(), value)));
         }
         // The hashes of passwords must not appear in a warning.
-        if self.take_all(&key("basicauth.users")) {
-            HTTP_BASIC_AUTH.set(settings, "SECRET");
+        for option in ["basicauth.users", "basicauth.usersfile"] {
+            if self.take_for(HTTP_BASIC_AUTH.name, &key(option)).is_some() {
+                HTTP_BASIC_AUTH.set(settings, "SECRET");
+            }
         }
         if self.take_all(&key("compress")) {
             HTTP_COMPRESS.set(settings, true);
@@ -190,6 +201,16 @@ impl Translation {
     fn take(&mut self, name: &str) -> Option<String> {
         self.used.insert(name.to_owned());
         self.given.get(name).cloned()
+    }
+
+    /// Uses `name` for `label`, unless that already stands for another value: a service has each label once.
+    fn take_for(&mut self, label: &'static str, name: &str) -> Option<String> {
+        let value = self.given.get(name)?.replace(' ', "");
+        if *self.sources.entry(label).or_insert_with(|| value.clone()) != value {
+            return None;
+        }
+        self.used.insert(name.to_owned());
+        Some(value)
     }
 
     /// Uses the labels whose names begin with `start`. Returns whether one of them is not `false`.
@@ -289,6 +310,20 @@ mod tests {
             (
                 "routers.a.rule=Host(`a.test`)\nrouters.a.entrypoints=web\nrouters.b.rule=Host(`b.test`) && Method(`GET`)",
                 ": skep.http=a.test skep.http.tls=false; not translated: traefik.http.routers.b.rule",
+            ),
+            (
+                "routers.a.rule=Host(`a.test`)\nrouters.a.middlewares=f,g,u,v\nrouters.a.entrypoints=internal\n\
+                 middlewares.f.forwardauth.address=http://f/x\nmiddlewares.g.forwardauth.address=http://g/x\n\
+                 middlewares.u.basicauth.users=ann:hash\nmiddlewares.v.basicauth.users=bob:hash",
+                "skep.http.forward-auth=SERVICE/x; not translated: traefik.http.middlewares.g.forwardauth.address \
+                 traefik.http.middlewares.v.basicauth.users traefik.http.routers.a.entrypoints",
+            ),
+            (
+                "routers.a.rule=Host(`a.test`) && PathPrefix(`/admin`)\nrouters.a.middlewares=few\n\
+                 routers.b.rule=Host(`a.test`)\nrouters.b.middlewares=many\n\
+                 middlewares.few.ipallowlist.sourcerange=10.1.0.0/16\nmiddlewares.many.ipwhitelist.sourcerange=10.0.0.0/8",
+                ": skep.allow-from=10.1.0.0/16 skep.http=a.test/admin,a.test; each setting then applies to all names; \
+                 not translated: traefik.http.middlewares.many.ipwhitelist.sourcerange",
             ),
             ("routers.a.rule=Host(`a.test`) && !PathPrefix(`/admin`)", "a host name with the label skep.http"),
             ("routers.a.rule=Host(`\x1b[2J`)", "a host name with the label skep.http"),

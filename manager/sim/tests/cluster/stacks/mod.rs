@@ -6,6 +6,7 @@ mod feasibility;
 mod quotas;
 mod revisions;
 mod rights;
+mod routes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
