@@ -13,14 +13,16 @@ const MAX_PAYLOAD: usize = 16 << 10;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
+/// The size of the table for HPACK that clients may use. An escaped path would take more of it than the client counts.
+pub(crate) const TABLE_SIZE: u32 = 0;
 
 /// Whether a byte of a target has to be escaped. hyper would drop all that follows `#`.
-pub(super) fn is_raw(byte: u8) -> bool {
+pub(super) fn needs_escape(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`' | 0x80..)
 }
 
 /// Escapes the bytes at these ascending positions.
-pub(crate) fn at(bytes: &[u8], positions: &[usize]) -> Vec<u8> {
+pub(crate) fn escape_positions(bytes: &[u8], positions: &[usize]) -> Vec<u8> {
     let (mut escaped, mut start) = (Vec::with_capacity(bytes.len() + 2 * positions.len()), 0);
     for position in positions {
         escaped.extend_from_slice(&bytes[start..*position]);
@@ -33,8 +35,8 @@ pub(crate) fn at(bytes: &[u8], positions: &[usize]) -> Vec<u8> {
 
 /// Follows the frames of an HTTP/2 client, and escapes the field `:path` in each HEADERS frame.
 ///
-/// It keeps no table for HPACK. If the client adds the field to its table, the longer value makes hyper forget its
-/// oldest entry earlier. A reference to that entry then ends the connection; it never means another field.
+/// Clients have to get [`TABLE_SIZE`]. Until then they may fill a table, in which the longer values make hyper forget
+/// old entries earlier. A reference to such an entry ends the connection; it never means another field.
 pub(crate) struct Http2Paths {
     /// The number of bytes that pass unchanged before the next frame.
     passing: usize,
@@ -109,8 +111,9 @@ fn with_escaped_path(frame: &[u8]) -> Option<Vec<u8>> {
 
 /// Puts the escaped `path` in the place of its string.
 fn replace(frame: &[u8], place: std::ops::Range<usize>, path: &[u8]) -> Option<Vec<u8>> {
-    let positions: Vec<usize> = (0..path.len()).filter(|position| is_raw(path[*position])).collect();
-    let path = (!positions.is_empty()).then(|| at(path, &positions)).filter(|path| path.len() < MAX_PAYLOAD)?;
+    let positions: Vec<usize> = (0..path.len()).filter(|position| needs_escape(path[*position])).collect();
+    let path =
+        (!positions.is_empty()).then(|| escape_positions(path, &positions)).filter(|path| path.len() < MAX_PAYLOAD)?;
     let length = match path.len().checked_sub(127) {
         None => vec![path.len() as u8],
         Some(rest @ ..128) => vec![127, rest as u8],

@@ -77,7 +77,7 @@ impl Framing {
                     return;
                 }
                 b' ' => self.spaces = self.spaces.saturating_add(1),
-                _ if self.spaces == 1 && escape::is_raw(*byte) => raw.push(position),
+                _ if self.spaces == 1 && escape::needs_escape(*byte) => raw.push(position),
                 _ => {}
             }
         }

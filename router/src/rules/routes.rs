@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use super::certain::DescendingPath;
 use super::path;
 use super::rejection::Rejection;
-use crate::config::{Challenge, RouterConfig, Site};
+use crate::config::{Challenge, RouterConfig, Site, service_of};
 
 /// What a host name leads to. Numbers are positions in [`Routes::sites`].
 pub(super) enum Destination {
@@ -71,8 +71,10 @@ impl Routes {
         let is_protected = |Site { allow_from, basic_auth, forward_auth, .. }: &Site| {
             allow_from.is_some() || basic_auth.is_some() || forward_auth.is_some()
         };
-        let mut protected =
-            prefixes.iter().filter(|(_, other)| other != index && is_protected(&self.sites[*other].1)).peekable();
+        // All ports of a service have the same protection.
+        let service = service_of(&self.sites[*index].0);
+        let is_protected_other = |(name, site): &(Arc<str>, Site)| is_protected(site) && service_of(name) != service;
+        let mut protected = prefixes.iter().filter(|(_, other)| is_protected_other(&self.sites[*other])).peekable();
         // A service that authenticates may have its own rules for paths.
         if protected.peek().is_none() && self.sites[*index].1.forward_auth.is_none() {
             return Ok((prefix, *index));

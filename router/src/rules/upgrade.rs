@@ -5,7 +5,6 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Version};
 
 use super::headers::{has_item, items, value};
-use crate::limits::MAX_KEPT;
 
 /// How the names of protocols begin that carry further HTTP requests. Those would pass no check of the router.
 const CARRIERS: [&str; 6] = ["h2", "h3", "http", "spdy", "tls", "ssl"];
@@ -13,12 +12,12 @@ const CARRIERS: [&str; 6] = ["h2", "h3", "http", "spdy", "tls", "ssl"];
 /// The protocols that a task is offered. `None`: the request is an ordinary one. `length`: that of its body.
 pub(super) fn offer(request: &Parts, length: Option<u64>) -> Option<HeaderValue> {
     let Parts { headers, method, version, .. } = request;
-    // The router has to know where the body ends before the task can answer.
-    let is_possible = *version == Version::HTTP_11 && length.is_some_and(|length| length <= MAX_KEPT);
+    // Some servers end a request with `Upgrade` at its head, and would run its body as an unchecked request.
+    let is_possible = *version == Version::HTTP_11 && length == Some(0);
     if !is_possible || !has_item(headers, &CONNECTION, "upgrade") {
         return None;
     }
-    let is_handshake = method == Method::GET && length == Some(0);
+    let is_handshake = method == Method::GET;
     let offered: Vec<&str> =
         protocols(headers).filter(|name| is_handshake || !name.eq_ignore_ascii_case("websocket")).collect();
     (!offered.is_empty()).then(|| value(offered.join(", ")))

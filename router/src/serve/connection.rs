@@ -22,6 +22,7 @@ use super::stream::{ClientSocket, Duplex, Http2Reader, ObservedStream};
 use super::tls;
 use crate::limits::{MAX_BUFFER, MAX_CANCELLED, MAX_HEAD, MAX_HEADERS, MAX_STREAMS};
 use crate::quota::Share;
+use crate::rules::escape;
 use crate::rules::framing::Framing;
 use crate::rules::headers::Sender;
 
@@ -154,6 +155,7 @@ async fn serve_http2(visitor: &Arc<Visitor>, stream: Box<dyn Duplex>) {
         http2::Builder::new(TokioExecutor::new())
             .max_concurrent_streams(MAX_STREAMS)
             .max_header_list_size(MAX_HEAD)
+            .header_table_size(escape::TABLE_SIZE)
             .max_send_buf_size(STREAM_BUFFER)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(2 * STREAM_WINDOW)

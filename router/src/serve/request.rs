@@ -212,6 +212,7 @@ impl Visitor {
             && matches!(upload, Some(Upload::Kept(_)))
             && passage.upgrade.is_none();
         let visit = Visit::new(subscriber(from.client), &head.method, &head.uri);
+        let visit = if passage.is_grpc { visit.with_grpc() } else { visit };
         let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe, visit };
         let lease = balancer.lease_or_hold(choice).await.ok_or(Rejection::NoTask)?;
         Ok(Continue(AdmittedRequest { head, passage, from, visit, balancer, lease, preferred, sticky, compress, h2c }))
@@ -234,7 +235,11 @@ impl Visitor {
         let choice = Choice { thread: self.thread, preferred: preferred.as_deref(), is_safe: false, visit };
         let how = Delivery { balancer: &balancer, limits, is_http2, choice };
         let note = |task: &str, error: &dyn Error| open.line.iter_mut().for_each(|line| line.note_failure(task, error));
-        let (mut response, lease) = deliver(how, lease, Request::from_parts(head, upload), note).await?;
+        let (mut response, mut lease) = deliver(how, lease, Request::from_parts(head, upload), note).await?;
+        if passage.upgrade.is_some() {
+            // A task that refuses the upgrade may have stopped reading HTTP nevertheless.
+            lease.forbid_reuse();
+        }
         if let Some(line) = &mut open.line {
             line.task = Some(lease.task.id.clone());
         }

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
 use super::activity::Activity;
-use crate::rules::escape::{self, Http2Paths};
+use crate::rules::escape::{Http2Paths, escape_positions};
 
 /// The longest PROXY header. Those of cloud providers have about 100 bytes.
 const MAX_PROXY_HEADER: usize = 4096;
@@ -184,7 +184,7 @@ impl AsyncRead for ObservedStream {
                 return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
             }
             if !raw.is_empty() {
-                *escaped = escape::at(&buffer.filled()[start..], &raw).into();
+                *escaped = escape_positions(&buffer.filled()[start..], &raw).into();
                 buffer.set_filled(start);
                 pass_on(escaped, buffer);
             }

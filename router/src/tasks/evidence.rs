@@ -69,6 +69,11 @@ impl Visit {
         let group = of_client.finish() as usize % GROUPS;
         Self { group, kind: hasher.finish() as u32, is_root, is_write: !method.is_safe() }
     }
+
+    /// The same request with gRPC. It needs HTTP/2, so a page that works says nothing about it.
+    pub(crate) fn with_grpc(self) -> Self {
+        Self { kind: !self.kind, is_root: false, ..self }
+    }
 }
 
 /// The requests that have ended at a task. The numbers wrap around.

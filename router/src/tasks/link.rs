@@ -15,6 +15,7 @@ use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::pace::PacedReader;
@@ -42,6 +43,26 @@ pub(super) struct LinkKind {
     pub(super) server_name: Option<ServerName<'static>>,
 }
 
+/// Why there is no connection to a task.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OpenError {
+    /// The task accepts no connection, or answers with another protocol than TLS.
+    #[error(transparent)]
+    Unusable(#[from] io::Error),
+    /// The name and the protocol in the handshake come from the request, so the task may work for other requests.
+    #[error("the TLS handshake failed")]
+    Handshake(#[source] io::Error),
+}
+
+impl OpenError {
+    fn of_handshake(error: io::Error) -> Self {
+        match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
+            Some(rustls::Error::InvalidMessage(_)) => Self::Unusable(error),
+            _ => Self::Handshake(error),
+        }
+    }
+}
+
 /// A connection to a task. It is closed when its last user drops it.
 pub(super) struct Link {
     pub(super) kind: LinkKind,
@@ -55,17 +76,17 @@ enum RequestSender {
 }
 
 impl Link {
-    pub(super) async fn open(address: SocketAddr, kind: LinkKind) -> io::Result<Self> {
-        let stream = TcpStream::connect(address).await?;
+    pub(super) async fn open(address: SocketAddr, kind: LinkKind, limit: Duration) -> Result<Self, OpenError> {
+        let deadline = tokio::time::Instant::now() + limit;
+        let stream = timeout_at(deadline, TcpStream::connect(address)).await.map_err(io::Error::from)??;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
-        match kind.server_name.clone() {
-            None => Self::start(stream.into_split(), kind).await,
-            Some(name) => {
-                let stream = Box::pin(task_connector(kind.is_http2)?.connect(name, stream)).await?;
-                Self::start(tokio::io::split(stream), kind).await
-            }
-        }
+        let Some(name) = kind.server_name.clone() else { return Ok(Self::start(stream.into_split(), kind).await?) };
+        let handshake = async {
+            let stream = Box::pin(task_connector(kind.is_http2)?.connect(name, stream)).await?;
+            Self::start(tokio::io::split(stream), kind).await
+        };
+        timeout_at(deadline, handshake).await.map_err(io::Error::from).flatten().map_err(OpenError::of_handshake)
     }
 
     async fn start(

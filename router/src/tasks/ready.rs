@@ -92,6 +92,7 @@ pub(crate) struct Lease {
     pub(super) is_trial: bool,
     thread: usize,
     is_counted: bool,
+    is_reusable: bool,
     link: Option<Link>,
 }
 
@@ -103,9 +104,14 @@ impl Lease {
         }
     }
 
+    /// The connection is closed after the response.
+    pub(crate) fn forbid_reuse(&mut self) {
+        self.is_reusable = false;
+    }
+
     /// The response is complete, so the connection can take another request.
     pub(crate) fn complete(&mut self) {
-        if let Some(link) = self.link.take().filter(|link| !link.kind.is_http2) {
+        if let Some(link) = self.link.take().filter(|link| self.is_reusable && !link.kind.is_http2) {
             self.offer(link);
         }
     }
@@ -227,7 +233,8 @@ impl Balancer {
             .or_else(|| untried.clone().find(|entry| Rank::of(entry) <= worst))?;
         entry.0.requests.fetch_add(1, SeqCst);
         let (task, is_trial) = (entry.0.clone(), may_try_out && Rank::of(entry) != Rank::Regular);
-        Some(Lease { task, standing: entry.1, is_trial, thread: choice.thread, is_counted: true, link: None })
+        let (standing, thread) = (entry.1, choice.thread);
+        Some(Lease { task, standing, is_trial, thread, is_counted: true, is_reusable: true, link: None })
     }
 
     /// Waits for a task until the service has been without one for its limit. A flawed task is the last choice.

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::download::Download;
 use super::evidence::LATE;
-use super::link::{Link, LinkKind};
+use super::link::{Link, LinkKind, OpenError};
 use super::ready::{Balancer, Choice, Lease, ReadyTask};
 use super::upload::{Upload, UploadProgress};
 use crate::limits::Limits;
@@ -98,7 +98,7 @@ impl Delivery<'_> {
             let kind = self.kind(&task, &copy);
             let link = match lease.pooled(&kind, false) {
                 Some(link) => link,
-                None => self.connect(&task, kind, &[]).await?,
+                None => self.connect(&task, kind, &[]).await.map_err(io::Error::other)?,
             };
             let response = lease
                 .attach(link)
@@ -144,9 +144,15 @@ impl Delivery<'_> {
         let (progress, mut failed, mut sent) = (request.body().progress(), Vec::new(), 0);
         let is_repeatable = request.method().is_idempotent() && progress.is_none();
         let choice = Choice { is_safe: false, ..self.choice };
+        // A visitor can make a handshake fail. So that is a fault only if another task answers the request.
+        let mut failed_handshakes = Vec::<Arc<ReadyTask>>::new();
         for attempt in 0..MAX_ATTEMPTS {
             let mut lease = match first.take().or_else(|| self.balancer.lease(choice, &failed)) {
                 Some(lease) => lease,
+                None if !failed_handshakes.is_empty() => {
+                    self.balancer.evidence().add_failure(self.choice.visit, 0, false);
+                    break;
+                }
                 None => {
                     let evidence = self.balancer.evidence();
                     evidence.add_failure(self.choice.visit, 0, sent == 0 || evidence.is_fault(self.choice.visit, 0));
@@ -164,10 +170,17 @@ impl Delivery<'_> {
                 Some(link) => Ok(link),
                 None => Box::pin(self.connect(&task, kind, &failed)).await,
             };
-            let Ok(link) = link.map_err(|error| on_failure(&task.id, &error)) else {
-                task.tally.add_fault(0);
-                failed.push(task.address);
-                continue;
+            let link = match link {
+                Ok(link) => link,
+                Err(error) => {
+                    on_failure(&task.id, &error);
+                    failed.push(task.address);
+                    match error {
+                        OpenError::Unusable(_) => task.tally.add_fault(0),
+                        OpenError::Handshake(_) => failed_handshakes.push(task),
+                    }
+                    continue;
+                }
             };
             let is_safe = request.method().is_safe();
             let copy = if is_repeatable && sent + 1 < MAX_SENT { copy(&request) } else { None };
@@ -190,6 +203,9 @@ impl Delivery<'_> {
             let unsent = match result {
                 Ok(response) => {
                     self.count_response(&lease, response.status());
+                    if !response.status().is_server_error() {
+                        failed_handshakes.iter().for_each(|task| task.tally.add_fault(0));
+                    }
                     return Ok((response.map(Download::from), lease));
                 }
                 Err(unsent) => unsent,
@@ -237,12 +253,15 @@ impl Delivery<'_> {
         LinkKind { is_http2: self.is_http2, server_name }
     }
 
-    async fn connect(&self, task: &ReadyTask, kind: LinkKind, failed: &[SocketAddr]) -> io::Result<Link> {
+    async fn connect(&self, task: &ReadyTask, kind: LinkKind, failed: &[SocketAddr]) -> Result<Link, OpenError> {
         // The last task gets the time for three lost packets: its queue of connections may be full.
         let is_last = !task.is_avoided() && !self.balancer.has_alternative(task, failed);
         let limit = self.limits.connect * if is_last { 6 } else { 1 };
-        let link = timeout(limit, Link::open(task.address, kind)).await;
-        link.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).inspect_err(|_| task.avoid())
+        let link = Link::open(task.address, kind, limit).await;
+        if matches!(link, Err(OpenError::Unusable(_))) {
+            task.avoid();
+        }
+        link
     }
 
     /// Runs while a response is late. Returns `Ok` if another task should answer: this one fails, or its node is gone.

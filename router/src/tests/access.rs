@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::rig::{ManualTask, OK, Rig, config, get, has, head, mirror, site};
-use crate::{Challenge, Confidential, ForwardAuth, KeyPair, Site};
+use crate::{Challenge, Confidential, ForwardAuth, KeyPair, Site, site_of_port};
 
 fn login(credentials: &str) -> String {
     format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(credentials))
@@ -41,6 +41,19 @@ async fn no_spelling_of_a_protected_path_reaches_the_open_route() -> Result<()> 
     }
     has(&rig.ask(get("a/x/admin", "SCRIPT_NAME: /evil\r\nX-Original-URI: /evil\r\n")).await?, "web: |!evil");
     has(&rig.ask(get("open/;%2fa/..;//b", "")).await?, "web: GET /;%2fa/..;//b ");
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_the_protected_port_of_another_service_makes_a_path_ambiguous() -> Result<()> {
+    let (task, allow_from) = ([mirror("web").await?.0], Some(vec!["127.0.0.0/8".parse()?]));
+    let protected = |route| Site { allow_from: allow_from.clone(), ..site(route, &task) };
+    for (service, expected) in [("0", "1.1 200"), ("1", "1.1 400")] {
+        let mut config = config([protected("a")]);
+        config.sites.insert(site_of_port(service, 9001), protected("a/console"));
+        let rig = Rig::new(config)?;
+        has(&rig.ask(get("a/%E2%82%AC", "")).await?, expected);
+    }
     Ok(())
 }
 

@@ -80,6 +80,29 @@ async fn fields_that_would_split_a_request_reach_no_task_and_cookies_are_joined(
 }
 
 #[tokio::test]
+async fn a_client_that_indexes_paths_with_raw_characters_keeps_its_connection() -> Result<()> {
+    const ACK: u8 = 1;
+    let (task, seen) = mirror("web").await?;
+    let rig = Rig::new(config([site("a", &[task])]))?;
+    let mut client = connect(&rig, &[]).await?;
+    let settings = next(&mut client, &[SETTINGS]).await?;
+    let size = settings.chunks(6).find(|setting| setting[..2] == [0, 1]).map(|setting| setting[2..].try_into());
+    let size = size.transpose()?.map_or(4096, u32::from_be_bytes);
+    client.send(frame(SETTINGS, ACK, 0, &[])).await?;
+    for paths in 0..20u8 {
+        // The client's table has the authority (43 bytes) for as long as the paths (139 bytes each) leave room.
+        let is_indexed = paths > 0 && 43 + 139 * u32::from(paths) <= size;
+        let authority = if is_indexed { vec![0x80 | (62 + paths)] } else { b"\x41\x01a".to_vec() };
+        let resize: &[u8] = if paths == 0 && size == 0 { b"\x20" } else { b"" };
+        let fields = [resize, b"\x82\x86", &authority, b"\x44\x66/?", &[b'"'; 100]].concat();
+        client.send(frame(HEADERS, WHOLE, 1 + 2 * u32::from(paths), &fields)).await?;
+        next(&mut client, &[HEADERS, RESET, GOAWAY]).await?;
+        assert_eq!(seen.lock().len(), usize::from(paths) + 1);
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_refused_upload_is_not_reset_before_its_client_can_read_the_response() -> Result<()> {
     let rig = Rig::new(config([]))?;
     let mut client = connect(&rig, &[request(1, END_HEADERS, "/", &[]), frame(DATA, 0, 1, b"part")]).await?;

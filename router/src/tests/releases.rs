@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use skep_net_testkit::{DEADLINE, eventually};
+use tokio::io::AsyncReadExt;
 
+use super::http2::{HEADERS, WHOLE, frame, next, opening};
 use super::rig::{ManualTask, Rig, config, get, has, head, limits, mirror, site};
 use crate::limits::Limits;
 use crate::{RequestFailure, Site, Standing};
@@ -86,6 +88,46 @@ async fn a_task_that_fails_beside_a_working_one_gets_no_more_requests() -> Resul
         has(&rig.ask(request).await?, "good: ");
     }
     Ok(())
+}
+
+/// Starts a task that answers the start of each connection with these bytes.
+async fn answering(bytes: &'static [u8]) -> Result<SocketAddr> {
+    let task = ManualTask::new().await?;
+    let address = task.address;
+    tokio::spawn(async move {
+        while let Ok(mut wire) = task.accept().await {
+            let _ = (wire.0.read_u8().await, wire.send(bytes).await);
+        }
+    });
+    Ok(address)
+}
+
+#[tokio::test]
+async fn a_failed_handshake_counts_only_if_no_visitor_can_be_its_cause() -> Result<()> {
+    const UNRECOGNIZED_NAME: &[u8] = b"\x15\x03\x03\0\x02\x02\x70";
+    let with_tls =
+        |route, tasks: &[SocketAddr]| Site { tls_tasks: [tasks[0].to_string()].into(), ..site(route, tasks) };
+    let (strict, good) = (answering(UNRECOGNIZED_NAME).await?, mirror("good").await?.0);
+    let rig = Rig::new(config([
+        Site { hold: 2 * DEADLINE, ..with_tls("*.strict", &[strict]) },
+        with_tls("*.closing", &[answering(b"").await?]),
+        with_tls("plain", &[answering(ERROR.as_bytes()).await?]),
+        with_tls("mixed", &[strict, good]),
+        site("http1", &[answering(ERROR.as_bytes()).await?]),
+    ]))?;
+    eventually("the verdicts", async || {
+        for host in ["unknown.strict", "unknown.closing", "plain"] {
+            has(&rig.ask(get(host, "")).await?, "1.1 502");
+        }
+        let grpc = frame(HEADERS, WHOLE, 1, b"\x82\x86\x84\x01\x05http1\x0f\x10\x10application/grpc");
+        next(&mut rig.send(opening(&[grpc])).await?, &[HEADERS]).await?;
+        has(&rig.ask(get("mixed", "")).await?, "good: ");
+        let mut failures: Vec<_> = rig.server.failures().into_iter().map(|it| (it.site, it.task)).collect();
+        failures.sort();
+        ensure!(failures == [("2".into(), None), ("3".into(), Some(strict.to_string()))], "{failures:?}");
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test]

@@ -60,11 +60,30 @@ async fn a_refused_websocket_is_no_tunnel() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_upgrade_is_offered_only_without_a_body_and_no_request_follows_it() -> Result<()> {
+    let task = ManualTask::new().await?;
+    let rig = Rig::new(config([site("a", &[task.address])]))?;
+    let ask = |framing: &str| head("POST", "a", &format!("Connection: Upgrade\r\nUpgrade: other\r\n{framing}\r\n"));
+    let (inner, mut client) = (get("a/admin", ""), rig.send(ask("Content-Length: 0")).await?);
+    let mut refused = task.answer(OK).await?;
+    has(&client.rest().await?, "1.1 200");
+    for request in [
+        ask(&format!("Content-Length: {}", inner.len())) + &inner,
+        ask("Transfer-Encoding: chunked") + &format!("{:x}\r\n{inner}\r\n0\r\n\r\n", inner.len()),
+    ] {
+        let _client = rig.send(request).await?;
+        has(&task.accept().await?.message().await?, "GET /admin|!upgrade");
+    }
+    assert_eq!(refused.rest().await?, "");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_task_may_change_to_any_protocol_that_carries_no_requests() -> Result<()> {
     let task = ManualTask::new().await?;
     let rig = Rig::new(config([site("a", &[task.address])]))?;
     let ask = |protocols: &str| {
-        head("POST", "a", &format!("Connection: Upgrade\r\nUpgrade: {protocols}\r\nContent-Length: 1\r\n")) + "b"
+        head("POST", "a", &format!("Connection: Upgrade\r\nUpgrade: {protocols}\r\nContent-Length: 0\r\n"))
     };
     let accept = |protocol: &str| format!("HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n");
     for protocol in ["h2c", "H2C-14", "HTTP/2.0", "TLS/1.2", "SPDY/3.1", "websocket", "\"h2c\""] {
@@ -79,7 +98,7 @@ async fn a_task_may_change_to_any_protocol_that_carries_no_requests() -> Result<
     }
     let mut client = rig.send(ask("control/1, other")).await?;
     let mut served = task.accept().await?;
-    has(&served.message().await?, "upgrade: control/1, other\r|\r\n\r\nb");
+    has(&served.message().await?, "upgrade: control/1, other\r");
     served.send(accept("control/1")).await?;
     has(&client.message().await?, "1.1 101|upgrade: control/1\r");
     client.send("<ping>\n").await?;
