@@ -75,6 +75,9 @@ pub enum Error {
     /// The rules of another program's firewall can't be changed.
     #[error("the firewall can't be changed: {0}")]
     Firewall(String),
+    /// An administrator's zone or policy of firewalld has the name of Skep's.
+    #[error("{} is not Skep's file, and needs another name", .0.display())]
+    ForeignFile(PathBuf),
     /// The program of a firewall has failed.
     #[error("{command}: {reason}")]
     Program {

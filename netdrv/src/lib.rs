@@ -2,11 +2,11 @@
 //! the difference. It manages containers' namespaces, the gateway bridge, overlay networks with their balancers,
 //! published ports, virtual addresses and names.
 //!
-//! `skep-net-plan` makes the decisions, and `skep-net-kernel` accesses the kernel. The driver never changes objects of
-//! other programs, and a restart doesn't interrupt connections. Generation 0 means that the desired state is unknown,
-//! not that it is empty. Only the worker uses this crate.
+//! `skep-net-plan` makes the decisions, and `skep-net-kernel` accesses the kernel. A restart doesn't interrupt
+//! connections. Generation 0 means that the desired state is unknown, not that it is empty. The worker runs the driver;
+//! the doctor and the daemon also call the functions of [`firewall`] that only read.
 //!
-//! The exception is [`firewall`]: it adds rules for Skep's own links to a firewall that drops forwarded packets.
+//! The driver changes no objects of other programs, except that [`firewall`] adds Skep's own rules to their firewalls.
 
 #![forbid(unsafe_code)]
 

@@ -115,7 +115,7 @@ mod tests {
             data: Some((4, 7)),
         };
         let hook = Some((0, -100, None));
-        let chain = ChainInfo { name: "pre".into(), uses: 2, hook, kind: Some("nat".into()), accepts: true };
+        let chain = ChainInfo { name: "pre".into(), hook, kind: Some("nat".into()), accepts: true };
         Content { chains: vec![chain], sets: vec![set], digests: [("pre".to_owned(), digests.into())].into() }
     }
 

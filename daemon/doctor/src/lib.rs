@@ -1,9 +1,9 @@
 //! Checks whether a machine can be a node: kernel, control groups, ports, firewalls of other programs, clock, routes,
 //! disk and memory.
 //!
-//! [`Machine::read`] collects a record in some milliseconds. [`findings::of`] is pure: it
-//! turns the record into findings, each with a severity and what to do. `skep doctor` prints them, and the daemon logs
-//! them at its start.
+//! [`Machine::read`] collects a record. That takes milliseconds, but up to two minutes for each call of iptables-legacy
+//! while another program has its lock. [`findings::of`] is pure: it turns the record into findings, each with a
+//! severity and what to do. `skep doctor` prints them, and the daemon logs them at its start.
 #![forbid(unsafe_code)]
 
 pub mod findings;

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use skep_common::Hinted;
 use skep_common::reach::{MAX_NODE_ADDRESSES, is_node_only};
-use skep_net_plan::Ipv4Net;
+use skep_net_plan::{Config as LinkNames, Ipv4Net};
 
 pub(crate) use origins::{AddressSettings, Origins};
 
@@ -31,7 +31,7 @@ impl Interface {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
-        let of_containers = self.name.starts_with("skep") || self.name.starts_with("docker");
+        let of_containers = LinkNames::default().is_container_link(&self.name);
         !of_containers && !is_link_local && !self.address.is_loopback()
     }
 }
@@ -115,7 +115,8 @@ pub(crate) fn choose(
 
 /// The addresses from which other nodes keep the containers of tokens away. Skep's own links are not reachable.
 pub(crate) fn reported() -> Vec<String> {
-    let all = interfaces().into_iter().flatten().filter(|it| !it.name.starts_with("skep") && !is_node_only(it.address));
+    let names = LinkNames::default();
+    let all = interfaces().into_iter().flatten().filter(|it| !names.owns(&it.name) && !is_node_only(it.address));
     let sorted: BTreeSet<_> = all.map(|it| it.address).collect();
     sorted.iter().take(MAX_NODE_ADDRESSES).map(IpAddr::to_string).collect()
 }
@@ -266,7 +267,7 @@ pub(crate) fn subnets() -> Vec<String> {
 }
 
 fn subnet(link: &str, address: Ipv4Addr, mask: Ipv4Addr) -> Option<Ipv4Net> {
-    let of_containers = ["skep", "docker", "br-"].iter().any(|prefix| link.starts_with(prefix));
+    let of_containers = LinkNames::default().is_container_link(link);
     let subnet = Ipv4Net::with_netmask(address, mask).ok()?;
     (!of_containers && subnet.prefix_len() < 32).then(|| subnet.trunc())
 }

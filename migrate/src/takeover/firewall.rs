@@ -4,12 +4,12 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
+use skep_net_plan::firewall::iptables::CHAIN_PREFIX;
+
 use crate::{Error, Result};
 
 /// The chain for rules of users. It stays if it has some.
 const USER_CHAIN: &str = "DOCKER-USER";
-/// The start of the names of the chains that Skep's daemon adds.
-const OWN_CHAIN: &str = "SKEP-";
 /// Docker marks packets of encrypted networks with this number.
 const ENCRYPTED: &str = "0xd0c4e3";
 
@@ -63,7 +63,7 @@ fn removal(saved: &str, bridges: &[String]) -> (String, Firewall) {
     for table in saved.split_inclusive("COMMIT\n") {
         let Some(name) = table.lines().find_map(|line| line.strip_prefix('*')) else { continue };
         let rules = table.lines().filter_map(|line| line.strip_prefix("-A "));
-        let rules: Vec<&str> = rules.filter(|rule| !rule.contains(OWN_CHAIN)).collect();
+        let rules: Vec<&str> = rules.filter(|rule| !rule.contains(CHAIN_PREFIX)).collect();
         let kept = rules.iter().filter(|rule| rule.starts_with("DOCKER-USER ") && **rule != "DOCKER-USER -j RETURN");
         let kept: Vec<String> = kept.map(|rule| (*rule).to_owned()).collect();
         let is_kept = |chain: &str| chain == USER_CHAIN && !kept.is_empty();

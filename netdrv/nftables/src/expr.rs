@@ -39,6 +39,10 @@ pub enum Meta {
     Protocol = 1,
     /// Mark, 4 bytes in host byte order.
     Mark = 3,
+    /// Index of the incoming link, 4 bytes in host byte order.
+    Iif = 4,
+    /// Index of the outgoing link.
+    Oif = 5,
     /// Name of the incoming link, 16 bytes.
     IifName = 6,
     /// Name of the outgoing link.

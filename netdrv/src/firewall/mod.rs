@@ -9,10 +9,15 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::net::UnixDatagram;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use procfs::FromBufRead as _;
+use procfs::net::{RouteEntries, RouteEntry};
+use rustix::io::Errno;
+use rustix::net::netdevice::name_to_index;
 use skep_net_kernel::nft::{self, Batch, Chain, Family, ForeignTable};
 use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::watch::Watcher;
@@ -40,13 +45,22 @@ const ATTEMPTS: usize = 8;
 /// A router can have a million routes.
 const MAX_ROUTES: usize = 10_000;
 
+/// `firewall-cmd` is slow, so it runs only when one of these has changed.
+#[derive(PartialEq, Eq)]
+struct ZoneState {
+    links: Vec<String>,
+    listeners: BTreeSet<SocketAddr>,
+    is_active: bool,
+    is_blocked: bool,
+}
+
 /// The loop's state.
 pub(crate) struct Firewall {
     node: Namespace,
     names: Names,
     is_managed: bool,
-    /// What firewalld admits.
-    in_zone: Option<Admitted>,
+    /// The state after the last change of firewalld, if that has succeeded.
+    applied: Option<ZoneState>,
     has_reloaded: bool,
     /// After a failure of `firewall-cmd`: its error, when it happened, and the wait until the next attempt.
     failure: Option<(String, Instant, Duration)>,
@@ -57,7 +71,7 @@ pub(crate) struct Firewall {
 impl Firewall {
     /// `is_managed`: see [`crate::Config::manage_firewall`].
     pub(crate) fn new(node: Namespace, names: Names, is_managed: bool) -> Self {
-        Self { node, names, is_managed, in_zone: None, has_reloaded: false, failure: None, legacy: None }
+        Self { node, names, is_managed, applied: None, has_reloaded: false, failure: None, legacy: None }
     }
 
     /// Runs until it is dropped, and publishes the first obstacle that remains. `status` changes with the listeners of
@@ -94,57 +108,63 @@ impl Firewall {
     }
 
     async fn round(&mut self, links: Links) -> Result<Option<Obstacle>> {
-        let admitted = Admitted { links, listeners: within(&self.node, listeners).await? };
-        let wanted = self.is_managed.then(|| admitted.clone());
-        let (mut tables, mut error) = edit_iptables(&self.node, wanted.clone()).await?;
-        if let Some(table) = tables.iter().find(|table| table.id.name == FIREWALLD) {
-            if self.edit_firewalld(wanted, plan::has_zone(table)).await {
-                tables = within(&self.node, || foreign_tables(&mut nft::Socket::here()?)).await??;
+        let admitted = Admitted { links, listeners: in_namespace(&self.node, listeners).await? };
+        let (tables, error) = edit_iptables(&self.node, self.is_managed.then(|| admitted.clone())).await?;
+        let (mut found, zone) = self.inspect(tables, &admitted).await?;
+        match zone {
+            Some(zone) if self.applied.as_ref() == Some(&zone) => {}
+            Some(_) if self.failure.as_ref().is_some_and(|(_, failed, retry)| failed.elapsed() < *retry) => {}
+            Some(zone) => {
+                self.edit_firewalld(&admitted, zone.is_active).await;
+                let tables = in_namespace(&self.node, || foreign_tables(&mut nft::Socket::here()?)).await??;
+                (found, self.applied) = self.inspect(tables, &admitted).await?;
+                self.applied.take_if(|_| self.failure.is_some());
             }
-            error = error.or_else(|| self.failure.as_ref().map(|(error, ..)| error.clone()));
-        } else {
-            self.failure = None;
+            None => (self.applied, self.failure) = (None, None),
+        }
+        if let Some(error) = error.or_else(|| Some(self.failure.as_ref()?.0.clone())) {
+            found = Some(Obstacle::of_failed_change(found, &error));
         }
         let is_due = self.legacy.as_ref().is_none_or(|(checked, _)| checked.elapsed() >= INTERVAL);
-        if !within(&self.node, has_legacy_rules).await? {
+        if !in_namespace(&self.node, has_legacy_rules).await? {
             self.legacy = None;
         } else if is_due {
             self.legacy = Some((Instant::now(), blocked_by_legacy(&self.node, &admitted.links).await));
         }
-        let is_managed = self.is_managed;
-        let mut found = within(&self.node, move || obstacles(&tables, &admitted, is_managed)).await?.into_iter().next();
-        if let (Some(found), Some(error)) = (&mut found, error) {
-            found.message = format!("{}, and Skep can't add its rules: {error}", found.message);
-        }
         Ok(found.or_else(|| self.legacy.clone()?.1))
     }
 
-    /// Returns whether firewalld may have changed its table.
-    async fn edit_firewalld(&mut self, wanted: Option<Admitted>, has_zone: bool) -> bool {
-        let is_current = match &wanted {
-            Some(new) => {
-                let is_same = |old: &Admitted| old.links.named == new.links.named && old.listeners == new.listeners;
-                has_zone && self.in_zone.as_ref().is_some_and(is_same)
-            }
-            None => !has_zone,
+    /// The first obstacle in these tables, and the state of the zone if firewalld runs.
+    async fn inspect(
+        &self,
+        tables: Vec<ForeignTable>,
+        admitted: &Admitted,
+    ) -> Result<(Option<Obstacle>, Option<ZoneState>)> {
+        let (admitted, is_managed) = (admitted.clone(), self.is_managed);
+        let inspect = move || {
+            let found = obstacles(&tables, &admitted, is_managed).into_iter().next();
+            let zone = tables.iter().any(|table| table.id.name == FIREWALLD).then(|| ZoneState {
+                links: admitted.links.patterns().cloned().collect(),
+                listeners: admitted.listeners,
+                is_active: tables.iter().any(plan::has_zone),
+                is_blocked: found.is_some(),
+            });
+            (found, zone)
         };
-        if is_current {
-            self.failure = None;
-        }
-        if is_current || self.failure.as_ref().is_some_and(|(_, failed, retry)| failed.elapsed() < *retry) {
-            return false;
-        }
-        let result = match &wanted {
-            Some(admitted) => firewalld::admit(&self.node, admitted, &mut self.has_reloaded).await,
-            None => firewalld::remove(&self.node).await,
+        in_namespace(&self.node, inspect).await
+    }
+
+    async fn edit_firewalld(&mut self, admitted: &Admitted, is_active: bool) {
+        self.applied = None;
+        let result = match self.is_managed {
+            true => firewalld::admit(&self.node, admitted, &mut self.has_reloaded).await,
+            false => firewalld::remove(&self.node, is_active).await,
         };
-        self.in_zone = wanted.filter(|_| result.is_ok());
         let retry = self.failure.take().map_or(RETRY.0, |(_, _, retry)| RETRY.1.min(retry * 2));
         self.failure = result.err().map(|error| {
             tracing::warn!(%error, "firewalld can't be changed; trying again");
             (error.to_string(), Instant::now(), retry)
         });
-        true
     }
 }
 
@@ -173,7 +193,7 @@ pub(crate) async fn teardown(node: &Namespace) -> Result<()> {
     let (tables, error) = edit_iptables(node, None).await?;
     // Without a table in this namespace, the files belong to the firewalld of another one, or to none that runs.
     if tables.iter().any(|table| table.id.name == FIREWALLD) {
-        firewalld::remove(node).await?;
+        firewalld::remove(node, tables.iter().any(plan::has_zone)).await?;
     }
     error.map_or(Ok(()), |error| Err(Error::Firewall(error)))
 }
@@ -202,7 +222,7 @@ async fn edit_iptables(node: &Namespace, wanted: Option<Admitted>) -> Result<(Ve
         }
         Ok((foreign_tables(&mut socket)?, error))
     };
-    Ok(within(node, edit).await??)
+    Ok(in_namespace(node, edit).await??)
 }
 
 fn add_edit(batch: &mut Batch, table: &ForeignTable, edit: iptables::Edit) {
@@ -227,9 +247,10 @@ fn obstacles(tables: &[ForeignTable], admitted: &Admitted, is_managed: bool) -> 
         return Vec::new();
     }
     let uplinks = uplinks(None);
-    let default = routes().find(|route| route.mask == 0).map(|route| route.link).or_else(|| uplinks.first().cloned());
-    let mut found = plan::blocked_links(tables, &admitted.links, default.as_deref(), is_managed);
-    found.extend(plan::blocked_router(tables, admitted, &uplinks));
+    let default = routes().find(|route| route.mask.is_unspecified()).map(|route| route.iface);
+    let default = default.or_else(|| uplinks.first().cloned());
+    let mut found = plan::blocked_links(tables, &admitted.links, default.as_deref(), &link_index, is_managed);
+    found.extend(plan::blocked_router(tables, admitted, &uplinks, &link_index));
     found
 }
 
@@ -291,20 +312,19 @@ pub async fn blocked_links(links: &Links, is_managed: bool) -> Result<Vec<Obstac
 /// The rules can't be read.
 pub fn closed_ports(wanted: &NodePorts) -> Result<Vec<Obstacle>> {
     let tables = foreign_tables(&mut nft::Socket::here()?)?;
-    Ok(plan::closed_ports(&tables, wanted, &uplinks(wanted.peer)))
+    Ok(plan::closed_ports(&tables, wanted, &uplinks(wanted.peer), &link_index))
 }
 
 /// The link to an IPv4 `peer`, or else all links to other machines.
 fn uplinks(peer: Option<IpAddr>) -> Vec<String> {
-    let prefix = Names::default().prefix;
-    let is_of_containers = |link: &str| [prefix.as_str(), "docker", "br-"].iter().any(|it| link.starts_with(it));
-    let routes = routes().filter(|route| !is_of_containers(&route.link));
+    let names = Names::default();
+    let routes = routes().filter(|route| !names.is_container_link(&route.iface));
     let mut links: Vec<String> = match peer {
         Some(IpAddr::V4(peer)) => {
-            let to_peer = routes.filter(|route| u32::from(peer) & route.mask == route.destination);
-            Vec::from_iter(to_peer.min_by_key(|route| !route.mask).map(|route| route.link))
+            let to_peer = routes.filter(|route| peer & route.mask == route.destination);
+            Vec::from_iter(to_peer.min_by_key(|route| !route.mask).map(|route| route.iface))
         }
-        _ => routes.map(|route| route.link).collect(),
+        _ => routes.map(|route| route.iface).collect(),
     };
     links.sort();
     links.dedup();
@@ -327,22 +347,21 @@ async fn blocked_by_legacy(node: &Namespace, links: &Links) -> Option<Obstacle> 
     None
 }
 
-struct Route {
-    link: String,
-    destination: u32,
-    mask: u32,
-}
-
 /// The first routes of the main IPv4 table, in the namespace of the calling thread. Default routes come first.
-fn routes() -> impl Iterator<Item = Route> {
-    lines_of("route").take(MAX_ROUTES).filter_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let address = |column: usize| u32::from_str_radix(fields.get(column)?, 16).ok().map(u32::from_be);
-        Some(Route { link: (*fields.first()?).to_owned(), destination: address(1)?, mask: address(7)? })
-    })
+fn routes() -> impl Iterator<Item = RouteEntry> {
+    let text = lines_of("route").take(MAX_ROUTES).collect::<Vec<_>>().join("\n");
+    RouteEntries::from_buf_read(text.as_bytes()).map(|routes| routes.0).unwrap_or_default().into_iter()
 }
 
-async fn within<T: Send + 'static>(node: &Namespace, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+/// The [`plan::LinkIndexes`] of the namespace of the calling thread.
+fn link_index(name: &str) -> Option<u32> {
+    match name_to_index(UnixDatagram::unbound().ok()?, name) {
+        Err(Errno::NODEV) => Some(0),
+        index => index.ok(),
+    }
+}
+
+async fn in_namespace<T: Send + 'static>(node: &Namespace, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let node = node.clone();
     Ok(spawn_blocking(move || node.run(work)).await??)
 }
@@ -361,7 +380,7 @@ async fn run(node: &Namespace, program: &str, arguments: &[&str]) -> Result<Stri
         let _entered = runtime.enter();
         command.spawn()
     };
-    let child = within(node, spawn).await?.map_err(|error| failed(None, error.to_string()))?;
+    let child = in_namespace(node, spawn).await?.map_err(|error| failed(None, error.to_string()))?;
     let output = timeout(PROGRAM_TIMEOUT, child.wait_with_output()).await;
     let output = output.map_err(|_| failed(None, format!("no answer within {PROGRAM_TIMEOUT:?}")))?;
     let output = output.map_err(|error| failed(None, error.to_string()))?;

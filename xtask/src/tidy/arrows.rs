@@ -135,7 +135,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-proto",
         ],
     ),
-    ("skep-migrate", &["skep-model", "skep-image", "skep-tree", "skep-net-kernel"]),
+    ("skep-migrate", &["skep-model", "skep-image", "skep-tree", "skep-net-kernel", "skep-net-plan"]),
     ("skep-lab", &["skep-proto", "skep-net-kernel", "skep-tree", "skep-guest"]),
     ("skep-guest", &[]),
     ("skep-machine", &["skep-guest"]),

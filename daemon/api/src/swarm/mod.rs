@@ -51,11 +51,11 @@ pub(crate) async fn init(swarm: Swarm, JsonBody(body): JsonBody<InitRequest>) ->
     }
     let node_id = swarm.cluster.init(request).await?;
     swarm.follower.catch_up().await;
-    Ok(with_advice(&swarm, Json(node_id.to_string()).into_response(), None).await)
+    Ok(with_warnings(&swarm, Json(node_id.to_string()).into_response(), None).await)
 }
 
 /// Adds what may keep other nodes from reaching a new member. `remote`: the manager at which it has joined.
-async fn with_advice(swarm: &Swarm, response: Response, remote: Option<String>) -> Response {
+async fn with_warnings(swarm: &Swarm, response: Response, remote: Option<String>) -> Response {
     let of_ports = swarm.node.port_warnings(remote).await;
     let warnings = swarm.node.address_warning().into_iter().chain(of_ports);
     warnings.fold(response, |response, warning| with_warning(response, Some(&warning)))
@@ -88,7 +88,7 @@ pub(crate) async fn join(swarm: Swarm, JsonBody(body): JsonBody<JoinRequest>) ->
     if swarm.cluster.control().is_some() {
         swarm.follower.catch_up().await;
     }
-    Ok(with_advice(&swarm, StatusCode::OK.into_response(), remote).await)
+    Ok(with_warnings(&swarm, StatusCode::OK.into_response(), remote).await)
 }
 
 pub(crate) async fn leave(swarm: Swarm, params: Params) -> Result<Response, ApiError> {

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 use skep_net_kernel::link::{Handle, Link, TABLE_MAIN};
 use skep_netdrv::firewall::{Links, blocked_links, closed_ports, has_legacy_rules};
+use skep_netdrv::plan::Config as Names;
 
 use crate::Settings;
 use crate::machine::{Firewall, HostRoute, Uplink};
 
-/// Prefix of the names of Skep's links, and of their aliases.
+/// Prefix of the aliases of Skep's links.
 const OWN: &str = "skep";
 
 #[derive(Debug, Default)]
@@ -27,7 +28,7 @@ pub(super) fn read(settings: &Settings, is_root: bool) -> NetworkFacts {
 }
 
 fn is_own(link: &Link) -> bool {
-    link.name.starts_with(OWN) || link.alias.as_ref().is_some_and(|alias| alias.starts_with(OWN))
+    Names::default().owns(&link.name) || link.alias.as_ref().is_some_and(|alias| alias.starts_with(OWN))
 }
 
 fn routes() -> (Option<Uplink>, Vec<HostRoute>) {
@@ -54,7 +55,7 @@ fn routes() -> (Option<Uplink>, Vec<HostRoute>) {
 
 fn firewall(settings: &Settings) -> Option<Firewall> {
     let gateway = settings.subnets.iter().find(|(name, _)| *name == "gateway-subnet").map(|(_, subnet)| *subnet);
-    let links = Links::new(&skep_netdrv::plan::Config::default(), gateway);
+    let links = Links::new(&Names::default(), gateway);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     let mut obstacles = runtime.block_on(blocked_links(&links, settings.manage_firewall)).ok()?;
     obstacles.extend(closed_ports(&settings.node_ports).ok()?);

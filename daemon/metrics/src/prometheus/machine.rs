@@ -14,8 +14,6 @@ use super::families::Families;
 
 /// The kernel counts the data of block devices in this unit, whatever their sectors are.
 const SECTOR: f64 = 512.0;
-/// How the names of the links to single containers start. Each task would add series, and has its own ones.
-const CONTAINER_LINKS: [&str; 3] = ["veth", "skepc", "skepg"];
 
 pub(super) fn add(families: &mut Families, data_dir: &Path, now: UnixTime) {
     let uname = rustix::system::uname();
@@ -148,7 +146,9 @@ fn disks(families: &mut Families) -> procfs::ProcResult<()> {
 }
 
 fn links(families: &mut Families) -> procfs::ProcResult<()> {
-    let is_of_container = |name: &str| CONTAINER_LINKS.iter().any(|prefix| name.starts_with(prefix));
+    // Each task would add series, and has its own ones.
+    let names = skep_netdrv::plan::Config::default();
+    let is_of_container = |name: &str| name.starts_with("veth") || names.is_sandbox_link(name);
     for link in procfs::net::dev_status()?.into_values().filter(|link| !is_of_container(&link.name)) {
         for (name, help, value) in [
             ("node_network_receive_bytes", "Received bytes", link.recv_bytes),

@@ -347,7 +347,7 @@ fn add_fault(
             )
         }
         Fault::Firewall(firewall) => {
-            let predicate = format!("has a firewall that blocks containers: {}", firewall.error);
+            let predicate = format!("has a problem with its firewall: {}", firewall.error);
             (finding(node, ConditionKind::NetworkError, &predicate).critical().hint(on(node, &firewall.advice)), None)
         }
         Fault::Overlay(overlay) => {

@@ -273,7 +273,7 @@ impl Batch {
         self.insert_rule(table, chain, rule, None)
     }
 
-    /// The same before the rule with this handle. `None`: at the end.
+    /// Inserts a rule before the rule with the handle `before`. `None`: appends it, like [`Self::add_rule`].
     pub fn insert_rule(&mut self, table: &TableId, chain: &str, rule: &Rule, before: Option<u64>) -> &mut Self {
         let flags = if before.is_some() { F_CREATE } else { F_CREATE | F_APPEND };
         let comment = (!rule.tag.is_empty()).then(|| format!("{}{DIGEST_SEPARATOR}{:08x}", rule.tag, digest(rule)));

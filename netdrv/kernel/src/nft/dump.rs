@@ -30,8 +30,6 @@ pub struct TableInfo {
 pub struct ChainInfo {
     /// Its name.
     pub name: String,
-    /// Number of its rules plus the number of jumps to it.
-    pub uses: u32,
     /// For a base chain: number of the hook, priority, and the link of a netdev chain.
     pub hook: Option<(u32, i32, Option<String>)>,
     /// For a base chain: its type, such as `nat`.
@@ -135,7 +133,6 @@ impl Socket {
             });
             Some(ChainInfo {
                 name: attributes.get_text(3)?,
-                uses: attributes.get_be32(6).unwrap_or(0),
                 hook: base,
                 kind: attributes.get_text(7),
                 accepts: attributes.get_be32(5) == Some(1),

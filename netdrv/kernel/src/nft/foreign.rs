@@ -11,8 +11,8 @@ use crate::netlink::{Attributes, Writer};
 /// `NFT_SET_ANONYMOUS` and `NFT_SET_INTERVAL`.
 const SET_ANONYMOUS: u32 = 1;
 const SET_INTERVAL: u32 = 4;
-/// The type numbers of ports and of names of links. Other named sets are not read: block lists can be huge.
-const SMALL_KEY_TYPES: [u32; 2] = [13, 41];
+/// The type numbers of ports, and of indexes and names of links. Other named sets are not read: block lists can be huge.
+const SMALL_KEY_TYPES: [u32; 3] = [13, 20, 41];
 
 impl Socket {
     /// Reads a table of another program. `None`: it has no chain that filters packets to the machine or through it.
@@ -152,4 +152,47 @@ fn decode_match(name: &str, revision: u32, info: &[u8]) -> Option<Vec<Instructio
         _ => return None,
     };
     Some([known].into_iter().chain((!is_complete).then_some(Instruction::Unknown)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A structure of `len` bytes, with words and single bytes at these offsets.
+    fn info(len: usize, words: &[(usize, u16)], bytes: &[(usize, u8)]) -> Vec<u8> {
+        let mut info = vec![0; len];
+        words.iter().for_each(|(at, word)| info[*at..at + 2].copy_from_slice(&word.to_ne_bytes()));
+        bytes.iter().for_each(|(at, byte)| info[*at] = *byte);
+        info
+    }
+
+    #[test]
+    fn matches_of_iptables_are_decoded_as_far_as_they_are_certain() {
+        use Instruction::{Ports, State, Unknown};
+        let ssh = |bytes| info(16, &[(2, u16::MAX), (4, 22), (6, 22)], bytes);
+        let list = |bytes| info(48, &[(2, 80), (4, 6000), (6, 6007)], bytes);
+        let state = |conditions, inverted, states| info(168, &[(146, conditions), (148, inverted), (150, states)], &[]);
+        let (port, new) = (Ports(vec![22..=22]), State { new: true, translated: false });
+        let ports = Ports(vec![80..=80, 6000..=6007, 6007..=6007]);
+        let cases = [
+            ("--dport 22", "tcp", 0, ssh(&[]), Some(vec![port.clone()])),
+            ("--dport 22", "udp", 0, ssh(&[]), Some(vec![port.clone()])),
+            ("--dport 22 --syn", "tcp", 0, ssh(&[(9, 0x17), (10, 2)]), Some(vec![port, Unknown])),
+            ("! --dport 22", "tcp", 0, ssh(&[(11, 2)]), None),
+            ("! --dport 22", "udp", 0, ssh(&[(8, 2)]), None),
+            ("too short", "tcp", 0, vec![0; 7], None),
+            ("--dports 80,6000:6007", "multiport", 1, list(&[(0, 1), (1, 3), (33, 1)]), Some(vec![ports])),
+            ("--sports 80", "multiport", 1, list(&[(1, 1)]), None),
+            ("! --dports 80", "multiport", 1, list(&[(0, 1), (1, 1), (47, 1)]), None),
+            ("too many ports", "multiport", 1, list(&[(0, 1), (1, 255)]), None),
+            ("NEW", "conntrack", 3, state(1, 0, 8), Some(vec![new.clone()])),
+            ("NEW --ctproto tcp", "conntrack", 3, state(3, 0, 8), Some(vec![new, Unknown])),
+            ("DNAT", "conntrack", 3, state(1, 0, 128), Some(vec![State { new: false, translated: true }])),
+            ("! NEW", "conntrack", 3, state(1, 1, 8), None),
+            ("another revision", "conntrack", 1, state(1, 0, 8), None),
+        ];
+        for (what, name, revision, info, expected) in cases {
+            assert_eq!(decode_match(name, revision, &info), expected, "{name}: {what}");
+        }
+    }
 }

@@ -79,7 +79,7 @@ fn a_table_is_created_read_back_and_removed() -> Result<()> {
     assert_eq!(tables.iter().map(|t| &t.table).collect::<Vec<_>>(), [&table]);
     let chains = socket.chains(&table)?;
     let pre = chains.iter().find(|c| c.name == "pre").expect("the chain");
-    assert_eq!((pre.hook.clone(), pre.uses), (Some((0, -100, None)), 2));
+    assert_eq!(pre.hook, Some((0, -100, None)));
     let rules = socket.rules(&table)?;
     assert_eq!(
         rules.iter().map(|r| (r.chain.as_str(), r.tag_and_digest())).collect::<Vec<_>>(),

@@ -288,7 +288,7 @@ fn no_routing_between_others(topology: &Topology) -> Vec<Rule> {
     if topology.router {
         return Vec::new();
     }
-    let others = rules::drop_between_others(&topology.config.prefix, &topology.config.gateway_bridge);
+    let others = rules::drop_between_others(&topology.config.ingress_link_prefix(), &topology.config.gateway_bridge);
     vec![rules::accept_bridges(true), rules::accept_bridges(false), others]
 }
 

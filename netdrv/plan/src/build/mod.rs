@@ -134,7 +134,12 @@ impl Config {
     /// Name of the veth device to an ingress balancer, in the node's namespace.
     #[must_use]
     pub fn ingress_link(&self, network: &str) -> String {
-        format!("{}i{}", self.prefix, id_hash(network))
+        format!("{}{}", self.ingress_link_prefix(), id_hash(network))
+    }
+
+    /// Common prefix of these names.
+    pub(crate) fn ingress_link_prefix(&self) -> String {
+        format!("{}i", self.prefix)
     }
 
     /// Name of the veth device to a sandbox, in a balancer's namespace.
@@ -146,7 +151,12 @@ impl Config {
     /// Name of the Linux bridge of a bridge network.
     #[must_use]
     pub fn bridge_link(&self, network: &str) -> String {
-        format!("{}n{}", self.prefix, id_hash(network))
+        format!("{}{}", self.bridge_link_prefix(), id_hash(network))
+    }
+
+    /// Common prefix of these names.
+    pub(crate) fn bridge_link_prefix(&self) -> String {
+        format!("{}n", self.prefix)
     }
 
     /// Name of the veth device between a sandbox and a bridge network, in the node's namespace.
@@ -166,6 +176,19 @@ impl Config {
     pub fn owns(&self, link: &str) -> bool {
         let hash = link.strip_prefix(self.prefix.as_str()).and_then(|t| t.strip_prefix(['g', 'i', 'n', 'c']));
         link == self.gateway_bridge || hash.is_some_and(|t| t.len() == 10 && t.bytes().all(|b| b.is_ascii_hexdigit()))
+    }
+
+    /// Whether this is Skep's link to a single sandbox.
+    #[must_use]
+    pub fn is_sandbox_link(&self, link: &str) -> bool {
+        self.owns(link) && [self.gateway_link_prefix(), self.bridge_port_prefix()].iter().any(|it| link.starts_with(it))
+    }
+
+    /// Whether Skep or Docker chose this name for a link to containers. Such a link does not lead to other machines.
+    #[must_use]
+    pub fn is_container_link(&self, link: &str) -> bool {
+        let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        self.owns(link) || link.starts_with("docker") || link.strip_prefix("br-").is_some_and(is_network_id)
     }
 }
 

@@ -14,6 +14,8 @@ use skep_nftables::{Base, CmpOp, Expr, Family, ForeignTable, Instruction, Meta, 
 use super::Admitted;
 use crate::desired::Protocol;
 
+/// The start of the names of Skep's chains.
+pub const CHAIN_PREFIX: &str = "SKEP-";
 pub(super) const FORWARD: &str = "FORWARD";
 pub(super) const INPUT: &str = "INPUT";
 
@@ -38,7 +40,7 @@ pub fn jump(chain: &str) -> Rule {
 }
 
 pub(super) fn own_chain(base: &str) -> String {
-    format!("SKEP-{base}")
+    format!("{CHAIN_PREFIX}{base}")
 }
 
 /// Whether this is the table of iptables or ip6tables, and has this base chain.
@@ -85,8 +87,8 @@ fn starts_default(rule: &[Instruction]) -> bool {
 }
 
 fn for_links(table: &ForeignTable, Admitted { links, .. }: &Admitted) -> Vec<OwnRule> {
-    let exact = links.named.iter().map(|name| [name.as_bytes(), &[0]].concat());
-    let names: Vec<Vec<u8>> = [links.prefix.as_bytes().to_vec()].into_iter().chain(exact).collect();
+    let bytes = |name: &String| name.strip_suffix('+').map_or_else(|| format!("{name}\0"), str::to_owned).into_bytes();
+    let names: Vec<Vec<u8>> = links.patterns().map(bytes).collect();
     let accept = |link| names.iter().map(move |name| OwnRule::for_link(link, name, Verdict::Accept));
     // Before version 28, Docker protects the unpublished ports of its containers with the default of the chain.
     let all = table.chains.values().flat_map(|chain| &chain.rules);

@@ -6,6 +6,8 @@
 //! them.
 
 pub mod iptables;
+#[cfg(test)]
+mod tests;
 mod trace;
 
 use std::collections::BTreeSet;
@@ -24,6 +26,9 @@ pub const FIREWALLD: &str = "firewalld";
 /// The name of Skep's zone in firewalld.
 pub const ZONE: &str = "skep";
 
+/// Finds the index of a link by its name. 0: the link does not exist, so no rule has its index. `None`: not known.
+pub type LinkIndexes<'a> = &'a dyn Fn(&str) -> Option<u32>;
+
 /// What a firewall has to admit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admitted {
@@ -36,10 +41,11 @@ pub struct Admitted {
 /// The links of the node that carry packets of containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Links {
-    /// The start of the names that Skep chooses.
-    pub prefix: String,
+    /// The gateway bridge, and patterns for the links of balancers and the bridges of networks. A new network must not
+    /// wait for a change of the firewall. The ports of bridges need no rule.
+    generated: [String; 3],
     /// The bridges that Skep has created with other names.
-    pub named: BTreeSet<String>,
+    named: BTreeSet<String>,
     /// The bridges whose containers reach other machines, each with an address of its subnet.
     routed: Vec<(String, Ipv4Addr)>,
 }
@@ -48,12 +54,12 @@ impl Links {
     /// The links of a node that has only the gateway bridge, with this subnet. `None`: not even that one.
     #[must_use]
     pub fn new(config: &Config, gateway: Option<Ipv4Net>) -> Self {
-        let mut links = Self { prefix: config.prefix.clone(), named: BTreeSet::new(), routed: Vec::new() };
-        if let Some(subnet) = gateway {
-            links.add_own(&config.gateway_bridge);
-            links.routed.push((config.gateway_bridge.clone(), subnet.host()));
+        let bridge = &config.gateway_bridge;
+        Self {
+            generated: [bridge.clone(), config.ingress_link_prefix() + "+", config.bridge_link_prefix() + "+"],
+            named: BTreeSet::new(),
+            routed: Vec::from_iter(gateway.map(|subnet| (bridge.clone(), subnet.host()))),
         }
-        links
     }
 
     /// The links of a desired state.
@@ -79,15 +85,33 @@ impl Links {
     /// Leaves out a name that a firewall could read as a pattern, such as `eth+`.
     fn add_own(&mut self, name: &str) {
         let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        if is_plain && !name.starts_with(&self.prefix) {
+        if is_plain && !self.is_generated(name) {
             self.named.insert(name.to_owned());
         }
     }
 
-    /// The name of a link in a rule for all links like it. `wildcard`: that of the firewall.
-    fn pattern(&self, link: &str, wildcard: char) -> String {
-        if link.starts_with(&self.prefix) { format!("{}{wildcard}", self.prefix) } else { link.to_owned() }
+    /// The links that Skep admits. A name that ends with `+` stands for all that start like it.
+    pub fn patterns(&self) -> impl Iterator<Item = &String> {
+        self.generated.iter().chain(&self.named)
     }
+
+    fn is_generated(&self, link: &str) -> bool {
+        self.generated.iter().any(|pattern| covers(pattern, link))
+    }
+
+    /// A shell loop that runs `command` with `$link`: for this link, or for all generated ones if it is one of them.
+    /// `wildcard`: that of the firewall.
+    fn for_each_like(&self, link: &str, wildcard: &str, command: &str) -> String {
+        let names = match self.is_generated(link) {
+            true => self.generated.each_ref().map(|name| name.replace('+', wildcard)).join("' '"),
+            false => link.replace('\'', r"'\''"),
+        };
+        format!("for link in '{names}'; do {command}; done")
+    }
+}
+
+fn covers(pattern: &str, link: &str) -> bool {
+    pattern.strip_suffix('+').map_or(pattern == link, |prefix| link.starts_with(prefix))
 }
 
 /// Packets that Skep needs and a firewall drops.
@@ -99,6 +123,18 @@ pub struct Obstacle {
     pub advice: String,
     /// A daemon removes the obstacle, and none has done so yet.
     pub awaits_daemon: bool,
+}
+
+impl Obstacle {
+    /// What to report if Skep's rules can't be changed. `found`: what the firewall drops meanwhile.
+    #[must_use]
+    pub fn of_failed_change(found: Option<Self>, error: &str) -> Self {
+        let (start, advice) = match found {
+            Some(found) => (format!("{}, and ", found.message), found.advice),
+            None => (String::new(), "correct that, or add manage-firewall = false to the settings".to_owned()),
+        };
+        Self { message: format!("{start}Skep can't change its rules: {error}"), advice, awaits_daemon: false }
+    }
 }
 
 /// The program with which an administrator changes a table.
@@ -139,13 +175,27 @@ pub fn has_zone(table: &ForeignTable) -> bool {
 /// The tables that drop all IPv4 connections from or to the containers of a bridge. `uplink`: the link of the default
 /// route. `is_managed`: whether Skep may add its rules.
 #[must_use]
-pub fn blocked_links(tables: &[ForeignTable], links: &Links, uplink: Option<&str>, is_managed: bool) -> Vec<Obstacle> {
+pub fn blocked_links(
+    tables: &[ForeignTable],
+    links: &Links,
+    uplink: Option<&str>,
+    indexes: LinkIndexes<'_>,
+    is_managed: bool,
+) -> Vec<Obstacle> {
     let of_table = |table: &ForeignTable| {
         links.routed.iter().find_map(|(link, address)| {
             let (link, source) = (link.as_str(), Some(IpAddr::V4(*address)));
             let (family, protocol, incoming) = (Family::Ip, Protocol::Tcp, Some(link));
-            let from =
-                Packet { family, incoming, outgoing: uplink, source, protocol, port: None, is_translated: false };
+            let from = Packet {
+                family,
+                incoming,
+                outgoing: uplink,
+                indexes,
+                source,
+                protocol,
+                port: None,
+                is_translated: false,
+            };
             let to = Packet { incoming: uplink, outgoing: Some(link), source: None, is_translated: true, ..from };
             let (chain, what) = match [from, to].map(|packet| dropping_chain(table, &Hook::Forward, packet)) {
                 [None, None] => return None,
@@ -169,35 +219,60 @@ pub fn blocked_links(tables: &[ForeignTable], links: &Links, uplink: Option<&str
 }
 
 fn admit_link(program: Program, table: &ForeignTable, chain: &str, links: &Links, link: &str) -> String {
-    let (id, name) = (&table.id, links.pattern(link, if program == Program::Nft { '*' } else { '+' }));
+    let (id, each) = (&table.id, |command: &str| links.for_each_like(link, "+", command));
     match program {
-        Program::Ufw => format!("ufw route allow in on {name} && ufw route allow out on {name}"),
+        Program::Ufw => each("ufw route allow in on $link && ufw route allow out on $link"),
         Program::Firewalld => {
-            format!("firewall-cmd --permanent --zone=trusted --change-interface={name} && firewall-cmd --reload")
+            each("firewall-cmd --permanent --zone=trusted --change-interface=$link") + " && firewall-cmd --reload"
         }
-        Program::Iptables => admit_in(&format!("iptables -t {}", id.name), &name),
-        Program::Nft => format!(
-            "nft 'insert rule {id} {chain} iifname \"{name}\" accept; \
-             insert rule {id} {chain} oifname \"{name}\" accept'"
-        ),
+        Program::Iptables => each(&admit_in(&format!("iptables -t {}", id.name))),
+        Program::Nft => {
+            let rule = |key: &str| format!(r#"nft insert rule {id} {chain} {key} "\"$link\"" accept"#);
+            links.for_each_like(link, "*", &format!("{} && {}", rule("iifname"), rule("oifname")))
+        }
     }
 }
 
-fn admit_in(iptables: &str, name: &str) -> String {
-    format!("{iptables} -I FORWARD -i {name} -j ACCEPT && {iptables} -I FORWARD -o {name} -j ACCEPT")
+fn admit_in(iptables: &str) -> String {
+    format!("{iptables} -I FORWARD -i $link -j ACCEPT && {iptables} -I FORWARD -o $link -j ACCEPT")
 }
 
-/// The obstacle in the output of `iptables-legacy -S`: `FORWARD` drops by default, and no rule names Skep's links.
+/// The obstacle in the output of `iptables-legacy -S`: `FORWARD` drops by default, and before that no rule accepts
+/// packets from a bridge, or none accepts packets to it.
 #[must_use]
 pub fn blocked_by_legacy(rules: &str, links: &Links) -> Option<Obstacle> {
-    let defaults = ["-P FORWARD DROP", "-A FORWARD -j DROP", "-A FORWARD -j REJECT"];
-    let drops = rules.lines().any(|rule| defaults.iter().any(|default| rule.starts_with(default)));
-    let name = format!("{}+", links.prefix);
-    (drops && !rules.contains(&format!(" {name} "))).then(|| Obstacle {
-        message: "iptables-legacy drops forwarded packets, and Skep can't add rules to it".to_owned(),
-        advice: admit_in("iptables-legacy", &name),
+    let is_default = |rule: &str| ["-A FORWARD -j DROP", "-A FORWARD -j REJECT"].iter().any(|it| rule.starts_with(it));
+    if !rules.lines().any(|rule| rule == "-P FORWARD DROP" || is_default(rule)) {
+        return None;
+    }
+    let accepting = accepting_rules(rules, is_default);
+    let is_accepted = |option: &str, link: &str| {
+        let names_link = |words: &[&str]| words[0] != "!" && words[1] == option && covers(words[2], link);
+        accepting.iter().any(|rule| rule.windows(3).any(names_link))
+    };
+    let (link, _) = links.routed.iter().find(|(link, _)| !is_accepted("-i", link) || !is_accepted("-o", link))?;
+    Some(Obstacle {
+        message: format!("iptables-legacy drops forwarded packets (link {link}), and Skep can't add rules to it"),
+        advice: links.for_each_like(link, "+", &admit_in("iptables-legacy")),
         awaits_daemon: false,
     })
+}
+
+/// The words of the rules with the target `ACCEPT` that `FORWARD` reaches before its default.
+fn accepting_rules(rules: &str, is_default: impl Fn(&str) -> bool) -> Vec<Vec<&str>> {
+    let (mut accepting, mut visited, mut pending) = (Vec::new(), BTreeSet::new(), vec![iptables::FORWARD]);
+    while let Some(chain) = pending.pop() {
+        let start = format!("-A {chain} ");
+        for rule in rules.lines().filter(|rule| rule.starts_with(&start)).take_while(|rule| !is_default(rule)) {
+            let words: Vec<&str> = rule.split(' ').collect();
+            match words[..] {
+                [.., "-j", "ACCEPT"] => accepting.push(words),
+                [.., "-j" | "-g", target] if visited.insert(target) => pending.push(target),
+                _ => {}
+            }
+        }
+    }
+    accepting
 }
 
 /// The ports on which a node receives from other nodes.
@@ -267,11 +342,17 @@ fn name_of(protocol: Protocol) -> &'static str {
 
 /// The tables that close all ports of a router that listens, on each of the `uplinks`.
 #[must_use]
-pub fn blocked_router(tables: &[ForeignTable], admitted: &Admitted, uplinks: &[String]) -> Vec<Obstacle> {
+pub fn blocked_router(
+    tables: &[ForeignTable],
+    admitted: &Admitted,
+    uplinks: &[String],
+    indexes: LinkIndexes<'_>,
+) -> Vec<Obstacle> {
     let listens = |port: &u16| admitted.listeners.contains(&(Ipv4Addr::UNSPECIFIED, *port).into());
     let ports: Vec<u16> = ROUTER_PORTS.into_iter().filter(listens).collect();
     let of_table = |table: &ForeignTable| {
-        let chains = ports.iter().map(|port| closing_chain(table, Family::Ip, None, (Protocol::Tcp, *port), uplinks));
+        let chains =
+            ports.iter().map(|port| closing_chain(table, Family::Ip, None, (Protocol::Tcp, *port), uplinks, indexes));
         let (chain, program) = (*chains.collect::<Option<Vec<_>>>()?.first()?, Program::of(table));
         let advice = match program {
             Program::Ufw => "ufw allow 80,443/tcp".to_owned(),
@@ -294,20 +375,26 @@ fn closing_chain<'a>(
     source: Option<IpAddr>,
     (protocol, port): (Protocol, u16),
     links: &'a [String],
+    indexes: LinkIndexes<'a>,
 ) -> Option<&'a str> {
     let (port, is_translated) = (Some(port), false);
-    let packet = Packet { family, incoming: None, outgoing: None, source, protocol, port, is_translated };
+    let packet = Packet { family, incoming: None, outgoing: None, indexes, source, protocol, port, is_translated };
     let chains = links.iter().map(|it| dropping_chain(table, &Hook::Input, Packet { incoming: Some(it), ..packet }));
     chains.collect::<Option<Vec<_>>>()?.first().copied()
 }
 
 /// The tables that close ports for other nodes, on each of the `links` through which their packets may arrive.
 #[must_use]
-pub fn closed_ports(tables: &[ForeignTable], wanted: &NodePorts, links: &[String]) -> Vec<Obstacle> {
+pub fn closed_ports(
+    tables: &[ForeignTable],
+    wanted: &NodePorts,
+    links: &[String],
+    indexes: LinkIndexes<'_>,
+) -> Vec<Obstacle> {
     let of_table = |table: &ForeignTable| {
         let (mut closed, mut chain) = (NodePorts { ports: Vec::new(), ..*wanted }, None);
         for &port in &wanted.ports {
-            if let Some(found) = closing_chain(table, wanted.family, wanted.peer, port, links) {
+            if let Some(found) = closing_chain(table, wanted.family, wanted.peer, port, links, indexes) {
                 closed.ports.push(port);
                 chain = Some(found);
             }

@@ -10,6 +10,7 @@ use skep_nftables::{
     Base, CtKey, Family, ForeignTable, Hook, Instruction, Meta, Verdict, ct_state, ct_status, link_name,
 };
 
+use super::LinkIndexes;
 use crate::desired::Protocol;
 
 /// The size of the kernel's registers in bytes.
@@ -18,11 +19,12 @@ const REGISTERS: usize = 64;
 const CLIENT_PORT: u16 = 50_123;
 
 /// The first packet of a connection. `None`: not known.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub(super) struct Packet<'a> {
     pub(super) family: Family,
     pub(super) incoming: Option<&'a str>,
     pub(super) outgoing: Option<&'a str>,
+    pub(super) indexes: LinkIndexes<'a>,
     pub(super) source: Option<IpAddr>,
     pub(super) protocol: Protocol,
     pub(super) port: Option<u16>,
@@ -168,6 +170,10 @@ impl Packet<'_> {
     fn meta(&self, key: u32) -> Option<Vec<u8>> {
         let is_ipv6 = self.family == Family::Ip6;
         let link = |name: Option<&str>| name.map(|name| link_name(name).to_vec());
+        let index = |name: Option<&str>| name.and_then(self.indexes).map(|index| index.to_ne_bytes().to_vec());
+        if key == Meta::Iif as u32 || key == Meta::Oif as u32 {
+            return index(if key == Meta::Iif as u32 { self.incoming } else { self.outgoing });
+        }
         let known = [
             (Meta::IifName, link(self.incoming)),
             (Meta::OifName, link(self.outgoing)),

@@ -181,10 +181,17 @@ mod long {
     fn join_names_closed_ports_and_nodes_work_after_reloads_and_reboots() -> Result<()> {
         let Some(scene) = Scene::new("walls", 2)? else { return Ok(()) };
         let lab = &scene.cluster.lab;
-        scene.sh("n1", "ufw --force enable && ufw allow 2377/tcp && skep swarm init")?;
+        scene.sh("n1", "ufw --force enable && skep swarm init")?;
         start_firewalld(&scene, "n2")?;
         let token = scene.sh("n1", "skep swarm join-token --quiet worker")?;
-        let answer = scene.sh("n2", &format!("skep swarm join --token {} {}", token.trim(), lab.address("n1")?))?;
+        let join = format!("skep swarm join --token {} {}", token.trim(), lab.address("n1")?);
+        let refusal = scene.sh("n2", &format!("! {join}"))?;
+        let command = format!("ufw allow proto tcp from {} to any port 2377,7946", lab.address("n2")?);
+        ensure!(refusal.contains(&command), "{refusal}");
+        // The join would continue in the background.
+        scene.sh("n2", "skep swarm leave")?;
+        scene.sh("n1", "ufw allow 2377/tcp")?;
+        let answer = scene.sh("n2", &join)?;
         ensure!(answer.contains("firewalld closes 2377/tcp, 7946/tcp, 4789/udp, 4790/udp"), "{answer}");
         scene.sh("n2", between(&answer, "run: ", "\n")?)?;
         scene.sh("n1", between(&answer, "with ufw: ", ";")?)?;
@@ -222,13 +229,52 @@ mod long {
         scene.cluster.down()
     }
 
-    /// Waits until the status names the firewall, and checks that `skep doctor` does. Returns the advice.
-    fn named(scene: &Scene, what: &str) -> Result<String> {
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn firewalld_keeps_the_administrators_zones_and_a_valid_configuration() -> Result<()> {
+        let Some(scene) = Scene::new("zones", 1)? else { return Ok(()) };
+        let (lab, sh) = (&scene.cluster.lab, |script: &str| scene.sh("n1", &format!("cd /etc/firewalld; {script}")));
+        sh(r#"echo '<zone><interface name="eth1"/></zone>' >zones/skep.xml
+              echo '<zone target="ACCEPT"><interface name="skepn+"/></zone>' >zones/trusted.xml"#)?;
+        start_firewalld(&scene, "n1")?;
+        sh("skep swarm init")?;
+        in_status(&scene, "zones/skep.xml is not Skep's file")?;
+        sh("grep eth1 zones/skep.xml && ! ls policies | grep skep")?;
+
+        // A restart ends the pause after a failure.
+        lab.kill_daemon("n1")?;
+        sh("rm zones/skep.xml && firewall-cmd --reload && echo '<zone' >zones/broken.xml")?;
+        lab.restart("n1")?;
+        in_status(&scene, "--check-config")?;
+        eventually("no file of Skep", || sh("! ls zones policies | grep skep"))?;
+
+        lab.kill_daemon("n1")?;
+        sh("rm zones/broken.xml && : >policies/skep-in.xml")?;
+        lab.restart("n1")?;
+        eventually("the zone", || sh(r#"test "$(firewall-cmd --zone=skep --list-interfaces)" = 'skep-gw skepi+'"#))?;
+        eventually("a healthy status", || require_healthy(lab, "n1"))?;
+        sh("firewall-cmd --check-config && firewall-cmd --zone=trusted --query-interface=skepn+")?;
+
+        // As after a removal that has ended before its reload.
+        lab.kill_daemon("n1")?;
+        sh("rm zones/skep.xml* policies/skep-*")?;
+        scene.halt("n1")?;
+        let policies = sh("firewall-cmd --get-policies")?;
+        ensure!(!policies.contains("skep"), "{policies}");
+        scene.cluster.down()
+    }
+
+    fn in_status(scene: &Scene, what: &str) -> Result<()> {
         eventually(what, || {
             let found = findings(&scene.cluster.lab, "n1")?;
             ensure!(found.iter().any(|it| it.kind == "network-error" && it.message.contains(what)), "{found:?}");
             Ok(())
-        })?;
+        })
+    }
+
+    /// Waits until the status names the firewall, and checks that `skep doctor` does. Returns the advice.
+    fn named(scene: &Scene, what: &str) -> Result<String> {
+        in_status(scene, what)?;
         let settings = scene.cluster.lab.settings("n1");
         let found = scene.sh("n1", &format!("skep doctor --format json --config {} || true", settings.display()))?;
         let found: serde_json::Value =
@@ -263,7 +309,15 @@ mod long {
         is_healthy()?;
         scene.works("n1")?;
 
-        scene.sh("n1", "iptables-legacy -P FORWARD DROP")?;
+        let rules = "policy drop; iif lo accept; ct state established,related accept; tcp dport { 22, 80 } accept";
+        scene.sh(
+            "n1",
+            &format!("nft 'table inet usual {{ chain i {{ type filter hook input priority 0; {rules}; }}; }}'"),
+        )?;
+        let found = scene.sh("n1", "skep doctor || true; nft delete table inet usual")?;
+        ensure!(found.contains("inet usual i closes 2377/tcp"), "{found}");
+
+        scene.sh("n1", "iptables-legacy -A INPUT -i skep+ -j ACCEPT && iptables-legacy -P FORWARD DROP")?;
         scene.sh("n1", &named(&scene, "iptables-legacy drops")?)?;
         scene.sh("n1", "iptables-legacy -P FORWARD ACCEPT")?;
 

@@ -174,7 +174,7 @@ pub(crate) fn accept_bridges(incoming: bool) -> Rule {
         .verdict(Verdict::Accept)
 }
 
-/// Between two links that are not the gateway `bridge` and whose names do not start with Skep's `prefix`: drop.
+/// Between two links that are not the gateway `bridge` and whose names do not start with `prefix`: drop.
 pub(crate) fn drop_between_others(prefix: &str, bridge: &str) -> Rule {
     let mut rule = Rule::tagged(format!("{DROP_BETWEEN_OTHERS} {prefix} {bridge}"));
     for link in [Meta::IifName, Meta::OifName] {
