@@ -8,6 +8,8 @@ done
 # The node must not reach the host's message bus.
 run=$(mktemp -d -p "$2")
 mkdir -p "$run/dbus" "$run/${3#/run/}"
+# The daemon may mount the namespace of a container between the next steps.
+mount --make-shared "$(findmnt --noheadings --output TARGET --target "$3" | tail -n 1)"
 mount --rbind "$3" "$run/${3#/run/}"
 mount --rbind "$run" /run
 mount -t tmpfs tmpfs /var/log
