@@ -153,7 +153,9 @@ impl Engine {
         let (store, wanted) = (Arc::clone(&self.containers.0.images), id.to_owned());
         // Anybody who can tag an image could hide a container if its name counted.
         let is_image = move || store.resolve(&wanted).is_ok_and(|image| image.id.contains(&format!(":{wanted}")));
-        self.volumes.find(id).is_ok_and(|volume| volume.labels.contains_key(volumes::ANONYMOUS_LABEL))
+        // A volume with the short id of a container as its name would hide that, too.
+        (crate::is_local(id)
+            && self.volumes.find(id).is_ok_and(|volume| volume.labels.contains_key(volumes::ANONYMOUS_LABEL)))
             || self.networks.list().iter().any(|network| network.id.starts_with(id))
             || tokio::task::spawn_blocking(is_image).await.unwrap_or(false)
     }
