@@ -1,6 +1,7 @@
 //! Answers a manager's log subscription with the logs of this node's tasks.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use skep_proto::id::TaskId;
 use skep_proto::time::unix_ns;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{LogBatch, LogBeginning, LogFailure, LogLine, LogOptions, LogSubscription, PublishLogsRequest};
-use skep_runtime::{LinePattern, Runtime};
+use skep_runtime::{KeptLogs, KeptTask, LinePattern, Runtime};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,35 +35,47 @@ type TaskLines = BoxStream<'static, (String, io::Result<LogLine>)>;
 #[derive(Clone)]
 struct Source {
     runtime: Arc<Runtime>,
-    service_id: String,
     options: LogOptions,
     pattern: Option<LinePattern>,
 }
 
 impl Source {
-    fn of_task(&self, task_id: String) -> TaskLines {
-        let kept = self.runtime.kept_logs().of_task(&self.service_id, &task_id).filter(|_| self.options.history);
+    fn of_task(&self, task_id: String, kept: Option<PathBuf>) -> TaskLines {
         let log = ContainerLog::open(&self.runtime, &task_container_id(TaskId::new(&task_id)), &self.options);
         let log = log.search(kept, self.pattern.clone());
         let lines = stream::unfold(log, |mut log| async move { Some((log.next().await?, log)) });
         lines.map(move |line| (task_id.clone(), line)).boxed()
     }
 
-    /// The kept logs of all tasks but `existing`, one after the other: there may be thousands.
-    async fn of_removed_tasks(mut self, existing: &[String]) -> TaskLines {
+    /// One log after the other: there may be thousands.
+    fn of_removed_tasks(mut self, mut tasks: Vec<KeptTask>) -> TaskLines {
         self.options.follow = false;
-        let (kept, service_id) = (self.runtime.kept_logs(), self.service_id.clone());
-        let listed = spawn_blocking(move || kept.tasks(&service_id)).await.unwrap_or_else(|error| Err(error.into()));
-        let lines = match listed {
-            Ok(mut ids) => {
-                ids.retain(|id| !existing.contains(id));
-                stream::iter(ids).flat_map(move |id| self.of_task(id)).boxed()
-            }
-            Err(error) => stream::iter([(String::new(), Err(error))]).boxed(),
-        };
+        tasks.retain(|task| unix_ns(task.last_line + KeptLogs::CLOCK_TOLERANCE) >= self.options.since_ns);
+        let lines = stream::iter(tasks).flat_map(move |task| self.of_task(task.id, Some(task.directory)));
         // Managers don't know these tasks, so a failure is that of all of them.
         lines.map(|(id, line)| (if line.is_ok() { id } else { String::new() }, line)).boxed()
     }
+}
+
+/// Opens the logs of a subscription. With `history`, also returns since when they are complete. Blocks.
+fn open(runtime: Arc<Runtime>, subscription: LogSubscription) -> io::Result<(TaskLines, Option<LogBeginning>)> {
+    let LogSubscription { id: _, task_ids, options, service_id, removed_tasks } = subscription;
+    let (options, logs) = (options.unwrap_or_default(), runtime.kept_logs());
+    let pattern = (!options.grep.is_empty()).then(|| LinePattern::new(&options.grep)).transpose();
+    let source = Source { runtime, options, pattern: pattern.map_err(io::Error::other)? };
+    if !source.options.history {
+        return Ok((stream::select_all(task_ids.into_iter().map(|id| source.of_task(id, None))).boxed(), None));
+    }
+    let (existing, removed): (Vec<_>, _) =
+        logs.tasks(&service_id)?.into_iter().partition(|it| task_ids.contains(&it.id));
+    let existing = stream::select_all(task_ids.into_iter().map(|id| {
+        let kept = existing.iter().find(|task| task.id == id).map(|task| task.directory.clone());
+        let kept = kept.or_else(|| logs.of_task(None, &service_id, &id));
+        source.of_task(id, kept)
+    }));
+    let lines = source.of_removed_tasks(if removed_tasks { removed } else { Vec::new() }).chain(existing);
+    let at_ns = logs.removed_until(&service_id)?.map_or(0, unix_ns);
+    Ok((lines.boxed(), Some(LogBeginning { at_ns, ..LogBeginning::default() })))
 }
 
 /// Sends the logs of all tasks in the subscription. If a log can't be read, a failure is sent instead.
@@ -95,28 +108,19 @@ async fn feed(
     subscription: LogSubscription,
     out: mpsc::Sender<PublishLogsRequest>,
 ) {
-    let LogSubscription { id, task_ids, options, service_id, removed_tasks } = subscription;
-    let options = options.unwrap_or_default();
+    let (id, mut asked) = (subscription.id.clone(), subscription.task_ids.clone());
+    asked.extend(subscription.removed_tasks.then(String::new));
+    let shows_progress = subscription.options.as_ref().is_some_and(|options| options.history && !options.follow);
     let wrap = |batch| PublishLogsRequest { subscription_id: id.clone(), batch: Some(batch) };
-    let (kept, service, grep) = (runtime.kept_logs(), service_id.clone(), options.grep.clone());
-    let prepare = move || (kept.removed_until(&service), (!grep.is_empty()).then(|| LinePattern::new(&grep)));
-    let Ok((removed_until, pattern)) = spawn_blocking(prepare).await else { return };
-    // The API has compiled the pattern too. If it fails here, the manager reports that this node does not answer.
-    let Ok(pattern) = pattern.transpose() else { return };
-    let beginning = LogBeginning { at_ns: removed_until.map_or(0, unix_ns), ..LogBeginning::default() };
+    let opened = spawn_blocking(move || open(runtime, subscription)).await.unwrap_or_else(|error| Err(error.into()));
+    let (mut merged, beginning) = opened.unwrap_or_else(|error| {
+        let failures = asked.into_iter().map(move |id| (id, Err(io::Error::other(error.to_string()))));
+        (stream::iter(failures).boxed(), Some(LogBeginning::default()))
+    });
     // The first batch has no lines: it tells the manager that this node answers.
-    if out
-        .send(wrap(LogBatch { beginning: options.history.then_some(beginning), ..LogBatch::default() }))
-        .await
-        .is_err()
-    {
+    if out.send(wrap(LogBatch { beginning, ..LogBatch::default() })).await.is_err() {
         return;
     }
-    let shows_progress = options.history && !options.follow;
-    let source = Source { runtime, service_id, options, pattern };
-    let removed =
-        if removed_tasks { source.clone().of_removed_tasks(&task_ids).await } else { stream::empty().boxed() };
-    let mut merged = removed.chain(stream::select_all(task_ids.into_iter().map(|task_id| source.of_task(task_id))));
     loop {
         let first = tokio::select! {
             first = merged.next() => first,

@@ -36,7 +36,7 @@ pub use cgroup::Error as CgroupError;
 pub use client::{ANSWER_TIMEOUT, Config, Error, LimitHit, Runtime, Started, State};
 pub use exec::{Exec, ExecProcess, ExecSpec, resize_terminal};
 pub use isolation::{merge_variables, network_files};
-pub use kept_logs::{KeptLogs, LogRetention};
+pub use kept_logs::{KeptLogs, KeptTask, LogRetention};
 pub use log_reader::{LineGrouping, LinePattern, LogLine, LogReader, PatternError, Stream};
 pub use output::{Forward as LogForward, LogFormat, LogOptions};
 pub use rootfs::{merge, renew_file_mount};

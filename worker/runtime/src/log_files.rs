@@ -50,7 +50,7 @@ pub(crate) fn keep(directory: &Path, number: u64, kept: &Path) -> io::Result<()>
 /// The directories of one log.
 #[derive(Clone)]
 pub(crate) struct LogFiles {
-    /// That of the container.
+    /// The container's log directory.
     pub(crate) current: PathBuf,
     pub(crate) kept: Option<PathBuf>,
 }

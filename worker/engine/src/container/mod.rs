@@ -252,11 +252,29 @@ impl Containers {
         self.containers().retain(|_, entry| entry.owner == Owner::User);
     }
 
+    /// The directory that keeps the log of a task's container.
+    async fn kept_log(&self, entry: &ContainerEntry) -> Option<std::path::PathBuf> {
+        if entry.owner == Owner::User {
+            return None;
+        }
+        let record = self.0.runtime.inspect(&entry.record().id).await.ok()?;
+        let (_, task_id) = record.labels.iter().find(|(name, _)| name == spec::TASK_LABEL)?;
+        // The container of an earlier version has none yet.
+        record
+            .spec
+            .log
+            .keep
+            .or_else(|| self.0.runtime.kept_logs().of_task(None, &record.spec.resources.service, task_id))
+    }
+
     /// Removes a container that does not run from the runtime and the register. `volumes`: also removes its anonymous
     /// volumes.
     pub(crate) async fn discard(&self, entry: &ContainerEntry, volumes: bool) -> Result<()> {
         let LocalContainer { id, name, .. } = &*entry.record();
-        let removed = self.0.runtime.remove(id).await;
+        let removed = match self.kept_log(entry).await {
+            Some(kept) => self.0.runtime.remove_keeping_log(id, kept).await,
+            None => self.0.runtime.remove(id).await,
+        };
         removed.map_err(|error| Error::failed(&format!("container {name} can't be removed"), &error))?;
         // The record goes last: if the daemon is killed in between, the next one repeats an automatic removal.
         self.forget_volumes(id, volumes).await;

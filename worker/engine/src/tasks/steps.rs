@@ -366,14 +366,18 @@ impl Containers {
         self.protect_directories(container.spec.iter_mut().flat_map(|spec| &mut spec.mounts));
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         let service = container.name.split('.').next().unwrap_or_default();
-        let lasting = Some(service).filter(|_| !container.spec.as_ref().is_some_and(ContainerSpec::is_idle));
-        volumes::mark_for_task(&container.id, lasting, task.container.limited_stack(), &mut mounts);
+        let owning_service = Some(service).filter(|_| !container.spec.as_ref().is_some_and(ContainerSpec::is_idle));
+        volumes::mark_for_task(&container.id, owning_service, task.container.limited_stack(), &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
         self.0.volumes.wait_until_thawed(&volumes).await;
         self.0.volumes.create_for_task(&container.id, service, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;
         spec.filesystem.files = files;
-        spec.log.keep = self.0.runtime.kept_logs().of_task(&spec.resources.service, task_id.as_str());
+        spec.log.keep = self.0.runtime.kept_logs().of_task(
+            task.container.limited_stack(),
+            &spec.resources.service,
+            task_id.as_str(),
+        );
         spec.security.sparse_allocation = task.container.limited_stack().is_some();
         if !volumes.is_empty() {
             spec.labels.push((VOLUMES_LABEL.to_owned(), volumes.join(",")));

@@ -21,7 +21,6 @@ use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 use super::zygote::{Zygote, readable};
 use super::{Config, Error, KILL_TIMEOUT, LimitHit, REMOVED_PREFIX, Result, START_TIMEOUT, io_error};
 use crate::cgroup::Cgroups;
-use crate::log_files;
 use crate::security::{apparmor, caps, seccomp, selinux};
 use crate::shim::protocol::{CreateRequest, ShimResponse};
 use crate::shim::security::SecurityContext;
@@ -358,13 +357,6 @@ impl Inner {
     pub(super) fn remove(&self, id: &str) -> Result<()> {
         let dirs = self.dirs(id);
         self.end(id, &dirs)?;
-        if let Some(kept) = dirs.read_record().ok().flatten().and_then(|record| record.spec.log.keep) {
-            let keep = |number| log_files::keep(&dirs.logs(), number, &kept);
-            // A full disk must not prevent the removal that frees it.
-            if let Err(error) = log_files::numbers(&dirs.logs()).and_then(|all| all.into_iter().try_for_each(keep)) {
-                tracing::warn!(container.id = id, %error, "the container's log can't be kept");
-            }
-        }
         // Renamed first, because the removal is slow: the container disappears from the list at once.
         let renamed = self.config.state_dir.join(format!("{REMOVED_PREFIX}{id}"));
         match fs::rename(&dirs.state, &renamed) {

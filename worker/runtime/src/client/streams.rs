@@ -1,5 +1,7 @@
 //! The standard streams and the log of a container, and further programs in it.
 
+use std::path::PathBuf;
+
 use tokio::net::UnixStream;
 
 use super::error::{Error, Result, io_error};
@@ -7,6 +9,7 @@ use super::shim_socket::attach;
 use super::{Runtime, State};
 use crate::exec::{Exec, ExecSpec};
 use crate::kept_logs::KeptLogs;
+use crate::log_files;
 use crate::log_reader::LogReader;
 use crate::shim::exec::ExecRequest;
 use crate::shim::protocol::{Attach, Request};
@@ -57,6 +60,23 @@ impl Runtime {
     /// A reader of the container's log. The log exists until the container is removed.
     pub fn logs(&self, id: &str) -> LogReader {
         LogReader::new(self.inner.dirs(id))
+    }
+
+    /// Like [`Runtime::remove`] for a container that has ended, but its log moves to `kept`: [`KeptLogs::of_task`].
+    pub async fn remove_keeping_log(&self, id: &str, kept: PathBuf) -> Result<()> {
+        let (logs, owned) = (self.inner.checked_dirs(id)?.logs(), id.to_owned());
+        self.exclusively(id, move |inner| {
+            let keep = |number| log_files::keep(&logs, number, &kept);
+            let moved = log_files::numbers(&logs).and_then(|all| all.into_iter().try_for_each(keep));
+            // A full disk must not prevent the removal that frees it.
+            inner.remove(&owned)?;
+            if let Err(error) = moved {
+                tracing::warn!(container.id = owned, %error, "the container's log can't be kept");
+                let _ = KeptLogs::mark_lost(&kept);
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// The logs that outlive the containers of tasks. They are beside the containers, so that a file moves there

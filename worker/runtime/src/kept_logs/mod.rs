@@ -1,16 +1,17 @@
 //! The logs that a node keeps of its services, also when their tasks are gone.
 //!
-//! A log file of a task moves to `SERVICE/TASK/` when the shim rotates it out, or when the container is removed.
-//! [`KeptLogs::tidy`] compresses it, and removes it when [`expired`] says so. The modification time of a file is that of
-//! its last line. So is that of an empty file named `removed`, for the newest file that was removed: of the service
-//! for lack of space, and at the top for its age. Nothing else is stored, so a crash leaves nothing to repair.
+//! A log file of a task moves to `SERVICE/TASK/` when the shim rotates it out, or when the container is removed; to
+//! `SERVICE.STACK/TASK/` if the services of its stack have to share their space. [`KeptLogs::compress_and_expire`] does
+//! the rest. The modification time of a file is that of its last line. An empty file named `removed` has the time of the
+//! newest line that is gone: that of a service for lack of space, and that at the top for its age. Nothing else is
+//! stored, so a crash leaves nothing to repair.
 
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::log_files::{COMPRESSED, existing};
 use crate::spec::valid_id;
@@ -22,6 +23,8 @@ const PARTIAL: &str = ".partial";
 const MAX_FILES: u64 = 20_000;
 /// A reader needs a window of this many bits for each task. Lines of a log repeat within it.
 const WINDOW_BITS: u32 = 18;
+/// Expired files are removed after this time, also if more files wait for compression.
+const COMPRESSION_TIME: Duration = Duration::from_secs(20);
 
 /// How long a node keeps logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,78 +67,128 @@ enum Expiry {
     Space,
 }
 
+/// The kept files of a task.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeptTask {
+    /// The time of their last line, within [`KeptLogs::CLOCK_TOLERANCE`].
+    pub last_line: SystemTime,
+    /// The id of the task.
+    pub id: String,
+    /// Where they are.
+    pub directory: PathBuf,
+}
+
+/// The files in the directory of each service, the oldest first.
+type Services = BTreeMap<PathBuf, VecDeque<KeptFile>>;
+
 impl KeptLogs {
-    /// The directory of a task's files. `None`: an id is not valid.
-    pub fn of_task(&self, service_id: &str, task_id: &str) -> Option<PathBuf> {
-        (valid_id(service_id) && valid_id(task_id)).then(|| self.0.join(service_id).join(task_id))
+    /// The modification time of a file comes from a coarser clock, so its last line may be later by this much.
+    pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
+
+    /// The directory for a task's files. The services of `stack` get as much space together as a service without one.
+    /// `None`: an id is not valid.
+    pub fn of_task(&self, stack: Option<&str>, service_id: &str, task_id: &str) -> Option<PathBuf> {
+        let service =
+            stack.filter(|name| valid_id(name)).map_or(service_id.to_owned(), |it| format!("{service_id}.{it}"));
+        (valid_id(service_id) && valid_id(task_id)).then(|| self.0.join(service).join(task_id))
     }
 
-    /// The ids of the tasks that have files, in the order of their last lines.
-    pub fn tasks(&self, service_id: &str) -> io::Result<Vec<String>> {
+    /// The tasks of a service that have files, in the order of their last lines.
+    pub fn tasks(&self, service_id: &str) -> io::Result<Vec<KeptTask>> {
         let mut tasks = Vec::new();
-        let directories = if valid_id(service_id) { entries(&self.0.join(service_id))? } else { Vec::new() };
-        for directory in directories.iter().filter(|path| !path.ends_with(REMOVED)) {
-            let id = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            tasks.extend(files_of_task(directory)?.iter().map(|file| file.modified).max().map(|last| (last, id)));
+        for service in self.of_service(service_id)? {
+            for directory in directories(&service)? {
+                let id = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                let last_line = files_in(&directory)?.iter().map(|file| file.modified).max();
+                tasks.extend(last_line.map(|last_line| KeptTask { last_line, id, directory }));
+            }
         }
         tasks.sort_unstable();
-        Ok(tasks.into_iter().map(|(_, id)| id).collect())
+        Ok(tasks)
     }
 
     /// Lines of the service up to this time may have been removed. `None`: no line was.
-    pub fn removed_until(&self, service_id: &str) -> Option<SystemTime> {
-        let of_service = valid_id(service_id).then(|| modified(&self.0.join(service_id).join(REMOVED))).flatten();
-        of_service.max(modified(&self.0.join(REMOVED)))
+    pub fn removed_until(&self, service_id: &str) -> io::Result<Option<SystemTime>> {
+        let marked = self.of_service(service_id)?;
+        Ok(marked.iter().chain([&self.0]).filter_map(|directory| modified(&directory.join(REMOVED))).max())
     }
 
-    /// Compresses the new files, and removes the expired ones. Returns early once `is_cancelled`.
-    pub fn tidy(&self, retention: LogRetention, is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
-        let mut services = BTreeMap::new();
-        for service in entries(&self.0)?.into_iter().filter(|path| !path.ends_with(REMOVED)) {
-            let mut files = Vec::new();
-            for task in entries(&service)?.iter().filter(|path| !path.ends_with(REMOVED)) {
-                files.extend(files_of_task(task)?);
-            }
+    /// The bytes in a task's directory that wait for compression.
+    pub fn waiting_bytes(directory: &Path) -> io::Result<u64> {
+        Ok(files_in(directory)?.iter().filter(|file| file.is_plain()).map(|file| file.bytes).sum())
+    }
+
+    /// Records that lines of a task could not be moved to its directory.
+    pub(crate) fn mark_lost(directory: &Path) -> io::Result<()> {
+        let service = directory.parent().unwrap_or(directory);
+        fs::create_dir_all(service)?;
+        mark_removed(service, SystemTime::now())
+    }
+
+    /// A service has two directories after tokens were given its stack.
+    fn of_service(&self, service_id: &str) -> io::Result<Vec<PathBuf>> {
+        let mut found = directories(&self.0)?;
+        found.retain(|directory| directory.file_prefix().is_some_and(|name| name == service_id));
+        Ok(found)
+    }
+
+    /// Compresses new files, and removes the expired ones. Returns early once `is_cancelled`.
+    pub fn compress_and_expire(&self, retention: LogRetention, is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
+        let mut services = Services::new();
+        for service in directories(&self.0)? {
+            // A directory that can't be read must not keep the others from expiring.
+            let tasks = directories(&service).unwrap_or_default();
+            let mut files: Vec<_> = tasks.iter().flat_map(|task| files_in(task)).flatten().collect();
             files.sort_by(|a, b| (a.modified, &a.path).cmp(&(b.modified, &b.path)));
-            for file in files.iter_mut().filter(|file| file.path.extension().is_some_and(|it| it == "log")) {
-                // On a full disk, the file stays as it is and counts with its whole size.
-                if let Err(error) = file.compress(is_cancelled) {
-                    tracing::debug!(file = %file.path.display(), %error, "a log file is not compressed now");
-                }
-                if is_cancelled() {
-                    return Ok(());
-                }
-            }
-            services.insert(service, VecDeque::from(files));
+            services.insert(service, files.into());
         }
         if services.is_empty() {
             return Ok(());
         }
+        let deadline = Instant::now() + COMPRESSION_TIME;
+        let mut plain: Vec<_> = services.values_mut().flatten().filter(|file| file.is_plain()).collect();
+        // A flood must not keep the files of others waiting.
+        plain.sort_by_key(|file| file.bytes);
+        for file in plain.into_iter().take_while(|_| Instant::now() < deadline && !is_cancelled()) {
+            // On a full disk, the file stays as it is and counts with its whole size.
+            if let Err(error) = file.compress(is_cancelled) {
+                tracing::debug!(file = %file.path.display(), %error, "a log file is not compressed now");
+            }
+        }
+        if is_cancelled() { Ok(()) } else { self.expire(retention, services) }
+    }
+
+    /// Goes on after an error, and returns the first one.
+    fn expire(&self, retention: LogRetention, mut services: Services) -> io::Result<()> {
         let disk = rustix::fs::statvfs(&self.0)?;
         let kept = services.values().flatten().map(|file| file.bytes).sum();
         let limit = retention.limit(disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize, kept);
         let oldest = SystemTime::now().checked_sub(retention.age).unwrap_or(SystemTime::UNIX_EPOCH);
+        let mut result = Ok(());
         for (service, file, expiry) in expired(&mut services, oldest, limit) {
-            let directory = if expiry == Expiry::Age { &self.0 } else { &service };
-            // The mark comes first, so that no line is missing in silence. A full disk needs the space for it.
-            let marked = mark_removed(directory, file.modified);
-            existing(fs::remove_file(&file.path))?;
+            let mark = || mark_removed(if expiry == Expiry::Age { &self.0 } else { &service }, file.modified);
+            // The mark comes first, so that readers learn of the removal. A full disk needs the space for it.
+            let marked = mark();
+            let removed = existing(fs::remove_file(&file.path));
             // Fails unless that was the last file of the task.
             let _ = file.path.parent().map(fs::remove_dir);
-            marked.or_else(|_| mark_removed(directory, file.modified))?;
+            result = result.and(removed).and(marked.or_else(|_| mark()));
         }
         for service in services.iter().filter(|(_, files)| files.is_empty()).map(|(service, _)| service) {
             if let Some(time) = modified(&service.join(REMOVED)).filter(|time| *time < oldest) {
-                mark_removed(&self.0, time)?;
-                fs::remove_file(service.join(REMOVED))?;
+                result = result.and(mark_removed(&self.0, time).and_then(|()| fs::remove_file(service.join(REMOVED))));
             }
             let _ = fs::remove_dir(service);
         }
-        Ok(())
+        result
     }
 }
 
 impl KeptFile {
+    fn is_plain(&self) -> bool {
+        self.path.extension().is_some_and(|extension| extension == "log")
+    }
+
     /// Replaces the file by a compressed one with the same modification time.
     fn compress(&mut self, is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
         let [whole, partial] = [COMPRESSED, PARTIAL].map(|suffix| self.path.with_added_extension(&suffix[1..]));
@@ -150,8 +203,7 @@ impl KeptFile {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
             }
-            let mut file = encoder.finish()?;
-            file.flush()?;
+            let file = encoder.finish()?;
             file.set_modified(self.modified)?;
             file.sync_all()?;
             fs::rename(&partial, &whole)?;
@@ -164,40 +216,43 @@ impl KeptFile {
     }
 }
 
-/// Takes the files that have to be removed out of `services`, whose lists start with the oldest file. The largest
-/// service loses files first, so that a flood of lines does not displace the logs of the others. Pure.
-fn expired<K: Ord + Clone>(
-    services: &mut BTreeMap<K, VecDeque<KeptFile>>,
-    oldest: SystemTime,
-    limit: u64,
-) -> Vec<(K, KeptFile, Expiry)> {
+/// Takes the files that have to be removed out of `services`. The largest service of the largest stack loses files
+/// first, so that a flood of lines does not displace the logs of others. Pure.
+fn expired(services: &mut Services, oldest: SystemTime, limit: u64) -> Vec<(PathBuf, KeptFile, Expiry)> {
     let cost = |file: &KeptFile| file.bytes.max(limit / MAX_FILES).max(1);
-    let (mut found, mut sizes) = (Vec::new(), BinaryHeap::new());
+    let (mut found, mut stacks) = (Vec::new(), BTreeMap::<_, (u64, BinaryHeap<_>)>::new());
     for (service, files) in services.iter_mut() {
         let old = files.partition_point(|file| file.modified < oldest);
         found.extend(files.drain(..old).map(|file| (service.clone(), file, Expiry::Age)));
-        sizes.push((files.iter().map(cost).sum::<u64>(), service.clone()));
+        let name = service.file_name().unwrap_or_default().to_string_lossy();
+        let (stack, size) = (name.find('.').map_or(&*name, |dot| &name[dot..]), files.iter().map(cost).sum::<u64>());
+        let (stack_size, sizes) = stacks.entry(stack.to_owned()).or_default();
+        *stack_size += size;
+        sizes.push((size, service.clone()));
     }
-    let mut total: u64 = sizes.iter().map(|(size, _)| size).sum();
+    let mut total: u64 = stacks.values().map(|(size, _)| size).sum();
     while total > limit
+        && let Some((stack_size, sizes)) = stacks.values_mut().max_by_key(|(size, _)| *size)
         && let Some((size, service)) = sizes.pop()
         && let Some(file) = services.get_mut(&service).and_then(VecDeque::pop_front)
     {
-        total -= cost(&file);
+        (total, *stack_size) = (total - cost(&file), *stack_size - cost(&file));
         sizes.push((size - cost(&file), service.clone()));
         found.push((service, file, Expiry::Space));
     }
     found
 }
 
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    existing(fs::read_dir(directory))?.into_iter().flatten().map(|entry| Ok(entry?.path())).collect()
+/// An administrator may have put files beside them.
+fn directories(parent: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = existing(fs::read_dir(parent))?.into_iter().flatten().flatten();
+    Ok(entries.filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir())).map(|entry| entry.path()).collect())
 }
 
-fn files_of_task(directory: &Path) -> io::Result<Vec<KeptFile>> {
+fn files_in(directory: &Path) -> io::Result<Vec<KeptFile>> {
     let mut files = Vec::new();
-    // An administrator may have put a file beside the directories.
-    for path in if directory.is_dir() { entries(directory)? } else { Vec::new() } {
+    for entry in existing(fs::read_dir(directory))?.into_iter().flatten() {
+        let path = entry?.path();
         if let Some(found) = existing(fs::metadata(&path))? {
             files.push(KeptFile { modified: found.modified()?, path, bytes: found.blocks() * 512 });
         }

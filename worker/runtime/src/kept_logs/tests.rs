@@ -15,18 +15,19 @@ fn at(seconds: u64) -> SystemTime {
 }
 
 #[test]
-fn old_files_go_first_and_then_those_of_the_largest_service() {
+fn old_files_go_first_and_then_those_of_the_largest_stack() {
     let removed = |oldest: u64, limit: u64| {
         let file = |(time, bytes)| KeptFile { modified: at(time), path: format!("{time}").into(), bytes };
-        let quiet = [(1, 10), (5, 10)].map(file).into();
-        let flood = [(6, 100), (7, 100), (8, 100)].map(file).into();
-        let found = expired(&mut BTreeMap::from([("quiet", quiet), ("flood", flood)]), at(oldest), limit);
+        let services =
+            [("quiet", vec![(1, 60), (5, 60)]), ("a.flood", vec![(6, 50), (8, 50)]), ("b.flood", vec![(7, 90)])];
+        let mut services = services.map(|(name, files)| (name.into(), files.into_iter().map(file).collect())).into();
+        let found = expired(&mut services, at(oldest), limit);
         found.iter().map(|(_, file, why)| format!("{} {why:?}", file.path.display())).collect::<Vec<_>>().join(", ")
     };
-    assert_eq!(removed(0, 320), "");
-    assert_eq!(removed(2, 320), "1 Age");
+    assert_eq!(removed(0, 310), "");
+    assert_eq!(removed(2, 310), "1 Age");
     assert_eq!(removed(0, 200), "6 Space, 7 Space");
-    assert_eq!(removed(2, 0), "1 Age, 6 Space, 7 Space, 8 Space, 5 Space");
+    assert_eq!(removed(2, 0), "1 Age, 6 Space, 7 Space, 5 Space, 8 Space");
     let retention = LogRetention::default();
     assert_eq!([retention.limit(1000, 500, 40), retention.limit(1000, 0, 40)], [50, 20]);
 }
@@ -39,11 +40,20 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
+        Self::with_lines(1000)
+    }
+
+    fn with_lines(count: i64) -> Self {
         let top = tempfile::tempdir().unwrap();
         let kept = KeptLogs(top.path().join("kept"));
-        let options = LogOptions { max_size: 4096, max_files: 2, keep: kept.of_task("s", "t"), ..Default::default() };
+        let options = LogOptions {
+            max_size: 4096,
+            max_files: 2,
+            keep: kept.of_task(Some("shop"), "s", "t"),
+            ..Default::default()
+        };
         let mut writer = LogWriter::new(top.path().join("log"), options).unwrap();
-        for second in 0..1000 {
+        for second in 0..count {
             let time = Timestamp::from_second(second).unwrap();
             Lines::new("stdout").push(Self::line(second).as_bytes(), time, &mut writer);
         }
@@ -56,7 +66,7 @@ impl Node {
 
     fn reader(&self) -> LogReader {
         let dirs = Dirs { run: self.top.path().join("run"), state: self.top.path().to_owned() };
-        LogReader::new(dirs).kept(self.kept.of_task("s", "t"))
+        LogReader::new(dirs).kept(self.kept.of_task(Some("shop"), "s", "t"))
     }
 }
 
@@ -74,8 +84,8 @@ async fn each_selection_gives_the_same_lines_from_plain_and_from_compressed_file
     let time = |second| Timestamp::from_second(second).ok();
     for is_compressed in [false, true] {
         if is_compressed {
-            node.kept.tidy(LogRetention::default(), &|| false).unwrap();
-            assert!(!node.kept.of_task("s", "t").unwrap().join(file_name(1)).exists());
+            node.kept.compress_and_expire(LogRetention::default(), &|| false).unwrap();
+            assert!(!node.kept.of_task(Some("shop"), "s", "t").unwrap().join(file_name(1)).exists());
         }
         for text in ["", r"^1\d ", r#""GET /a\\b"$"#, "(?i)äRGER", r"\t", "stdout|1970", r"\b99\b|x*5 "] {
             let (pattern, plain) = (LinePattern::new(text).unwrap(), regex_automata::meta::Regex::new(text).unwrap());
@@ -94,22 +104,34 @@ async fn each_selection_gives_the_same_lines_from_plain_and_from_compressed_file
 #[tokio::test]
 async fn lost_lines_are_never_missing_in_silence() {
     let node = Node::new();
-    let (directory, keep_all) = (node.kept.of_task("s", "t").unwrap(), LogRetention::default());
+    let (directory, keep_all) = (node.kept.of_task(Some("shop"), "s", "t").unwrap(), LogRetention::default());
     let last_line = SystemTime::now() - keep_all.age * 2;
     File::open(directory.join(file_name(1))).unwrap().set_modified(last_line).unwrap();
-    assert_eq!(node.kept.removed_until("s"), None);
-    node.kept.tidy(keep_all, &|| false).unwrap();
-    assert_eq!((numbers(&directory).unwrap()[0], node.kept.removed_until("s")), (2, Some(last_line)));
+    assert_eq!(node.kept.removed_until("s").unwrap(), None);
+    node.kept.compress_and_expire(keep_all, &|| false).unwrap();
+    assert_eq!((numbers(&directory).unwrap()[0], node.kept.removed_until("s").unwrap()), (2, Some(last_line)));
 
     fs::write(directory.join(file_name(3) + COMPRESSED), "damaged").unwrap();
     let lines = read(node.reader()).await;
     assert_eq!(lines.iter().filter(|line| line.starts_with("[skep: ")).count(), 2, "for the first and the third file");
     assert_eq!(lines.last(), Some(&Node::line(999)));
 
-    assert_eq!(node.kept.tasks("s").unwrap(), ["t"]);
-    node.kept.tidy(LogRetention { percent: 0, ..keep_all }, &|| false).unwrap();
-    assert!(node.kept.removed_until("s") > Some(last_line) && node.kept.removed_until("other") == Some(last_line));
+    assert_eq!(node.kept.tasks("s").unwrap()[0].directory, directory);
+    fs::write(node.kept.0.join("all.txt"), "of an administrator").unwrap();
+    node.kept.compress_and_expire(LogRetention { percent: 0, ..keep_all }, &|| false).unwrap();
+    assert!(
+        node.kept.removed_until("s").unwrap() > Some(last_line)
+            && node.kept.removed_until("other").unwrap() == Some(last_line)
+    );
     assert!(node.kept.tasks("s").unwrap().is_empty());
-    node.kept.tidy(LogRetention { age: Duration::ZERO, ..keep_all }, &|| false).unwrap();
-    assert_eq!(entries(&node.kept.0).unwrap(), [node.kept.0.join(REMOVED)]);
+    node.kept.compress_and_expire(LogRetention { age: Duration::ZERO, ..keep_all }, &|| false).unwrap();
+    assert!(directories(&node.kept.0).unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn files_that_wait_too_long_for_the_daemon_give_way_to_a_notice() {
+    let node = Node::with_lines(6000);
+    assert_eq!(files_in(&node.kept.tasks("s").unwrap()[0].directory).unwrap().len(), 64);
+    let lines = read(node.reader()).await;
+    assert!(lines[0].starts_with("[skep: lines are missing") && lines.last() == Some(&Node::line(5999)));
 }

@@ -1,20 +1,20 @@
 //! A position in the files of a log, from which the selected lines are read. All calls block.
 
 use std::io::{self, BufRead, Read as _};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use jiff::Timestamp;
 
 use super::records::parse;
 use super::{LineGrouping, LinePattern, LogLine, Stream};
+use crate::kept_logs::KeptLogs;
 use crate::log_files::{LogFile, LogFiles};
 
 /// The most bytes that are read at once.
 const CHUNK: usize = 64 << 10;
 /// The longest record: a line of the maximum length in which every byte is escaped.
 const MAX_RECORD: usize = 256 << 10;
-/// The modification time of a file comes from a coarser clock than the time of its last line.
-const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 /// The lines on standard error that replace lost ones.
 pub(super) const GAP_NOTICE: &str = "[skep: lines are missing here, the log was rotated before they were read]";
 const DAMAGE_NOTICE: &str = "[skep: lines are missing here, a compressed file of the log is damaged]";
@@ -28,6 +28,8 @@ pub(super) struct Selection {
     pub(super) pattern: Option<LinePattern>,
     pub(super) follow: bool,
     pub(super) grouping: LineGrouping,
+    /// The reader is gone. To find a tail may take minutes.
+    pub(super) is_cancelled: Arc<AtomicBool>,
 }
 
 pub(super) struct Cursor {
@@ -45,7 +47,7 @@ pub(super) struct Cursor {
     at: u64,
     /// The selected lines that still come before the tail.
     skip: usize,
-    /// The kept files before this one are gone, and nothing was read yet.
+    /// The kept file before this one is gone, and nothing was read yet.
     lacks_start: bool,
     /// The time of the last line that was read. A notice gets it, so that the times stay in order.
     time: Option<Timestamp>,
@@ -61,21 +63,21 @@ impl Cursor {
         let end = (!selection.follow).then_some((*last, size.map_or(u64::MAX, |it| it.len())));
         let is_too_old = |number: &u64| {
             let modified = files.open(*number).ok().flatten().and_then(|it| it.file.metadata().ok()?.modified().ok());
-            let last_line = modified.and_then(|at| Timestamp::try_from(at + CLOCK_TOLERANCE).ok());
+            let last_line = modified.and_then(|at| Timestamp::try_from(at + KeptLogs::CLOCK_TOLERANCE).ok());
             last_line.is_some_and(|at| selection.since > Some(at))
         };
         let mut numbers = &all[earlier.iter().take_while(|number| is_too_old(number)).count()..];
         let open = |number, end| Self::at_start(files, selection, number, end);
-        // Docker takes the tail first and then applies `until`. Nobody wants that of two weeks.
+        // Docker takes the tail first and then applies `until`. In kept logs, the tail counts the lines before it.
         let counts_selected = selection.pattern.is_some() || (files.kept.is_some() && selection.until.is_some());
-        let mut skip = 0;
+        let (mut skip, mut is_at_start) = (0, true);
         if let Some(mut left) = selection.tail {
             for (at, number) in numbers.iter().enumerate().rev() {
                 let end = end.filter(|(last, _)| last == number).unwrap_or((*number, u64::MAX));
                 let Some(file) = open(*number, Some(end))? else { continue };
                 let lines = if counts_selected { file.count_selected()? } else { file.count_records() };
                 if lines >= left {
-                    (numbers, skip) = (&numbers[at..], lines - left);
+                    (numbers, skip, is_at_start) = (&numbers[at..], lines - left, false);
                     break;
                 }
                 left -= lines;
@@ -87,7 +89,7 @@ impl Cursor {
                 skip = 0;
                 continue;
             };
-            cursor.lacks_start = files.kept.is_some() && *number > 1 && *number == all[0] && selection.tail.is_none();
+            cursor.lacks_start = files.kept.is_some() && *number > 1 && !all.contains(&(number - 1)) && is_at_start;
             if counts_selected {
                 cursor.skip = skip;
             } else {
@@ -106,6 +108,9 @@ impl Cursor {
         number: u64,
         end: Option<(u64, u64)>,
     ) -> io::Result<Option<Self>> {
+        if selection.is_cancelled.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
         let Some(file) = files.open(number)? else { return Ok(None) };
         let (files, selection, is_compressed) = (files.clone(), selection.clone(), file.is_compressed);
         let (records, rest) = (file.records()?, Vec::new());
@@ -126,7 +131,7 @@ impl Cursor {
 
     fn count_selected(mut self) -> io::Result<usize> {
         let (mut lines, mut count) = (Vec::new(), 0);
-        while self.read(&mut lines)? {
+        while !self.selection.is_cancelled.load(Ordering::Relaxed) && self.read(&mut lines)? {
             count += lines.drain(..).count();
         }
         Ok(count)

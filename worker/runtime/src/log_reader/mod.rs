@@ -12,6 +12,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -200,9 +201,13 @@ impl LogReader {
     async fn read_in_thread(&mut self) -> io::Result<Option<Step>> {
         // Clients must not take all threads for blocking work, which Raft needs, too.
         static THREADS: Semaphore = Semaphore::const_new(16);
+        // The search for a tail keeps its thread until it ends, so it must not take those of other readers.
+        static TAIL_SEARCHES: Semaphore = Semaphore::const_new(4);
         if self.thread.is_empty() {
             let (cursor, files, selection) = (self.cursor.take(), self.files.clone(), self.selection.clone());
             let is_slow = cursor.is_some() || selection.tail.is_some();
+            let is_search = cursor.is_none() && (selection.pattern.is_some() || selection.until.is_some());
+            let threads = if is_search { &TAIL_SEARCHES } else { &THREADS };
             let step = move || {
                 let mut lines = Vec::new();
                 let Some(mut cursor) = cursor else {
@@ -219,7 +224,7 @@ impl LogReader {
             };
             // In a task, because a reader that nobody polls must not keep a turn.
             self.thread.spawn(async move {
-                let turn = if is_slow { THREADS.acquire().await.ok() } else { None };
+                let turn = if is_slow { threads.acquire().await.ok() } else { None };
                 spawn_blocking(move || {
                     let _turn = turn;
                     step()
@@ -241,6 +246,12 @@ impl LogReader {
             let _ = rustix::io::read(watch.get_ref(), &mut space);
             guard.clear_ready();
         }
+    }
+}
+
+impl Drop for LogReader {
+    fn drop(&mut self) {
+        self.selection.is_cancelled.store(true, Ordering::Relaxed);
     }
 }
 

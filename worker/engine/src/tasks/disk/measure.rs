@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, open, openat, stat, statat, statfs, syncfs};
 use skep_proto::STACK_LABEL;
+use skep_runtime::KeptLogs;
 use skep_runtime::extents::{XFS, unshared_bytes};
 use tokio_util::sync::CancellationToken;
 
 use super::rules::{DiskLimit, PerUnit};
+use crate::container::spec::SERVICE_LABEL;
 use crate::volumes::task_container_of;
 use crate::{Containers, TaskContainer};
 
@@ -101,6 +103,14 @@ impl Footprint {
             if let Ok(top) = open(path, DIRECTORY, Mode::empty()) {
                 self.add_tree(&top, is_layer, 0, stop);
             }
+        }
+        // Compressed logs have a limit of their own.
+        for task in tasks {
+            let service = task.container.spec.as_ref().and_then(|spec| spec.labels.get(SERVICE_LABEL));
+            let kept =
+                service.and_then(|id| runtime.kept_logs().of_task(task.limited_stack(), id, task.task_id.as_str()));
+            let bytes = kept.and_then(|directory| KeptLogs::waiting_bytes(&directory).ok()).unwrap_or(0);
+            self.used = [self.used[0].saturating_add(bytes), self.used[1], self.used[2].saturating_add(bytes)];
         }
     }
 
