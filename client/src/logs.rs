@@ -22,8 +22,15 @@ pub struct LogOptions {
     /// For services and tasks: includes what nodes keep of rotated logs and of removed tasks, and
     /// [notes](crate::Output::Note) about missing lines. The output has frames, also that of a terminal.
     pub history: bool,
-    /// With `history`: only lines that match this regular expression.
+    /// Only lines that match this regular expression. Implies `history`.
     pub grep: Option<String>,
+}
+
+impl LogOptions {
+    /// Whether the log of a service or a task has no frames.
+    pub fn is_raw(&self, has_tty: bool) -> bool {
+        has_tty && !self.history && self.grep.as_ref().is_none_or(String::is_empty)
+    }
 }
 
 impl Request<'_> {

@@ -115,7 +115,7 @@ impl<'a> Services<'a> {
     /// The output of the tasks of a service: one frame for each line, unless they have a terminal.
     pub async fn logs(self, service: &Service, options: &LogOptions) -> Result<Frames> {
         let bytes = self.0.get(format!("{}/logs", path(&service.id))).logs(options).stream().await?;
-        Ok(frames(bytes, service.spec.has_tty() && !options.history))
+        Ok(frames(bytes, options.is_raw(service.spec.has_tty())))
     }
 }
 

@@ -23,7 +23,7 @@ impl Tasks<'_> {
     /// The output of a task: one frame for each line, unless it has a terminal.
     pub async fn logs(self, task: &Task, options: &LogOptions) -> Result<Frames> {
         let bytes = self.0.get(format!("{}/logs", path(&task.id))).logs(options).stream().await?;
-        Ok(frames(bytes, task.spec.has_tty() && !options.history))
+        Ok(frames(bytes, options.is_raw(task.spec.has_tty())))
     }
 }
 

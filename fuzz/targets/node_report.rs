@@ -73,7 +73,7 @@ fuzz_target!(|input: &[u8]| {
     check::<AuthorizeImageRequest>(input, &world);
     check::<ImageReferences>(input, &world);
     if let Ok(message) = PublishLogsRequest::decode(input)
-        && let Ok(batch) = untrusted::log_batch(message, HOSTILE, &mut BTreeSet::from(["t000001".into()]))
+        && let Ok(batch) = untrusted::log_batch(&world.state, message, HOSTILE, &mut BTreeSet::from(["t000001".into()]))
     {
         assert!(batch.lines.iter().all(|line| line.task_id == "t000001" && line.node_id == HOSTILE.as_str()));
     }

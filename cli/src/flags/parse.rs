@@ -111,10 +111,8 @@ pub(crate) fn timestamp(text: &str) -> Result<String> {
     let ns = match text.parse::<Timestamp>() {
         Ok(time) => time.as_nanosecond(),
         Err(_) => {
-            let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
-            let duration = days.map_or_else(|| text.to_owned(), |days| format!("{}h", u64::from(days) * 24));
-            let age = nanoseconds(&duration).map_err(|_| Error::Time(text.to_owned()))?;
-            Timestamp::now().as_nanosecond() - i128::from(age)
+            let age = long_duration(text).map_err(|_| Error::Time(text.to_owned()))?;
+            Timestamp::now().as_nanosecond() - age.as_nanos().cast_signed()
         }
     };
     Ok(format!("{}.{:09}", ns / 1_000_000_000, ns % 1_000_000_000))

@@ -57,7 +57,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("skep service inspect --pretty web", "Show the settings of a service"),
     ("skep service logs --follow --tail 20 web", "Follow the logs of all tasks"),
     ("skep service run shop_web -- python manage.py shell", "Open a shell with the service's settings, in a new task"),
-    ("skep service restart web", "Replace the tasks, and change nothing"),
+    ("skep service restart web", "Replace the tasks, with the same image"),
     ("skep service scale web=5 worker=2", "Change the replicas of two services"),
     ("skep service update --image nginx:1.29 web", "Replace the tasks one after the other"),
     ("skep service update --env-add LEVEL=debug web", "Set a variable"),

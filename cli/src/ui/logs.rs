@@ -26,6 +26,8 @@ use crate::ui::{human, output};
 /// With `--follow`, lines wait for older ones until none has arrived for this long, but at most for [`MAX_DELAY`].
 const QUIET_PERIOD: Duration = Duration::from_millis(150);
 const MAX_DELAY: Duration = Duration::from_secs(1);
+/// Otherwise they wait this long for a node that is still searching.
+const SLOW_NODE: Duration = Duration::from_secs(10);
 
 /// The most bytes that wait. A longer log is sorted in parts.
 const MAX_WAITING: usize = 64 << 20;
@@ -145,7 +147,7 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
     let prefixed = LogOptions { details: true, timestamps: raw.timestamps || is_sorted, ..raw.clone() };
     let (mut frames, mut failed) = (SelectAll::new(), Vec::new());
     for source in sources {
-        let is_raw = flags.raw || (source.has_tty() && !raw.history);
+        let is_raw = flags.raw || raw.is_raw(source.has_tty());
         match source.open(client, if is_raw { &raw } else { &prefixed }).await {
             Ok(opened) => frames.push(opened.map(move |frame| (frame, source, is_raw))),
             Err(error) => failed.push(output::error_text(&error.into())),
@@ -155,7 +157,8 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
         Origins { client, names: NameCache::new(client, !flags.no_resolve), known: BTreeMap::new(), flags };
     let (mut waiting, mut notes) = (Waiting::default(), Vec::new());
     loop {
-        let next = match waiting.deadline().filter(|_| raw.follow) {
+        let next = match if raw.follow { waiting.deadline() } else { waiting.since.map(|_| Instant::now() + SLOW_NODE) }
+        {
             Some(deadline) => timeout_at(deadline, frames.next()).await,
             None => Ok(frames.next().await),
         };
@@ -265,6 +268,7 @@ impl Waiting {
 struct Origins<'a> {
     client: &'a Client,
     names: NameCache<'a>,
+    /// By task and node: a node may name any removed task.
     known: BTreeMap<String, TaskOrigin>,
     flags: &'a Flags,
 }
@@ -283,12 +287,13 @@ impl Origins<'_> {
     }
 
     async fn origin(&mut self, [service_id, task_id, node_id]: [&str; 3]) -> TaskOrigin {
-        if let Some(origin) = self.known.get(task_id) {
+        let key = format!("{task_id}@{node_id}");
+        if let Some(origin) = self.known.get(&key) {
             return origin.clone();
         }
         let name = format!("{}@{}", self.task_name(service_id, task_id).await, self.names.node(node_id).await);
         let origin = TaskOrigin { name, tone: Tone::Source(self.known.len()) };
-        self.known.insert(task_id.to_owned(), origin.clone());
+        self.known.insert(key, origin.clone());
         origin
     }
 

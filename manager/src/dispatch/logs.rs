@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skep_plan::untrusted;
+use skep_plan::untrusted::{self, REMOVED_TASKS};
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{
@@ -19,12 +19,16 @@ use tonic::{Status, Streaming};
 use super::Dispatcher;
 use crate::logs::queue::{self as log_queue, Receiver, Sender, WeakSender};
 use crate::logs::shares::{CountedStream, LogShares};
+use crate::store::Store;
 
 /// How long a worker may take until its stream begins.
 const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a worker may send no line of a log that is not followed. It may have to search a large file.
 const LINE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The same for kept logs, of which a slow node searches 100 GB in this time.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How often an open subscription is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -36,7 +40,7 @@ const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// waits to send.
 const MAX_OPEN: usize = 256;
 
-/// The tasks whose logs each node is asked for. The empty id stands for the removed tasks that it keeps.
+/// The tasks whose logs each node is asked for. [`REMOVED_TASKS`] may be among them.
 type TasksByNode = BTreeMap<OwnedNodeId, BTreeSet<OwnedTaskId>>;
 
 #[derive(Debug)]
@@ -54,59 +58,75 @@ struct Subscription {
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Subscriptions(Arc<Mutex<HashMap<String, Subscription>>>, Arc<LogShares>);
 
+fn closed() -> Status {
+    Status::not_found("this log subscription is closed")
+}
+
 impl Subscriptions {
     /// Forwards the stream of a worker to the reader of the subscription.
     pub(super) async fn publish(
         &self,
+        store: &Store,
         node_id: &NodeId,
         mut stream: Streaming<PublishLogsRequest>,
     ) -> Result<(), Status> {
-        let closed = || Status::not_found("this log subscription is closed");
         let first = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.message()).await.map_err(|_| closed())?;
-        let Some(mut message) = first? else { return Ok(()) };
-        let id = message.subscription_id.clone();
-        let (LogOptions { follow, history, .. }, mut asked) = self.begin(&id, node_id).ok_or_else(closed)?;
-        let fail = |reason: &str| {
-            self.fail(
-                |this, pending, _| (this == id && pending.contains_key(node_id)).then(|| node_id.to_owned()),
-                reason,
-            );
-        };
-        if history && message.batch.as_ref().is_none_or(|batch| batch.beginning.is_none()) {
-            // It would send the lines that don't match, too.
-            fail("the node's version of Skep can't search logs; upgrade it");
-            return Err(closed());
+        let Some(first) = first? else { return Ok(()) };
+        let id = first.subscription_id.clone();
+        let (options, asked) = self.begin(&id, node_id).ok_or_else(closed)?;
+        let outcome = self.forward(store, (&id, node_id), (options, asked), first, stream).await;
+        if let Err(status) = &outcome {
+            let is_this = |this: &str, pending: &TasksByNode| this == id && pending.contains_key(node_id);
+            self.fail(|this, pending, _| is_this(this, pending).then(|| node_id.to_owned()), status.message());
         }
-        let mut deadline = Instant::now() + LINE_TIMEOUT;
-        let outcome = loop {
-            let batch = match untrusted::log_batch(message, node_id, &mut asked) {
-                Ok(batch) => batch.into_inner(),
-                Err(error) => break Err(super::refused(error)),
-            };
-            let Some(reader) = self.reader(&id, node_id) else { break Err(closed()) };
-            // An empty batch shows that a search goes on.
-            if history || !batch.lines.is_empty() || !batch.failures.is_empty() {
-                if !matches!(tokio::time::timeout(READER_TIMEOUT, reader.send(batch)).await, Ok(Ok(()))) {
-                    break Err(Status::cancelled("the reader has closed this log subscription"));
-                }
-                deadline = Instant::now() + LINE_TIMEOUT;
-            }
-            // The reader's stream must be able to end while this node is silent.
-            drop(reader);
-            let next = if follow { Ok(stream.message().await) } else { timeout_at(deadline, stream.message()).await };
-            message = match next {
-                Ok(Ok(None)) => break Ok(()),
-                Ok(Err(status)) => break Err(status),
-                Ok(Ok(Some(message))) if follow || Instant::now() < deadline => message,
-                Ok(Ok(Some(_))) | Err(_) => {
-                    let message = format!("the node sent no line for {LINE_TIMEOUT:?}");
-                    fail(&message);
-                    break Err(Status::deadline_exceeded(message));
-                }
-            };
-        };
         self.finish(&id, node_id);
         outcome
+    }
+
+    /// Forwards `message` and the rest of its stream. After an error, the log is incomplete.
+    async fn forward(
+        &self,
+        store: &Store,
+        (id, node_id): (&str, &NodeId),
+        (options, mut asked): (LogOptions, BTreeSet<OwnedTaskId>),
+        mut message: PublishLogsRequest,
+        mut stream: Streaming<PublishLogsRequest>,
+    ) -> Result<(), Status> {
+        let first = message.batch.get_or_insert_default();
+        if options.history && first.beginning.is_none() {
+            let reason = "the node's version of Skep neither keeps nor searches logs; upgrade it";
+            if !options.grep.is_empty() {
+                return Err(Status::unimplemented(reason));
+            }
+            first.failures.push(LogFailure { message: reason.to_owned(), ..LogFailure::default() });
+        }
+        let without_line = if options.history { SEARCH_TIMEOUT } else { LINE_TIMEOUT };
+        let mut deadline = Instant::now() + without_line;
+        loop {
+            let batch =
+                untrusted::log_batch(&store.view().state, message, node_id, &mut asked).map_err(super::refused)?;
+            if *batch != LogBatch::default() {
+                // Not kept: the reader's stream must be able to end while this node is silent.
+                let reader = self.reader(id, node_id).ok_or_else(closed)?;
+                let sent = tokio::time::timeout(READER_TIMEOUT, reader.send(batch.into_inner())).await;
+                let stalled =
+                    || Status::cancelled(format!("the client has read nothing for {} s", READER_TIMEOUT.as_secs()));
+                sent.map_err(|_| stalled())?.map_err(|_| closed())?;
+                deadline = Instant::now() + without_line;
+            }
+            // A node that searches sends empty batches.
+            let next_deadline = deadline.min(Instant::now() + LINE_TIMEOUT);
+            let next = match options.follow {
+                true => Some(stream.message().await),
+                false => timeout_at(next_deadline, stream.message()).await.ok().filter(|_| Instant::now() < deadline),
+            };
+            let next = next.ok_or_else(|| Status::deadline_exceeded("the node has stopped sending lines"))?;
+            let broken = |_| Status::unavailable("the connection to the node was closed");
+            let Some(next) = next.map_err(broken)? else { return Ok(()) };
+            message = next;
+            // Only the first batch has one.
+            message.batch.get_or_insert_default().beginning = None;
+        }
     }
 
     /// Accepts one stream of each node that was asked. Returns the options, and the node's tasks.
@@ -159,7 +179,7 @@ impl Subscriptions {
                         message: reason.to_owned(),
                     })
                     .collect();
-                subscription.reader.try_send(LogBatch { failures, ..LogBatch::default() });
+                subscription.reader.report(LogBatch { failures, ..LogBatch::default() });
             }
             !subscription.pending.is_empty()
         });
@@ -188,19 +208,19 @@ impl Dispatcher {
             false => first.as_deref().map(Task::service_id),
         };
         let ids = |tasks: &BTreeSet<OwnedTaskId>| -> Vec<String> {
-            tasks.iter().map(ToString::to_string).filter(|id| !id.is_empty()).collect()
+            tasks.iter().filter(|id| ***id != *REMOVED_TASKS).map(ToString::to_string).collect()
         };
         let mut covered =
             LogBatch { covered_task_ids: by_node.values().flat_map(ids).collect(), ..LogBatch::default() };
         if removed_tasks {
             // The state does not say where they have run.
             for node_id in self.sessions.lock().keys() {
-                by_node.entry(node_id.clone()).or_default().insert(OwnedTaskId::default());
-                covered.covered_node_ids.push(node_id.to_string());
+                by_node.entry(node_id.clone()).or_default().insert(REMOVED_TASKS.to_owned());
             }
         }
+        covered.covered_node_ids = by_node.keys().map(ToString::to_string).collect();
         let (reader, lines) = log_queue::queue();
-        reader.try_send(covered);
+        reader.report(covered);
         if by_node.is_empty() {
             return Ok(lines);
         }

@@ -217,7 +217,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
     ) -> Result<Response<PublishLogsResponse>, Status> {
         let peer = require_node(&request)?;
         let _permit = request.extensions().get::<CallPermit>().cloned();
-        self.dispatcher.subscriptions.publish(&peer.node_id, request.into_inner()).await?;
+        self.dispatcher.subscriptions.publish(&self.dispatcher.store, &peer.node_id, request.into_inner()).await?;
         Ok(Response::new(PublishLogsResponse {}))
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, SelectAll};
+use skep_plan::untrusted::REMOVED_TASKS;
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::peers_client::PeersClient;
@@ -129,7 +130,7 @@ impl FollowedLogs {
         }
         batch.failures.retain(|failure| {
             self.stream_ended(state, &[failure.task_id().to_owned()]);
-            failure.task_id.is_empty() || self.finished.contains(failure.task_id())
+            failure.task_id() == REMOVED_TASKS || self.finished.contains(failure.task_id())
         });
         batch
     }
@@ -157,13 +158,13 @@ impl FollowedLogs {
 /// The failures for tasks whose node is not connected. A task that never had a node has no log, which is no failure.
 fn disconnected(state: &State, tasks: BTreeSet<OwnedTaskId>, nodes: BTreeSet<OwnedNodeId>) -> Vec<LogFailure> {
     let of_tasks = tasks.into_iter().filter_map(|id| Some((id.to_string(), state.task(&id)?.node_id()?.to_string())));
-    let of_removed_tasks = nodes.into_iter().map(|id| (String::new(), id.to_string()));
+    let of_removed_tasks = nodes.into_iter().map(|id| (REMOVED_TASKS.to_string(), id.to_string()));
     let message = "the node is not connected to any manager";
     let failure = |(task_id, node_id)| LogFailure { task_id, node_id, message: message.to_owned() };
     of_tasks.chain(of_removed_tasks).map(failure).collect()
 }
 
-type Batches = std::pin::Pin<Box<dyn futures::Stream<Item = Result<LogBatch, Status>> + Send>>;
+type Batches<T = LogBatch> = std::pin::Pin<Box<dyn futures::Stream<Item = T> + Send>>;
 
 impl Manager {
     /// The logs of tasks on all nodes. With `follow`, the stream ends when all tasks have ended or the reader closes
@@ -212,13 +213,8 @@ impl Manager {
         }
         let mut all = futures::stream::select_all(opened.streams.into_iter().map(|(_, stream)| stream));
         while let Some(batch) = all.next().await {
-            match batch {
-                Ok(batch) => {
-                    if out.send(batch).await.is_err() {
-                        return;
-                    }
-                }
-                Err(status) => tracing::debug!(error = status.message(), "a log stream has failed"),
+            if out.send(batch).await.is_err() {
+                return;
             }
         }
     }
@@ -256,7 +252,7 @@ impl Manager {
                     for (tasks, stream) in opened.streams {
                         // After the last batch, the stream returns the ids of its tasks.
                         let end = futures::stream::once(std::future::ready(Err(tasks)));
-                        streams.push(Box::pin(stream.filter_map(Result::ok).map(Ok).chain(end)));
+                        streams.push(Box::pin(stream.map(Ok).chain(end)));
                     }
                 }
                 Some(item) = streams.next(), if !streams.is_empty() => match item {
@@ -294,7 +290,7 @@ impl Manager {
         for node in view.state.managers() {
             let Some(manager) = &node.manager else { continue };
             let stream = if self.node_id == node.id() {
-                self.dispatcher.task_logs(request.clone()).await.map(|lines| Box::pin(lines) as Batches)
+                self.dispatcher.task_logs(request.clone()).await.map(|lines| Box::pin(lines) as Batches<_>)
             } else {
                 self.remote_logs(&manager.address, request.clone()).await
             };
@@ -311,22 +307,25 @@ impl Manager {
         }
         // The first batch of each stream contains the ids of the tasks that it covers.
         let mut streams = Vec::new();
+        let options = request.options.unwrap_or_default();
         for mut stream in answered {
-            if let Ok(Some(Ok(batch))) = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.next()).await {
-                let covered: Vec<OwnedTaskId> = batch.covered_task_ids.into_iter().map(Into::into).collect();
-                for task in &covered {
-                    missing.remove(task);
-                }
-                for node_id in &batch.covered_node_ids {
-                    missing_nodes.remove(NodeId::new(node_id));
-                }
-                streams.push((covered, stream));
+            let Ok(Some(Ok(batch))) = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.next()).await else { continue };
+            // A manager of an earlier version names no nodes, and would pass on the lines that don't match.
+            if batch.covered_node_ids.is_empty() && !options.grep.is_empty() {
+                continue;
             }
+            let covered: Vec<OwnedTaskId> = batch.covered_task_ids.into_iter().map(Into::into).collect();
+            let tasks = covered.iter().filter_map(|id| missing.take(id)).collect();
+            let nodes = batch.covered_node_ids.iter().filter_map(|id| missing_nodes.take(NodeId::new(id))).collect();
+            let lost = LogBatch { failures: disconnected(&view.state, tasks, nodes), ..LogBatch::default() };
+            // A stream ends with its first error.
+            let batches: Batches = Box::pin(stream.map(move |batch| batch.unwrap_or_else(|_| lost.clone())));
+            streams.push((covered, batches));
         }
         OpenedLogs { streams, missing, missing_nodes }
     }
 
-    async fn remote_logs(&self, address: &str, request: TaskLogsRequest) -> Result<Batches, Status> {
+    async fn remote_logs(&self, address: &str, request: TaskLogsRequest) -> Result<Batches<log_queue::Item>, Status> {
         let channel = self.control.dialer.channel(address).map_err(|e| Status::unavailable(e.to_string()))?;
         let mut client = PeersClient::new(channel);
         let answer = tokio::time::timeout(FIRST_BATCH_TIMEOUT, client.task_logs(request))

@@ -15,7 +15,10 @@ use tonic::Status;
 const MAX_BYTES: u32 = 16 << 10;
 
 /// The number of batches in a queue. This limits batches that are nearly empty.
-const MAX_BATCHES: usize = 16;
+const MAX_BATCHES: u32 = 16;
+
+/// The same with reports, of which each node has one. The queue allocates only what it uses.
+const MAX_ITEMS: usize = 1 << 16;
 
 /// A batch, or the error that ends the stream.
 pub(crate) type Item = Result<LogBatch, Status>;
@@ -23,7 +26,7 @@ pub(crate) type Item = Result<LogBatch, Status>;
 /// The sending end. Clones send into the same queue.
 #[derive(Debug, Clone)]
 pub(crate) struct Sender {
-    items: mpsc::Sender<(Item, OwnedSemaphorePermit)>,
+    items: mpsc::Sender<(Item, Option<OwnedSemaphorePermit>)>,
     room: Arc<Semaphore>,
 }
 
@@ -33,15 +36,15 @@ pub(crate) struct Closed;
 
 /// A sending end that does not keep the queue open.
 #[derive(Debug)]
-pub(crate) struct WeakSender(mpsc::WeakSender<(Item, OwnedSemaphorePermit)>);
+pub(crate) struct WeakSender(mpsc::WeakSender<(Item, Option<OwnedSemaphorePermit>)>);
 
 /// The reading end.
 #[derive(Debug)]
-pub struct Receiver(mpsc::Receiver<(Item, OwnedSemaphorePermit)>);
+pub struct Receiver(mpsc::Receiver<(Item, Option<OwnedSemaphorePermit>)>);
 
 /// Creates a queue.
 pub(crate) fn queue() -> (Sender, Receiver) {
-    let (items, receiver) = mpsc::channel(MAX_BATCHES);
+    let (items, receiver) = mpsc::channel(MAX_ITEMS);
     (Sender { items, room: Arc::new(Semaphore::new(MAX_BYTES as usize)) }, Receiver(receiver))
 }
 
@@ -50,7 +53,7 @@ impl Sender {
     pub(crate) async fn send(&self, batch: LogBatch) -> Result<(), Closed> {
         let sent = async {
             let room = Arc::clone(&self.room).acquire_many_owned(size(&batch)).await.map_err(|_| Closed)?;
-            self.items.send((Ok(batch), room)).await.map_err(|_| Closed)
+            self.items.send((Ok(batch), Some(room))).await.map_err(|_| Closed)
         };
         tokio::select! {
             sent = sent => sent,
@@ -58,11 +61,10 @@ impl Sender {
         }
     }
 
-    /// Sends if there is room.
-    pub(crate) fn try_send(&self, batch: LogBatch) {
-        if let Ok(room) = Arc::clone(&self.room).try_acquire_many_owned(size(&batch)) {
-            let _ = self.items.try_send((Ok(batch), room));
-        }
+    /// Sends a batch without lines at once. It needs no room, because the report of a failure must not be lost.
+    pub(crate) fn report(&self, batch: LogBatch) {
+        debug_assert!(batch.lines.is_empty(), "lines have to wait for room");
+        let _ = self.items.try_send((Ok(batch), None));
     }
 
     /// Returns when the reader closes the queue.
@@ -97,7 +99,7 @@ impl Stream for Receiver {
 /// The memory of a batch in bytes, or the queue's limit if that is smaller.
 fn size(batch: &LogBatch) -> u32 {
     let bytes = batch.encoded_len() + batch.lines.len() * size_of::<LogLine>();
-    u32::try_from(bytes).unwrap_or(MAX_BYTES).min(MAX_BYTES)
+    u32::try_from(bytes).unwrap_or(MAX_BYTES).clamp(MAX_BYTES / MAX_BATCHES, MAX_BYTES)
 }
 
 #[cfg(test)]

@@ -138,7 +138,8 @@ impl Gaps {
     /// Takes what a batch says about whole nodes. Returns the frames of all pending notes.
     fn take(&mut self, batch: &mut LogBatch) -> Vec<u8> {
         let name = |id: &String| self.nodes.get(id).unwrap_or(id).clone();
-        if let Some(beginning) = batch.beginning.take().filter(|it| it.at_ns > self.complete_since_ns) {
+        if let Some(mut beginning) = batch.beginning.take().filter(|it| it.at_ns > self.complete_since_ns) {
+            beginning.at_ns = beginning.at_ns.min(clock::now_ns());
             let (time, node) = (Self::time(beginning.at_ns), name(&beginning.node_id));
             self.notes.push(format!("the log is complete only since {time}: node {node} has removed older lines"));
             self.complete_since_ns = beginning.at_ns.saturating_add(Self::TOLERANCE_NS);

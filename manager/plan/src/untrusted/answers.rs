@@ -16,6 +16,8 @@ use super::checked::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, at_most, o
 
 /// Size limit in bytes for a node's answer to a call of `ManagerAddress`. It has space for the ids of 10,000 nodes.
 pub const MAX_ANSWER_BYTES: usize = 300 << 10;
+/// Takes the place of an id for all tasks of a service that only a node still knows.
+pub const REMOVED_TASKS: &TaskId = TaskId::new("");
 /// The most lines and failures of a batch of logs. Workers send 32.
 const MAX_LOG_ENTRIES: usize = 4096;
 
@@ -62,12 +64,12 @@ pub fn clock(answer: GetRootCaResponse) -> Checked<Duration> {
 }
 
 /// Validates a message of a node's stream of logs. `asked`: the tasks whose logs the node still has to send. A task
-/// with a failure is removed from them, so that a node reports one failure for each. The empty id stands for the tasks
-/// that only the node still knows.
+/// with a failure is removed from them, so that a node reports one failure for each.
 ///
 /// # Errors
 /// The batch is too large.
 pub fn log_batch(
+    state: &State,
     message: PublishLogsRequest,
     node_id: &NodeId,
     asked: &mut BTreeSet<OwnedTaskId>,
@@ -86,7 +88,9 @@ pub fn log_batch(
         }
         // Readers continue one nanosecond after the last line.
         let at_ns = at_ns.clamp(0, i64::MAX - 1);
-        let may_be_removed = is_id(&task_id) && asked.contains(TaskId::new(""));
+        let may_be_removed = asked.contains(REMOVED_TASKS)
+            && is_id(&task_id)
+            && state.task(TaskId::new(&task_id)).is_none_or(|task| task.node_id() == Some(node_id));
         (may_be_removed || (!task_id.is_empty() && asked.contains(TaskId::new(&task_id)))).then(|| LogLine {
             task_id,
             node_id: node_id.to_string(),

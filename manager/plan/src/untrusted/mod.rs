@@ -27,8 +27,8 @@ use skep_proto::v1::{
 use skep_state::FindError;
 
 pub use answers::{
-    AnnouncementAnswer, MAX_ANSWER_BYTES, PortFacts, WorkerFacts, announcement_answer, clock, log_batch, port_facts,
-    worker_facts,
+    AnnouncementAnswer, MAX_ANSWER_BYTES, PortFacts, REMOVED_TASKS, WorkerFacts, announcement_answer, clock, log_batch,
+    port_facts, worker_facts,
 };
 pub use checked::{Checked, Error, Reporter, Untrusted};
 use checked::{MAX_ERROR_CHARS, MAX_NAME_CHARS, at_most, checked_digest, checked_id, error_status};

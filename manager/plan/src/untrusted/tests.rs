@@ -115,7 +115,7 @@ fn a_node_sends_only_lines_of_its_requested_tasks_and_one_failure_for_each() {
         beginning: Some(LogBeginning { node_id: "n".into(), at_ns: 0 }),
         ..LogBatch::default()
     };
-    assert_eq!(*log_batch(message, NodeId::new("n"), &mut ["own".into()].into()).unwrap(), expected);
+    assert_eq!(*log_batch(&cluster(), message, NodeId::new("n"), &mut ["own".into()].into()).unwrap(), expected);
 }
 
 #[test]
