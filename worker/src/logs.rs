@@ -33,13 +33,13 @@ type TaskLines = BoxStream<'static, (String, io::Result<LogLine>)>;
 
 /// The logs of a subscription.
 #[derive(Clone)]
-struct Source {
+struct SubscribedLogs {
     runtime: Arc<Runtime>,
     options: LogOptions,
     pattern: Option<LinePattern>,
 }
 
-impl Source {
+impl SubscribedLogs {
     fn of_task(&self, task_id: String, kept: Option<PathBuf>) -> TaskLines {
         let log = ContainerLog::open(&self.runtime, &task_container_id(TaskId::new(&task_id)), &self.options);
         let log = log.search(kept, self.pattern.clone());
@@ -62,7 +62,7 @@ fn open(runtime: Arc<Runtime>, subscription: LogSubscription) -> io::Result<(Tas
     let LogSubscription { id: _, task_ids, options, service_id, removed_tasks } = subscription;
     let (options, logs) = (options.unwrap_or_default(), runtime.kept_logs());
     let pattern = (!options.grep.is_empty()).then(|| LinePattern::new(&options.grep)).transpose();
-    let source = Source { runtime, options, pattern: pattern.map_err(io::Error::other)? };
+    let source = SubscribedLogs { runtime, options, pattern: pattern.map_err(io::Error::other)? };
     if !source.options.history {
         return Ok((stream::select_all(task_ids.into_iter().map(|id| source.of_task(id, None))).boxed(), None));
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
+use skep_common::Hinted;
 use skep_common::phrases::NodeProblem;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::time::UnixTime;
@@ -413,6 +414,18 @@ pub fn node_problem(state: &State, task: &Task) -> Option<String> {
 /// Whether the state of a task can't be determined, because its node is down or was removed.
 pub fn is_lost(state: &State, task: &Task) -> bool {
     !task.node_id.is_empty() && state.node_of(task).is_none_or(|n| node_state(&n) == NodeState::Down)
+}
+
+/// Checks that managers and workers know `feature`, which has this wire version. A lost node must not block it.
+pub(crate) fn require_on_all_nodes(state: &State, version: u32, feature: &str) -> Result<(), Hinted> {
+    let mut nodes = state.nodes().filter(|node| has_registered(node) && node_state(node) != NodeState::Down);
+    let outdated = match nodes.find(|node| node.description().wire_version < version) {
+        Some(node) => format!("node {}", node.name()),
+        None if state.knows(version) => return Ok(()),
+        None => "a manager".to_owned(),
+    };
+    let why = format!("{outdated} runs a version of Skep that does not know {feature}");
+    Err(Hinted::new(why, "complete the upgrade with `skep upgrade`"))
 }
 
 #[cfg(test)]

@@ -30,8 +30,8 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::Inputs;
-use crate::cluster::features::require_on_all_nodes;
 use crate::nodes::node_state;
+use crate::nodes::require_on_all_nodes;
 use crate::volumes::{Consumer, Mounters, Site};
 
 /// How long a one-off task stays without a renewal. Long, because its manager may wait for a processor, and its command

@@ -1,8 +1,8 @@
 //! Skep's zone and policies in firewalld. Since version 2.2, only firewalld can change its table.
 //!
 //! They are permanent, so they also survive a reload while no daemon runs. The zone has Skep's links and opens no port
-//! of the node, unlike the zone `trusted`. Two policies accept what is forwarded from and to it; Skep's own table limits
-//! that to replies and published ports. A third one has the ports of the router and of the proxy.
+//! of the node, unlike the zone `trusted`. Two policies accept what is forwarded from and to it; Skep's own table
+//! limits that to replies and published ports. A third one has the ports of the router and of the proxy.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -50,7 +50,8 @@ fn files(links: &BTreeSet<String>) -> [(PathBuf, String); 4] {
     ]
 }
 
-/// Creates what is missing, and admits these links and listeners. Keeps ports that an administrator has opened in the zone.
+/// Creates what is missing, and admits these links and listeners. Keeps ports that an administrator has opened in the
+/// zone.
 ///
 /// A reload discards the changes that are not permanent. `has_reloaded` prevents that from happening again and again.
 pub(super) async fn admit(node: &Namespace, admitted: &Admitted, has_reloaded: &mut bool) -> Result<()> {

@@ -1,7 +1,8 @@
 //! Makes the firewalls of other programs admit Skep's links and listeners, and reports what they still drop.
 //!
 //! iptables (with ufw and Docker) gets chains, and firewalld a zone. Other tables are only read. The loop runs beside
-//! the driver's, because `firewall-cmd` takes seconds. `skep doctor` and `swarm join` call the functions that only read.
+//! the driver's, because `firewall-cmd` takes seconds. `skep doctor` and `swarm join` call the functions that only
+//! read.
 
 mod firewalld;
 

@@ -14,7 +14,7 @@ use skep_state::State;
 
 use super::secrets::{self, OwnCertificate, Unusable};
 use super::table::{RouteTable, RoutedService, Signer};
-use crate::cluster::features::require_on_all_nodes;
+use crate::nodes::require_on_all_nodes;
 use crate::rollout::{self, Rollout};
 
 /// The ports on which routers listen.

@@ -11,7 +11,8 @@ use crate::netlink::{Attributes, Writer};
 /// `NFT_SET_ANONYMOUS` and `NFT_SET_INTERVAL`.
 const SET_ANONYMOUS: u32 = 1;
 const SET_INTERVAL: u32 = 4;
-/// The type numbers of ports, and of indexes and names of links. Other named sets are not read: block lists can be huge.
+/// The type numbers of ports, and of indexes and names of links. Other named sets are not read: block lists can be
+/// huge.
 const SMALL_KEY_TYPES: [u32; 3] = [13, 20, 41];
 
 impl Socket {

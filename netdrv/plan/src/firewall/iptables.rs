@@ -1,7 +1,7 @@
 //! Skep's chains in the table `filter` of iptables, which ufw and Docker use too.
 //!
-//! `FORWARD` and `INPUT` jump to them after the rules of all others, so they replace only the default. The first accepts
-//! all packets to Skep's links, because Skep's own table limits them to replies and published ports.
+//! `FORWARD` and `INPUT` jump to them after the rules of all others, so they replace only the default. The first
+//! accepts all packets to Skep's links, because Skep's own table limits them to replies and published ports.
 //!
 //! `iptables` refuses to read a table with an expression that it would not write itself, so the rules have its form.
 //! They have no tags: those would not survive `iptables-save` and `iptables-restore` unchanged.

@@ -139,14 +139,14 @@ impl Obstacle {
 
 /// The program with which an administrator changes a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Program {
+enum TableOwner {
     Ufw,
     Firewalld,
     Iptables,
     Nft,
 }
 
-impl Program {
+impl TableOwner {
     fn of(table: &ForeignTable) -> Self {
         let has = |start: &str| table.chains.keys().any(|chain| chain.starts_with(start));
         match () {
@@ -203,8 +203,8 @@ pub fn blocked_links(
                 [None, Some(chain)] => (chain, "the connections to published ports"),
                 [Some(chain), Some(_)] => (chain, "the connections to published ports, and those of containers"),
             };
-            let program = Program::of(table);
-            let is_supported = program == Program::Firewalld || iptables::is_filter(table, iptables::FORWARD);
+            let program = TableOwner::of(table);
+            let is_supported = program == TableOwner::Firewalld || iptables::is_filter(table, iptables::FORWARD);
             let has_rules = has_zone(table) || table.chains.contains_key(&iptables::own_chain(iptables::FORWARD));
             let commands = admit_link(program, table, chain, links, link);
             let advice = match is_supported && !is_managed {
@@ -218,15 +218,15 @@ pub fn blocked_links(
     tables.iter().filter_map(of_table).collect()
 }
 
-fn admit_link(program: Program, table: &ForeignTable, chain: &str, links: &Links, link: &str) -> String {
+fn admit_link(program: TableOwner, table: &ForeignTable, chain: &str, links: &Links, link: &str) -> String {
     let (id, each) = (&table.id, |command: &str| links.for_each_like(link, "+", command));
     match program {
-        Program::Ufw => each("ufw route allow in on $link && ufw route allow out on $link"),
-        Program::Firewalld => {
+        TableOwner::Ufw => each("ufw route allow in on $link && ufw route allow out on $link"),
+        TableOwner::Firewalld => {
             each("firewall-cmd --permanent --zone=trusted --change-interface=$link") + " && firewall-cmd --reload"
         }
-        Program::Iptables => each(&admit_in(&format!("iptables -t {}", id.name))),
-        Program::Nft => {
+        TableOwner::Iptables => each(&admit_in(&format!("iptables -t {}", id.name))),
+        TableOwner::Nft => {
             let rule = |key: &str| format!(r#"nft insert rule {id} {chain} {key} "\"$link\"" accept"#);
             links.for_each_like(link, "*", &format!("{} && {}", rule("iifname"), rule("oifname")))
         }
@@ -321,15 +321,15 @@ impl NodePorts {
         format!("firewall-cmd --permanent{} && firewall-cmd --reload", self.ports.iter().map(rule).collect::<String>())
     }
 
-    fn open_in(&self, program: Program, table: &ForeignTable, chain: &str) -> String {
+    fn open_in(&self, program: TableOwner, table: &ForeignTable, chain: &str) -> String {
         let (id, source, six) = (&table.id, self.source(), if self.family == Family::Ip6 { "6" } else { "" });
         match program {
-            Program::Ufw => self.in_ufw(),
-            Program::Firewalld => self.in_firewalld(),
-            Program::Iptables => self.by_protocol(|protocol, ports| {
+            TableOwner::Ufw => self.in_ufw(),
+            TableOwner::Firewalld => self.in_firewalld(),
+            TableOwner::Iptables => self.by_protocol(|protocol, ports| {
                 format!("ip{six}tables -I INPUT -s {source} -p {protocol} -m multiport --dports {ports} -j ACCEPT")
             }),
-            Program::Nft => self.by_protocol(|protocol, ports| {
+            TableOwner::Nft => self.by_protocol(|protocol, ports| {
                 format!("nft 'insert rule {id} {chain} ip{six} saddr {source} {protocol} dport {{ {ports} }} accept'")
             }),
         }
@@ -353,14 +353,14 @@ pub fn blocked_router(
     let of_table = |table: &ForeignTable| {
         let chains =
             ports.iter().map(|port| closing_chain(table, Family::Ip, None, (Protocol::Tcp, *port), uplinks, indexes));
-        let (chain, program) = (*chains.collect::<Option<Vec<_>>>()?.first()?, Program::of(table));
+        let (chain, program) = (*chains.collect::<Option<Vec<_>>>()?.first()?, TableOwner::of(table));
         let advice = match program {
-            Program::Ufw => "ufw allow 80,443/tcp".to_owned(),
-            Program::Firewalld => {
+            TableOwner::Ufw => "ufw allow 80,443/tcp".to_owned(),
+            TableOwner::Firewalld => {
                 "firewall-cmd --permanent --add-port=80/tcp --add-port=443/tcp && firewall-cmd --reload".to_owned()
             }
-            Program::Iptables => "iptables -I INPUT -p tcp -m multiport --dports 80,443 -j ACCEPT".to_owned(),
-            Program::Nft => format!("nft 'insert rule {} {chain} tcp dport {{ 80, 443 }} accept'", table.id),
+            TableOwner::Iptables => "iptables -I INPUT -p tcp -m multiport --dports 80,443 -j ACCEPT".to_owned(),
+            TableOwner::Nft => format!("nft 'insert rule {} {chain} tcp dport {{ 80, 443 }} accept'", table.id),
         };
         let message = format!("{} closes the ports of the router of host names", program.subject(table, chain));
         Some(Obstacle { message, advice, awaits_daemon: false })
@@ -399,7 +399,7 @@ pub fn closed_ports(
                 chain = Some(found);
             }
         }
-        let (chain, program) = (chain?, Program::of(table));
+        let (chain, program) = (chain?, TableOwner::of(table));
         let ports: Vec<_> = closed.ports.iter().map(|(it, port)| format!("{port}/{}", name_of(*it))).collect();
         Some(Obstacle {
             message: format!("{} closes {} for other nodes", program.subject(table, chain), ports.join(", ")),

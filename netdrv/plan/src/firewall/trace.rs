@@ -40,16 +40,16 @@ pub(super) fn dropping_chain<'a>(table: &'a ForeignTable, hook: &Hook, packet: P
     let mut trace = Trace { table, packet, visited: BTreeMap::new() };
     let mut bases = table.chains.iter().filter(|(_, chain)| chain.hook.as_ref() == Some(hook));
     let (name, _) = bases.find(|(name, chain)| match trace.chain(name) {
-        Outcome::MayAccept => false,
-        Outcome::MayReturn => chain.drops,
-        Outcome::Drops => true,
+        ChainResult::MayAccept => false,
+        ChainResult::MayReturn => chain.drops,
+        ChainResult::Drops => true,
     })?;
     Some(name)
 }
 
 /// The best that can happen to the packet in a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Outcome {
+enum ChainResult {
     Drops,
     MayReturn,
     MayAccept,
@@ -59,44 +59,44 @@ struct Trace<'a> {
     table: &'a ForeignTable,
     packet: Packet<'a>,
     /// Each chain is evaluated once.
-    visited: BTreeMap<&'a str, Outcome>,
+    visited: BTreeMap<&'a str, ChainResult>,
 }
 
 impl<'a> Trace<'a> {
-    fn chain(&mut self, name: &'a str) -> Outcome {
+    fn chain(&mut self, name: &'a str) -> ChainResult {
         // The kernel refuses loops, but the table may have changed while it was read.
         if let Some(outcome) = self.visited.get(name) {
             return *outcome;
         }
-        self.visited.insert(name, Outcome::MayAccept);
+        self.visited.insert(name, ChainResult::MayAccept);
         let outcome = self.rules(name);
         self.visited.insert(name, outcome);
         outcome
     }
 
-    fn rules(&mut self, name: &str) -> Outcome {
-        let Some(chain) = self.table.chains.get(name) else { return Outcome::MayAccept };
-        let mut best = Outcome::Drops;
+    fn rules(&mut self, name: &str) -> ChainResult {
+        let Some(chain) = self.table.chains.get(name) else { return ChainResult::MayAccept };
+        let mut best = ChainResult::Drops;
         for (_, rule) in &chain.rules {
             let (verdicts, mut may_continue) = self.verdicts(rule);
             for verdict in verdicts {
                 let outcome = match verdict {
-                    Verdict::Accept => Outcome::MayAccept,
-                    Verdict::Drop => Outcome::Drops,
-                    Verdict::Continue | Verdict::Return => Outcome::MayReturn,
+                    Verdict::Accept => ChainResult::MayAccept,
+                    Verdict::Drop => ChainResult::Drops,
+                    Verdict::Continue | Verdict::Return => ChainResult::MayReturn,
                     Verdict::Jump(target) | Verdict::Goto(target) => self.chain(target),
                 };
-                if outcome == Outcome::MayReturn && matches!(verdict, Verdict::Continue | Verdict::Jump(_)) {
+                if outcome == ChainResult::MayReturn && matches!(verdict, Verdict::Continue | Verdict::Jump(_)) {
                     may_continue = true;
                 } else {
                     best = best.max(outcome);
                 }
             }
-            if !may_continue || best == Outcome::MayAccept {
+            if !may_continue || best == ChainResult::MayAccept {
                 return best;
             }
         }
-        Outcome::MayReturn
+        ChainResult::MayReturn
     }
 
     /// The verdicts that a rule may have for the packet, and whether it may have none.

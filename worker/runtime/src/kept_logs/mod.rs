@@ -2,8 +2,8 @@
 //!
 //! A log file of a task moves to `SERVICE/TASK/` when the shim rotates it out, or when the container is removed; to
 //! `SERVICE.STACK/TASK/` if the services of its stack have to share their space. [`KeptLogs::compress_and_expire`] does
-//! the rest. The modification time of a file is that of its last line. An empty file named `removed` has the time of the
-//! newest line that is gone: that of a service for lack of space, and that at the top for its age. Nothing else is
+//! the rest. The modification time of a file is that of its last line. An empty file named `removed` has the time of
+//! the newest line that is gone: that of a service for lack of space, and that at the top for its age. Nothing else is
 //! stored, so a crash leaves nothing to repair.
 
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};

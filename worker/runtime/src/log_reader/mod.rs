@@ -75,14 +75,14 @@ pub struct LogReader {
     selection: Selection,
     cursor: Option<Cursor>,
     /// Has the cursor while a thread reads. It outlives a call of `next` that is dropped.
-    thread: JoinSet<io::Result<Option<Step>>>,
+    thread: JoinSet<io::Result<Option<ThreadResult>>>,
     queue: VecDeque<LogLine>,
     watch: Option<AsyncFd<OwnedFd>>,
     done: bool,
 }
 
 /// What a thread has read.
-struct Step {
+struct ThreadResult {
     cursor: Cursor,
     lines: Vec<LogLine>,
     has_more: bool,
@@ -198,7 +198,7 @@ impl LogReader {
     }
 
     /// Opens the log, or goes on with a search or a compressed file. `None`: there is no log yet.
-    async fn read_in_thread(&mut self) -> io::Result<Option<Step>> {
+    async fn read_in_thread(&mut self) -> io::Result<Option<ThreadResult>> {
         // Clients must not take all threads for blocking work, which Raft needs, too.
         static THREADS: Semaphore = Semaphore::const_new(16);
         // The search for a tail keeps its thread until it ends, so it must not take those of other readers.
@@ -211,7 +211,11 @@ impl LogReader {
             let step = move || {
                 let mut lines = Vec::new();
                 let Some(mut cursor) = cursor else {
-                    return Ok(Cursor::open(&files, &selection)?.map(|cursor| Step { cursor, lines, has_more: true }));
+                    return Ok(Cursor::open(&files, &selection)?.map(|cursor| ThreadResult {
+                        cursor,
+                        lines,
+                        has_more: true,
+                    }));
                 };
                 let mut has_more = true;
                 for _ in 0..PIECES_IN_THREAD {
@@ -220,7 +224,7 @@ impl LogReader {
                         break;
                     }
                 }
-                Ok(Some(Step { cursor, lines, has_more }))
+                Ok(Some(ThreadResult { cursor, lines, has_more }))
             };
             // In a task, because a reader that nobody polls must not keep a turn.
             self.thread.spawn(async move {
