@@ -580,7 +580,7 @@ fn silence_blocks_no_command(scene: &Scene) -> Result<()> {
     // Each command waits for a deadline, so they run at the same time.
     std::thread::scope(|scope| {
         let mut commands =
-            vec![scope.spawn(|| anyhow::Ok(("service logs own", "no line", skep(lab, "service logs own")?.1)))];
+            vec![scope.spawn(|| anyhow::Ok(("service logs own", "stopped sending", skep(lab, "service logs own")?.1)))];
         for (reply, lines) in [
             (
                 String::new(),
