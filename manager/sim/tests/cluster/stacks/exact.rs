@@ -195,6 +195,7 @@ fn a_repetition_changes_nothing_after_steps_in_another_order_than_the_plan_has()
         })
     };
     let mut shop = Shop::new();
+    shop.deploy(document([service("web", "a")]));
     shop.deploy(document_of(&[of(true, false)], 0));
     let next = document_of(&[of(false, true), of(false, false), None, of(true, false)], 1);
     check(&mut shop, &request(next), &mut std::iter::empty());
