@@ -20,7 +20,7 @@ use crate::ui::process::{self, ProcessFlags};
 const MAX_REASON: usize = 300;
 /// The exit code of a command whose task was stopped, or that was killed otherwise.
 const EXIT_KILLED: u8 = 137;
-/// How long the manager may then take to say why. It looks at the task each second.
+/// How long the client then waits for the reason. The manager polls the task each second.
 const REASON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flags of `service run`.

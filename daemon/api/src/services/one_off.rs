@@ -121,7 +121,7 @@ const ENDED: &str =
     "the task was stopped: its service was removed, its node was drained or lost, or its volume was moved";
 
 fn status_of(task: &v1::Task) -> OneOffStatus {
-    // A user who waits at a terminal wants to know at once that no node suits.
+    // A task that no node can run ends the request at once, because a user waits for it.
     let has_ended = !task.in_service() || task.observed().is_terminal() || task.is_blocked();
     let mut status = OneOffStatus::default();
     match task.error() {
