@@ -15,8 +15,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use procfs::FromBufRead as _;
-use procfs::net::{RouteEntries, RouteEntry};
+use procfs::net::{RouteEntries, RouteEntry, TcpNetEntries, TcpNetEntry};
+use procfs::{FromBufRead as _, FromReadSI as _, current_system_info};
 use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
 use skep_net_kernel::nft::{self, Batch, Chain, Family, ForeignTable};
@@ -24,7 +24,7 @@ use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::watch::Watcher;
 use skep_net_plan::firewall::{self as plan, Admitted, FIREWALLD, iptables};
 pub use skep_net_plan::firewall::{Links, NodePorts, Obstacle};
-use skep_net_plan::{Config as Names, Desired, ROUTER_USER, table_id};
+use skep_net_plan::{Config as Names, Desired, ROUTER_PORTS, ROUTER_USER, table_id};
 use skep_resolver::PROXY_OWNER;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
@@ -45,6 +45,8 @@ const PROGRAM_TIMEOUT: Duration = Duration::from_secs(120);
 const ATTEMPTS: usize = 8;
 /// A router can have a million routes.
 const MAX_ROUTES: usize = 10_000;
+/// More than one listener for each port.
+const MAX_LISTENERS: usize = 100_000;
 
 /// `firewall-cmd` is slow, so it runs only when one of these has changed.
 #[derive(PartialEq, Eq)]
@@ -90,7 +92,7 @@ impl Firewall {
             status.mark_unchanged();
             let mut wait = INTERVAL;
             if latest.generation > 0 {
-                match self.round(Links::of(&self.names, &latest)).await {
+                match self.round(&latest).await {
                     Ok(found) => publish(&obstacle, found),
                     Err(error) => tracing::warn!(%error, "the firewall can't be read; trying again"),
                 }
@@ -108,8 +110,9 @@ impl Firewall {
         }
     }
 
-    async fn round(&mut self, links: Links) -> Result<Option<Obstacle>> {
-        let admitted = Admitted { links, listeners: in_namespace(&self.node, listeners).await? };
+    async fn round(&mut self, desired: &Desired) -> Result<Option<Obstacle>> {
+        let (links, proxies) = (Links::of(&self.names, desired), desired.proxies.keys().copied().collect());
+        let admitted = Admitted { links, listeners: in_namespace(&self.node, move || listeners(&proxies)).await? };
         let (tables, error) = edit_iptables(&self.node, self.is_managed.then(|| admitted.clone())).await?;
         let (mut found, zone) = self.inspect(tables, &admitted).await?;
         match zone {
@@ -257,24 +260,23 @@ fn obstacles(tables: &[ForeignTable], admitted: &Admitted, is_managed: bool) -> 
 
 /// Where the router and the proxy listen for other machines, in the namespace of the calling thread. The kernel is
 /// asked, because these processes outlive the daemon, and because another program may have their port.
-fn listeners() -> BTreeSet<SocketAddr> {
-    const LISTEN: &str = "0A";
-    let own = |line: String| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let (address, port) = fields.get(1)?.split_once(':')?;
-        // Words of 32 bits in the machine's byte order.
-        let word = |at: usize| u32::from_str_radix(address.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
-        let bytes: Vec<u8> = (0..).step_by(8).map_while(word).flatten().collect();
-        let address = match <[u8; 16]>::try_from(bytes) {
-            Ok(bytes) => IpAddr::from(bytes),
-            Err(bytes) => IpAddr::from(<[u8; 4]>::try_from(bytes).ok()?),
-        };
-        let is_own = [ROUTER_USER, PROXY_OWNER].contains(&fields.get(7)?.parse().ok()?);
-        (is_own && !address.is_loopback()).then_some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+fn listeners(proxies: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
+    ["tcp", "tcp6"].into_iter().flat_map(|file| own_listeners(lines_of(file), proxies)).collect()
+}
+
+/// `lines`: a list of TCP sockets. `proxies`: where the proxy should listen.
+fn own_listeners(lines: impl Iterator<Item = String>, proxies: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
+    // The heading and the listeners come before the connections, of which there may be very many.
+    let listening = lines.take_while(|line| matches!(line.split_whitespace().nth(3), Some("st" | "0A")));
+    let text = listening.take(MAX_LISTENERS).collect::<Vec<_>>().join("\n");
+    let sockets = TcpNetEntries::from_read(text.as_bytes(), current_system_info()).map(|it| it.0).unwrap_or_default();
+    // The owner alone must open no port: a container on the network `host` can have any user.
+    let is_own = |socket: &TcpNetEntry| match socket.uid {
+        ROUTER_USER => ROUTER_PORTS.contains(&socket.local_address.port()),
+        PROXY_OWNER => proxies.contains(&socket.local_address),
+        _ => false,
     };
-    // Listeners come before the connections, of which there may be very many.
-    let of = |file| lines_of(file).skip(1).take_while(|line| line.split_whitespace().nth(3) == Some(LISTEN));
-    of("tcp").chain(of("tcp6")).filter_map(own).collect()
+    sockets.into_iter().filter(is_own).map(|socket| socket.local_address).filter(|at| !at.ip().is_loopback()).collect()
 }
 
 /// The lines of a file of `/proc/net`, in the namespace of the calling thread.
@@ -300,7 +302,8 @@ fn foreign_tables(socket: &mut nft::Socket) -> nft::Result<Vec<ForeignTable>> {
 /// The rules can't be read, for example without root's rights.
 pub async fn blocked_links(links: &Links, is_managed: bool) -> Result<Vec<Obstacle>> {
     let tables = foreign_tables(&mut nft::Socket::here()?)?;
-    let mut found = obstacles(&tables, &Admitted { links: links.clone(), listeners: listeners() }, is_managed);
+    let admitted = Admitted { links: links.clone(), listeners: listeners(&BTreeSet::new()) };
+    let mut found = obstacles(&tables, &admitted, is_managed);
     if has_legacy_rules() {
         found.extend(blocked_by_legacy(&Namespace::current()?, links).await);
     }
@@ -389,4 +392,32 @@ async fn run(node: &Namespace, program: &str, arguments: &[&str]) -> Result<Stri
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     Err(failed(output.status.code(), String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use super::*;
+
+    #[test]
+    fn a_listener_is_admitted_only_with_the_right_owner_and_address() {
+        let any = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+        let cases = [
+            (SocketAddr::from((Ipv4Addr::UNSPECIFIED, 80)), ROUTER_USER, true),
+            (any(443), ROUTER_USER, true),
+            (any(443), 0, false),
+            (any(5432), ROUTER_USER, false),
+            (any(8080), PROXY_OWNER, true),
+            (any(8080), 0, false),
+            (any(5432), PROXY_OWNER, false),
+        ];
+        for (at, owner, is_admitted) in cases {
+            let (zeros, port) = ("0".repeat(if at.is_ipv6() { 32 } else { 8 }), at.port());
+            let socket = format!("0: {zeros}:{port:04X} {zeros}:0000 0A 0:0 00:0 0 {owner} 0 111");
+            let lines = ["sl local_address rem_address st".to_owned(), socket];
+            let found = own_listeners(lines.into_iter(), &[any(8080)].into());
+            assert_eq!(found, Vec::from_iter(is_admitted.then_some(at)), "{at} of {owner}");
+        }
+    }
 }
