@@ -65,7 +65,9 @@ fn edit(table: &ForeignTable, base: &'static str, wanted: Option<Vec<OwnRule>>) 
     let own = table.chains.get(&chain);
     let Some(wanted) = wanted else { return own.map(|_| Edit { base, chain, old_jumps, rules: None, before: None }) };
 
-    let end = found.rules.iter().position(|(_, rule)| starts_default(rule)).unwrap_or(found.rules.len());
+    let jump_at = found.rules.iter().position(|(_, rule)| is_own(rule)).unwrap_or(0);
+    let end = found.rules.iter().enumerate().position(|(at, (_, rule))| starts_default(rule, at < jump_at));
+    let end = end.unwrap_or(found.rules.len());
     let before = found.rules.get(end).map(|(handle, _)| *handle);
     // An existing chain stays while the policy accepts: a reload of ufw sets that policy for a moment.
     if own.is_none() && !found.drops && before.is_none() {
@@ -78,10 +80,11 @@ fn edit(table: &ForeignTable, base: &'static str, wanted: Option<Vec<OwnRule>>) 
 }
 
 /// Whether the rules for all remaining packets start here: ufw logs them as blocked, or a rule refuses them.
-fn starts_default(rule: &[Instruction]) -> bool {
+fn starts_default(rule: &[Instruction], precedes_jump: bool) -> bool {
     match rule {
         [Instruction::Verdict(Verdict::Jump(to))] => to.starts_with("ufw") && to.contains("-after-logging-"),
-        [Instruction::Verdict(Verdict::Drop)] => true,
+        // An administrator has inserted such a rule to stop all traffic. A jump before it would also skip the others.
+        [Instruction::Verdict(Verdict::Drop)] => !precedes_jump,
         _ => false,
     }
 }

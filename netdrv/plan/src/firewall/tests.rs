@@ -126,6 +126,8 @@ fn the_jump_comes_once_and_directly_before_the_default() {
         ("a final drop", false, vec![other.clone(), always(Drop)], None, Some((vec![], Some(1)))),
         ("ufw", true, vec![logging, other.clone()], None, Some((vec![], Some(0)))),
         ("current", true, vec![other.clone(), jump.clone()], Some(own.clone()), None),
+        ("an inserted drop", true, vec![always(Drop), other.clone(), jump.clone()], Some(own.clone()), None),
+        ("an appended drop", true, vec![jump.clone(), always(Drop)], Some(own.clone()), None),
         ("a later rule", true, vec![jump.clone(), other], Some(own.clone()), Some((vec![0], None))),
         ("two jumps", true, vec![jump.clone(), jump.clone()], Some(own), Some((vec![0, 1], None))),
         ("flushed", true, vec![jump], Some(vec![]), Some((vec![0], None))),
