@@ -23,6 +23,14 @@ pub(super) fn open(port: u16) -> io::Result<Vec<TcpListener>> {
     Ok(listeners)
 }
 
+/// Gives a listener the owner by which the network driver knows that a firewall has to admit it. Only root can do so.
+pub(super) fn mark(listener: &TcpListener) {
+    // A router is not trusted. It could pass its log or its directory as a listener, to become their owner.
+    if listener.local_addr().is_ok() {
+        let _ = std::os::unix::fs::fchown(listener, Some(skep_net_plan::ROUTER_USER), None);
+    }
+}
+
 fn listen(address: IpAddr, port: u16) -> io::Result<TcpListener> {
     let address = SocketAddr::new(address, port);
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
@@ -31,8 +39,6 @@ fn listen(address: IpAddr, port: u16) -> io::Result<TcpListener> {
     }
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
-    // By this owner, the network driver knows which ports to open in a firewall. Only root can set it.
-    let _ = std::os::unix::fs::fchown(&socket, Some(skep_net_plan::ROUTER_USER), None);
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())

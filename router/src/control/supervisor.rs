@@ -258,6 +258,9 @@ impl Supervisor {
 
     /// Takes the listening sockets from a running process, or opens them.
     async fn open_ports(&mut self) -> Result<(), Error> {
+        if !self.listeners.is_empty() {
+            return Ok(());
+        }
         for process in &mut self.others {
             if self.listeners.is_empty() && process.accepts {
                 self.listeners = process.listeners().await.unwrap_or_default();
@@ -271,6 +274,7 @@ impl Supervisor {
                 })?);
             }
         }
+        self.listeners.iter().for_each(ports::mark);
         Ok(())
     }
 

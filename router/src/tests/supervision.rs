@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, chown};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use skep_net_plan::ROUTER_USER;
 use skep_net_testkit::{DEADLINE, Node, until};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -65,6 +67,13 @@ fn sockets(places: &Places) -> Vec<PathBuf> {
     fs::read_dir(&places.directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
+/// The sockets of this process that a firewall admits.
+fn marked_listeners() -> Vec<PathBuf> {
+    let open = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().map(|entry| entry.path());
+    let is_marked = |file: fs::Metadata| file.file_type().is_socket() && file.uid() == ROUTER_USER;
+    open.filter(|path| fs::metadata(path).is_ok_and(is_marked)).collect()
+}
+
 async fn visit() -> Result<String> {
     Wire::open(1, HTTP, get("a/path?secret", "")).await?.message().await
 }
@@ -107,7 +116,12 @@ async fn a_router_outlives_its_daemon_and_is_replaced_without_a_failed_request()
         TestDaemon::start(places).route(1, slow.address).await?;
         let (first, mut waiting) = (sockets(places), Wire::open(1, HTTP, get("a", "")).await?);
         let mut served = slow.answer("").await?;
+        // The sockets of an older version belong to root.
+        let marked = marked_listeners();
+        assert!(!marked.is_empty());
+        marked.iter().try_for_each(|listener| chown(listener, Some(0), None))?;
         TestDaemon::start(places).route(2, old).await?;
+        assert!(!marked_listeners().is_empty());
         assert_eq!(sockets(places), first);
         let mut kept = Wire::open(1, HTTP, get("a", "")).await?;
         has(&kept.message().await?, "old: |!close");
