@@ -160,15 +160,14 @@ impl<'a> AcmeClient<'a> {
             acme_version: routing.acme_version,
         };
         self.store.change(host, |record| record.order = Some(stored.clone())).await?;
-        if let Some((kind, _)) = challenge {
+        if challenge.is_some() {
             let behind = self.store.wait_for_routers().await;
             if !behind.is_empty() && history.failures < MAX_FAILURES_FOR_ROUTERS {
                 return Err(OrderError::Known(OrderFailure::Routers(behind.join(", "))));
             }
-            announce(&mut order, kind).await?;
         }
-        if matches!(order.state().status, OrderStatus::Pending | OrderStatus::Invalid) {
-            await_validation(&mut order).await?;
+        if let Err(error) = validate(&mut order, challenge.map(|(kind, _)| kind)).await {
+            return Err(rejection(&mut order).await.ok().flatten().map_or(error, OrderError::Known));
         }
         if order.state().status == OrderStatus::Ready {
             let mut params = CertificateParams::new([host.to_string()])?;
@@ -242,28 +241,36 @@ async fn announce(order: &mut Order, kind: ChallengeType) -> Result<(), instant_
     }
 }
 
-/// Waits until the order is ready. Only the challenge tells why it is not.
-async fn await_validation(order: &mut Order) -> Result<(), OrderError> {
-    let polled = order.poll_ready(&POLLING).await;
-    if order.state().status != OrderStatus::Invalid {
-        return Ok(polled.map(drop)?);
+/// Announces the open challenge, and waits until the order is ready.
+async fn validate(order: &mut Order, challenge: Option<ChallengeType>) -> Result<(), OrderError> {
+    if let Some(kind) = challenge {
+        announce(order, kind).await?;
     }
+    if order.state().status == OrderStatus::Pending {
+        order.poll_ready(&POLLING).await?;
+    }
+    if order.state().status == OrderStatus::Invalid {
+        let detail = "the order has ended".to_owned();
+        return Err(OrderError::Known(OrderFailure::Refused { detail, retry_after: Duration::ZERO }));
+    }
+    Ok(())
+}
+
+/// Why the CA has rejected the challenge, if it has. The same problem may have come as the answer to the announcement
+/// or to a poll, but its type does not tell it from a refusal of the account.
+async fn rejection(order: &mut Order) -> Result<Option<OrderFailure>, instant_acme::Error> {
     let mut authorizations = order.authorizations();
-    let problem = match authorizations.next().await.transpose()? {
-        Some(mut authorization) => authorization.refresh().await?.challenges.iter().find_map(|it| it.error.clone()),
-        None => None,
-    };
-    Err(OrderError::Known(match problem {
-        Some(problem) if problem_type(&problem) == "caa" => failure_of(&problem, Duration::ZERO),
-        Some(problem) => OrderFailure::Challenge(problem.detail.unwrap_or_default()),
-        None => OrderFailure::Refused { detail: "the order has ended".to_owned(), retry_after: Duration::ZERO },
+    let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(None) };
+    let problem = authorization.refresh().await?.challenges.iter().find_map(|it| it.error.clone());
+    Ok(problem.map(|problem| match problem_type(&problem) {
+        "caa" => failure_of(&problem, Duration::ZERO),
+        _ => OrderFailure::Challenge(problem.detail.unwrap_or_default()),
     }))
 }
 
 fn failure_of(problem: &Problem, retry_after: Duration) -> OrderFailure {
     let detail = problem.detail.clone().unwrap_or_else(|| problem.to_string());
     match problem_type(problem) {
-        "connection" | "dns" | "tls" | "incorrectResponse" => OrderFailure::Challenge(detail),
         "serverInternal" | "badNonce" if retry_after.is_zero() => OrderFailure::Unreachable(detail),
         _ => OrderFailure::Refused { detail, retry_after },
     }

@@ -35,7 +35,7 @@ impl AcmeTransport {
         Ok(Self { client: builder.build()?, retry_after: Arc::default() })
     }
 
-    /// The pause that the last answer has demanded, if it was an error.
+    /// The last pause that an error has demanded.
     pub(super) fn retry_after(&self) -> Duration {
         *self.retry_after.lock()
     }
@@ -45,7 +45,9 @@ impl AcmeTransport {
         let Ok(body) = body.collect().await;
         let response = self.client.execute(http::Request::from_parts(parts, body.to_bytes()).try_into()?).await?;
         let demanded = response.headers().get(RETRY_AFTER).filter(|_| !response.status().is_success());
-        *self.retry_after.lock() = demanded.and_then(|value| pause(value.to_str().ok()?)).unwrap_or_default();
+        if let Some(pause) = demanded.and_then(|value| pause(value.to_str().ok()?)) {
+            *self.retry_after.lock() = pause;
+        }
         Ok(http::Response::from(response).map(|body| Limited::new(body, MAX_ANSWER)).into())
     }
 }
