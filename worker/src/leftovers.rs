@@ -26,7 +26,7 @@ pub async fn remove_leftovers(engine: &Engine) {
         if let Err(error) = runtime.stop(&id, GRACE).await {
             tracing::debug!(task.id = task, %error, "the container can't be stopped; killing it");
         }
-        match runtime.remove(&id).await {
+        match engine.containers().remove_of_task(&id).await {
             Ok(()) => engine.containers().forget_volumes(&id, true).await,
             Err(error) => tracing::warn!(task.id = task, %error, "the container can't be removed"),
         }

@@ -145,6 +145,22 @@ fn logs_outlive_tasks_and_reboots_and_say_what_is_missing() -> Result<()> {
         ensure!(lines.len() == 2 && lines.iter().all(|line| line.starts_with("shop.")), "{lines:?}");
         Ok(())
     })?;
+
+    // The node fails after it has left the swarm, and before it has removed the task.
+    let create = "service create -d --name last --stop-grace-period 1m --constraint node.hostname==n2 busybox sh -c";
+    run(create, &["echo words; exec sleep 999"])?;
+    eventually("the line of the last service", || {
+        ensure!(run("service logs last", &[])?.contains("words"));
+        Ok(())
+    })?;
+    let id = run("service inspect -f {{.ID}} last", &[])?;
+    cluster.skep("n2", &["swarm", "leave"])?;
+    cluster.lab.kill("n2")?;
+    cluster.lab.restart("n2")?;
+    eventually("the kept log of a task of the former swarm", || {
+        ensure!(cluster.lab.data_dir("n2").join("containers/.logs").join(id.trim()).read_dir()?.next().is_some());
+        Ok(())
+    })?;
     cluster.down()
 }
 

@@ -253,11 +253,8 @@ impl Containers {
     }
 
     /// The directory that keeps the log of a task's container.
-    async fn kept_log(&self, entry: &ContainerEntry) -> Option<std::path::PathBuf> {
-        if entry.owner == Owner::User {
-            return None;
-        }
-        let record = self.0.runtime.inspect(&entry.record().id).await.ok()?;
+    async fn kept_log(&self, id: &str) -> Option<std::path::PathBuf> {
+        let record = self.0.runtime.inspect(id).await.ok()?;
         let (_, task_id) = record.labels.iter().find(|(name, _)| name == spec::TASK_LABEL)?;
         // The container of an earlier version has none yet.
         record
@@ -267,13 +264,24 @@ impl Containers {
             .or_else(|| self.0.runtime.kept_logs().of_task(None, &record.spec.resources.service, task_id))
     }
 
+    /// Removes the container of a task from the runtime, and keeps its log.
+    ///
+    /// # Errors
+    /// As [`skep_runtime::Runtime::remove`].
+    pub async fn remove_of_task(&self, id: &str) -> std::result::Result<(), skep_runtime::Error> {
+        match self.kept_log(id).await {
+            Some(kept) => self.0.runtime.remove_keeping_log(id, kept).await,
+            None => self.0.runtime.remove(id).await,
+        }
+    }
+
     /// Removes a container that does not run from the runtime and the register. `volumes`: also removes its anonymous
     /// volumes.
     pub(crate) async fn discard(&self, entry: &ContainerEntry, volumes: bool) -> Result<()> {
         let LocalContainer { id, name, .. } = &*entry.record();
-        let removed = match self.kept_log(entry).await {
-            Some(kept) => self.0.runtime.remove_keeping_log(id, kept).await,
-            None => self.0.runtime.remove(id).await,
+        let removed = match entry.owner == Owner::User {
+            true => self.0.runtime.remove(id).await,
+            false => self.remove_of_task(id).await,
         };
         removed.map_err(|error| Error::failed(&format!("container {name} can't be removed"), &error))?;
         // The record goes last: if the daemon is killed in between, the next one repeats an automatic removal.
