@@ -174,7 +174,7 @@ impl peers_server::Peers for PeersService {
         self.control.require_current_manager(&request)?;
         let demoted = self.control.caller_demoted(&request);
         let lines = self.dispatcher.task_logs(request.into_inner()).await?;
-        Ok(Response::new(Box::pin(futures::StreamExt::take_until(lines, demoted))))
+        Ok(Response::new(Box::pin(lines.until(demoted, "the caller is no longer a manager"))))
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{Stream, TryStreamExt as _};
 use parking_lot::Mutex;
 use skep_plan::untrusted::{self, REMOVED_TASKS};
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, ServiceId, TaskId};
@@ -14,7 +15,7 @@ use skep_proto::v1::{
     LogBatch, LogFailure, LogOptions, LogSubscription, PublishLogsRequest, SessionMessage, Task, TaskLogsRequest,
 };
 use tokio::time::{Instant, timeout_at};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::Dispatcher;
 use crate::logs::queue::{self as log_queue, Receiver, Sender, WeakSender};
@@ -68,9 +69,9 @@ impl Subscriptions {
         &self,
         store: &Store,
         node_id: &NodeId,
-        mut stream: Streaming<PublishLogsRequest>,
+        mut stream: impl Stream<Item = Result<PublishLogsRequest, Status>> + Unpin,
     ) -> Result<(), Status> {
-        let first = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.message()).await.map_err(|_| closed())?;
+        let first = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.try_next()).await.map_err(|_| closed())?;
         let Some(first) = first? else { return Ok(()) };
         let id = first.subscription_id.clone();
         let (options, asked) = self.begin(&id, node_id).ok_or_else(closed)?;
@@ -90,7 +91,7 @@ impl Subscriptions {
         (id, node_id): (&str, &NodeId),
         (options, mut asked): (LogOptions, BTreeSet<OwnedTaskId>),
         mut message: PublishLogsRequest,
-        mut stream: Streaming<PublishLogsRequest>,
+        mut stream: impl Stream<Item = Result<PublishLogsRequest, Status>> + Unpin,
     ) -> Result<(), Status> {
         let first = message.batch.get_or_insert_default();
         if options.history && first.beginning.is_none() {
@@ -117,8 +118,8 @@ impl Subscriptions {
             // A node that searches sends empty batches.
             let next_deadline = deadline.min(Instant::now() + LINE_TIMEOUT);
             let next = match options.follow {
-                true => Some(stream.message().await),
-                false => timeout_at(next_deadline, stream.message()).await.ok().filter(|_| Instant::now() < deadline),
+                true => Some(stream.try_next().await),
+                false => timeout_at(next_deadline, stream.try_next()).await.ok().filter(|_| Instant::now() < deadline),
             };
             let next = next.ok_or_else(|| Status::deadline_exceeded("the node has stopped sending lines"))?;
             let broken = |_| Status::unavailable("the connection to the node was closed");
@@ -294,6 +295,40 @@ impl Dispatcher {
                 let close = SessionMessage { kind: Some(Kind::CloseLogSubscriptionId(id.to_owned())) };
                 let _ = session.to_worker.try_send(Ok(close));
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{StreamExt as _, stream};
+    use skep_proto::v1::LogLine;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_that_is_cut_short_ends_with_a_failure() {
+        // One of them fills the queue, which is read only afterwards.
+        let line = LogLine { task_id: "t".into(), data: vec![b'x'; 16 << 10].into(), ..LogLine::default() };
+        let batch = Some(LogBatch { lines: vec![line], ..LogBatch::default() });
+        let message = PublishLogsRequest { subscription_id: "s".into(), batch };
+        for (rest, expected) in [
+            (stream::empty().boxed(), None),
+            (stream::iter([Err(Status::unknown("reset"))]).boxed(), Some("the connection to the node was closed")),
+            (stream::pending().boxed(), Some("the node has stopped sending lines")),
+            (stream::iter([Ok(message.clone())]).boxed(), Some("the client has read nothing for 60 s")),
+        ] {
+            let ((reader, batches), subscriptions) = (log_queue::queue(), Subscriptions::default());
+            let pending = TasksByNode::from([("n".into(), BTreeSet::from(["t".into()]))]);
+            let (options, begun) = (LogOptions::default(), BTreeSet::new());
+            subscriptions.0.lock().insert("s".into(), Subscription { reader, options, pending, begun, _share: None });
+            let messages = stream::iter([Ok(message.clone())]).chain(rest);
+            let outcome = subscriptions.publish(&Store::default(), NodeId::new("n"), messages).await;
+            assert_eq!(outcome.is_err(), expected.is_some());
+            let batches: Vec<LogBatch> = batches.flat_map(stream::iter).collect().await;
+            let failures = batches.iter().flat_map(|batch| &batch.failures);
+            let failures: Vec<_> = failures.map(|it| (it.task_id.as_str(), it.message.as_str())).collect();
+            assert_eq!((batches[0].lines.len(), failures), (1, Vec::from_iter(expected.map(|why| ("t", why)))));
         }
     }
 }

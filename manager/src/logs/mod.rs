@@ -18,7 +18,7 @@ use skep_state::State;
 use tokio_stream::StreamExt;
 use tonic::Status;
 
-use crate::logs::queue::{self as log_queue, Receiver, Sender};
+use crate::logs::queue::{self as log_queue, Sender};
 use crate::{MAX_LOG_READERS, Manager};
 
 /// Timeout for a manager's first answer.
@@ -172,7 +172,7 @@ impl Manager {
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if this manager has too many readers of logs.
-    pub fn task_logs(&self, tasks: LogTasks, options: LogOptions) -> Result<Receiver, Status> {
+    pub fn task_logs(&self, tasks: LogTasks, options: LogOptions) -> Result<Batches<log_queue::Item>, Status> {
         let state = self.store.view().state;
         let first = tasks.task_ids.iter().find_map(|id| state.task(id));
         let service_id = tasks.service_id.as_deref().or_else(|| first.as_deref().map(Task::service_id));
@@ -201,7 +201,7 @@ impl Manager {
                 () = this.stop.cancelled() => {}
             }
         });
-        Ok(reader)
+        Ok(Box::pin(reader.until(Box::pin(self.stop.clone().cancelled_owned()), "the manager is stopping")))
     }
 
     async fn read_logs(&self, tasks: LogTasks, options: LogOptions, out: Sender) {

@@ -5,7 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures::Stream;
+use futures::future::BoxFuture;
+use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 use skep_proto::v1::{LogBatch, LogLine};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -40,7 +41,7 @@ pub(crate) struct WeakSender(mpsc::WeakSender<(Item, Option<OwnedSemaphorePermit
 
 /// The reading end.
 #[derive(Debug)]
-pub struct Receiver(mpsc::Receiver<(Item, Option<OwnedSemaphorePermit>)>);
+pub(crate) struct Receiver(mpsc::Receiver<(Item, Option<OwnedSemaphorePermit>)>);
 
 /// Creates a queue.
 pub(crate) fn queue() -> (Sender, Receiver) {
@@ -88,6 +89,17 @@ impl WeakSender {
     }
 }
 
+impl Receiver {
+    /// Ends with the error `why` once `end` is ready: the reader must not take that for the end of the log.
+    pub(crate) fn until(self, end: BoxFuture<'static, ()>, why: &'static str) -> impl Stream<Item = Item> + Send {
+        let mut items = self.take_until(end);
+        futures::stream::poll_fn(move |context| {
+            let next = items.poll_next_unpin(context);
+            next.map(|item| item.or_else(|| items.take_result().map(|()| Err(Status::unavailable(why)))))
+        })
+    }
+}
+
 impl Stream for Receiver {
     type Item = Item;
 
@@ -105,7 +117,7 @@ fn size(batch: &LogBatch) -> u32 {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use futures::{FutureExt as _, StreamExt as _};
+    use futures::FutureExt as _;
 
     use super::*;
 
@@ -128,6 +140,20 @@ mod tests {
             assert!(sender.send(batch(lines, bytes)).now_or_never().is_some());
             drop(receiver);
             assert!(sender.send(batch(lines, bytes)).await.is_err());
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_stream_that_is_ended_early_has_an_error() {
+        for (end, expected) in [(std::future::pending().boxed(), Ok(1)), (std::future::ready(()).boxed(), Err("early"))]
+        {
+            let (sender, receiver) = queue();
+            sender.send(batch(1, 1)).await.unwrap();
+            drop(sender);
+            let items: Vec<Item> = receiver.until(end, "early").collect().await;
+            let items: Vec<_> =
+                items.iter().map(|it| it.as_ref().map(|it| it.lines.len()).map_err(Status::message)).collect();
+            assert_eq!(items, [expected]);
         }
     }
 }

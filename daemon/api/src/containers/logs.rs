@@ -314,9 +314,13 @@ fn answer(
         collected.lock().append(&mut failed);
         if notes.is_empty() { frames } else { [&notes[..], &frames].concat().into() }
     });
+    let frames = frames.take_until(ending.clone().cancelled_owned());
     // Clients stop reading after an error frame, so it comes last: logs of other nodes must not be lost.
-    let summary = futures::stream::once(async move { summary(&failures.lock(), format) });
-    let frames = frames.take_until(ending.cancelled_owned()).chain(summary);
+    let frames = frames.chain(futures::stream::once(async move {
+        let mut failures = failures.lock();
+        failures.extend(ending.is_cancelled().then(|| "the daemon is stopping".to_owned()));
+        summary(&failures, format)
+    }));
     let body = Body::from_stream(frames.filter(|b| std::future::ready(!b.is_empty())).map(Ok::<_, std::io::Error>));
     ([(header::CONTENT_TYPE, media_type(version, format.framing == Framing::Raw))], body).into_response()
 }
@@ -442,5 +446,16 @@ mod tests {
         assert_eq!(out[0], 3);
         assert!(String::from_utf8_lossy(&out).contains("task t: gone"));
         assert!(summary(&[], format).is_empty());
+    }
+
+    #[tokio::test]
+    async fn an_answer_that_the_daemon_cuts_short_says_so() -> Result<(), axum::Error> {
+        let format = LineFormat { timestamps: false, details: false, framing: Framing::Line };
+        let (ending, batches) = (CancellationToken::new(), Box::pin(futures::stream::pending()));
+        let response = answer(ending.clone(), MEDIA_TYPES_SINCE, format, batches, None, |_| String::new());
+        ending.cancel();
+        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await?;
+        assert!(body.starts_with(&[3]) && body.ends_with(b"the daemon is stopping\n"), "{body:?}");
+        Ok(())
     }
 }
