@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Deserialize;
 use skep_common::labels::Permission;
@@ -445,7 +446,7 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
             leftovers_after: match file.remove_leftover_images_after {
                 None => Some(crate::image_cleaner::LEFTOVERS_AFTER),
                 Some(text) if text == "never" => None,
-                Some(text) => Some(skep_common::units::duration(&text).ok_or(Error::Value {
+                Some(text) => Some(age(&text).ok_or(Error::Value {
                     name: "remove-leftover-images-after",
                     value: text,
                     advice: "give a duration, such as 24h, or \"never\"",
@@ -453,10 +454,10 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
             },
             unused_for: match file.remove_images_unused_for {
                 None => None,
-                Some(text) => Some(skep_common::units::duration(&text).ok_or(Error::Value {
+                Some(text) => Some(age(&text).ok_or(Error::Value {
                     name: "remove-images-unused-for",
                     value: text,
-                    advice: "give a duration, such as 720h",
+                    advice: "give a duration, such as 30d",
                 })?),
             },
             disk_above: file.remove_images_above,
@@ -464,10 +465,10 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
         kept_logs: LogRetention {
             age: match file.keep_logs_for {
                 None => LogRetention::default().age,
-                Some(text) => skep_common::units::duration(&text).ok_or(Error::Value {
+                Some(text) => age(&text).ok_or(Error::Value {
                     name: "keep-logs-for",
                     value: text,
-                    advice: "give a duration, such as 336h",
+                    advice: "give a duration, such as 14d or 36h",
                 })?,
             },
             percent: file.keep_logs_percent.unwrap_or(LogRetention::default().percent),
@@ -482,6 +483,12 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
             .collect::<Result<_, _>>()?,
     };
     check(config)
+}
+
+/// A duration, which may be a number of days: `14d`.
+fn age(text: &str) -> Option<Duration> {
+    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
+    days.map(|days| Duration::from_hours(24) * days).or_else(|| skep_common::units::duration(text))
 }
 
 fn check(config: Config) -> Result<Config, Error> {

@@ -4,9 +4,10 @@ use super::*;
 
 #[test]
 fn flags_take_precedence_over_the_file_and_the_file_over_defaults() -> Result<(), Box<dyn std::error::Error>> {
-    let file: File = toml::from_str("data-dir = '/a'\nlog-level = 'debug'\nlog-format = 'json'")?;
+    let file: File = toml::from_str("data-dir = '/a'\nlog-level = 'debug'\nlog-format = 'json'\nkeep-logs-for = '3d'")?;
     let options = Options { log_level: Some("warn".into()), ..Options::default() };
     let config = merge(&options, file)?;
+    assert_eq!(config.kept_logs.age, Duration::from_hours(72));
     assert_eq!(config.data_dir, Path::new("/a"));
     assert_eq!(config.log.level, "warn");
     assert_eq!(config.log.format, LogFormat::Json);
