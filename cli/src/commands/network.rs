@@ -79,7 +79,7 @@ pub(crate) struct Create {
     #[arg(long, num_args = 0..=1, default_value_t = true, default_missing_value = "true", require_equals = true)]
     ipv4: bool,
     /// Label of the network: name=value
-    #[arg(long = "label")]
+    #[arg(long = "label", value_parser = parse::label)]
     labels: Vec<String>,
     /// Option of the driver: name=value
     #[arg(short, long = "opt")]

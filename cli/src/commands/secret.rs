@@ -31,7 +31,7 @@ pub(crate) enum Command {
     /// Create one from a file or STDIN as content
     Create {
         /// Labels, name=value
-        #[arg(short, long = "label")]
+        #[arg(short, long = "label", value_parser = parse::label)]
         labels: Vec<String>,
         /// Name
         name: String,

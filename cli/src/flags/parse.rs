@@ -66,6 +66,12 @@ pub(crate) enum Error {
     Ulimit(String),
     #[error("invalid restart policy {0:?}: give no, always, unless-stopped or on-failure[:ATTEMPTS]")]
     RestartPolicy(String),
+    #[error("a label needs a name without spaces: write NAME=VALUE")]
+    Label,
+    #[error("give a domain such as example.com, or a dot for none")]
+    Domain,
+    #[error("a part is empty: write SOURCE:TARGET[:OPTIONS]")]
+    Volume,
 }
 
 type Result<T, E = Error> = std::result::Result<T, E>;
@@ -125,6 +131,29 @@ pub(crate) fn cpus(text: &str) -> Result<i64> {
         return Err(Error::CpusOutOfRange(text.to_owned()));
     }
     Ok((number * 1e9).round() as i64)
+}
+
+/// Checks the value of `--label`. As in Docker, only the command line has this check and the next two: the API accepts
+/// such values, and stored objects may have them.
+pub(crate) fn label(text: &str) -> Result<String> {
+    let (name, _) = pair(text.trim_start());
+    (!name.is_empty() && !name.contains(char::is_whitespace)).then(|| text.to_owned()).ok_or(Error::Label)
+}
+
+/// Checks the value of `--dns-search` for a container.
+pub(crate) fn search_domain(text: &str) -> Result<String> {
+    let is_part = |part: &str| {
+        let is_plain = part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        is_plain && (1..64).contains(&part.len()) && part.trim_matches('-') == part
+    };
+    let is_domain =
+        text.strip_suffix('.').unwrap_or(text).split('.').all(is_part) && text.contains(char::is_alphabetic);
+    (is_domain || text == ".").then(|| text.to_owned()).ok_or(Error::Domain)
+}
+
+/// Checks the value of `--volume`.
+pub(crate) fn volume(text: &str) -> Result<String> {
+    (!text.split(':').any(str::is_empty)).then(|| text.to_owned()).ok_or(Error::Volume)
 }
 
 /// Converts `name=value` flags to a map. Without `=`, the value is empty.

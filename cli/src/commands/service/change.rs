@@ -35,7 +35,7 @@ pub(super) struct ProcessLists {
     #[arg(long)]
     pub(super) cap_drop: Vec<String>,
     /// Label of the containers: name=value
-    #[arg(long = "container-label")]
+    #[arg(long = "container-label", value_parser = parse::label)]
     pub(super) container_labels: Vec<String>,
     /// Set an environment variable: NAME=value; NAME alone takes the value from the current environment
     #[arg(short, long)]
@@ -90,7 +90,7 @@ pub(super) struct ReachLists {
     #[arg(long = "constraint")]
     pub(super) constraints: Vec<String>,
     /// Label of the service: name=value
-    #[arg(short, long = "label")]
+    #[arg(short, long = "label", value_parser = parse::label)]
     pub(super) labels: Vec<String>,
     /// Join a network: its name, or name=net,alias=db
     #[arg(long = "network")]

@@ -31,7 +31,7 @@ pub(crate) enum Command {
         #[arg(short, long, default_value = "local")]
         driver: String,
         /// Set metadata for a volume
-        #[arg(long = "label")]
+        #[arg(long = "label", value_parser = parse::label)]
         labels: Vec<String>,
         /// Set driver specific options: type, o, device
         #[arg(short, long = "opt")]

@@ -53,7 +53,7 @@ pub(crate) struct Flags {
     #[arg(long)]
     cidfile: Option<PathBuf>,
     /// Set meta data on a container
-    #[arg(short, long = "label")]
+    #[arg(short, long = "label", value_parser = parse::label)]
     labels: Vec<String>,
     /// Pull image before running: always, missing, never
     #[arg(long, default_value = "missing")]
@@ -198,5 +198,17 @@ mod tests {
             assert_eq!(body(line).pointer(pointer), Some(&expected), "{line}");
         }
         assert_eq!(body("img").get("Healthcheck"), None);
+    }
+
+    #[test]
+    fn values_that_the_docker_command_refuses_are_refused() {
+        for (flag, valid, invalid) in [
+            ("--label", ["a", "a=", "a=b c"], ["=x", "", "a b=x"]),
+            ("--dns-search", [".", "a-b.example.", "1.a"], ["a..b", "a.-b", "1.2"]),
+            ("--volume", ["/x", "a:/x", "/tmp:/x:ro"], ["/tmp:/x:", "/x:", ":/x"]),
+        ] {
+            let is_accepted = |value: &str| Line::try_parse_from(["run", flag, value, "img"]).is_ok();
+            assert_eq!((valid.map(is_accepted), invalid.map(is_accepted)), ([true; 3], [false; 3]), "{flag}");
+        }
     }
 }

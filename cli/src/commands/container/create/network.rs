@@ -55,7 +55,7 @@ pub(super) struct NetworkFlags {
     #[arg(long)]
     dns_option: Vec<String>,
     /// Set custom DNS search domains
-    #[arg(long)]
+    #[arg(long, value_parser = parse::search_domain)]
     dns_search: Vec<String>,
 }
 

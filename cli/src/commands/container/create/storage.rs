@@ -10,7 +10,7 @@ use crate::flags::parse;
 #[derive(Debug, clap::Args)]
 pub(super) struct StorageFlags {
     /// Bind mount a volume
-    #[arg(short, long)]
+    #[arg(short, long, value_parser = parse::volume)]
     volume: Vec<String>,
     /// Attach a filesystem mount to the container
     #[arg(long)]
