@@ -19,7 +19,7 @@ use skep_proto::v1;
 use super::containers::{Container, Containers};
 use super::convert::local_container;
 use super::convert::network::{
-    LocalNetwork, Networks, bridge_in, bridge_out, ignored_options, network_out, request_in,
+    LocalNetwork, Networks, bridge_in, bridge_out, ignored_options, network_out, request_in, take_unused_ipv6,
 };
 use super::convert::node::status_out;
 use super::convert::task_spec::BRIDGE;
@@ -273,7 +273,7 @@ fn bridge(engine: &Engine, reference: &str) -> Option<Arc<v1::LocalNetwork>> {
 pub(crate) async fn create(
     swarm: Swarm,
     State(engine): State<Engine>,
-    JsonBody(body): JsonBody<NetworkCreateRequest>,
+    JsonBody(mut body): JsonBody<NetworkCreateRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     // The names of predefined networks are reserved, even if this node lacks these networks.
     if ["bridge", "default", "host", "none"].contains(&body.name.as_str()) {
@@ -285,6 +285,7 @@ pub(crate) async fn create(
         return Err(ApiError::not_found(format!("plugin {ipam:?} not found: Skep allocates addresses itself")));
     }
     swarm.caller.note_object(&body.name, None);
+    let mut warnings = take_unused_ipv6(&mut body);
     if let Some(network) = bridge_in(&body)? {
         if swarm.caller.permit().is_some() {
             return Err(Denial::reserved("a network of one node", "use --driver overlay").into());
@@ -292,9 +293,9 @@ pub(crate) async fn create(
         labels::check(labels::Object::Network, &network.labels, &[]).map_err(ApiError::bad_request)?;
         check_name(&network.name, of_swarm(&swarm).await?.iter().map(v1::Network::name))?;
         let ignored: Vec<&str> = ignored_options(&network).map(String::as_str).collect();
-        let warning = if ignored.is_empty() { String::new() } else { format!("no effect: {}", ignored.join(", ")) };
+        warnings.extend((!ignored.is_empty()).then(|| format!("no effect: {}", ignored.join(", "))));
         let id = &engine.networks().create(network).await?.id;
-        return Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warning": warning }))));
+        return Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warning": warnings.join("; ") }))));
     }
     let mut spec = request_in(body)?;
     swarm.adopt(&mut spec.annotations);
@@ -302,13 +303,13 @@ pub(crate) async fn create(
     let name = spec.annotations.as_ref().map(|a| a.name.clone()).unwrap_or_default();
     let (predefined, bridges) = (local(&swarm).await, engine.networks().list());
     check_name(&name, predefined.iter().map(|n| n.name.as_str()).chain(bridges.iter().map(|n| n.name.as_str())))?;
-    let warning = skep_plan::validate::network_warnings(&spec);
+    warnings.extend(Some(skep_plan::validate::network_warnings(&spec)).filter(|text| !text.is_empty()));
     let request = v1::CreateNetworkRequest { spec: Some(spec), id: skep_proto::id::new() };
     let control = swarm.control().await?;
     // The subnet may still be used by tasks that are stopping on a network that was just removed.
     let network =
         swarm.retry_during_removal(|| control.create_network(swarm.call(request.clone()))).await?.into_inner();
-    Ok((StatusCode::CREATED, Json(json!({ "Id": network.id, "Warning": warning }))))
+    Ok((StatusCode::CREATED, Json(json!({ "Id": network.id, "Warning": warnings.join("; ") }))))
 }
 
 /// Checks that no network of this node and of the swarm have the same name: clients could not tell which one is meant.

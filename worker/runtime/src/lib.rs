@@ -37,6 +37,7 @@ pub use client::{ANSWER_TIMEOUT, Config, Error, LimitHit, Runtime, Started, Stat
 pub use exec::{Exec, ExecProcess, ExecSpec, resize_terminal};
 pub use isolation::{merge_variables, network_files};
 pub use kept_logs::{KeptLogs, KeptTask, LogRetention};
+pub use limits::CPU_PERIOD;
 pub use log_reader::{LineGrouping, LinePattern, LogLine, LogReader, PatternError, Stream};
 pub use output::{Forward as LogForward, LogFormat, LogOptions};
 pub use rootfs::{merge, renew_file_mount};

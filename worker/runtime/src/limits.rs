@@ -3,7 +3,7 @@
 use crate::spec::{DeviceRate, Resources};
 
 /// Default length of a CPU scheduling period, in microseconds. The quota is a share of it.
-const CPU_PERIOD: u64 = 100_000;
+pub const CPU_PERIOD: u64 = 100_000;
 /// The longest period that the kernel accepts.
 const LONGEST_CPU_PERIOD: u64 = 1_000_000;
 /// Below this share of a processor (in billionths), the default period is too short.
@@ -36,10 +36,11 @@ pub(crate) fn settings(wanted: &Resources, unified: bool, swap_counted: bool) ->
             out.push(setting("cpu", "cpu.cfs_quota_us", quota));
         }
     } else if wanted.cpu_period.is_some() {
-        out.push(match unified {
-            true => setting("cpu", "cpu.max", format!("max {period}")),
-            false => setting("cpu", "cpu.cfs_period_us", period),
-        });
+        if unified {
+            out.push(setting("cpu", "cpu.max", format!("max {period}")));
+        } else {
+            out.extend([setting("cpu", "cpu.cfs_quota_us", -1), setting("cpu", "cpu.cfs_period_us", period)]);
+        }
     }
     if let Some(shares) = wanted.cpu_shares {
         out.push(match unified {
@@ -178,8 +179,8 @@ mod tests {
         assert_eq!(written(&small, true, true), [("cpu.max", "1000 1000000".to_owned())]);
         let period = Resources { cpu_period: Some(50_000), memory_swappiness: Some(0), ..Resources::default() };
         assert_eq!(written(&period, true, true), [("cpu.max", "max 50000".to_owned())]);
-        let first = [("memory.swappiness", "0".to_owned()), ("cpu.cfs_period_us", "50000".to_owned())];
-        assert_eq!(written(&period, false, true), first);
+        let first = [("memory.swappiness", "0"), ("cpu.cfs_quota_us", "-1"), ("cpu.cfs_period_us", "50000")];
+        assert_eq!(written(&period, false, true), first.map(|(file, value)| (file, value.to_owned())));
     }
 
     #[test]

@@ -16,6 +16,7 @@ pub(crate) fn update_from_model(before: &str, body: models::ContainerUpdateBody)
     keep_related_limits(&current, &mut host);
     given["MemorySwap"] = host.memory_swap.into();
     let pids_unlimited = host.pids_limit.is_some_and(|limit| limit <= 0);
+    let removes_quota = current.cpu_quota > Some(0) && host.cpu_quota.is_some_and(|quota| quota < 0);
     // Clients send an empty name when the user gives no policy.
     let named =
         |policy: &models::RestartPolicy| !matches!(policy.name, None | Some(models::RestartPolicyNameEnum::EMPTY));
@@ -28,6 +29,9 @@ pub(crate) fn update_from_model(before: &str, body: models::ContainerUpdateBody)
     };
     if pids_unlimited {
         update.resources.pids_limit = -1;
+    }
+    if removes_quota {
+        update.resources.limits.get_or_insert_default().nano_cpus = -1;
     }
     unused(&models::ContainerCreateBody::default(), host)?;
     Ok(update)
@@ -89,6 +93,10 @@ mod tests {
         assert_eq!(unlimited.resources.pids_limit, -1);
         let half = change(json!({ "CpuPeriod": 50_000 }), json!({ "CpuQuota": 25_000 })).unwrap();
         assert_eq!(half.resources.limits.unwrap().nano_cpus, 500_000_000);
+        for (before, nano_cpus) in [(json!({ "CpuQuota": 25_000 }), -1), (json!({ "NanoCpus": 5 }), 0)] {
+            let removed = change(before, json!({ "CpuQuota": -1 })).unwrap();
+            assert_eq!(removed.resources.limits.unwrap().nano_cpus, nano_cpus);
+        }
         for (before, sent) in [
             (json!({ "NanoCpus": 5 }), json!({ "CpuQuota": 5000 })),
             (json!({ "CpuPeriod": 5000 }), json!({ "NanoCpus": 5 })),

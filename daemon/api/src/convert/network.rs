@@ -32,6 +32,16 @@ const OVERLAY: &str = "overlay";
 /// Driver option in which clients expect a network's VNI.
 const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
+/// Removes the IPv6 subnets of a request that does not enable IPv6, which Docker accepts and does not use. Returns a
+/// warning for each.
+pub(crate) fn take_unused_ipv6(model: &mut models::NetworkCreateRequest) -> Vec<String> {
+    let configs = model.ipam.as_mut().and_then(|ipam| ipam.config.as_mut());
+    let Some(configs) = configs.filter(|_| model.enable_ipv6 != Some(true)) else { return Vec::new() };
+    let is_ipv6 = |subnet: &String| subnet.parse::<ipnet::Ipv6Net>().is_ok();
+    let unused = configs.extract_if(.., |config| config.subnet.as_ref().is_some_and(is_ipv6));
+    unused.filter_map(|config| config.subnet).map(|subnet| format!("{subnet} has no effect without --ipv6")).collect()
+}
+
 /// Converts a request for a network of the swarm.
 ///
 /// # Errors
@@ -308,8 +318,9 @@ fn ipv6_in(
         if only {
             return Err(Error::value("EnableIPv4", "a network needs IPv4 or IPv6: enable one of them"));
         }
+        // `take_unused_ipv6` has left only an invalid one.
         if !prefix.is_empty() {
-            return Err(Error::value("IPAM.Config.Subnet", format!("{prefix} is for IPv6: give --ipv6 too")));
+            return Err(Error::value("IPAM.Config.Subnet", format!("invalid value {prefix:?}")));
         }
         return Ok(None);
     }

@@ -40,6 +40,8 @@ pub(crate) fn check(body: &ContainerCreateBody) -> Result<(), Error> {
         format!("Invalid signal: {signal}"),
     )?;
     let Some(host) = &body.host_config else { return Ok(()) };
+    let is_nameless = host.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(""));
+    refuse_if(is_nameless, "invalid Annotations: an annotation needs a name")?;
     memory(host)?;
     limits(host)?;
     modes(host)?;
@@ -61,7 +63,7 @@ pub(crate) fn warnings(body: &ContainerCreateBody) -> Vec<String> {
     ports.into_iter().chain(killer).collect()
 }
 
-/// Refuses to change a limit of processor time in one unit if it was set in another one, and to remove it.
+/// Refuses to change a limit of processor time in one unit if it was set in another one.
 pub(crate) fn cpu_conflicts(before: &HostConfig, change: &HostConfig) -> Result<(), Error> {
     let given = |number: Option<i64>| number.is_some_and(|number| number > 0);
     for (new, old, text) in [
@@ -72,8 +74,7 @@ pub(crate) fn cpu_conflicts(before: &HostConfig, change: &HostConfig) -> Result<
     ] {
         refuse_if(given(new) && given(old), format!("Conflicting options: {text} has already been set"))?;
     }
-    let removes_quota = given(before.cpu_quota) && change.cpu_quota.is_some_and(|quota| quota < 0);
-    refuse_if(removes_quota, "a CPU quota can't be removed: raise it, or create the container again")
+    Ok(())
 }
 
 /// Checks the weights for the I/O of block devices. Removes those that the node's kernel can't apply, with Docker's
@@ -323,6 +324,7 @@ mod tests {
             (json!({ "Env": ["A=1", "B"] }), ""),
             (json!({ "Env": [""] }), "invalid environment variable: "),
             (json!({ "Env": ["=x"] }), "invalid environment variable: =x"),
+            (json!({ "HostConfig": { "Annotations": { "": "x" } } }), "invalid Annotations"),
             (json!({ "Healthcheck": { "Interval": 0 } }), ""),
             (json!({ "Healthcheck": { "Interval": 1 } }), "Interval in Healthcheck"),
             (json!({ "HostConfig": { "NanoCpus": 5, "CpuQuota": 5000 } }), "CPU Quota cannot both"),

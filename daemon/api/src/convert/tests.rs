@@ -415,6 +415,23 @@ fn unknown_options_of_bridge_networks_have_no_effect() {
 }
 
 #[test]
+fn an_ipv6_subnet_without_ipv6_is_left_out_with_a_warning() {
+    for (ipv6, subnet, expected) in [
+        (false, "fd00::/64", (1, Some(false))),
+        (true, "fd00::/64", (0, Some(true))),
+        (false, "fd00:z::/64", (0, None)),
+    ] {
+        let configs = json!([{ "Subnet": "10.9.0.0/24" }, { "Subnet": subnet }]);
+        let request = json!({ "Name": "x", "EnableIPv6": ipv6, "IPAM": { "Config": configs } });
+        let mut request = serde_json::from_value(request).unwrap();
+        let warnings = network::take_unused_ipv6(&mut request);
+        let addresses = network::bridge_in(&request).ok().flatten().map(|network| network.addresses);
+        assert!(addresses.as_ref().is_none_or(|addresses| addresses.subnet.is_some()));
+        assert_eq!((warnings.len(), addresses.map(|addresses| addresses.ipv6.is_some())), expected, "{subnet}");
+    }
+}
+
+#[test]
 fn local_networks_have_stable_unique_ids() {
     let network =
         |name: &str| network::LocalNetwork { name: name.to_owned(), driver: "host", subnet: None, created_ns: 0 };

@@ -21,13 +21,14 @@ pub struct Update {
 }
 
 impl Update {
-    /// The limits of a container after the change. A negative number removes the limit of processes.
+    /// The limits of a container after the change. A negative number removes the limit of processes or of CPU time.
     fn merge(&self, resources: &mut ResourceRequirements, fine: &mut FineLimits) {
         let set = |old: &mut i64, new: i64| *old = if new == 0 { *old } else { new };
         let new = self.resources.limits.unwrap_or_default();
         let limits = resources.limits.get_or_insert_default();
         set(&mut limits.memory_bytes, new.memory_bytes);
         set(&mut limits.nano_cpus, new.nano_cpus);
+        limits.nano_cpus = limits.nano_cpus.max(0);
         set(&mut resources.pids_limit, self.resources.pids_limit);
         set(&mut resources.memory_swap_bytes, self.resources.memory_swap_bytes);
         set(&mut fine.memory_reservation_bytes, self.fine_limits.memory_reservation_bytes);
@@ -70,18 +71,25 @@ impl Containers {
         let mut fine = record.spec.as_ref().and_then(|spec| spec.fine_limits.clone()).unwrap_or_default();
         update.merge(&mut resources, &mut fine);
         let memory = resources.limits.unwrap_or_default().memory_bytes;
-        if resources.memory_swap_bytes > 0 && memory > resources.memory_swap_bytes {
+        if memory != 0 && u64::try_from(memory).is_ok_and(|memory| memory < skep_common::container::MIN_MEMORY) {
+            return Err(Error::Invalid("Minimum memory limit allowed is 6MB".to_owned()));
+        }
+        // A first limit of memory needs one for swap: the default would limit that without a word.
+        let change = update.resources.limits.unwrap_or_default();
+        let swap = resources.memory_swap_bytes;
+        if (1..memory).contains(&swap) || (swap == 0 && change.memory_bytes > 0) {
             let text = "Memory limit should be smaller than already set memoryswap limit, update the memoryswap at the \
                         same time";
             return Err(Error::Invalid(text.to_owned()));
         }
         processors::check_share(resources.limits.unwrap_or_default().nano_cpus)?;
         processors::check_sets(&fine)?;
-        if memory != 0 && u64::try_from(memory).is_ok_and(|memory| memory < skep_common::container::MIN_MEMORY) {
-            return Err(Error::Invalid("Minimum memory limit allowed is 6MB".to_owned()));
-        }
         if entry.phase().is_running() {
-            let limits = spec::resources(&resources, &fine)?;
+            let mut limits = spec::resources(&resources, &fine)?;
+            if change.nano_cpus < 0 {
+                // The runtime leaves a limit alone unless it is named. A period without a quota removes the quota.
+                limits.cpu_period.get_or_insert(skep_runtime::CPU_PERIOD);
+            }
             let changed = self.0.runtime.limit(&record.id, &limits).await;
             changed.map_err(|error| Error::failed(&format!("Cannot update container {}", record.id), &error))?;
         }

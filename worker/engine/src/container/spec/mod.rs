@@ -53,8 +53,6 @@ pub fn process(spec: &v1::ContainerSpec, image: &ImageConfig) -> Result<ProcessS
     };
     if !spec.args.is_empty() {
         args.extend(spec.args.iter().cloned());
-    } else if spec.is_idle() {
-        args.extend(image.entrypoint.iter().flatten().cloned());
     } else if spec.command.is_empty() || spec.command == [""] {
         args.extend(image.cmd.iter().flatten().cloned());
     }
@@ -267,7 +265,11 @@ pub(crate) fn check_log(driver: Option<&v1::Driver>) -> Result<()> {
             "max-size" => value == "-1" || units::size(value).is_some_and(|size| size > 0),
             "max-file" => value.parse::<u32>().is_ok_and(|files| files > 0),
             "mode" => ["blocking", "non-blocking"].contains(&value.as_str()),
-            "compress" | "labels" | "labels-regex" | "env" | "env-regex" | "tag" | "max-buffer-size" => true,
+            "compress" | "labels" | "labels-regex" | "env" | "env-regex" | "tag" => true,
+            "max-buffer-size" if driver.options.get("mode").is_none_or(|mode| mode != "non-blocking") => {
+                return Err(Error::Invalid("the log option max-buffer-size needs mode=non-blocking".into()));
+            }
+            "max-buffer-size" => units::size(value).is_some(),
             _ => match skep_common::log_driver::is_valid(&driver.name, name, value) {
                 Some(valid) => valid,
                 None => return Err(Error::Invalid(format!("unknown log opt '{name}' for {} log driver", driver.name))),
