@@ -43,6 +43,7 @@ pub enum Feature {
     ChangedData,
     HostNames,
     Outages,
+    OneOffs,
 }
 
 /// Templates by the feature that enables them. `a|b` is one of the alternatives, `;` separates lines, and words in
@@ -111,6 +112,7 @@ const STEPS: &Templates = &[
     (Feature::Partitions, "partition NODE|partition NODE;PAUSE;repair NODE"),
     (Feature::FullDisks, "fill-disk NODE|repair NODE"),
     (Feature::Outages, "outage true|outage true;PAUSE;outage false|visit NODE|visit none"),
+    (Feature::OneOffs, "one-off SERVICE|one-off SERVICE;PAUSE;STEP|one-off db|one-off store"),
     (Feature::Elections, "elect"),
     (Feature::SlowLog, "delay 50ms|delay 300ms|refuse COUNT"),
     (Feature::LostVolumes, "lose-volumes NODE"),

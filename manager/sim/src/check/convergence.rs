@@ -47,7 +47,7 @@ impl Convergence {
         for volume in view.state.moving_volumes().filter(|_| !self.is_data_in_doubt) {
             violations.add(Violation::Endless, format_args!("the move of {}", volume.id));
         }
-        for service in view.state.services().filter(|service| service.removing) {
+        for service in view.state.services().filter(|service| service.removing || service.one_off().is_some()) {
             violations.add(Violation::Endless, format_args!("the removal of {}", service.name()));
         }
         let deployments = view.state.stacks().flat_map(|stack| &stack.deployments);

@@ -96,8 +96,8 @@ impl Safety {
     }
 
     fn are_rival_writers(&self, a: &TaskProcess, b: &TaskProcess, is_single: bool) -> bool {
-        let services = (a.workload.service.clone(), b.workload.service.clone());
-        let is_own = a.slot() == b.slot() || is_single && services.0 == services.1;
+        let services = (a.workload.owner().to_owned(), b.workload.owner().to_owned());
+        let is_own = a.slot() == b.slot() || is_single && a.workload.service == b.workload.service;
         let may_share = !is_own && self.companions.contains(&services);
         a.workload.volume.is_some() && a.workload.volume == b.workload.volume && !may_share
     }

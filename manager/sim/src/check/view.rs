@@ -24,9 +24,9 @@ impl<'a> ClusterView<'a> {
         Self { world, state: &managers.log.state, now }
     }
 
-    /// The services that the user has not removed.
+    /// The services that the user has created, and not removed.
     pub(crate) fn services(self) -> impl Iterator<Item = &'a Service> {
-        self.state.services().map(Arc::as_ref).filter(|service| !service.removing)
+        self.state.services().map(Arc::as_ref).filter(|service| !service.removing && service.one_off().is_none())
     }
 
     pub(super) fn service_of(self, process: &TaskProcess) -> Option<&'a Service> {

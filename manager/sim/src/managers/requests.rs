@@ -1,7 +1,7 @@
 //! Turns the requests of users into commands. Models `manager/src/control/`.
 
 use skep_plan::moves::{self, MoveMode};
-use skep_plan::{rebalance, stack, validate};
+use skep_plan::{one_off, rebalance, stack, validate};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{Action, Availability, DeployStackRequest, Node, Service, StackDocument};
@@ -37,6 +37,9 @@ impl Managers {
                 let old = service(state, name)?;
                 let moves = rebalance::relocations(state, &old, now).map_err(|reason| reason.to_string())?;
                 Vec::from_iter((!moves.is_empty()).then(|| Action::put(Service { rebalancing: true, ..old })))
+            }
+            UserRequest::OneOff(name) => {
+                vec![Action::put(one_off::create(state, &service(state, name)?, ServiceId::new(&id), AUTHOR)?)]
             }
             UserRequest::Deploy(services) => self.deploy(Some(services), now)?,
             UserRequest::Revert => self.deploy(None, now)?,

@@ -76,6 +76,8 @@ pub enum UserRequest {
     Remove(String),
     /// `rebalance web`
     Rebalance(String),
+    /// `one-off web`: starts a one-off task, whose lease nobody renews.
+    OneOff(String),
     /// `deploy store volume=files + api after=store`: deploys the only stack, and prunes its other services.
     Deploy(Vec<Definition>),
     /// `revert`: rolls the stack back.
@@ -179,6 +181,7 @@ impl UserRequest {
             ["rollback", service] => Self::Rollback(service.into()),
             ["remove", service] => Self::Remove(service.into()),
             ["rebalance", service] => Self::Rebalance(service.into()),
+            ["one-off", service] => Self::OneOff(service.into()),
             ["deploy", ref services @ ..] => {
                 Self::Deploy(services.split(|word| *word == "+").map(Definition::parse).collect::<Result<_, _>>()?)
             }

@@ -120,7 +120,7 @@ impl Workload {
         Self {
             task: task.clone(),
             service: assignment.service_name.clone(),
-            program: Behaviour::of(&spec.container().image).unwrap_or_default(),
+            program: Behaviour::of(&spec.container().image).filter(|_| spec.one_off.is_none()).unwrap_or_default(),
             volume: volume.map(|mount| mount.source.replace("{{.Task.Slot}}", &task.slot.to_string())),
             has_anonymous_volume,
             spec,
@@ -129,6 +129,11 @@ impl Workload {
 
     pub(crate) fn image(&self) -> &str {
         &self.spec.container().image
+    }
+
+    /// The name of the service whose data it uses.
+    pub(crate) fn owner(&self) -> &str {
+        self.spec.one_off.as_ref().map_or(&self.service, |of| &of.service_name)
     }
 
     pub(crate) fn has_port(&self) -> bool {
@@ -216,6 +221,7 @@ impl TaskProcess {
     /// When and how it ends if nothing interferes.
     pub(super) fn natural_end(&self) -> Option<(UnixTime, End)> {
         let (millis, end) = match self.workload.program {
+            _ if self.workload.spec.one_off.is_some() => return None,
             Behaviour::Exits => (50, End::Crashed),
             Behaviour::CrashesEarly => (2000, End::Crashed),
             Behaviour::CrashesLate => (45_000, End::Crashed),
