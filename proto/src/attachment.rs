@@ -17,8 +17,7 @@ impl Placement {
 }
 
 impl ContainerSpec {
-    /// Whether the container runs nothing itself, as that of a one-off task. Its arguments are then the entry point for
-    /// the command that a client runs in it.
+    /// Whether the container runs nothing itself, as that of a one-off task.
     pub fn is_idle(&self) -> bool {
         self.command == [IDLE_PROGRAM]
     }

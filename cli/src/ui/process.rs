@@ -56,7 +56,8 @@ pub(crate) async fn run(client: &Client, container: &str, config: ExecConfig) ->
     if attach_streams(connection, input, tty, async |size| api.resize(&id, size).await).await? == SessionEnd::Detached {
         return Ok(None);
     }
-    let code = api.get(&id).await?.exit_code.ok_or_else(|| {
+    // An error of the connection would read as if the process had not started.
+    let code = api.get(&id).await.ok().and_then(|exec| exec.exit_code).ok_or_else(|| {
         Hinted::new(
             format!("the connection to {container} was lost before the end of the process"),
             "the process may still run; check that before you start it again",

@@ -101,8 +101,9 @@ fn container(service: &Service, slot: u64) -> ContainerSpec {
         }
     }
     ContainerSpec {
-        args: std::mem::take(&mut own.command),
+        // The entry point must not run: one that ignores its arguments would start a second server on the same data.
         command: vec![IDLE_PROGRAM.to_owned()],
+        args: Vec::new(),
         init: Some(true),
         stop_signal: "SIGTERM".to_owned(),
         stop_grace_period_ns: None,

@@ -12,7 +12,6 @@ use skep_common::text;
 use skep_model::docker::ExecConfig;
 use skep_model::service::OneOffStatus;
 
-use super::spec::words;
 use crate::ui::output;
 use crate::ui::process::{self, ProcessFlags};
 
@@ -26,9 +25,6 @@ const REASON_TIMEOUT: Duration = Duration::from_secs(2);
 /// Flags of `service run`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Replace the entry point that gets the command; '' runs the command directly
-    #[arg(long)]
-    entrypoint: Option<String>,
     #[command(flatten)]
     process: ProcessFlags,
     /// Has no effect: the command always gets STDIN
@@ -42,23 +38,16 @@ pub(crate) struct Args {
     no_tty: bool,
     /// Service
     service: String,
-    /// Command and its arguments
+    /// Command and its arguments; it runs without the entry point of the image
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }
 
 /// Runs the command, and returns its exit code.
 pub(super) async fn run(client: &Client, args: Args) -> Result<ExitCode> {
-    let Args { entrypoint, process, interactive: _, tty, no_tty, service, command } = args;
-    let entrypoint = entrypoint.as_deref().map(words).transpose()?;
+    let Args { process, interactive: _, tty, no_tty, service, command } = args;
     let mut task = client.services().run(&service).await?;
     let container = started(&mut task).await.with_context(|| format!("no task of service {service} could start"))?;
-    let entrypoint = match entrypoint {
-        Some(given) => given,
-        None => client.containers().get(&container).await?.args.unwrap_or_default(),
-    };
-    // A service clears the entry point of its image with one empty word.
-    let command = entrypoint.into_iter().skip_while(String::is_empty).chain(command).collect();
     let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
     let config =
         ExecConfig { tty: Some(tty || has_terminal && !no_tty), attach_stdin: Some(true), ..process.config(command) };
@@ -72,7 +61,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<ExitCode> {
     let code = tokio::select! {
         biased;
         ended = process::run(client, &container, config) => ended?.context("you have detached, which ends the command")?,
-        error = &mut lost => return Err(error.context("the command was interrupted")),
+        error = &mut lost => return Err(error.context("the command was interrupted, and may run for another minute")),
     };
     if code == ExitCode::from(EXIT_KILLED)
         && let Ok(reason) = tokio::time::timeout(REASON_TIMEOUT, lost).await

@@ -11,7 +11,7 @@ use crate::docker;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct OneOffStatus {
-    /// The container for `exec`, as `NODE/ID`. Empty: it does not run. Its `Args` are the service's entry point.
+    /// The container for `exec`, as `NODE/ID`. Empty: it does not run.
     pub container: String,
     /// What its start waits for, if that takes long.
     pub waiting: String,

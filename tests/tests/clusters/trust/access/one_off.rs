@@ -56,13 +56,13 @@ fn the_command_has_what_the_service_has(cluster: &Cluster) -> Result<()> {
 fn it_calls_as_its_service_and_is_called_by_nobody(cluster: &Cluster) -> Result<()> {
     let create = "service create -d --network shop_default --restart-delay 1h --name";
     admin(cluster, &format!("{create} back --label skep.allow-callers=front whoami"))?;
-    admin(cluster, &format!("{create} front --entrypoint env --mount dst=/scratch busybox false"))?;
+    admin(cluster, &format!("{create} front --entrypoint false --mount dst=/scratch busybox"))?;
     cluster.wait_for_tasks("n1", "back", 1)?;
     let volumes = admin(cluster, "volume ls -q --filter scope=cluster")?;
-    let call = "service run front FROM=entrypoint sh -c";
-    let script = "echo $FROM | tee /scratch/file; until timeout 2 wget -qO- http://back/; do :; done";
+    let call = "service run front sh -c";
+    let script = "echo direct | tee /scratch/file; until timeout 2 wget -qO- http://back/; do :; done";
     let page = output(skep(cluster, None, call, None)?.arg(script))?;
-    ensure!(page.starts_with("entrypoint") && page.contains("Hostname"), "{page}");
+    ensure!(page.starts_with("direct") && page.contains("Hostname"), "{page}");
     nothing_is_left(cluster)?;
     eventually("its anonymous volume is removed", || {
         // The task of `front` may have got its own one meanwhile.
