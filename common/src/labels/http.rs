@@ -139,29 +139,44 @@ pub(super) fn number(text: &str) -> Option<u16> {
     text.parse().ok().filter(|_| !text.starts_with(['0', '+']))
 }
 
-/// The request with which a node finds out whether a new task serves its route. It looks like that of a visitor.
+/// The requests with which a node finds out whether a new task serves its routes. They look like those of visitors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpProbe {
+    /// One for each port, the first port first. Not empty.
+    pub requests: Vec<ProbeRequest>,
+    /// Whether visitors use HTTPS.
+    pub tls: bool,
+    /// Whether the user has chosen the only request, so that no error is normal there.
+    pub is_chosen: bool,
+}
+
+/// One request of an [`HttpProbe`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbeRequest {
+    /// `None`: the first port.
+    pub port: Option<u16>,
     /// The value of the header `Host`.
     pub host: String,
     /// Path and query.
     pub path: String,
-    /// Whether visitors use HTTPS.
-    pub tls: bool,
-    /// Whether the user has chosen the path, so that no error is normal there.
-    pub is_chosen: bool,
 }
 
 impl HttpProbe {
     /// Reads the stored labels of a service. `None`: its tasks are not asked.
     pub fn read(labels: &Labels) -> Option<Self> {
-        let HttpAddress { host, prefix } = HTTP.read(labels)?.into_iter().next()?;
-        let (path, is_chosen) = match HTTP_READY.read(labels) {
-            Some(ProbePath(path)) => (path?, true),
-            None if prefix.is_empty() || HTTP_STRIP_PREFIX.read(labels) => ("/".to_owned(), false),
-            None => (prefix, false),
+        let request = |port, addresses: Vec<HttpAddress>| {
+            let HttpAddress { host, prefix } = addresses.into_iter().next()?;
+            let path = if prefix.is_empty() || HTTP_STRIP_PREFIX.read(labels) { "/".to_owned() } else { prefix };
+            Some(ProbeRequest { port, host: host.0.replace('*', "www"), path })
         };
-        Some(Self { host: host.0.replace('*', "www"), path, tls: HTTP_TLS.read(labels), is_chosen })
+        let (first, chosen) = (request(None, HTTP.read(labels)?)?, HTTP_READY.read(labels));
+        let others = of_other_ports(labels).filter_map(|(port, text)| request(Some(port), Vec::parse(text).ok()?));
+        let is_chosen = chosen.is_some();
+        let requests = match chosen {
+            Some(ProbePath(path)) => vec![ProbeRequest { path: path?, ..first }],
+            None => [first].into_iter().chain(others).collect(),
+        };
+        Some(Self { requests, tls: HTTP_TLS.read(labels), is_chosen })
     }
 }
 

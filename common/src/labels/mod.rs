@@ -30,7 +30,9 @@ mod value;
 pub use backup::BackupPlan;
 pub use callers::{Callers, Names, of_attachment};
 pub use check::{Error, check, limits_access, without_copies};
-pub use http::{FieldName, HostName, HttpAddress, HttpProbe, HttpSettings, LOCAL_DOMAINS, ProbePath, Verifier};
+pub use http::{
+    FieldName, HostName, HttpAddress, HttpProbe, HttpSettings, LOCAL_DOMAINS, ProbePath, ProbeRequest, Verifier,
+};
 pub use label::{Definition, InvalidLabel, Label, Labels, Object};
 pub use scaling::{Autoscaling, LoadGoals, ReplicaRange};
 pub use schedule::{Cron, Schedule, Timetable, Zone};

@@ -130,8 +130,8 @@ table! {
     HTTP_FORWARD_AUTH: Option<Verifier> = "skep.http.forward-auth", on [Service], needs HTTP;
     /// The headers of that service's response that the task gets with the request.
     HTTP_FORWARD_AUTH_HEADERS: Option<Vec<FieldName>> = "skep.http.forward-auth.headers", on [Service], needs HTTP_FORWARD_AUTH;
-    /// The path at which a new task has to answer with a status below 500, or `off`. Without this label, the path is
-    /// that of the first host name, and a task with a health check is not asked.
+    /// The path at which a new task has to answer with a status below 500, or `off`. Without this label, each port is
+    /// asked for its first host name, and a task with a health check is not asked.
     HTTP_READY: Option<ProbePath> = "skep.http.ready", on [Service], needs HTTP;
     /// For how long after the loss of its last task the requests of a service wait for the next one; ten minutes
     /// at most.

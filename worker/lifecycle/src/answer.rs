@@ -3,6 +3,8 @@
 //! An error is no evidence against a task if the former version does not answer better: the path may always fail, or a
 //! database may be down.
 
+use std::collections::BTreeMap;
+
 use crate::{Flaw, Readiness};
 
 /// What a task answers.
@@ -15,6 +17,9 @@ pub enum Answer {
     /// Nothing in time, or it has closed the connection.
     Silence,
 }
+
+/// What a task answers, by its port. `None`: the first one.
+pub type Answers = BTreeMap<Option<u16>, Answer>;
 
 impl Answer {
     /// A greater one is better. With 503, an application says on purpose that it has nothing there.
@@ -42,6 +47,13 @@ impl Answer {
 }
 
 impl Readiness {
+    /// The [`Answer::readiness`] of the first port that is not ready. Each is compared with the same port of the former
+    /// tasks, so that one which always fails does not excuse the others.
+    pub fn of_ports(answers: &Answers, former: &Answers, is_overdue: bool, is_chosen: bool) -> Self {
+        let mut ports = answers.iter().map(|(port, it)| it.readiness(former.get(port).copied(), is_overdue, is_chosen));
+        ports.find(|readiness| *readiness != Self::Ready).unwrap_or(Self::Ready)
+    }
+
     /// Whether this result of a probe takes the place of the last one. A flaw gives way only to one of a later stage of
     /// a start: otherwise a task that alternates between two would cause reports for ever, and never meet a deadline.
     pub fn supersedes(self, last: Self) -> bool {
@@ -63,6 +75,16 @@ impl Readiness {
 mod tests {
     use super::Answer::{Error, Good, Silence};
     use super::*;
+
+    #[test]
+    fn a_port_that_always_fails_excuses_only_itself() {
+        let ports = |first, second| Answers::from([(None, first), (Some(9001), second)]);
+        let former = ports(Good, Error(500));
+        let judge = |answers| Readiness::of_ports(&answers, &former, true, false);
+        assert_eq!(judge(ports(Good, Error(500))), Readiness::Ready);
+        assert_eq!(judge(ports(Error(500), Error(500))), Readiness::Flawed(Flaw::Error(500)));
+        assert_eq!(judge(ports(Good, Silence)), Readiness::Flawed(Flaw::Silence));
+    }
 
     #[test]
     fn two_flaws_do_not_alternate() {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::{Answer, Probe};
+use crate::{Answers, Probe};
 
 /// How a container's main process ended.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -134,8 +134,8 @@ pub struct Facts {
     pub process: Process,
     /// Whether the process of a task accepts connections.
     pub readiness: Readiness,
-    /// The last answer of the tasks that served before this one. They may have stopped since.
-    pub former_answer: Option<Answer>,
+    /// The last answers of the tasks that served before this one. They may have stopped since.
+    pub former_answers: Answers,
     /// The last failed probe of a task that is unhealthy.
     pub failed_probe: Option<Probe>,
     /// The owner or a failed health check has caused the stop of the process. A user's stop of a task does not count,

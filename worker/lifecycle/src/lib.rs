@@ -24,7 +24,7 @@ mod restart;
 mod task;
 pub mod volume;
 
-pub use answer::Answer;
+pub use answer::{Answer, Answers};
 pub use command::{AfterRun, Command};
 pub use exclusive::{Exclusive, conflict};
 pub use facts::{Container, Exit, Facts, Failure, Flaw, Process, Readiness, Restarts, Sandbox};

@@ -99,8 +99,8 @@ impl TaskRunner {
     fn execute(&mut self, command: Command, host: &mut Host<'_>) -> Poll<Result<(), Error>> {
         match command {
             Command::EnsureImage if self.lifecycle.goal.desired == Desired::Ready => {
-                self.lifecycle.facts.former_answer =
-                    host.routers.answer_of_siblings(&self.workload.task, host.processes, host.now);
+                let former = host.routers.answer_of_siblings(&self.workload.task, host.processes, host.now);
+                self.lifecycle.facts.former_answers = former.map(|answer| (None, answer)).into_iter().collect();
                 return host.disk.fetch(self.workload.image(), host.now);
             }
             Command::EnsureImage => return host.disk.fetch(self.workload.image(), host.now),
@@ -185,11 +185,11 @@ impl TaskRunner {
     fn ask(&mut self, host: &Host<'_>) -> Poll<()> {
         let Some(process) = self.pid.map(|pid| &host.processes[pid]) else { return Poll::Pending };
         let (facts, now) = (&mut self.lifecycle.facts, host.now);
-        facts.former_answer =
-            host.routers.answer_of_siblings(process.task(), host.processes, now).or(facts.former_answer);
+        let former = host.routers.answer_of_siblings(process.task(), host.processes, now);
+        facts.former_answers.extend(former.map(|answer| (None, answer)));
         let is_overdue = now.since(process.started) >= READINESS_TIMEOUT;
-        let readiness =
-            process.answer(host.routers.outage.is_some(), now).readiness(facts.former_answer, is_overdue, false);
+        let answers = [(None, process.answer(host.routers.outage.is_some(), now))].into();
+        let readiness = Readiness::of_ports(&answers, &facts.former_answers, is_overdue, false);
         if std::mem::replace(&mut facts.readiness, readiness) == readiness { Poll::Pending } else { Poll::Ready(()) }
     }
 

@@ -68,7 +68,7 @@ fn each_port_of_a_task_is_probed_and_tried_out_also_when_a_release_turns_on_tls(
 
     let with_tls = format!(r#"{NAMES}, skep.http.task-tls: "true""#);
     visitor.under_load("console.test", 0, || {
-        refused(&cluster, "n1", &deploy(&with_tls, "http", "9001", "200")?, "does not answer GET / over TLS")?;
+        refused(&cluster, "n1", &deploy(&with_tls, "http", "9001", "200")?, "does not answer a request over TLS")?;
         skep(&cluster, "n1", &deploy(&with_tls, "https", "9001", "200")?)?;
         refused(&cluster, "n1", &deploy(&with_tls, "https", "9002", "200")?, "ports 9000, 9001 of its routes")
     })?;
@@ -76,8 +76,11 @@ fn each_port_of_a_task_is_probed_and_tried_out_also_when_a_release_turns_on_tls(
     // curl sends the quotes as they are.
     visitor.expect("n1", r#"--http2 -g https://console.test/?q=up{job="a"}"#, 200, "console https")?;
 
-    // Only visitors show that the second port is broken.
-    let (is_done, broken) = (AtomicBool::new(false), deploy(&with_tls, "https", "9001", "500")?);
+    refused(&cluster, "n1", &deploy(&with_tls, "https", "9001", "500")?, "9001 of its routes with status 500")?;
+
+    // With a chosen path, only visitors show that the second port is broken.
+    let chosen = format!("{with_tls}, skep.http.ready: /health");
+    let (is_done, broken) = (AtomicBool::new(false), deploy(&chosen, "https", "9001", "500")?);
     std::thread::scope(|scope| {
         let visits = scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use skep_common::labels::HttpProbe;
+use futures::future::join_all;
+use skep_common::labels::{HttpProbe, ProbeRequest};
 use skep_lifecycle::Answer;
 use skep_netdrv::Namespace;
 use skep_proto::v1::HttpListeners;
@@ -50,26 +51,42 @@ impl HttpEndpoint {
     }
 }
 
-/// Asks a task at its first port from a network namespace. `None`: it accepts no connection.
+/// Asks a task at each of its ports from a network namespace, and returns the answers by port, as in
+/// [`skep_lifecycle::Answers`]. An answer is `None` if its port accepts no connection.
 pub(super) async fn ask(
     agent: &dyn Agent,
     namespace: PathBuf,
     task: HttpEndpoint,
     probe: &HttpProbe,
     limit: Duration,
+) -> Vec<(Option<u16>, Option<Answer>)> {
+    // A task of an earlier version may lack a port.
+    let requests: Vec<_> =
+        probe.requests.iter().filter(|it| it.port.is_none_or(|port| task.other_ports.contains(&port))).collect();
+    let answers = join_all(requests.iter().map(|it| ask_port(agent, &namespace, &task, it, probe.tls, limit))).await;
+    requests.iter().map(|request| request.port).zip(answers).collect()
+}
+
+async fn ask_port(
+    agent: &dyn Agent,
+    namespace: &Path,
+    task: &HttpEndpoint,
+    ProbeRequest { port, host, path }: &ProbeRequest,
+    visitors_use_tls: bool,
+    limit: Duration,
 ) -> Option<Answer> {
+    let address = SocketAddr::new(task.address.ip(), port.unwrap_or(task.address.port()));
     let connect = async || {
-        let (namespace, address) = (namespace.clone(), task.address);
+        let namespace = namespace.to_owned();
         let open = move || Namespace::open(&namespace)?.tcp_connect(address, CONNECT_TIMEOUT);
         let stream = tokio::task::spawn_blocking(open).await.ok()?.ok()?;
         stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)).ok()
     };
-    let HttpProbe { host, path, tls, .. } = probe;
     // Without the scheme, an application would redirect to HTTPS before it does any work.
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: skep-probe\r\nAccept: */*\r\nX-Forwarded-Proto: {}\r\n\
          Connection: close\r\n\r\n",
-        if *tls { "https" } else { "http" }
+        if visitors_use_tls { "https" } else { "http" }
     );
     let send = async |stream: TcpStream, is_http2: bool| {
         let request = if is_http2 { HTTP2_PREFACE } else { request.as_bytes() };

@@ -67,7 +67,7 @@ pub struct TaskContainer {
     pub ready_at: Vec<SocketAddr>,
     /// Where routers connect to it, which has to accept connections too. Port 0: the one that its image exposes.
     pub routed_at: Option<HttpEndpoint>,
-    /// The request that it has to answer at `routed_at`.
+    /// The requests that it has to answer at `routed_at`.
     pub http_probe: Option<HttpProbe>,
     /// The timeout for these probes; `None`: the task receives traffic at once.
     pub ready_within: Option<Duration>,

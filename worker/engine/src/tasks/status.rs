@@ -96,7 +96,11 @@ fn flaw_error(flaw: Flaw, routed_at: Option<&HttpEndpoint>, probe: Option<&HttpP
     };
     let closed = format!("task: it accepts no connections on {ports}");
     let protocol = if routed_at.is_some_and(|at| at.has_tls) { " over TLS" } else { "" };
-    let request = format!("GET {}{protocol}", probe.map_or("/", |probe| &probe.path));
+    let request = match probe.map_or(&[][..], |probe| &probe.requests) {
+        [only] => format!("GET {}{protocol}", only.path),
+        [] => format!("GET /{protocol}"),
+        _ => format!("a request{protocol} on {ports}"),
+    };
     let advice = format!("if that is normal, give the label {HTTP_READY} another path");
     match (flaw, http_port) {
         (Flaw::ClosedPorts(None), _) => closed,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use skep_common::{Hinted, error_chain};
 use skep_image::reference::by_source;
 use skep_image::{Image, ImageConfig};
-use skep_lifecycle::{Answer, Container, Desired, Exclusive, Facts, Sandbox};
+use skep_lifecycle::{Answer, Answers, Container, Desired, Exclusive, Facts, Sandbox};
 use skep_net_plan::NodePort;
 use skep_netdrv::{Namespace, NamespaceError};
 use skep_proto::id::OwnedTaskId;
@@ -76,10 +76,11 @@ pub(crate) trait TaskSteps: Send + Sync + 'static {
         task: &TaskContainer,
         pid: i32,
     ) -> impl Future<Output = Option<SocketAddr>> + Send;
-    /// Sends the task its HTTP probe, and waits for the answer for at most `limit`.
-    fn ask(&self, entry: &ContainerEntry, task: &AssignedTask, limit: Duration) -> impl Future<Output = Answer> + Send;
-    /// The best answer of other tasks of its service to the same probe. `None`: none of them can be asked.
-    fn ask_siblings(&self, task: &AssignedTask) -> impl Future<Output = Option<Answer>> + Send;
+    /// Sends the task its HTTP probe, and waits for the answers for at most `limit`.
+    fn ask(&self, entry: &ContainerEntry, task: &AssignedTask, limit: Duration)
+    -> impl Future<Output = Answers> + Send;
+    /// The best answers of other tasks of its service to the same probe, for the ports at which one can be asked.
+    fn ask_siblings(&self, task: &AssignedTask) -> impl Future<Output = Answers> + Send;
     /// Lists the tasks that have a container or network namespace on this node.
     fn leftovers(&self) -> impl StepFuture<Vec<OwnedTaskId>>;
     /// The exclusive resources of tasks that have not ended.
@@ -202,23 +203,30 @@ impl TaskSteps for NodeSteps {
         tokio::task::spawn_blocking(move || http_probe::other_listener(pid, &wanted)).await.ok()?
     }
 
-    async fn ask(&self, entry: &ContainerEntry, task: &AssignedTask, limit: Duration) -> Answer {
+    async fn ask(&self, entry: &ContainerEntry, task: &AssignedTask, limit: Duration) -> Answers {
         let (agent, task) = (task.agent(), &task.container);
         let Some((probe, endpoint)) = task.http_probe.as_ref().zip(task.http_endpoint(&entry.record())) else {
-            return Answer::Good;
+            return Answers::new();
         };
         let namespace = self.0.0.networks.node.sandboxes().join(task.task_id.as_str());
-        http_probe::ask(agent, namespace, endpoint, probe, limit).await.unwrap_or(Answer::Silence)
+        let answers = http_probe::ask(agent, namespace, endpoint, probe, limit).await;
+        answers.into_iter().map(|(port, answer)| (port, answer.unwrap_or(Answer::Silence))).collect()
     }
 
-    async fn ask_siblings(&self, task: &AssignedTask) -> Option<Answer> {
-        let probe = task.container.http_probe.as_ref()?;
-        let (network, addresses) = task.agent().siblings(&task.container.task_id)?;
-        // Tasks can't reach each other on that network.
-        let namespace = self.0.0.networks.node.driver().balancer(&network)?;
+    async fn ask_siblings(&self, task: &AssignedTask) -> Answers {
+        let siblings = || {
+            let probe = task.container.http_probe.as_ref()?;
+            let (network, addresses) = task.agent().siblings(&task.container.task_id)?;
+            // Tasks can't reach each other on that network.
+            Some((probe, self.0.0.networks.node.driver().balancer(&network)?, addresses))
+        };
+        let Some((probe, namespace, addresses)) = siblings() else { return Answers::new() };
         let ask = |endpoint| http_probe::ask(task.agent(), namespace.clone(), endpoint, probe, SIBLING_TIMEOUT);
         let answers = futures::future::join_all(addresses.into_iter().take(MAX_SIBLINGS).map(ask)).await;
-        answers.into_iter().flatten().max_by_key(|answer| answer.quality())
+        let mut answers: Vec<_> = answers.into_iter().flatten().filter_map(|(port, it)| Some((port, it?))).collect();
+        // The last one of each port stays.
+        answers.sort_by_key(|(_, answer)| answer.quality());
+        answers.into_iter().collect()
     }
 
     async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {

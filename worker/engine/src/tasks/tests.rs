@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use skep_lifecycle::{
-    AfterRun, Condition, Container, Delay, Exit, Facts, Health, HealthStatus, Process, RECONNECT_GRACE, Sandbox,
+    AfterRun, Answers, Condition, Container, Delay, Exit, Facts, Health, HealthStatus, Process, RECONNECT_GRACE,
+    Sandbox,
 };
 use skep_proto::v1::{ContainerSpec, TaskState};
 use tokio::sync::{Notify, Semaphore};
@@ -67,11 +68,11 @@ impl TaskSteps for Fake {
     async fn other_listener(&self, _: &ContainerEntry, _: &TaskContainer, _: i32) -> Option<std::net::SocketAddr> {
         None
     }
-    async fn ask(&self, _: &ContainerEntry, _: &AssignedTask, _: Duration) -> skep_lifecycle::Answer {
-        skep_lifecycle::Answer::Good
+    async fn ask(&self, _: &ContainerEntry, _: &AssignedTask, _: Duration) -> Answers {
+        Answers::new()
     }
-    async fn ask_siblings(&self, _: &AssignedTask) -> Option<skep_lifecycle::Answer> {
-        None
+    async fn ask_siblings(&self, _: &AssignedTask) -> Answers {
+        Answers::new()
     }
     async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {
         let running = self.found.container == Container::Running;

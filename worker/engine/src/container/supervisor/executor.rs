@@ -154,7 +154,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 steps.ensure_image(entry, task).await?;
                 // The predecessor of a held task may stop before that one starts.
                 if lifecycle.goal.desired == Desired::Ready {
-                    lifecycle.facts.former_answer = steps.ask_siblings(task).await;
+                    lifecycle.facts.former_answers = steps.ask_siblings(task).await;
                 }
             }
             (Command::Reserve, Some(task)) => task.reserve(steps).await,
@@ -330,12 +330,12 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 }
                 (Readiness::Ready, Some(probe)) => {
                     let limit = age().clamp(ANSWER_TIMEOUT_MIN, ANSWER_TIMEOUT_MAX);
-                    let answer = self.steps.ask(&self.entry, task, limit).await;
-                    if answer != Answer::Good {
-                        facts.former_answer = self.steps.ask_siblings(task).await.or(facts.former_answer);
+                    let answers = self.steps.ask(&self.entry, task, limit).await;
+                    if answers.values().any(|answer| *answer != Answer::Good) {
+                        facts.former_answers.extend(self.steps.ask_siblings(task).await);
                     }
                     pause = pause.max(HTTP_PROBE_INTERVAL);
-                    answer.readiness(facts.former_answer, is_overdue(), probe.is_chosen)
+                    Readiness::of_ports(&answers, &facts.former_answers, is_overdue(), probe.is_chosen)
                 }
                 (readiness, _) => readiness,
             };
