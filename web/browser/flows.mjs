@@ -104,7 +104,7 @@ await step("logs are searched across a restart, and stay text", async () => {
   await see(page, "\ufffd[2Jneedle", "#lines");
   await inspect(page);
   const [download] = await Promise.all([page.waitForEvent("download"), page.locator("#download").click()]);
-  assert.match((await (await download.createReadStream()).toArray()).join(""), /^tools: the log begins at .*\n(\S+ tools\.1 \S+needle \w+\n){2}$/);
+  assert.match((await (await download.createReadStream()).toArray()).join(""), /^(\S+ tools\.1 \S+needle \w+\n){2}tools: the log begins at .*\n$/);
 });
 
 await step("a log with 2,000 lines a second pauses for its reader", async () => {

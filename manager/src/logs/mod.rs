@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, SelectAll};
 use skep_plan::untrusted::REMOVED_TASKS;
-use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, TaskId};
+use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{LogBatch, LogFailure, LogOptions, Task, TaskLogsRequest, TaskState};
@@ -26,6 +26,9 @@ const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often a client that follows a service's logs gets the logs of its new tasks.
 const TASK_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The default of `keep-logs-for`. A node that was removed before that would have no lines left.
+const USUAL_AGE: Duration = Duration::from_hours(14 * 24);
 
 /// The tasks whose logs are read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -159,9 +162,21 @@ impl FollowedLogs {
 fn disconnected(state: &State, tasks: BTreeSet<OwnedTaskId>, nodes: BTreeSet<OwnedNodeId>) -> Vec<LogFailure> {
     let of_tasks = tasks.into_iter().filter_map(|id| Some((id.to_string(), state.task(&id)?.node_id()?.to_string())));
     let of_removed_tasks = nodes.into_iter().map(|id| (REMOVED_TASKS.to_string(), id.to_string()));
-    let message = "the node is not connected to any manager";
-    let failure = |(task_id, node_id)| LogFailure { task_id, node_id, message: message.to_owned() };
+    let failure = |(task_id, node_id): (String, String)| {
+        let message = match state.node(NodeId::new(&node_id)) {
+            Some(_) => "the node is not connected to any manager",
+            None => "the node was removed from the swarm",
+        };
+        LogFailure { task_id, node_id, message: message.to_owned() }
+    };
     of_tasks.chain(of_removed_tasks).map(failure).collect()
+}
+
+/// The nodes that may have requested lines of a service, also those that have been removed since.
+fn keepers(state: &State, service_id: &ServiceId, options: &LogOptions, now: UnixTime) -> BTreeSet<OwnedNodeId> {
+    let created_ns = state.service(service_id).map_or(0, |service| service.meta().created_ns);
+    let removed = state.nodes_removed_after(UnixTime::from_ns(created_ns.max(options.since_ns)).max(now - USUAL_AGE));
+    state.nodes().map(|node| node.id()).chain(removed).map(ToOwned::to_owned).collect()
 }
 
 type Batches<T = LogBatch> = std::pin::Pin<Box<dyn futures::Stream<Item = T> + Send>>;
@@ -277,8 +292,8 @@ impl Manager {
         options: LogOptions,
     ) -> OpenedLogs {
         let view = self.store.view();
-        let asked = removed_of.iter().flat_map(|_| view.state.nodes());
-        let mut missing_nodes: BTreeSet<OwnedNodeId> = asked.map(|node| node.id().to_owned()).collect();
+        let mut missing_nodes =
+            removed_of.as_ref().map(|id| keepers(&view.state, id, &options, crate::control::now())).unwrap_or_default();
         let request = TaskLogsRequest {
             task_ids: task_ids.iter().map(ToString::to_string).collect(),
             options: Some(options),
@@ -339,7 +354,6 @@ impl Manager {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use skep_proto::id::ServiceId;
     use skep_proto::v1::{
         Action, Annotations, Command, ContainerSpec, LogLine, Node, NodeSpec, Service, ServiceSpec, TaskSpec,
         TaskStatus,

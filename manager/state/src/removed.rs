@@ -58,6 +58,12 @@ impl RemovedNodes {
         self.until.contains_key(id)
     }
 
+    /// The nodes that were removed after this time. It may lack some if the lifetime has grown since.
+    pub(crate) fn after(&self, time: UnixTime) -> impl Iterator<Item = &NodeId> {
+        let earliest = time + self.lifetime + MARGIN;
+        self.by_time.iter().rev().take_while(move |(until, _)| *until > earliest).map(|(_, id)| &**id)
+    }
+
     /// The nodes that `before` does not contain.
     pub(crate) fn since(&self, before: &Self) -> Vec<RemovedNode> {
         let added = before.until.diff(&self.until).filter_map(|item| match item {

@@ -190,6 +190,11 @@ impl State {
         self.removed.contains(node_id)
     }
 
+    /// The nodes that were removed after this time, and may still have a valid certificate.
+    pub fn nodes_removed_after(&self, time: UnixTime) -> impl Iterator<Item = &NodeId> {
+        self.removed.after(time)
+    }
+
     /// The nodes that were removed after the state `before` and may still hold a valid certificate.
     pub fn removed_since(&self, before: &Self) -> Vec<RemovedNode> {
         self.removed.since(&before.removed)

@@ -115,41 +115,64 @@ struct Gaps {
     nodes: BTreeMap<String, String>,
     /// The reader expects all lines after this time.
     complete_since_ns: i64,
-    /// What is sent next.
-    notes: Vec<String>,
+    /// The creation of the service, for a reader who has asked for an earlier time, or has got no line so far. `None`
+    /// after any other note.
+    beginning_ns: Option<i64>,
+    has_since: bool,
+    /// Whether the answer has no end to wait for.
+    follows: bool,
 }
 
 impl Gaps {
     /// Nodes remove their files at slightly different times, which is not worth a note for each.
     const TOLERANCE_NS: i64 = 60_000_000_000;
 
-    fn new(nodes: &[v1::Node], since_ns: i64, service: Option<&v1::Service>) -> Self {
+    fn new(nodes: &[v1::Node], options: &LogOptions, service: Option<&v1::Service>) -> Self {
+        let since_ns = options.since_ns;
         let name = |node: &v1::Node| Some((node.id.clone(), node.description.as_ref()?.hostname.clone()));
         let created_ns = service.map_or(0, |service| service.meta().created_ns);
-        let note = format!("the log begins at {}, when the service was created", Self::time(created_ns));
-        let notes = if (1..created_ns).contains(&since_ns) { vec![note] } else { Vec::new() };
-        Self { nodes: nodes.iter().filter_map(name).collect(), complete_since_ns: since_ns.max(created_ns), notes }
+        Self {
+            nodes: nodes.iter().filter_map(name).collect(),
+            complete_since_ns: since_ns.max(created_ns),
+            beginning_ns: (since_ns < created_ns).then_some(created_ns),
+            has_since: since_ns > 0,
+            follows: options.follow,
+        }
     }
 
     fn time(ns: i64) -> String {
         clock::rfc3339(ns - ns % 1_000_000_000)
     }
 
-    /// Takes what a batch says about whole nodes. Returns the frames of all pending notes.
+    /// Takes what a batch says about whole nodes. Returns the frames of the notes.
     fn take(&mut self, batch: &mut LogBatch) -> Vec<u8> {
+        let mut notes = Vec::new();
         let name = |id: &String| self.nodes.get(id).unwrap_or(id).clone();
         if let Some(mut beginning) = batch.beginning.take().filter(|it| it.at_ns > self.complete_since_ns) {
             beginning.at_ns = beginning.at_ns.min(clock::now_ns());
             let (time, node) = (Self::time(beginning.at_ns), name(&beginning.node_id));
-            self.notes.push(format!("the log is complete only since {time}: node {node} has removed older lines"));
+            notes.push(format!("the log is complete only since {time}: node {node} has removed older lines"));
             self.complete_since_ns = beginning.at_ns.saturating_add(Self::TOLERANCE_NS);
         }
         // No error, because the service may never have run there.
         for failure in batch.failures.extract_if(.., |failure| failure.task_id.is_empty()) {
-            self.notes.push(format!("lines on node {} are missing: {}", name(&failure.node_id), failure.message));
+            notes.push(format!("lines on node {} are missing: {}", name(&failure.node_id), failure.message));
         }
-        let frame = |note: String| [&frames::header(Output::Note, note.len())[..], note.as_bytes()].concat();
-        self.notes.drain(..).flat_map(frame).collect()
+        if !notes.is_empty() || !self.has_since && !batch.lines.is_empty() {
+            self.beginning_ns = None;
+        }
+        let beginning = if self.follows && self.has_since { self.beginning() } else { Vec::new() };
+        notes.iter().flat_map(|note| Self::frame(note)).chain(beginning).collect()
+    }
+
+    /// Takes the frame of the note about the creation. Only at the end is it certain that no node lacks lines.
+    fn beginning(&mut self) -> Vec<u8> {
+        let note = |ns| format!("the log begins at {}, when the service was created", Self::time(ns));
+        self.beginning_ns.take().map(|ns| Self::frame(&note(ns))).unwrap_or_default()
+    }
+
+    fn frame(note: &str) -> Vec<u8> {
+        [&frames::header(Output::Note, note.len())[..], note.as_bytes()].concat()
     }
 }
 
@@ -198,7 +221,7 @@ async fn of_tasks(
 ) -> Result<Response, ApiError> {
     let (options, service_id) = (task_options(&params)?, service.map(|service| service.id().to_owned()));
     let gaps = match options.history {
-        true => Some(Gaps::new(&swarm.list_nodes().await?, options.since_ns, service)),
+        true => Some(Gaps::new(&swarm.list_nodes().await?, &options, service)),
         false => None,
     };
     // `docker service logs` reads the origin of a line from the start of a frame.
@@ -303,23 +326,27 @@ fn answer(
     version: ApiVersion,
     format: LineFormat,
     batches: BoxStream<Result<LogBatch, ApiError>>,
-    mut gaps: Option<Gaps>,
+    gaps: Option<Gaps>,
     origin: impl Fn(&LogLine) -> String + Send + 'static,
 ) -> Response {
-    let failures = Arc::new(Mutex::new(Vec::new()));
-    let collected = Arc::clone(&failures);
+    let found = Arc::new(Mutex::new((gaps, Vec::new())));
+    let collected = Arc::clone(&found);
     let frames = batches.map(move |mut batch| {
+        let (gaps, failures) = &mut *collected.lock();
         let notes = gaps.as_mut().zip(batch.as_mut().ok()).map(|(gaps, batch)| gaps.take(batch)).unwrap_or_default();
         let (frames, mut failed) = render(batch, format, &origin);
-        collected.lock().append(&mut failed);
+        failures.append(&mut failed);
         if notes.is_empty() { frames } else { [&notes[..], &frames].concat().into() }
     });
     let frames = frames.take_until(ending.clone().cancelled_owned());
     // Clients stop reading after an error frame, so it comes last: logs of other nodes must not be lost.
     let frames = frames.chain(futures::stream::once(async move {
-        let mut failures = failures.lock();
+        let (gaps, failures) = &mut *found.lock();
         failures.extend(ending.is_cancelled().then(|| "the daemon is stopping".to_owned()));
-        summary(&failures, format)
+        match gaps {
+            Some(gaps) if failures.is_empty() => gaps.beginning().into(),
+            _ => summary(failures, format),
+        }
     }));
     let body = Body::from_stream(frames.filter(|b| std::future::ready(!b.is_empty())).map(Ok::<_, std::io::Error>));
     ([(header::CONTENT_TYPE, media_type(version, format.framing == Framing::Raw))], body).into_response()

@@ -123,7 +123,8 @@ fn logs_outlive_tasks_and_reboots_and_say_what_is_missing() -> Result<()> {
     ensure!(lines.split(',').count() == 1200 && notes.starts_with("shop: the log begins at 20"), "{lines}\n{notes}");
     let (lines, notes) = logs(&["--grep", "^[ab]-1.?0$", "--tail", "2"])?;
     ensure!((&*lines, &*notes) == ("a-180,a-190,b-180,b-190", ""), "{lines}\n{notes}");
-    ensure!(logs(&["--until", "1h"])?.0.is_empty());
+    let (lines, notes) = logs(&["--until", "1h"])?;
+    ensure!(lines.is_empty() && notes.starts_with("shop: the log begins at 20"), "{lines}\n{notes}");
     ensure!(logs(&["--grep", "("])?.1.contains("unclosed group"));
 
     cluster.lab.kill("n2")?;
@@ -161,6 +162,9 @@ fn logs_outlive_tasks_and_reboots_and_say_what_is_missing() -> Result<()> {
         ensure!(cluster.lab.data_dir("n2").join("containers/.logs").join(id.trim()).read_dir()?.next().is_some());
         Ok(())
     })?;
+    run("node rm --force n2", &[])?;
+    let (_, notes) = logs(&["--grep", "a-1$"])?;
+    ensure!(notes.contains("are missing: the node was removed"), "{notes}");
     cluster.down()
 }
 

@@ -48,7 +48,8 @@ impl LinePattern {
     }
 
     pub(super) fn matches(&self, line: &[u8]) -> bool {
-        self.regex.is_match(line)
+        // A terminal ends its lines with CR LF.
+        self.regex.is_match(line.strip_suffix(b"\r").unwrap_or(line))
     }
 
     /// Those of the whole `records` that may match, and the last one, whose time tells how far the search has come.
