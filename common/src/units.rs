@@ -13,6 +13,12 @@ pub fn duration(text: &str) -> Option<Duration> {
     text.parse::<SignedDuration>().ok()?.try_into().ok()
 }
 
+/// Parses a [`duration`], or a number of days: `14d`.
+pub fn long_duration(text: &str) -> Option<Duration> {
+    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
+    days.map(|days| Duration::from_hours(24) * days).or_else(|| duration(text))
+}
+
 /// Parses a size in bytes: `4096`, `10m`, `1.5GiB`. Units are powers of 1024. Upper and lower case, and the suffixes
 /// `b` and `ib`, make no difference.
 pub fn size(text: &str) -> Option<u64> {

@@ -1,5 +1,7 @@
 //! Settings: the order of precedence, and invalid values.
 
+use std::time::Duration;
+
 use super::*;
 
 #[test]
@@ -97,17 +99,17 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
 }
 
 #[test]
-fn errors_name_the_invalid_setting() {
+fn errors_name_the_invalid_setting() -> Result<(), toml::de::Error> {
     assert!(toml::from_str::<File>("data-dri = '/a'").is_err(), "unknown keys are errors");
     for text in ["labels = { zone = 'a' }", "labels = 'zone=a'", "[labels]\nzone = 'a'", "labels = [1]"] {
         let error = toml::from_str::<File>(text).map(|_| ()).map_err(|e| e.to_string());
         assert!(error.as_ref().is_err_and(|e| e.contains("labels = [\"zone=a\"")), "{text}: {error:?}");
     }
-    let file = File { labels: Some(vec!["zone".into()]), ..File::default() };
+    let file = toml::from_str("labels = ['zone']")?;
     let error = merge(&Options::default(), file).map(|_| ()).map_err(|e| e.to_string());
     assert!(error.as_ref().is_err_and(|e| e.contains("labels = [\"zone=a\"")), "{error:?}");
     for subnet in ["hello", "172.99.0.0/99", ""] {
-        let file = File { gateway_subnet: Some(subnet.into()), ..File::default() };
+        let file = toml::from_str(&format!("gateway-subnet = '{subnet}'"))?;
         let error = merge(&Options::default(), file).map(|_| ()).map_err(|e| e.to_string());
         assert!(error.as_ref().is_err_and(|e| e.contains("gateway-subnet")), "{subnet}: {error:?}");
     }
@@ -140,4 +142,5 @@ fn errors_name_the_invalid_setting() {
         let error = merge(&options, File::default()).map(|_| ());
         assert!(matches!(&error, Err(Error::Value { name: n, .. }) if *n == name), "{options:?}: {error:?}");
     }
+    Ok(())
 }
