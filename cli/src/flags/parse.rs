@@ -9,6 +9,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 use skep_common::{labels, units};
 use skep_image::reference::Parts;
 use skep_model::docker::{
@@ -26,7 +28,7 @@ pub(crate) enum Error {
     LongDuration,
     #[error("invalid size {0:?}: write it like 64M or 1g")]
     Size(String),
-    #[error("{0:?} is neither a time (RFC 3339 or Unix seconds) nor an age (10m)")]
+    #[error("{0:?} is neither a time (a date, RFC 3339 or Unix seconds) nor an age (10m)")]
     Time(String),
     #[error("invalid number of CPUs {0:?}: write it like 0.5")]
     Cpus(String, #[source] ParseFloatError),
@@ -93,8 +95,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration> {
 
 /// A duration, which may be a number of days: `90d`.
 pub(crate) fn long_duration(text: &str) -> Result<Duration> {
-    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
-    days.map(|days| Duration::from_hours(24) * days).or_else(|| units::duration(text)).ok_or(Error::LongDuration)
+    units::long_duration(text).ok_or(Error::LongDuration)
 }
 
 /// Parses a duration for a field of the API.
@@ -109,12 +110,14 @@ pub(crate) fn bytes(text: &str) -> Result<i64> {
     bytes.ok_or_else(|| Error::Size(text.to_owned()))
 }
 
-/// Parses a `--since` or `--until` value for the API. An age such as `10m` and a time become Unix seconds.
+/// Parses a `--since` or `--until` value for the API. An age such as `10m` and a time become Unix seconds. As in
+/// Docker, a time without an offset is one of this machine's zone.
 pub(crate) fn timestamp(text: &str) -> Result<String> {
     if text.is_empty() || text.parse::<f64>().is_ok() {
         return Ok(text.to_owned());
     }
-    let ns = match text.parse::<Timestamp>() {
+    let local = |_| text.parse::<DateTime>()?.to_zoned_datetime(TimeZone::system()).map(|time| time.timestamp());
+    let ns = match text.parse::<Timestamp>().or_else(local) {
         Ok(time) => time.as_nanosecond(),
         Err(_) => {
             let age = long_duration(text).map_err(|_| Error::Time(text.to_owned()))?;
@@ -154,6 +157,14 @@ pub(crate) fn search_domain(text: &str) -> Result<String> {
 /// Checks the value of `--volume`.
 pub(crate) fn volume(text: &str) -> Result<String> {
     (!text.split(':').any(str::is_empty)).then(|| text.to_owned()).ok_or(Error::Volume)
+}
+
+/// Completes a variable without a value from this program's environment, if that has one.
+pub(crate) fn with_value(variable: String) -> String {
+    match std::env::var(&variable) {
+        Ok(value) if !variable.contains('=') => format!("{variable}={value}"),
+        _ => variable,
+    }
 }
 
 /// Converts `name=value` flags to a map. Without `=`, the value is empty.
@@ -463,6 +474,7 @@ mod tests {
         assert_eq!(timestamp("1700000000").unwrap(), "1700000000");
         assert_eq!(timestamp("2023-11-14T22:13:20.5Z").unwrap(), "1700000000.500000000");
         assert!(timestamp("10m").unwrap().parse::<f64>().unwrap() > 1.7e9);
+        assert!(timestamp("2023-11-14").unwrap().starts_with("1699"));
         assert!(timestamp("yesterday").is_err());
     }
 

@@ -7,6 +7,7 @@ use skep_client::Client;
 use skep_common::Hinted;
 use skep_model::docker::ExecConfig;
 
+use crate::flags::parse;
 use crate::ui::terminal::{SessionEnd, attach_streams};
 
 /// Exit code if a container could not be started.
@@ -32,7 +33,7 @@ impl ProcessFlags {
         let Self { env, user, workdir } = self;
         ExecConfig {
             cmd: Some(command),
-            env: Some(env),
+            env: Some(env.into_iter().map(parse::with_value).collect()),
             user: Some(user),
             working_dir: Some(workdir),
             ..ExecConfig::default()

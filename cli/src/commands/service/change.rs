@@ -148,7 +148,7 @@ impl ProcessLists {
     fn add(&self, container: &mut TaskSpecContainerSpec) -> Result<()> {
         edit(&mut container.labels, |labels| labels.extend(parse::pairs(&self.container_labels)));
         edit(&mut container.sysctls, |sysctls| sysctls.extend(parse::pairs(&self.sysctls)));
-        for variable in self.env.iter().filter_map(|variable| with_value(variable)) {
+        for variable in self.env.iter().cloned().map(parse::with_value).filter(|variable| variable.contains('=')) {
             replace(&mut container.env, variable, |variable| variable_name(variable).to_owned());
         }
         append(&mut container.groups, self.groups.clone());
@@ -240,14 +240,6 @@ fn or_create<T>(found: skep_client::Result<T>, command: &str) -> Result<T> {
         }
         found => Ok(found?),
     }
-}
-
-/// Completes a name without a value from this program's environment. `None` if it has no value there.
-fn with_value(variable: &str) -> Option<String> {
-    if variable.contains('=') {
-        return Some(variable.to_owned());
-    }
-    std::env::var(variable).ok().map(|value| format!("{variable}={value}"))
 }
 
 /// Normalizes the name of a capability: `NET_ADMIN` and `cap_net_admin` become `CAP_NET_ADMIN`.

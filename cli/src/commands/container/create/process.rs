@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use skep_model::docker::ContainerCreateBody;
 
-use crate::flags::input;
+use crate::flags::{input, parse};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ProcessFlags {
@@ -48,7 +48,8 @@ impl ProcessFlags {
     /// Writes the flags to a request. `attached`: this program reads the container's output.
     pub(super) fn apply(self, body: &mut ContainerCreateBody, attached: bool) -> Result<()> {
         // The variables of files come first, so that flags replace them.
-        body.env = Some(input::read_env_files(&self.env_file)?.into_iter().chain(self.env).map(with_value).collect());
+        body.env =
+            Some(input::read_env_files(&self.env_file)?.into_iter().chain(self.env).map(parse::with_value).collect());
         body.entrypoint = self.entrypoint.map(|entrypoint| vec![entrypoint]);
         body.user = Some(self.user);
         body.working_dir = Some(self.workdir);
@@ -64,13 +65,5 @@ impl ProcessFlags {
         host.group_add = Some(self.group_add);
         host.init = self.init.then_some(true);
         Ok(())
-    }
-}
-
-/// Completes a name without a value from this program's environment.
-fn with_value(variable: String) -> String {
-    match std::env::var(&variable) {
-        Ok(value) if !variable.contains('=') => format!("{variable}={value}"),
-        _ => variable,
     }
 }
