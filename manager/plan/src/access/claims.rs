@@ -4,6 +4,7 @@
 
 use skep_common::Hinted;
 use skep_common::labels::{ALLOW_CALLERS, GROUPS, HostName, Value as _};
+use skep_proto::STACK_LABEL;
 use skep_proto::v1::{
     Annotations, GrantKind, MountType, Network, PortConfig, PublishMode, Service, ServiceSpec, TaskSpec,
 };
@@ -69,7 +70,10 @@ impl Owners<'_> {
         }
         Err(Denial::Forbidden(Hinted::new(
             format!("{kind} {reference} does not belong to stack {stack}: this needs the role admin for all stacks"),
-            format!("use a name that begins with {stack}_, and that no other stack has"),
+            format!(
+                "use a name that begins with {stack}_, and that no other stack has; an administrator gives an object \
+                 to the stack with the label {STACK_LABEL}={stack}"
+            ),
         )))
     }
 
