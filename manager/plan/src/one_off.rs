@@ -151,7 +151,13 @@ fn node_with_data(
     let used = model.and_then(Task::node_id).map(ToOwned::to_owned);
     let reads_node = container.mounts.iter().any(|mount| mount.r#type() == MountType::Bind);
     match Site::of(state, &mounters, consumer, container, slot) {
-        Site::Node(node_id, _) => Ok(Some(node_id)),
+        Site::Node(node_id, data) => match state.node(&node_id).filter(|_| !is_usable(&node_id)) {
+            Some(node) => Err(Hinted::new(
+                format!("{data} is on node {}, which can't run a task of the service now", node.name()),
+                "see the reason with `skep status`",
+            )),
+            None => Ok(Some(node_id)),
+        },
         Site::Blocked(obstacle) => Err(obstacle),
         Site::Moving(volume) => Err(Hinted::new(format!("volume {volume} is being moved"), "try again afterwards")),
         // Each node has data of its own, as for a global service.

@@ -97,3 +97,14 @@ fn a_one_off_task_is_never_replaced_and_ends_with_its_lease_or_its_service() {
     w.rest(4);
     assert!(!exists(&w, "orphan"));
 }
+
+#[test]
+fn a_one_off_task_is_refused_with_the_name_of_the_node_that_has_its_data() {
+    let (mut w, mut db) = (Stepper::new(2), spec("db", 1));
+    container(&mut db).mounts.push(volume("data"));
+    w.start("db", db);
+    let node = w.ready("db").remove(0).node_id;
+    w.node(&node, |spec| spec.set_availability(Availability::Pause));
+    let refusal = one_off::create(&w.state, &w.service("db"), ServiceId::new("run"), "").unwrap_err().to_string();
+    assert!(refusal.starts_with("data is on node "), "{refusal}");
+}
