@@ -16,7 +16,7 @@ const PATTERNS: [(&str, usize); 3] =
     [("order-77777 ", 60), ("POST /cart/order-7777[0-9] ", 600), ("[a-z]+-77777 ", 60)];
 /// 100,000 lines of an access log, 60 times. As records they have 1 GB.
 const WRITER: &str = r#"seq 0 99999 | awk '{ printf "10.0.%d.%d \"POST /cart/order-%d HTTP/1.1\" 200 %d \"Mozilla/5.0 (X11; Linux)\" %x%x\n",
-    rand() * 256, rand() * 256, $1, rand() * 9999, rand() * 2^30, rand() * 2^30 }' > /lines
+    rand() * 256, rand() * 256, $1, rand() * 9999, rand() * 1e9, rand() * 1e9 }' > /lines
     for round in $(seq 60); do cat /lines; done"#;
 
 /// Measures both in turns, and writes the results into the document.
