@@ -87,7 +87,8 @@ async fn each_selection_gives_the_same_lines_from_plain_and_from_compressed_file
             node.kept.compress_and_expire(LogRetention::default(), &|| false).unwrap();
             assert!(!node.kept.of_task(Some("shop"), "s", "t").unwrap().join(file_name(1)).exists());
         }
-        for text in ["", r"^1\d ", r#""GET /a\\b"$"#, "(?i)äRGER", r"\t", "stdout|1970", r"\b99\b|x*5 "] {
+        for text in ["", r"^1\d ", r#""GET /a\\b"$"#, "(?i)äRGER", r"\t", "stdout|1970", r"\b99\b|x*5 ", r"\S+ /a\\\w"]
+        {
             let (pattern, plain) = (LinePattern::new(text).unwrap(), regex_automata::meta::Regex::new(text).unwrap());
             for (since, until, tail) in [(0, 999, None), (200, 300, None), (0, 500, Some(70)), (990, 999, Some(70))] {
                 let all = (since..=until).map(Node::line).filter(|line| plain.is_match(line.trim_end_matches('\n')));

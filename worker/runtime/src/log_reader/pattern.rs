@@ -6,8 +6,11 @@ use regex_automata::meta::Regex;
 use regex_automata::util::prefilter::Prefilter;
 use regex_automata::{MatchKind, Span};
 use regex_syntax::hir::literal::Extractor;
+use regex_syntax::hir::{Hir, HirKind};
 
 const MAX_CHARS: usize = 1000;
+/// So many parts of an expression are tried as the start of a text to look for.
+const MAX_PARTS: usize = 16;
 /// The time for a line grows with the size of the compiled expression.
 const MAX_COMPILED_BYTES: usize = 512 << 10;
 
@@ -26,8 +29,8 @@ pub enum Error {
 #[derive(Debug, Clone)]
 pub struct LinePattern {
     regex: Arc<Regex>,
-    /// Finds the texts with which a match can start, as records have them. `None`: there are too many.
-    starts: Option<Prefilter>,
+    /// Finds texts of which each match has one, as records have them. `None`: there are too many.
+    required: Option<Prefilter>,
 }
 
 impl LinePattern {
@@ -39,12 +42,13 @@ impl LinePattern {
         let tree = regex_syntax::parse(text).map_err(|error| Error::Syntax(error.into()))?;
         let config = Regex::config().nfa_size_limit(Some(MAX_COMPILED_BYTES));
         let regex = Regex::builder().configure(config).build_from_hir(&tree).map_err(|_| Error::TooLarge)?;
-        let mut starts = Extractor::new().extract(&tree);
-        starts.optimize_for_prefix_by_preference();
-        let starts: Option<Vec<_>> =
-            starts.literals().and_then(|all| all.iter().map(|start| as_in_records(start.as_bytes())).collect());
-        let starts = starts.and_then(|starts| Prefilter::new(MatchKind::LeftmostFirst, &starts));
-        Ok(Self { regex: Arc::new(regex), starts })
+        let parts = if let HirKind::Concat(parts) = tree.kind() { parts } else { std::slice::from_ref(&tree) };
+        // Each match contains a match of each end of the sequence. The longest texts are probably the rarest.
+        let ends =
+            (0..parts.len().min(MAX_PARTS)).rev().filter_map(|first| starts_of(&Hir::concat(parts[first..].to_vec())));
+        let texts = ends.max_by_key(|texts| texts.iter().map(Vec::len).min());
+        let required = texts.and_then(|texts| Prefilter::new(MatchKind::LeftmostFirst, &texts));
+        Ok(Self { regex: Arc::new(regex), required })
     }
 
     pub(super) fn matches(&self, line: &[u8]) -> bool {
@@ -54,11 +58,11 @@ impl LinePattern {
 
     /// Those of the whole `records` that may match, and the last one, whose time tells how far the search has come.
     pub(super) fn candidates(&self, records: &[u8]) -> Vec<u8> {
-        let Some(starts) = &self.starts else { return records.to_vec() };
+        let Some(required) = &self.required else { return records.to_vec() };
         let start_of = |at: usize| memchr::memrchr(b'\n', &records[..at]).map_or(0, |newline| newline + 1);
         let (mut found, last) = (Vec::new(), start_of(records.len().saturating_sub(1)));
         let mut rest = Span { start: 0, end: last };
-        while let Some(hit) = starts.find(records, rest) {
+        while let Some(hit) = required.find(records, rest) {
             rest.start = memchr::memchr(b'\n', &records[hit.start..]).map_or(last, |newline| hit.start + newline + 1);
             found.extend_from_slice(&records[start_of(hit.start)..rest.start]);
         }
@@ -67,8 +71,29 @@ impl LinePattern {
     }
 }
 
+/// The texts with which a match can start, as records have them. `None`: there are too many.
+fn starts_of(tree: &Hir) -> Option<Vec<Vec<u8>>> {
+    let mut starts = Extractor::new().extract(tree);
+    starts.optimize_for_prefix_by_preference();
+    starts.literals()?.iter().map(|start| as_in_records(start.as_bytes())).collect()
+}
+
 /// A part of a line as JSON has it. `None` if it is empty or has a control character.
 fn as_in_records(text: &[u8]) -> Option<Vec<u8>> {
     let escaped = |byte: &u8| matches!(byte, b'"' | b'\\').then_some(b'\\').into_iter().chain([*byte]);
     (!text.is_empty() && text.iter().all(|byte| *byte >= b' ')).then(|| text.iter().flat_map(escaped).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_anywhere_in_the_expression_selects_the_records() -> Result<(), Error> {
+        for text in ["order-7 ", "[a-z]+-7 ", r"\w+-7 \d+", r"(?i)^\S*ER-7"] {
+            let found = LinePattern::new(text)?.candidates(b"order-6 200\norder-7 200\norder-8 200\nlast\n");
+            assert_eq!(String::from_utf8_lossy(&found), "order-7 200\nlast\n", "{text}");
+        }
+        Ok(())
+    }
 }
