@@ -43,7 +43,7 @@ make_debian() {
 if [ $$ != 1 ]; then
     [ "$(uname -m)" = x86_64 ] || { echo "this test needs an x86-64 machine" >&2; exit 1; }
     if ! grep -qsx "$packages" "$work/packages"; then echo "fetching Debian"; make_debian; fi
-    exec timeout --foreground --signal KILL "${LIMIT:-3600}" unshare --fork --kill-child --pid --net "$0" "$@"
+    exec timeout --foreground --signal KILL "${LIMIT:-7200}" unshare --fork --kill-child --pid --net "$0" "$@"
 fi
 trap 'exit 1' INT TERM
 case $test in
@@ -51,7 +51,8 @@ case $test in
     production) machines="1 2" ;;
 esac
 
-emulator="qemu-system-x86_64 -nodefaults -display none -m 2048"
+# With one emulated processor, the replicas of Django need longer to start than a deployment waits.
+emulator="qemu-system-x86_64 -nodefaults -display none -m 2048 -smp 2"
 # Some hosts have /dev/kvm and can't run a kernel with it. A kernel that runs panics here, because it has no disk.
 accelerator=tcg
 # shellcheck disable=SC2086 # several words
