@@ -130,6 +130,12 @@ impl DirtyServices {
             view.tasks_of_node(id).for_each(|task| add(&mut dirty, task));
             view.global_services().for_each(|service| add_slot(&mut dirty, service.id(), SlotKey::Node(id)));
         }
+        // A task on a node that is down is replaced when its volume no longer ties it to that node.
+        for (old, new) in &difference.volumes {
+            if let Some(old) = old.as_ref().filter(|old| new.as_ref().is_none_or(|new| new.node_id != old.node_id)) {
+                view.tasks_of_node(old.node_id()).for_each(|task| add(&mut dirty, task));
+            }
+        }
         for facts in difference
             .node_facts
             .iter()
