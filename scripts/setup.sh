@@ -15,7 +15,7 @@
 . "$(dirname "$0")/common.sh"
 
 python_sdk=7.1.0
-caddy=2.11.2 traefik=3.7.1
+caddy=2.11.2 rclone=1.73.3 traefik=3.7.1
 # The conda project's own client library.
 rattler=0.28.0
 scripts=$PWD/scripts
@@ -65,6 +65,7 @@ setup_test() {
     client dockerode "$dockerode" from_npm "dockerode@$dockerode"
     client prometheus debian from_debian prometheus
     client postgresql debian postgresql
+    client sqlite debian with_matching 'sqlite3*' sqlite3
     client nginx debian with_libraries nginx
     client redis debian with_libraries redis-server redis-tools
     client restic debian from_debian restic
@@ -97,6 +98,7 @@ setup_long() {
     client tomcat debian from_debian libtomcat10-java
     client apache debian from_debian apache2-bin
     client gunicorn debian from_debian python3-gunicorn
+    client rclone "$rclone" from_conda rclone "$rclone" .
     client caddy "$caddy" from_conda caddy "$caddy" bin
     example_images
 }
@@ -106,7 +108,7 @@ example_images() {
     requirements=$(cat examples/*/requirements.txt)
     # shellcheck disable=SC2086 # one word for each package
     client python-image "$(echo "$requirements" | cksum | cut -d ' ' -f 1)" python_with $requirements
-    client mariadb debian with_matching 'mariadb-*' mariadb-server
+    client mariadb debian-2 with_matching 'mariadb-*' mariadb-server mariadb-backup
     client wordpress debian with_matching 'apache2-bin* media-types* php* tzdata* wordpress*' \
         wordpress wordpress-theme-twentytwentythree
 }
@@ -115,7 +117,6 @@ setup_install() {
     packages debootstrap
     example_images
     client caddy "$caddy" from_conda caddy "$caddy" bin
-    rclone=1.73.3
     client rclone "$rclone" from_conda rclone "$rclone" .
 }
 

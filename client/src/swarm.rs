@@ -3,6 +3,7 @@
 use skep_model::conditions::{HealthQuery, HealthReport};
 use skep_model::docker::{self, LocalNodeState, NodeSpecRoleEnum as Role, SwarmInfo, SwarmSpec};
 use skep_model::import::{ImportRequest, Imported};
+use skep_model::recovery::{SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest};
 use skep_model::swarm::{InitRequest, JoinRequest, RestoreQuery, Restored, StateSignal, SwarmSettings, UnlockKey};
 
 use crate::{Client, Messages, Request, Response, Result};
@@ -126,6 +127,31 @@ impl<'a> Swarm<'a> {
     /// Creates a swarm from the state that [`Swarm::backup`] has returned.
     pub async fn restore(self, query: &RestoreQuery, state: Vec<u8>) -> Result<Restored> {
         self.0.post("/swarm/restore").params(query).binary(state).json().await
+    }
+
+    /// Like [`Self::restore`], with the state and the images in a repository.
+    pub async fn restore_from(self, query: &RestoreQuery, request: &SwarmRestoreRequest) -> Result<Restored> {
+        self.0.post("/swarm/backups/restore").params(query).body(request).json().await
+    }
+
+    /// Reads the settings and the results of the swarm's backups.
+    pub async fn backups(self) -> Result<SwarmBackupStatus> {
+        self.0.get("/swarm/backups").json().await
+    }
+
+    /// Changes the given settings, and begins a round of backups.
+    pub async fn enable_backups(self, settings: &SwarmBackupSettings) -> Result<SwarmBackupStatus> {
+        self.0.post("/swarm/backups").body(settings).json().await
+    }
+
+    /// Ends the backups of the swarm.
+    pub async fn disable_backups(self) -> Result<SwarmBackupStatus> {
+        self.0.delete("/swarm/backups").json().await
+    }
+
+    /// Begins a round of backups.
+    pub async fn begin_backups(self) -> Result<SwarmBackupStatus> {
+        self.0.post("/swarm/backups/rounds").json().await
     }
 }
 

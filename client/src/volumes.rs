@@ -2,9 +2,10 @@
 
 use skep_model::docker::{VolumeCreateRequest, VolumePruneResponse};
 use skep_model::moves::{MoveRequest, MoveStatus};
-use skep_model::volume::{SwarmVolume, Volume, VolumeList};
+use skep_model::recovery::{RecoveryPlan, RecoveryRequest};
+use skep_model::volume::{BackupMessage, SwarmVolume, Volume, VolumeList};
 
-use crate::{Client, Filters, Result, escape};
+use crate::{Client, Filters, Messages, Result, escape};
 
 /// The calls for volumes. On a manager, `NODE/NAME` is a `volume` of another node.
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +41,16 @@ impl Volumes<'_> {
     /// Starts to move a volume of the swarm to another node.
     pub async fn start_move(self, volume: &str, request: &MoveRequest) -> Result<MoveStatus> {
         self.0.post(move_path(volume)).body(request).json().await
+    }
+
+    /// Plans the recovery of a lost volume, or carries out a confirmed plan. A restore is cancelled if the messages are
+    /// dropped before the last one.
+    pub async fn recover(
+        self,
+        volume: &str,
+        request: &RecoveryRequest,
+    ) -> Result<Messages<BackupMessage<RecoveryPlan>>> {
+        self.0.post(format!("/swarm/recoveries/{}", escape_name(volume))).body(request).messages().await
     }
 
     /// Reads the move of a volume that is in progress, or else its last one.

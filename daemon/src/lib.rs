@@ -122,13 +122,20 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let usage = UsageHistory::default();
     let gate = Gate::new(&swarm, Arc::clone(&cluster) as _);
     let figures = Figures { meter: node.meter(), node: Arc::clone(&info) as _, manager: Arc::clone(&cluster) as _ };
+    let engine_routes = routes::engine(&swarm, &images, &backups, usage.clone());
+    let coordinator = Arc::new(backup::coordinator::Coordinator {
+        node: Arc::clone(&node),
+        backups: backups.clone(),
+        api: Api::new(engine_routes.clone(), stop.clone()).forwarding(engine.clone(), Arc::clone(&cluster) as _, false),
+    });
     let routes = routes::node(info)
         .merge(routes::figures(figures.clone()))
         .merge(routes::access(&swarm, &gate))
         .merge(routes::events(Arc::clone(&events), stop.clone()))
         .merge(routes::program(Arc::clone(&program) as _))
         .merge(routes::swarm(&swarm, Arc::new(LogsFacility(Arc::clone(&node))), Arc::new(images.clone())))
-        .merge(routes::engine(&swarm, &images, &backups, usage.clone()));
+        .merge(routes::recovery(&swarm, Arc::clone(&coordinator) as _))
+        .merge(engine_routes);
     let local_api = Api::new(routes, stop.clone());
     let api =
         local_api.forwarding(engine.clone(), cluster, node.config().api.list_all_containers).guarded(gate.clone());
@@ -175,6 +182,8 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     servers.spawn(log_cleaner::run(engine.runtime().kept_logs(), node.config().kept_logs, stop.clone()));
     let dns = host::dns::follow(engine.clone(), node.config().dns.clone());
     servers.spawn(stop.clone().run_until_cancelled_owned(dns));
+    let rounds = stop.child_token();
+    servers.spawn(rounds.clone().run_until_cancelled_owned(Box::pin(coordinator.follow_schedule())));
     servers.spawn(backups.clone().follow_schedules(node.failed_backups()));
     servers.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&node).follow_addresses()));
     let removals = Arc::clone(&node).handle_removals();
@@ -199,6 +208,8 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     tracing::info!("stopping; containers keep running");
     let orderly = async {
         gate.flush().await;
+        // First, so that an interrupted backup does not count as failed, and the next leader repeats it.
+        rounds.cancel();
         backups.shutdown().await;
         node.shutdown().await;
         stop.cancel();

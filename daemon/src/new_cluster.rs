@@ -88,6 +88,7 @@ pub(crate) fn cluster_and_node(cluster_settings: &NewCluster, root: &RootCa) -> 
         subnet_size: or(cluster_settings.subnet_size, SUBNET_SIZE),
         generation_base: 0,
         restored: false,
+        backups: None,
         root_rotation: None,
         ca_version: 0,
         wire_version: formats::WIRE,

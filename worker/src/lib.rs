@@ -474,6 +474,14 @@ impl Worker {
         self.0.images.fetch(name, digest).await
     }
 
+    /// Copies the image `NAME@DIGEST` from another node, unless this node has it.
+    ///
+    /// # Errors
+    /// No node provides it.
+    pub async fn copy_image(&self, pinned: &str) -> Result<(), FetchError> {
+        self.0.images.keep_copy(pinned).await
+    }
+
     /// The addresses of the known managers, `host:port`.
     pub fn managers(&self) -> watch::Receiver<Vec<String>> {
         self.0.link.managers.subscribe()

@@ -1,5 +1,6 @@
 //! What commands show and ask: tables, templates, progress and prompts.
 
+pub(crate) mod backups;
 pub(crate) mod bars;
 pub(crate) mod batch;
 pub(crate) mod changes;

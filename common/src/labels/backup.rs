@@ -3,8 +3,9 @@
 use std::num::NonZeroUsize;
 
 use super::{
-    BACKUP_AFTER, BACKUP_BEFORE, BACKUP_CONTAINER, BACKUP_ENV_FILE, BACKUP_KEEP, BACKUP_SCHEDULE, BACKUP_SUSPENDED,
-    BACKUP_TARGET, BACKUP_TIME_ZONE, Error, Labels, Object, Timetable, check,
+    BACKUP_AFTER, BACKUP_ARCHIVE, BACKUP_BEFORE, BACKUP_CONTAINER, BACKUP_DUMP, BACKUP_ENV_FILE, BACKUP_EXCLUDE,
+    BACKUP_KEEP, BACKUP_SCHEDULE, BACKUP_SUSPENDED, BACKUP_TARGET, BACKUP_TIME_ZONE, Error, Labels, Object, Timetable,
+    check,
 };
 
 /// The beginning of the names of all labels about backups.
@@ -21,6 +22,10 @@ pub struct BackupPlan {
     pub before: String,
     /// The command that runs in a container after the volume was read; may be empty.
     pub after: String,
+    /// The command whose output is a tar archive that is stored instead of the volume's files; may be empty.
+    pub archive: String,
+    /// The command whose output is stored as an additional file; may be empty.
+    pub dump: String,
     /// The container or service in which the commands run; empty: the only one that uses the volume.
     pub container: String,
     /// The node's file with the repository's password and the credentials for its bucket.
@@ -36,6 +41,8 @@ impl Default for BackupPlan {
             keep: None,
             before: String::new(),
             after: String::new(),
+            archive: String::new(),
+            dump: String::new(),
             container: String::new(),
             env_file: BACKUP_ENV_FILE.default_value(),
             schedule: None,
@@ -44,29 +51,54 @@ impl Default for BackupPlan {
 }
 
 impl BackupPlan {
-    /// Parses the labels of a volume. `None`: it has none about backups. An empty value counts as no label.
+    /// Parses the labels of a volume. `None`: they name no repository. An empty value counts as no label.
     ///
     /// # Errors
     /// A label about backups is unknown or invalid, or the plan is suspended. Defaults would hide that backups are not
     /// made as the user expects.
     pub fn parse(labels: &Labels) -> Result<Option<Self>, Error> {
+        Ok(Some(Self::parse_any(labels)?).filter(|plan| !plan.target.is_empty()))
+    }
+
+    /// Like [`Self::parse`], but the target may be empty. The backups of the swarm need only the commands.
+    ///
+    /// # Errors
+    /// See [`Self::parse`].
+    pub fn parse_any(labels: &Labels) -> Result<Self, Error> {
         let own = labels.iter().filter(|(name, value)| name.starts_with(PREFIX) && !value.is_empty());
         let own: Labels = own.map(|(name, value)| (name.clone(), value.clone())).collect();
         check(Object::Volume, &own, &[])?;
-        let Some(target) = BACKUP_TARGET.parse(&own)? else { return Ok(None) };
+        let target = BACKUP_TARGET.parse(&own)?.unwrap_or_default();
         if BACKUP_SUSPENDED.parse(&own)? {
             return Err(Error::Suspended);
         }
         let zone = BACKUP_TIME_ZONE.parse(&own)?;
-        Ok(Some(Self {
+        Ok(Self {
             target,
             keep: BACKUP_KEEP.parse(&own)?,
             before: BACKUP_BEFORE.parse(&own)?.unwrap_or_default(),
             after: BACKUP_AFTER.parse(&own)?.unwrap_or_default(),
+            archive: BACKUP_ARCHIVE.parse(&own)?.unwrap_or_default(),
+            dump: BACKUP_DUMP.parse(&own)?.unwrap_or_default(),
             container: BACKUP_CONTAINER.parse(&own)?.unwrap_or_default(),
             env_file: BACKUP_ENV_FILE.parse(&own)?,
             schedule: BACKUP_SCHEDULE.parse(&own)?.map(|cron| Timetable { cron, zone }),
-        }))
+        })
+    }
+
+    /// Whether a backup runs something in a container.
+    pub fn has_commands(&self) -> bool {
+        [&self.before, &self.after, &self.archive, &self.dump].iter().any(|command| !command.is_empty())
+    }
+
+    /// Whether the labels of a volume name a repository, also if they are invalid or suspended.
+    pub fn has_target(labels: &Labels) -> bool {
+        BACKUP_TARGET.parse(labels).is_ok_and(|target| target.is_some_and(|target| !target.is_empty()))
+    }
+
+    /// Whether the backups of the swarm leave out a volume with these labels.
+    pub fn is_excluded(labels: &Labels) -> bool {
+        BACKUP_EXCLUDE.parse(labels).unwrap_or(false)
     }
 
     /// Those labels of a volume that are about backups, valid or not.
@@ -88,6 +120,8 @@ impl BackupPlan {
             (BACKUP_TARGET, &self.target),
             (BACKUP_BEFORE, &self.before),
             (BACKUP_AFTER, &self.after),
+            (BACKUP_ARCHIVE, &self.archive),
+            (BACKUP_DUMP, &self.dump),
             (BACKUP_CONTAINER, &self.container),
         ];
         for (label, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {

@@ -180,11 +180,18 @@ table! {
     /// How many snapshots are kept. Without this label, all are.
     BACKUP_KEEP: Option<NonZeroUsize> = "skep.backup.keep", on [Volume], needs BACKUP_TARGET;
     /// A command that runs in a container before its volume is read.
-    BACKUP_BEFORE: Option<String> = "skep.backup.before", on [Volume], needs BACKUP_TARGET;
+    BACKUP_BEFORE: Option<String> = "skep.backup.before", on [Volume];
     /// A command that runs in a container after its volume was read.
-    BACKUP_AFTER: Option<String> = "skep.backup.after", on [Volume], needs BACKUP_TARGET;
+    BACKUP_AFTER: Option<String> = "skep.backup.after", on [Volume];
+    /// A command that runs in a container, and writes a tar archive with a consistent copy of the volume to its
+    /// standard output. The backup has that content instead of the volume's files.
+    BACKUP_ARCHIVE: Option<String> = "skep.backup.archive", on [Volume];
+    /// A command that runs in a container. The backup has its standard output as the additional file `skep.dump`.
+    BACKUP_DUMP: Option<String> = "skep.backup.dump", on [Volume];
+    /// The backups of the swarm leave the volume out. Without another copy, a recovery begins with an empty one.
+    BACKUP_EXCLUDE: bool = "skep.backup.exclude", on [Volume], default false;
     /// The container or service in which the commands run. Needed if several containers use the volume.
-    BACKUP_CONTAINER: Option<String> = "skep.backup.container", on [Volume], needs BACKUP_TARGET;
+    BACKUP_CONTAINER: Option<String> = "skep.backup.container", on [Volume];
     /// A file of the node with the repository's password and the credentials for its bucket.
     BACKUP_ENV_FILE: String = "skep.backup.env-file", on [Volume],
         default String::from("/etc/skep/backup.env"), needs BACKUP_TARGET;

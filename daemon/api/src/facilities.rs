@@ -14,7 +14,11 @@ use futures::future::BoxFuture;
 use skep_common::token::TokenText;
 use skep_image::{Digest, ImageConfig};
 pub use skep_model::import::{ObjectKind, Refused};
+use skep_model::recovery::{
+    RecoveryPlan, RecoveryRequest, SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest,
+};
 pub use skep_model::swarm::Restored;
+use skep_model::volume::{BackupProgress, BackupRequest};
 use skep_plan::access::Permit;
 use skep_plan::access::tokens::{Credential, Principal};
 use skep_plan::untrusted::PortFacts;
@@ -25,6 +29,7 @@ use skep_proto::v1::{
 };
 use skep_registry::Distribution;
 use tokio::io::{AsyncRead, DuplexStream};
+use tokio::sync::watch;
 use tonic::Status;
 
 use super::ApiError;
@@ -210,6 +215,48 @@ pub trait Cluster: Send + Sync + 'static {
     fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>>;
 }
 
+/// The backups of the whole swarm, and the recovery from them.
+pub trait SwarmRecovery: Send + Sync + 'static {
+    /// The settings and the last results.
+    fn backups(&self) -> BoxFuture<'_, Result<SwarmBackupStatus, ApiError>>;
+
+    /// Returns when the managers have stored the change.
+    fn change_backups(&self, order: BackupOrder) -> BoxFuture<'_, Result<(), ApiError>>;
+
+    /// Installs the images of a backup on this node, and returns its state for [`Cluster::restore`].
+    fn load_swarm(&self, request: SwarmRestoreRequest) -> BoxFuture<'_, Result<Vec<u8>, ApiError>>;
+
+    /// Plans the recovery of a volume. If that plan is confirmed, returns when the volume belongs to its new node.
+    fn recover(
+        &self,
+        volume: String,
+        request: RecoveryRequest,
+        progress: watch::Sender<BackupProgress>,
+    ) -> BoxFuture<'_, Result<RecoveryPlan, ApiError>>;
+}
+
+/// What an administrator asks of the swarm's backups.
+#[derive(Clone, Debug)]
+pub enum BackupOrder {
+    /// Changes the given settings, and begins a round.
+    Enable(SwarmBackupSettings),
+    /// No further round begins.
+    Disable,
+    /// Everything is backed up now.
+    BeginRound,
+}
+
+/// What a request does with the repository of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RepositoryUse {
+    /// It adds a snapshot.
+    Backup,
+    /// It lists the snapshots.
+    List,
+    /// It restores one.
+    Restore,
+}
+
 /// This manager's copy of the swarm's state, for the checks of tokens.
 pub trait Authority: Send + Sync + 'static {
     /// Returns when the copy has all acknowledged changes, revocations included. Fails on workers, and without a
@@ -285,6 +332,16 @@ pub trait OtherNodes: Send + Sync + 'static {
 
     /// Tells the leader that an administrator sends this plan for backups to a node. Does nothing on workers.
     fn note_backup_plan(&self, plan: v1::BackupPlanRequest) -> BoxFuture<'_, Result<(), ApiError>>;
+
+    /// Adds the repository that the swarm knows for a volume to a request. `node`: its destination, if not this one.
+    /// Returns another node if that one has to answer.
+    fn complete_backup_request<'a>(
+        &'a self,
+        volume: &'a str,
+        node: Option<&'a EngineNode>,
+        purpose: RepositoryUse,
+        request: &'a mut BackupRequest,
+    ) -> BoxFuture<'a, Result<Option<OwnedNodeId>, ApiError>>;
 
     /// Selects the digests and names of images that a service uses or a rollback needs. Empty outside of a swarm.
     fn used_images(&self, references: Vec<String>) -> BoxFuture<'_, Result<BTreeSet<String>, ApiError>>;
@@ -388,6 +445,8 @@ pub struct Restore {
     pub availability: Availability,
     /// The result of [`Cluster::backup`].
     pub backup: Bytes,
+    /// The repository from which it was read.
+    pub target: Option<String>,
     /// Which nodes of the backup the swarm admits.
     pub nodes: NodeChoices,
 }

@@ -86,6 +86,25 @@ impl Api {
         Self { router: forward::router(local, table, engine, nodes, list_all_containers, ending), ..self.clone() }
     }
 
+    /// Sends a request with a JSON body to the node with this id, for the daemon itself. Returns the answer.
+    ///
+    /// # Errors
+    /// The node can't be reached, or refuses the request.
+    pub async fn post(&self, node_id: &str, path: &str, body: &serde_json::Value) -> Result<Body, ApiError> {
+        let filters = serde_json::json!({ "node": [node_id] }).to_string();
+        let query = form_urlencoded::Serializer::new(String::new()).append_pair("filters", &filters).finish();
+        let request = Request::post(format!("{path}?{query}")).header(http::header::CONTENT_TYPE, "application/json");
+        let request = request.extension(crate::MAX_VERSION).extension(Caller::administrator(""));
+        let request = request.body(Body::from(body.to_string())).map_err(ApiError::internal)?;
+        let (head, body) = self.router.clone().oneshot(request).await.into_response().into_parts();
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        let body = axum::body::to_bytes(body, usize::MAX).await.map_err(ApiError::internal)?;
+        let refusal: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+        Err(ApiError::new(head.status, refusal["message"].as_str().unwrap_or("the node has refused the request")))
+    }
+
     /// Answers `GET /history` for the daemon itself.
     ///
     /// # Errors

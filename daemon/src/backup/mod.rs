@@ -1,6 +1,10 @@
-//! Reads the backup of a swarm. The module `plan` decides what is restored from it.
+//! Makes and reads the backups of a swarm. The module `plan` decides what is restored from one.
 
+pub(crate) mod coordinator;
 pub(crate) mod plan;
+mod recovery;
+pub(crate) mod requests;
+mod rounds;
 
 use skep_manager::backup::Backup;
 

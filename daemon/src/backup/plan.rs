@@ -111,6 +111,16 @@ pub(crate) fn plan(
     Ok(RestorePlan { backup, warnings: warnings(&state, own, &predecessors, &kept, survey) })
 }
 
+/// The ids of the volumes in a restored state that services use, and that no node which has answered can have.
+pub(crate) fn lost_volumes(state: &State, own: &NewManager, survey: &Survey) -> Vec<String> {
+    let used = state.volumes().filter(|it| !it.services.is_empty() && !skep_plan::volumes::is_of_global(it));
+    let lost = used.filter(|volume| match volume.node_id == own.node_id.as_str() {
+        true => volume.has_data && volume.kind() != VolumeKind::Directory && !own.has_volume(volume.name()),
+        false => !survey.contains_key(&volume.node_id),
+    });
+    lost.map(|volume| volume.id.clone()).collect()
+}
+
 /// Whether a node with the new manager's host name ran on the new manager's machine. A host name alone does not show
 /// that: the tasks of another machine would start with empty volumes.
 fn is_same_machine(state: &State, node: &Node, own: &NewManager) -> bool {

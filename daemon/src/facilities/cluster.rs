@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use skep_image::Digest;
+use skep_model::volume::BackupRequest;
 use skep_proto::formats::VOLUME_CHECKS;
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::control_server::Control as _;
@@ -16,8 +17,8 @@ use super::swarm_images::in_process;
 use crate::node::Node;
 use skep_api::ApiError;
 use skep_api::facilities::{
-    BoxStream, Cluster, Control, EngineNode, Import, Init, Join, NodeConnection, OtherNodes, Refused, Restore,
-    Restored, TaskContainer,
+    BoxStream, Cluster, Control, EngineNode, Import, Init, Join, NodeConnection, OtherNodes, Refused, RepositoryUse,
+    Restore, Restored, TaskContainer,
 };
 
 /// Provides the swarm membership to the API.
@@ -142,6 +143,16 @@ impl OtherNodes for ClusterFacility {
             }
             Ok(())
         })
+    }
+
+    fn complete_backup_request<'a>(
+        &'a self,
+        volume: &'a str,
+        node: Option<&'a EngineNode>,
+        purpose: RepositoryUse,
+        request: &'a mut BackupRequest,
+    ) -> BoxFuture<'a, Result<Option<OwnedNodeId>, ApiError>> {
+        Box::pin(crate::backup::requests::complete(&self.0, volume, node, purpose, request))
     }
 
     fn used_images(&self, references: Vec<String>) -> BoxFuture<'_, Result<BTreeSet<String>, ApiError>> {

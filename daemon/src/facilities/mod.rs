@@ -14,3 +14,4 @@ pub(crate) use cluster::ClusterFacility;
 pub(crate) use events::{EventsFacility, reloaded};
 pub(crate) use info::InfoFacility;
 pub(crate) use logs::LogsFacility;
+pub(crate) use swarm_images::in_process;

@@ -92,7 +92,7 @@ pub(crate) async fn used(node: &Node, references: Vec<String>) -> Result<BTreeSe
     }
 }
 
-pub(super) fn in_process<T>(message: T) -> Request<T> {
+pub(crate) fn in_process<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(InProcess);
     request

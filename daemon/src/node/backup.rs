@@ -86,7 +86,15 @@ impl Node {
         let others = former_managers().map(|manager| manager.address.clone()).filter(|address| *address != own.address);
         require_lost_managers(&dialer, others.collect()).await?;
         let survey = ask_nodes(&dialer, &state, &chosen).await?;
-        let RestorePlan { backup, warnings } = plan::plan(backup, &own, &chosen, &survey)?;
+        let RestorePlan { mut backup, warnings } = plan::plan(backup, &own, &chosen, &survey)?;
+        backup.suspend_backups(request.target.as_deref()).map_err(plan::invalid)?;
+        let restored = Restored {
+            node_id: own.node_id.to_string(),
+            warnings,
+            created: backup.header.created.clone(),
+            autolock: state.cluster().is_some_and(|cluster| !cluster.unlock_key.is_empty()),
+            lost_volumes: plan::lost_volumes(&backup.state, &own, &survey),
+        };
         let (identity, raft_id) = (issue(&state, &own.node_id)?, own.raft_id);
         let former_ids: Vec<u64> =
             former_managers().map(|manager| manager.raft_id).take(swarm_record::MAX_FORMER_IDS).collect();
@@ -100,7 +108,7 @@ impl Node {
         if let Some(member) = self.member() {
             member.record_init().map_err(internal)?;
         }
-        Ok(Restored { node_id: own.node_id.to_string(), warnings })
+        Ok(restored)
     }
 }
 

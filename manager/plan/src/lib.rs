@@ -36,6 +36,7 @@ mod round;
 pub mod routing;
 mod schedule;
 pub mod stack;
+pub mod swarm_backups;
 pub mod untrusted;
 pub mod validate;
 pub mod versions;

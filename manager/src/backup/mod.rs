@@ -156,6 +156,16 @@ impl Backup {
         Ok(self)
     }
 
+    /// Suspends the backups of the swarm. `target`: the repository from which this backup was read.
+    ///
+    /// # Errors
+    /// The state refuses the change.
+    pub fn suspend_backups(&mut self, target: Option<&str>) -> Result<(), ChangeError> {
+        let mut cluster = self.cluster()?;
+        skep_plan::swarm_backups::after_restore(&mut cluster, target);
+        self.apply(vec![Action::put(cluster)])
+    }
+
     /// Replaces the join tokens, also those of a rotation of the CA that is in progress.
     ///
     /// # Errors

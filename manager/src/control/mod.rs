@@ -483,6 +483,7 @@ control_calls! {
         create_network(CreateNetworkRequest) -> Network = networks::create, creates id;
         remove_volume(GetRequest) -> Empty = volumes::remove;
         note_backup_plan(BackupPlanRequest) -> Empty = volumes::note_backup_plan;
+        change_backups(BackupChange) -> Empty = volumes::change_backups;
         remove_network(GetRequest) -> Empty = networks::remove;
         create_secret(CreateSecretRequest) -> Secret = secrets::create_secret, creates id;
         update_secret(UpdateSecretRequest) -> Secret = secrets::update_secret;

@@ -1,7 +1,7 @@
 //! Calls for the volumes that the cluster knows. Their data belongs to the nodes.
 
 use skep_plan::volumes::{self, RemovalError};
-use skep_proto::v1::{BackupPlanRequest, Empty, GetRequest, ListVolumesResponse};
+use skep_proto::v1::{BackupChange, BackupPlanRequest, Empty, GetRequest, ListVolumesResponse};
 use skep_state::State;
 use tonic::Status;
 
@@ -25,4 +25,13 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
 /// Notes that a plan for backups comes from an administrator.
 pub(super) async fn note_backup_plan(control: &Control, call: &Call, plan: BackupPlanRequest) -> Result<Empty, Status> {
     control.change_current(call, |state: &State| Ok((Vec::from_iter(volumes::note_plan(state, &plan)), Empty {}))).await
+}
+
+/// Changes the settings of the swarm's backups, begins a round, or stores a result.
+pub(super) async fn change_backups(control: &Control, call: &Call, change: BackupChange) -> Result<Empty, Status> {
+    let plan = |state: &State| match skep_plan::swarm_backups::change(state, &change, super::now()) {
+        Ok(action) => Ok((Vec::from_iter(action), Empty {})),
+        Err(error) => Err(Status::failed_precondition(error.to_string())),
+    };
+    control.change_current(call, plan).await
 }

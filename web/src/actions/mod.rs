@@ -71,6 +71,12 @@ pub(crate) enum Action {
         target: Option<String>,
         env_file: Option<String>,
     },
+    Recover {
+        volume: String,
+        /// The node and the fingerprint of the plan that the user saw.
+        node: Option<String>,
+        seen: Option<String>,
+    },
     Move {
         volume: String,
         node: String,
@@ -117,7 +123,11 @@ async fn plan_rollback(client: &Client, stack: &str, to: Option<u64>) -> Result<
 }
 
 pub(crate) async fn ask(Extension(client): Extension<Client>, Query(action): Query<Action>) -> Result<Markup> {
-    let question = required(question::of(&client, &action)).await?;
+    let question = match action {
+        // A repository may be slow, and the answer shows each second that the manager still works.
+        Action::Recover { .. } => Box::pin(question::of(&client, &action)).await?,
+        _ => required(question::of(&client, &action)).await?,
+    };
     Ok(html! {
         form data-post=(action.url()) {
             h2 { (question.title) }

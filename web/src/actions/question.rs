@@ -8,6 +8,7 @@ use skep_client::services::{Mode, ServiceSpecExt as _};
 use skep_model::docker::{
     NodeSpecAvailabilityEnum as Availability, NodeState, ServiceUpdateStatusStateEnum as UpdateState,
 };
+use skep_model::recovery::RecoveryRequest;
 use skep_model::volume::VolumeState;
 
 use super::{Action, plan_fingerprint, plan_rollback, revision_fingerprint};
@@ -15,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::screens::ALL;
 use crate::view::changes;
 use crate::view::link::node_name;
-use crate::view::parts::{Tone, note};
+use crate::view::parts::{Tone, ago, note};
 
 const ENV_FILE: &str = "/etc/skep/backup.env";
 
@@ -59,6 +60,7 @@ pub(super) async fn of(client: &Client, action: &Action) -> Result<Question> {
             Question { title: format!("Remove a label from {node}"), body, command, verb: "Remove" }
         }
         Action::BackUp { volume, node, target, .. } => back_up(volume, &host(node).await?, target.is_none()),
+        Action::Recover { volume, .. } => recover(client, volume).await?,
         Action::Move { volume, .. } => move_volume(client, volume).await?,
     })
 }
@@ -156,7 +158,7 @@ async fn drain(client: &Client, node: &str) -> Result<Question> {
 
 fn back_up(volume: &str, node: &str, has_plan: bool) -> Question {
     let body = html! {
-        @if has_plan { p { "The backup goes to the repository of the volume's schedule." } } @else {
+        @if has_plan { p { "The backup goes to the repository of the volume's schedule, or of the swarm." } } @else {
             label { "Repository: a directory of " (node) ", or s3://BUCKET/PATH" input name="target" required autofocus; }
             label { "File of " (node) " with RESTIC_PASSWORD" input name="env_file" required value=(ENV_FILE); }
         }
@@ -167,6 +169,25 @@ fn back_up(volume: &str, node: &str, has_plan: bool) -> Question {
         @if has_plan { (word(volume)) } @else { "--env-file " var data-field="env_file" {} " " (word(volume)) " " var data-field="target" {} }
     };
     Question { title: format!("Back up {volume}"), body, command, verb: "Back up" }
+}
+
+async fn recover(client: &Client, volume: &str) -> Result<Question> {
+    let plan = super::request::recover(client, volume, &RecoveryRequest::default()).await?;
+    let body = html! {
+        input type="hidden" name="node" value=(plan.node_id);
+        input type="hidden" name="seen" value=(plan.fingerprint);
+        @for copy in &plan.copies {
+            p {
+                "Volume " strong { (copy.volume) } " continues on node " (plan.node) " with " (copy.source) "."
+                @if let Some(time) = &copy.time { " Its content is from " strong { (ago(time)) } "." }
+            }
+        }
+        (note(Tone::Bad, "the services will lack all that was written later"))
+        @for warning in &plan.warnings { (note(Tone::Warning, warning)) }
+        p.faint { "Keep this tab open until the recovery has ended." }
+    };
+    let command = html! { "skep volume recover " (word(volume)) };
+    Ok(Question { title: format!("Recover {volume}"), body, command, verb: "Recover" })
 }
 
 async fn move_volume(client: &Client, volume: &str) -> Result<Question> {

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use futures::{TryFutureExt as _, TryStreamExt as _};
 use maud::{Markup, html};
-use skep_client::Client;
 use skep_client::services::ServiceSpecExt as _;
+use skep_client::{Client, Messages};
 use skep_model::docker::{NodeSpec, NodeSpecAvailabilityEnum as Availability, ServiceSpec};
 use skep_model::moves::MoveRequest;
+use skep_model::recovery::{RecoveryPlan, RecoveryRequest};
 use skep_model::service::Updated;
 use skep_model::stack::{DeployDecision, DeployOptions, RollbackRequest};
 use skep_model::swarm::DrainQuery;
@@ -64,6 +65,12 @@ pub(super) async fn send(client: &Client, action: Action) -> Result<Markup> {
         Action::BackUp { volume, node, target, env_file } => {
             let (target, env_file) = (target.unwrap_or_default(), env_file.unwrap_or_default());
             back_up(client, &volume, &node, &BackupRequest { target, env_file, ..BackupRequest::default() }).await
+        }
+        Action::Recover { volume, node, seen } => {
+            let (node, seen) = node.zip(seen).ok_or_else(incomplete)?;
+            let done =
+                recover(client, &volume, &RecoveryRequest { node, confirmed: Some(seen), repository: None }).await?;
+            Ok(begun(&format!("The volume is on {}, and its services start there.", done.node)))
         }
         Action::Move { volume, node } => {
             let request = MoveRequest { node, ..MoveRequest::default() };
@@ -146,18 +153,27 @@ async fn drain(client: &Client, id: &str, move_volumes: bool) -> Result<Markup> 
 }
 
 async fn back_up(client: &Client, volume: &str, node: &str, request: &BackupRequest) -> Result<Markup> {
-    let mut messages = change(async { Ok(client.backups(volume, Some(node)).create(request).await?) }).await?;
+    let run = result(change(async { Ok(client.backups(volume, Some(node)).create(request).await?) }).await?).await?;
+    if !run.error.is_empty() {
+        return Err(Error::Refused(run.error));
+    }
+    let size = Unit::Disk.format(run.size as f32);
+    Ok(note(Tone::Good, &format!("Snapshot {:.8} has {size}, in {}.", run.snapshot, run.target)))
+}
+
+pub(super) async fn recover(client: &Client, volume: &str, request: &RecoveryRequest) -> Result<RecoveryPlan> {
+    result(change(async { Ok(client.volumes().recover(volume, request).await?) }).await?).await
+}
+
+/// Waits for the end of a backup or recovery.
+async fn result<T>(mut messages: Messages<BackupMessage<T>>) -> Result<T> {
     while let Some(message) =
         tokio::time::timeout(BACKUP_SILENCE, messages.try_next()).await.map_err(|_| Error::Uncertain)??
     {
         match message {
             BackupMessage::Progress { .. } => {}
             BackupMessage::Failed { error } => return Err(Error::Refused(error)),
-            BackupMessage::Done(run) if !run.error.is_empty() => return Err(Error::Refused(run.error)),
-            BackupMessage::Done(run) => {
-                let size = Unit::Disk.format(run.size as f32);
-                return Ok(note(Tone::Good, &format!("Snapshot {:.8} has {size}, in {}.", run.snapshot, run.target)));
-            }
+            BackupMessage::Done(result) => return Ok(result),
         }
     }
     Err(Error::Uncertain)

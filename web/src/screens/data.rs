@@ -64,7 +64,9 @@ fn volume_table(volumes: &[SwarmVolume], health: &Health<'_>) -> Markup {
                 @if volume.last_backup_failed { (Tone::Bad.badge("failed")) }
             }
             td.number { div.buttons {
-                @if !matches!(volume.state, VolumeState::Missing | VolumeState::Kept) && !volume.name.contains('/') {
+                @if volume.needs_recovery {
+                    (Action::Recover { volume: volume.name.clone(), node: None, seen: None }.small_button("Recover"))
+                } @else if !matches!(volume.state, VolumeState::Missing | VolumeState::Kept) && !volume.name.contains('/') {
                     (Action::back_up(volume).small_button("Back up"))
                     @if volume.state == VolumeState::Ready { (Action::Move { volume: volume.name.clone(), node: String::new() }.small_button("Move")) }
                 }

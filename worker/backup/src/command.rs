@@ -1,11 +1,15 @@
 //! Runs the commands of a backup in a container that uses the volume.
 
+use std::io::{self, Read};
 use std::time::Duration;
 
 use skep_common::labels::BackupPlan;
-use skep_engine::{ContainerInfo, Engine, Error, ExecConfig, Result};
+use skep_engine::{ContainerInfo, Engine, Error, ExecConfig, ExecStreams, Result};
 use skep_runtime::ExecSpec;
 use tokio::io::AsyncReadExt as _;
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::history::PendingCommand;
 
@@ -27,11 +31,13 @@ pub(crate) enum CommandError {
     Exit { code: i32, output: String },
     #[error("it was interrupted")]
     Interrupted,
+    #[error(transparent)]
+    Output(#[from] io::Error),
 }
 
 /// The container for the commands of a backup. `None`: there are no commands.
 pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Result<Option<String>> {
-    if plan.before.is_empty() && plan.after.is_empty() {
+    if !plan.has_commands() {
         return Ok(None);
     }
     let mut users = engine.containers().running_users(volume);
@@ -82,10 +88,7 @@ fn is_named(container: &ContainerInfo, wanted: &str) -> bool {
 /// # Errors
 /// It can't be started, or ends with another exit code than 0. The text has the end of its output.
 pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Result<(), CommandError> {
-    let args = ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
-    let program = ExecSpec { args, ..ExecSpec::default() };
-    let config = ExecConfig { program, stdout: true, stderr: true, ..ExecConfig::default() };
-    let id = engine.containers().create_exec(container, config)?;
+    let id = create(engine, container, command)?;
     let streams = engine.containers().start_exec(&id, false, true, None, None).await?;
     let (mut output, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);
     if let Some(mut streams) = streams {
@@ -98,10 +101,91 @@ pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Resu
 
         tokio::time::timeout(TIMEOUT, read).await.map_err(|_| CommandError::Timeout)?;
     }
-    let output = String::from_utf8_lossy(&output).trim().to_owned();
-    match engine.containers().inspect_exec(&id).await?.exit_code {
+    check_exit(engine, &id, &output).await
+}
+
+fn create(engine: &Engine, container: &str, command: &str) -> Result<String> {
+    let args = ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
+    let program = ExecSpec { args, ..ExecSpec::default() };
+    let config = ExecConfig { program, stdout: true, stderr: true, ..ExecConfig::default() };
+    engine.containers().create_exec(container, config)
+}
+
+async fn check_exit(engine: &Engine, id: &str, output: &[u8]) -> Result<(), CommandError> {
+    let output = String::from_utf8_lossy(output).trim().to_owned();
+    match engine.containers().inspect_exec(id).await?.exit_code {
         Some(0) => Ok(()),
         Some(code) => Err(CommandError::Exit { code, output }),
         None => Err(CommandError::Interrupted),
+    }
+}
+
+/// Like [`run`], but passes the standard output to `store`. Blocks.
+pub(crate) fn capture(
+    engine: &Engine,
+    container: &str,
+    command: &str,
+    stop: &CancellationToken,
+    store: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+) -> Result<(), CommandError> {
+    let (id, runtime) = (create(engine, container, command)?, Handle::current());
+    let streams = runtime.block_on(engine.containers().start_exec(&id, false, false, None, None))?;
+    let streams = streams.ok_or(CommandError::Interrupted)?;
+    let (deadline, stop) = (Instant::now() + TIMEOUT, stop.clone());
+    let mut output = Frames { streams, left: 0, is_error: false, errors: Vec::new(), deadline, stop };
+    // An archive may have padding after its end.
+    let stored = store(&mut output).and_then(|()| io::copy(&mut output, &mut io::sink()));
+    match (runtime.block_on(check_exit(engine, &id, &output.errors)), stored) {
+        (Ok(()) | Err(CommandError::Interrupted), Err(error)) => Err(error.into()),
+        (exit, _) => exit,
+    }
+}
+
+/// Reads the standard output from the frames of a process. Each has a header with its stream and its length.
+struct Frames {
+    streams: ExecStreams,
+    /// The bytes that remain of the current frame.
+    left: usize,
+    /// That frame is of the standard error.
+    is_error: bool,
+    /// The end of the standard error.
+    errors: Vec<u8>,
+    deadline: Instant,
+    stop: CancellationToken,
+}
+
+impl Frames {
+    async fn next(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while !buffer.is_empty() {
+            if self.left == 0 {
+                let mut start = [0; 4];
+                if self.streams.read(&mut start[..1]).await? == 0 {
+                    break;
+                }
+                self.streams.read_exact(&mut start[1..]).await?;
+                (self.is_error, self.left) = (start[0] != 1, self.streams.read_u32().await? as usize);
+                continue;
+            }
+            let count = self.left.min(buffer.len());
+            self.left -= self.streams.read_exact(&mut buffer[..count]).await?;
+            if !self.is_error {
+                return Ok(count);
+            }
+            self.errors.extend_from_slice(&buffer[..count]);
+            self.errors.drain(..self.errors.len().saturating_sub(MAX_OUTPUT));
+        }
+        Ok(0)
+    }
+}
+
+impl Read for Frames {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let (stop, deadline) = (self.stop.clone(), self.deadline);
+        match Handle::current().block_on(stop.run_until_cancelled(tokio::time::timeout_at(deadline, self.next(buffer))))
+        {
+            Some(Ok(read)) if Instant::now() < deadline => read,
+            Some(_) => Err(io::Error::other(CommandError::Timeout)),
+            None => Err(io::Error::other(CommandError::Interrupted)),
+        }
     }
 }

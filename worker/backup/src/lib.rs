@@ -1,4 +1,4 @@
-//! Backups of volumes, in repositories that `restic` can read, too.
+//! Backups of volumes and of swarms, in repositories that `restic` can read, too.
 //!
 //! [`Backups`] knows the volumes of this node: when each is backed up, which commands run in its containers, and how
 //! the last backups ended. The module `repository` reads and writes the files. The Engine API and the daemon call this
@@ -9,11 +9,13 @@ mod backups;
 mod command;
 mod failures;
 mod history;
+mod images;
 mod machine;
+mod output;
 mod plan;
 mod repository;
 
-pub use backups::{Backups, Choice, Restored, Secrets, Work};
+pub use backups::{Backups, Choice, Restored, Secrets, SwarmContent, SwarmTarget, Work};
 pub use failures::FailedSchedule;
 pub use history::{History, Run};
 pub use plan::due;

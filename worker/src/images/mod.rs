@@ -163,7 +163,7 @@ impl Images {
     }
 
     /// Copies an image that no registry has from another node, unless this node has it. `pinned`: `NAME@DIGEST`.
-    async fn keep_copy(&self, pinned: &str) -> Result<(), FetchError> {
+    pub(crate) async fn keep_copy(&self, pinned: &str) -> Result<(), FetchError> {
         let name = Reference::parse(pinned)?;
         match name.digest() {
             Some(digest) if !self.has_copy(digest).await => {

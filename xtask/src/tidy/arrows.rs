@@ -23,7 +23,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-registry", &["skep-image"]),
     ("skep-build", &["skep-budget", "skep-image", "skep-tree"]),
     ("skep-runtime", &["skep-budget", "skep-tree"]),
-    ("skep-backup", &["skep-proto", "skep-engine", "skep-runtime", "skep-tree"]),
+    ("skep-backup", &["skep-proto", "skep-engine", "skep-image", "skep-runtime", "skep-tree"]),
     (
         "skep-engine",
         &["skep-proto", "skep-lifecycle", "skep-image", "skep-runtime", "skep-tree", "skep-netdrv", "skep-net-plan"],

@@ -1,6 +1,7 @@
 //! `skep swarm`: creates, joins and leaves a swarm; its tokens and settings.
 
 mod backup;
+mod backups;
 mod ca;
 mod flags;
 
@@ -48,6 +49,9 @@ pub(crate) enum Command {
     Ca(ca::Ca),
     /// Save the whole state of the swarm to an encrypted file
     Backup(backup::Backup),
+    /// Back up the state, all volumes and the images without a registry, by a schedule
+    #[command(subcommand)]
+    Backups(backups::Command),
     /// Make a swarm again from a backup, with this node as its first manager
     Restore(backup::Restore),
     /// Give up this manager's state, and become a worker of the swarm that has replaced it
@@ -129,6 +133,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Update(settings) => update(client, &settings).await,
         Command::Ca(args) => ca::run(client, args).await,
         Command::Backup(args) => backup::backup(client, args).await,
+        Command::Backups(command) => backups::run(client, command).await,
         Command::Restore(args) => backup::restore(client, args).await,
         Command::Follow => backup::follow(client).await,
     }

@@ -1,34 +1,19 @@
 //! `skep volume backup`, `backups` and `restore`.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use futures::TryStreamExt as _;
+use anyhow::{Result, ensure};
+use skep_client::Client;
 use skep_client::backups::Backups;
-use skep_client::{Client, Messages};
-use skep_model::volume::{BackupMessage, BackupRequest, BackupStatus, RestoredVolume, Snapshot};
+use skep_model::volume::{BackupRequest, BackupStatus, RestoredVolume, Snapshot};
 
 use super::place::NamedCopy;
-use crate::flags::input;
-use crate::ui::bars::{Bars, Layout};
+use crate::ui::backups::{follow, secrets};
+use crate::ui::human;
 use crate::ui::output::{line, warning};
 use crate::ui::style::Tone;
 use crate::ui::table::Table;
-use crate::ui::{human, prompt};
 
-/// Variable with the password of the repository, as restic has it.
-const PASSWORD: &str = "RESTIC_PASSWORD";
-/// Variables with the credentials for a bucket, and its server.
-const BUCKET_SETTINGS: [&str; 7] = [
-    "AWS_ACCESS_KEY_ID",
-    "AWS_SECRET_ACCESS_KEY",
-    "AWS_SESSION_TOKEN",
-    "AWS_REGION",
-    "AWS_DEFAULT_REGION",
-    "AWS_ENDPOINT_URL",
-    "AWS_ENDPOINT_URL_S3",
-];
 /// Digits of a snapshot's id that are shown.
 const SHORT: usize = 8;
 /// In the list of volumes: there is no good backup.
@@ -41,7 +26,7 @@ const THEN_FAILED: &str = ", then failed";
 struct Repository {
     /// Volume
     volume: String,
-    /// Directory on the volume's node, or s3://BUCKET/PATH (default: that of the volume's schedule)
+    /// Directory on the volume's node, or s3://BUCKET/PATH (default: that of the volume's schedule, or of the swarm)
     #[arg(value_hint = clap::ValueHint::DirPath)]
     target: Option<String>,
     /// Read the repository's password from a file (default: $RESTIC_PASSWORD, or a prompt)
@@ -66,6 +51,12 @@ pub(crate) struct BackupArgs {
     /// Run a shell command in that container after the backup, also if the backup fails
     #[arg(long, value_name = "COMMAND", default_value = "", hide_default_value = true, requires = "target")]
     after: String,
+    /// Run a shell command in that container that writes a tar archive of the volume, and store that instead
+    #[arg(long, value_name = "COMMAND", default_value = "", hide_default_value = true, requires = "target")]
+    archive: String,
+    /// Run a shell command in that container, and store its output as the additional file skep.dump
+    #[arg(long, value_name = "COMMAND", default_value = "", hide_default_value = true, requires = "target")]
+    dump: String,
     /// Container or service for these commands, if several containers use the volume
     #[arg(long, default_value = "", hide_default_value = true, requires = "target")]
     container: String,
@@ -142,7 +133,8 @@ impl Repository {
     fn request(&self, purpose: Purpose) -> Result<BackupRequest> {
         let Some(target) = self.target.clone() else { return Ok(BackupRequest::default()) };
         let sends_secrets = self.env_file.is_none() && purpose != Purpose::Schedule;
-        let secrets = sends_secrets.then(|| self.secrets(&target, purpose)).transpose()?;
+        let read = || secrets(&target, self.password_file.as_deref(), purpose == Purpose::Backup);
+        let secrets = sends_secrets.then(read).transpose()?;
         Ok(BackupRequest {
             target,
             secrets,
@@ -150,34 +142,12 @@ impl Repository {
             ..BackupRequest::default()
         })
     }
-
-    fn secrets(&self, target: &str, purpose: Purpose) -> Result<BTreeMap<String, String>> {
-        let mut secrets = BTreeMap::from([(PASSWORD.to_owned(), self.password(purpose)?)]);
-        if target.starts_with("s3://") {
-            secrets.extend(
-                BUCKET_SETTINGS.into_iter().filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?))),
-            );
-        }
-        Ok(secrets)
-    }
-
-    fn password(&self, purpose: Purpose) -> Result<String> {
-        if let Some(file) = &self.password_file {
-            let text = input::read_text(file).with_context(|| format!("{} can't be read", file.display()))?;
-            return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
-        }
-        if let Ok(password) = std::env::var(PASSWORD) {
-            return Ok(password);
-        }
-        ensure!(prompt::is_interactive(), "the repository's password is missing: set {PASSWORD} or --password-file");
-        let ask = if purpose == Purpose::Backup { prompt::new_password } else { prompt::password };
-        ask("Password of the repository: ")
-    }
 }
 
 /// Runs `skep volume backup`.
 pub(super) async fn back_up(client: &Client, args: BackupArgs) -> Result<()> {
-    let BackupArgs { repository, before, after, container, keep, schedule, time_zone, no_schedule } = args;
+    let BackupArgs { repository, before, after, archive, dump, container, keep, schedule, time_zone, no_schedule } =
+        args;
     let (api, volume) = (repository.api(client), &repository.volume);
     if repository.place().node.is_none() {
         repository.place().require_meant(&super::of_swarm(client).await.unwrap_or_default())?;
@@ -186,7 +156,7 @@ pub(super) async fn back_up(client: &Client, args: BackupArgs) -> Result<()> {
         return Ok(api.remove_schedule().await?);
     }
     let request = repository.request(if schedule.is_empty() { Purpose::Backup } else { Purpose::Schedule })?;
-    let request = BackupRequest { before, after, container, keep, schedule, time_zone, ..request };
+    let request = BackupRequest { before, after, archive, dump, container, keep, schedule, time_zone, ..request };
     let run = follow("Backing up", volume, api.create(&request).await?).await?;
     ensure!(!run.snapshot.is_empty() || !run.error.is_empty(), "the daemon's response has no snapshot");
     line(format!(
@@ -248,32 +218,6 @@ pub(super) fn summary_tone(summary: &str) -> Tone {
         _ if summary.ends_with(THEN_FAILED) => Tone::Bad,
         _ => Tone::Good,
     }
-}
-
-/// Shows the progress on a terminal, and returns the result.
-async fn follow<T>(action: &str, volume: &str, mut messages: Messages<BackupMessage<T>>) -> Result<T> {
-    let bars = Bars::stderr();
-    let bar = bars.bytes(action, None);
-    let mut waits_for = None;
-    while let Some(message) = messages.try_next().await? {
-        let progress = match message {
-            BackupMessage::Progress { progress } => progress,
-            BackupMessage::Failed { error } => bail!(error),
-            BackupMessage::Done(result) => return Ok(result),
-        };
-        if let Some(reason) = progress.waiting.filter(|reason| waits_for.as_ref() != Some(reason)) {
-            bars.note(format!("Waiting: {reason}"));
-            waits_for = Some(reason);
-        }
-        if let Some(total) = progress.total {
-            // A volume may grow during its backup.
-            bar.set_length(total.max(progress.size));
-            bar.set_style(Layout::Bytes.style());
-        }
-        bar.set_position(progress.size);
-        bar.set_message(human::count(progress.files, "file"));
-    }
-    bail!("the node has ended the connection; `skep volume inspect {volume}` shows the result")
 }
 
 fn short(snapshot: &str) -> &str {

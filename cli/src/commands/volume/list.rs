@@ -27,8 +27,9 @@ impl VolumeRow<'_> {
     }
 
     fn last_backup(&self) -> Option<String> {
-        // After a move, only the swarm knows the last backup.
-        match self.local.and_then(|volume| volume.status.as_ref()) {
+        // The node does not know of a backup of the swarm that has not reached it.
+        let has_failed = self.known.is_some_and(|known| known.last_backup_failed);
+        match self.local.and_then(|volume| volume.status.as_ref()).filter(|_| !has_failed) {
             Some(status) => Some(backup::summary(&status.backup)),
             None => self
                 .known

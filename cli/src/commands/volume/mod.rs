@@ -4,6 +4,7 @@ mod backup;
 mod list;
 mod moves;
 mod place;
+mod recover;
 
 use std::time::Duration;
 
@@ -46,6 +47,8 @@ pub(crate) enum Command {
     Backups(backup::ListArgs),
     /// Restore a backup into a new or empty volume
     Restore(backup::RestoreArgs),
+    /// Continue with the newest copy of a volume that is missing, or whose node is down
+    Recover(recover::Args),
     /// Move a volume to another node; its services stop only for the last changes
     Move(moves::Args),
     /// List volumes
@@ -106,6 +109,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         }
         Command::Backup(args) => backup::back_up(client, args).await,
         Command::Backups(args) => backup::list(client, &args).await,
+        Command::Recover(args) => recover::run(client, args).await,
         Command::Move(args) => moves::run(client, args).await,
         Command::Restore(args) => backup::restore(client, args).await,
         Command::Ls { list, all } => list::run(client, &list, all).await,

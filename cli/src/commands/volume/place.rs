@@ -29,8 +29,12 @@ impl NamedCopy<'_> {
     /// Refuses a command without a node if services use the volume of another one.
     pub(super) fn require_meant(self, known: &[SwarmVolume]) -> Result<(), Hinted> {
         let other = self.followed(known).filter(|volume| self.node.is_none() && !self.is(volume));
-        let Some(SwarmVolume { name, node, state, .. }) = other else { return Ok(()) };
+        let Some(SwarmVolume { name, node, state, needs_recovery, .. }) = other else { return Ok(()) };
         Err(match state {
+            _ if *needs_recovery => Hinted::new(
+                format!("volume {name} belongs to node {node}, and is not available"),
+                format!("name a node with --node, or continue with the newest copy: skep volume recover {name}"),
+            ),
             VolumeState::Missing => {
                 Hinted::new(format!("volume {name} belongs to node {node}, and is missing"), "name a node with --node")
             }

@@ -15,6 +15,7 @@ pub mod import;
 pub mod moves;
 pub mod notifications;
 pub mod program;
+pub mod recovery;
 pub mod routes;
 pub mod service;
 mod spec;

@@ -110,6 +110,12 @@ pub struct Restored {
     pub node_id: String,
     /// What the user has to check, because the backup may be outdated.
     pub warnings: Vec<String>,
+    /// When the backup was made.
+    pub created: String,
+    /// Managers need the unlock key after a restart.
+    pub autolock: bool,
+    /// The volumes and directories of services whose nodes have not answered.
+    pub lost_volumes: Vec<String>,
 }
 
 /// A line of `GET /swarm/changes`.

@@ -82,6 +82,14 @@ pub struct BackupRequest {
     pub before: String,
     /// A command that runs in a container after the backup.
     pub after: String,
+    /// A command whose output is a tar archive that is stored instead of the volume's files.
+    pub archive: String,
+    /// A command whose output is stored as the additional file `skep.dump`.
+    pub dump: String,
+    /// Set by a manager: the repository belongs to the backups of the swarm, and the volume's labels have the commands.
+    pub is_of_swarm: bool,
+    /// With `IsOfSwarm`: no task is about to start, so the commands are left out if no container uses the volume.
+    pub is_idle: bool,
     /// The container in which these commands run.
     pub container: String,
     /// Repeats the backup at these times.
@@ -205,7 +213,9 @@ pub struct SwarmVolume {
     pub size: Option<u64>,
     /// The last change of its files, to about an hour while it is in use.
     pub changed_at: Option<String>,
-    /// It has labels about backups.
+    /// It is missing, or its node is down, and `POST /swarm/recoveries/{name}` applies to it.
+    pub needs_recovery: bool,
+    /// Its labels name a repository, or the backups of the swarm include it.
     pub has_backup_plan: bool,
     /// When its newest snapshot was made, to the minute.
     pub last_backup: Option<String>,

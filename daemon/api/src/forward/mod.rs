@@ -25,7 +25,7 @@ use skep_model::volume::BackupRequest;
 use skep_proto::v1::BackupPlanRequest;
 use tokio_util::sync::CancellationToken;
 
-use crate::facilities::{EngineNode, OtherNodes};
+use crate::facilities::{EngineNode, OtherNodes, RepositoryUse};
 use crate::protocol::body::JsonBody;
 use crate::protocol::query::{parameter, set_parameter, take_filter, with_path};
 use crate::routes::route::{Forwarding, Merged, Reply, Route};
@@ -78,7 +78,7 @@ async fn answer(
         return Ok(forwarder.here(request).await);
     };
     let is_get = request.method() == Method::GET;
-    let destination = match target.route.forwarding {
+    let mut destination = match target.route.forwarding {
         Forwarding::Merged(merged) if is_get => return merge(forwarder, version, merged, request).await,
         Forwarding::Never | Forwarding::Merged(_) => Destination::Here(None),
         _ if !forwarder.others.are_known() => without_manager(&target)?,
@@ -89,6 +89,7 @@ async fn answer(
         Forwarding::ContainerInBody => return change_network(forwarder, version, request).await,
         Forwarding::OwnContainer => commit_place(forwarder, version, &uri).await?,
     };
+    request = complete_backup_request(forwarder, &target, &mut destination, request).await?;
     match destination {
         Destination::Here(renamed) => {
             if let Some(renamed) = renamed {
@@ -97,9 +98,6 @@ async fn answer(
             Ok(forwarder.here(request).await)
         }
         Destination::Node(node, renamed) => {
-            if request.method() == Method::POST && target.route.path == backups::PATH {
-                request = note_backup_plan(forwarder, &target.name, request).await?;
-            }
             let response = forward(forwarder, &node, version, &renamed, request).await?;
             let describes_volume =
                 is_get && matches!(target.route.forwarding, Forwarding::Volume(Reply::VolumeDetails, _));
@@ -114,13 +112,38 @@ async fn answer(
     }
 }
 
-/// Tells the leader which plan a request for a backup saves, and returns the request. The node's own report of that
-/// plan would not be enough for another node to run it.
-async fn note_backup_plan(forwarder: &Forwarder, volume: &str, request: Request) -> Result<Request, ApiError> {
+/// Adds what the swarm knows to a request about the backups of a volume, and tells the leader which plan it saves. The
+/// node's own report of that plan would not be enough for another node to run it.
+async fn complete_backup_request(
+    forwarder: &Forwarder,
+    target: &Target,
+    destination: &mut Destination,
+    request: Request,
+) -> Result<Request, ApiError> {
+    let purpose = match target.route.path {
+        backups::PATH => RepositoryUse::Backup,
+        backups::LIST_PATH => RepositoryUse::List,
+        backups::RESTORE_PATH => RepositoryUse::Restore,
+        _ => return Ok(request),
+    };
+    if request.method() != Method::POST || !forwarder.others.are_known() {
+        return Ok(request);
+    }
     let (mut parts, body) = request.into_parts();
-    let JsonBody::<BackupRequest>(body) = JsonBody::from_request(Request::from_parts(parts.clone(), body), &()).await?;
-    if let Some(labels) = backups::saved_labels(&body)? {
-        forwarder.others.note_backup_plan(BackupPlanRequest { volume: volume.to_owned(), labels }).await?;
+    let JsonBody::<BackupRequest>(mut body) =
+        JsonBody::from_request(Request::from_parts(parts.clone(), body), &()).await?;
+    let (node, uri) = match &*destination {
+        Destination::Node(node, uri) => (Some(node), uri.clone()),
+        Destination::Here(uri) => (None, uri.clone().unwrap_or_else(|| parts.uri.clone())),
+    };
+    if node.is_some()
+        && purpose == RepositoryUse::Backup
+        && let Some(labels) = backups::saved_labels(&body)?
+    {
+        forwarder.others.note_backup_plan(BackupPlanRequest { volume: target.name.clone(), labels }).await?;
+    }
+    if let Some(other) = forwarder.others.complete_backup_request(&target.name, node, purpose, &mut body).await? {
+        *destination = Destination::of(forwarder.others.node(other.as_str())?, uri);
     }
     parts.headers.remove(header::CONTENT_LENGTH);
     Ok(Request::from_parts(parts, serde_json::json!(body).to_string().into()))

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::Gate;
 use crate::build::builder::Builder;
 use crate::containers::Containers;
-use crate::facilities::{ImageResolver, NodeInfo, TaskLogs};
+use crate::facilities::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
 use crate::swarm::state::NodeSwarm;
 use crate::{EventHub, Images, UsageHistory};
 
@@ -52,6 +52,12 @@ pub(super) struct AccessContext {
     pub(super) gate: Gate,
 }
 
+/// The state of the routes for the swarm's backups and for recoveries.
+pub(super) struct RecoveryContext {
+    pub(super) swarm: NodeSwarm,
+    pub(super) recovery: Arc<dyn SwarmRecovery>,
+}
+
 /// Lets handlers extract these parts of a context.
 macro_rules! parts {
     ($context:ty { $($part:ty => $($field:tt).+,)+ }) => {$(
@@ -80,6 +86,11 @@ parts!(EngineContext {
     Arc<EventHub> => builder.images.events,
     Backups => backups,
     UsageHistory => usage,
+});
+
+parts!(RecoveryContext {
+    NodeSwarm => swarm,
+    Arc<dyn SwarmRecovery> => recovery,
 });
 
 parts!(AccessContext {

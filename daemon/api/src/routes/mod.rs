@@ -18,14 +18,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::build::builder::Builder;
 use crate::containers::Containers;
-use crate::facilities::{ImageResolver, NodeInfo, TaskLogs};
+use crate::facilities::{ImageResolver, NodeInfo, SwarmRecovery, TaskLogs};
 use crate::swarm::state::NodeSwarm;
 use crate::{EventHub, Figures, Gate, Images, Program, Swarm, UsageHistory};
-use context::{AccessContext, EngineContext, SwarmContext};
+use context::{AccessContext, EngineContext, RecoveryContext, SwarmContext};
 use route::{Route, Row};
 
 /// Routes whose handlers have their state.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Routes {
     pub(crate) router: Router,
     pub(crate) table: Vec<Route>,
@@ -92,6 +92,11 @@ pub fn engine(swarm: &Swarm, images: &Images, backups: &Backups, usage: UsageHis
         usage,
     };
     Routes::mount(table::engine(), context.into())
+}
+
+/// The backups of the whole swarm, and recoveries of volumes.
+pub fn recovery(swarm: &Swarm, recovery: Arc<dyn SwarmRecovery>) -> Routes {
+    Routes::mount(table::recovery(), RecoveryContext { swarm: NodeSwarm(swarm.clone()), recovery }.into())
 }
 
 /// The routes of Docker that Skep refuses.

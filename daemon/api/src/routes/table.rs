@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use super::context::{AccessContext, EngineContext, SharedContext, SwarmContext};
+use super::context::{AccessContext, EngineContext, RecoveryContext, SharedContext, SwarmContext};
 use super::route::Access::{Administration, Change, Delegation, ExecAndFiles, Logs, Read};
 use super::route::Forwarding::{Container, ContainerInBody, Exec, Merged, Never, Node, OwnContainer, Volume};
 use super::route::Merged::{Containers, Events, History, Usage, Volumes};
@@ -24,7 +24,7 @@ use crate::facilities::NodeInfo;
 use crate::images::{commit, registries};
 use crate::secrets_configs::{configs, secrets};
 use crate::services::host_names;
-use crate::swarm::{backup, changes, conditions, import, notifications};
+use crate::swarm::{backup, changes, conditions, import, notifications, recovery};
 use crate::system::{certificate, figures, info, ping, program, unsupported, usage, version};
 use crate::volumes::backups;
 use crate::{
@@ -48,6 +48,17 @@ pub(super) fn program() -> Vec<Row<Arc<dyn Program>>> {
     vec![
         skep(Get, "/program", program::facts, Read(On::AllStacks), Node(Json, Quick)),
         skep(Post, "/program", program::replace, Administration, Node(Json, Client)),
+    ]
+}
+
+pub(super) fn recovery() -> Vec<Row<SharedContext<RecoveryContext>>> {
+    vec![
+        skep(Get, "/swarm/backups", recovery::inspect, Administration, Never),
+        skep(Post, "/swarm/backups", recovery::enable, Administration, Never),
+        skep(Delete, "/swarm/backups", recovery::disable, Administration, Never),
+        skep(Post, "/swarm/backups/rounds", recovery::begin_round, Administration, Never),
+        skep(Post, "/swarm/backups/restore", recovery::restore, Administration, Never),
+        skep(Post, "/swarm/recoveries/{name}", recovery::recover, Administration, Never),
     ]
 }
 
@@ -233,8 +244,8 @@ pub(super) fn engine() -> Vec<Row<SharedContext<EngineContext>>> {
         skep(Post, backups::PATH, backups::back_up, ExecAndFiles(On::Machine), Volume(ReportLines, Work)),
         skep(Delete, backups::PATH, backups::remove_plan, Change(On::Machine), Volume(Report, Work)),
         // The node connects to the repository that the request names, with credentials from its own files.
-        skep(Post, "/volumes/{name}/backups", backups::list, ExecAndFiles(On::Machine), Volume(Report, Work)),
-        skep(Post, "/volumes/{name}/restore", backups::restore, ExecAndFiles(On::Machine), Volume(ReportLines, Work)),
+        skep(Post, backups::LIST_PATH, backups::list, ExecAndFiles(On::Machine), Volume(Report, Work)),
+        skep(Post, backups::RESTORE_PATH, backups::restore, ExecAndFiles(On::Machine), Volume(ReportLines, Work)),
 
         docker(Get, "/system/df", system::usage, Read(On::Machine), Node(Json, Work)),
         skep(Get, "/usage", usage::usage, Read(On::Listed), Merged(Usage)),
@@ -264,6 +275,7 @@ pub(super) fn all() -> Vec<super::route::Route> {
         routes(events()),
         routes(swarm()),
         routes(engine()),
+        routes(recovery()),
         routes(figures()),
         routes(program()),
         routes(unsupported()),

@@ -49,8 +49,15 @@ pub(crate) async fn restore(swarm: Swarm, params: Params, request: Request) -> R
         let text = format!("the backup is incomplete, or larger than {} MiB", MAX_BACKUP >> 20);
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
     })?;
+    let restored = swarm.cluster.restore(Restore { backup: backup.to_bytes(), ..restore_in(&params)? }).await?;
+    swarm.follower.catch_up().await;
+    Ok(Json(restored))
+}
+
+/// What the query of a request says about a restore.
+pub(super) fn restore_in(params: &Params) -> Result<Restore, ApiError> {
     let query: RestoreQuery = params.read()?;
-    let restore = Restore {
+    Ok(Restore {
         nodes: NodeChoices { with: query.with, without: query.without },
         addresses: Addresses {
             listen: query.listen_addr,
@@ -58,11 +65,8 @@ pub(crate) async fn restore(swarm: Swarm, params: Params, request: Request) -> R
             data_path: query.data_path_addr,
         },
         availability: convert::cluster::availability_in(&query.availability)?,
-        backup: backup.to_bytes(),
-    };
-    let restored = swarm.cluster.restore(restore).await?;
-    swarm.follower.catch_up().await;
-    Ok(Json(restored))
+        ..Restore::default()
+    })
 }
 
 /// Stops this manager, so that its node becomes a worker of the swarm that has replaced this one.

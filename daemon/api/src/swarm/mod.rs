@@ -5,6 +5,7 @@ pub(crate) mod changes;
 pub(crate) mod conditions;
 pub mod import;
 pub(crate) mod notifications;
+pub(crate) mod recovery;
 pub(crate) mod state;
 pub mod unlock_key;
 

@@ -28,8 +28,10 @@ use crate::{ApiError, Swarm};
 
 /// The route that starts a backup, or ends its schedule.
 pub(crate) const PATH: &str = "/volumes/{name}/backup";
+pub(crate) const LIST_PATH: &str = "/volumes/{name}/backups";
+pub(crate) const RESTORE_PATH: &str = "/volumes/{name}/restore";
 /// Time between two messages about the progress.
-const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
+pub(crate) const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 
 /// A request about the backups of a volume on this node.
 pub(crate) struct Job {
@@ -65,6 +67,21 @@ fn plan(Job { engine, volume, request, .. }: &Job) -> Result<BackupPlan, ApiErro
     given_plan(request)
 }
 
+/// The plan for a backup of the swarm, with the commands in the volume's labels.
+fn plan_of_swarm(Job { engine, volume, request, .. }: &Job) -> Result<BackupPlan, ApiError> {
+    let given = given_plan(request)?;
+    // Nothing writes to the files, and nothing could run a command.
+    if request.is_idle && engine.containers().running_users(volume).is_empty() {
+        return Ok(given);
+    }
+    let own = BackupPlan::parse_any(&engine.volumes().find(volume)?.labels).map_err(ApiError::bad_request)?;
+    Ok(BackupPlan { target: given.target, keep: given.keep, schedule: None, ..own })
+}
+
+fn secrets(request: &BackupRequest) -> Option<Secrets> {
+    Some(Secrets { values: request.secrets.clone()?, is_of_swarm: request.is_of_swarm })
+}
+
 /// The labels that a request saves as the volume's plan. `None`: it saves no new one.
 pub(crate) fn saved_labels(request: &BackupRequest) -> Result<Option<Labels>, ApiError> {
     if request.target.is_empty() || request.schedule.is_empty() {
@@ -83,6 +100,8 @@ fn given_plan(request: &BackupRequest) -> Result<BackupPlan, ApiError> {
         keep: request.keep.map(keep).transpose()?,
         before: request.before.clone(),
         after: request.after.clone(),
+        archive: request.archive.clone(),
+        dump: request.dump.clone(),
         container: request.container.clone(),
         env_file: parse("file", &request.env_file)?.unwrap_or_else(|| labels::BACKUP_ENV_FILE.default_value()),
         schedule: parse("schedule", &request.schedule)?.map(|cron| Timetable { cron, zone }),
@@ -123,13 +142,13 @@ fn explain(error: Error) -> ApiError {
 ))]
 pub(crate) async fn back_up(job: Job) -> Result<Response, ApiError> {
     job.engine.volumes().find(&job.volume).map_err(explain)?;
-    let plan = plan(&job)?;
+    let plan = if job.request.is_of_swarm { plan_of_swarm(&job)? } else { plan(&job)? };
     let Job { engine, backups, volume, request } = job;
     let save = !request.schedule.is_empty();
     if save && request.secrets.is_some() {
         return Err(ApiError::bad_request("a schedule needs its secrets in a file of the node: give EnvFile"));
     }
-    let work = backups.back_up(&volume, plan, request.secrets.map(Secrets), save)?;
+    let work = backups.back_up(&volume, plan, secrets(&request), save)?;
     let measure = async move { engine.containers().size_of_volume(&volume).await.ok() };
     Ok(respond(work, measure, |run| run_out(&run)))
 }
@@ -159,7 +178,7 @@ pub(crate) async fn remove_plan(
 ))]
 pub(crate) async fn list(job: Job) -> Result<SortedJson<Vec<Snapshot>>, ApiError> {
     let plan = plan(&job)?;
-    let found = job.backups.snapshots(&job.volume, &plan, job.request.secrets.map(Secrets)).await?;
+    let found = job.backups.snapshots(&job.volume, &plan, secrets(&job.request)).await?;
     Ok(SortedJson(found.iter().map(snapshot_out).collect()))
 }
 
@@ -172,9 +191,10 @@ pub(crate) async fn list(job: Job) -> Result<SortedJson<Vec<Snapshot>>, ApiError
 pub(crate) async fn restore(swarm: Swarm, job: Job) -> Result<Response, ApiError> {
     let plan = plan(&job)?;
     let is_unclaimed = super::swarm::is_unclaimed(&swarm, &job.engine, &job.volume).await;
-    let BackupRequest { secrets, snapshot, from, force, .. } = job.request;
+    let secrets = secrets(&job.request);
+    let BackupRequest { snapshot, from, force, .. } = job.request;
     let choice = Choice { id: snapshot, volume: if from.is_empty() { job.volume.clone() } else { from } };
-    let work = job.backups.restore(&job.volume, &plan, secrets.map(Secrets), choice, force)?;
+    let work = job.backups.restore(&job.volume, &plan, secrets, choice, force)?;
     Ok(respond(work, future::ready(None), move |restored| RestoredVolume {
         is_unclaimed,
         snapshot: snapshot_out(&restored.snapshot),
@@ -230,18 +250,20 @@ fn run_out(run: &Run) -> BackupRun {
     }
 }
 
-/// The `Status` of a volume that is backed up; `None`: it never was, and has no schedule.
-pub(crate) fn status(backups: &Backups, volume: &LocalVolume) -> Option<VolumeStatus> {
+/// The `Status` of a volume that is backed up; `None`: it never was, and has no schedule. `known_ns`: the last good
+/// backup that the managers know, which another node may have made.
+pub(crate) fn status(backups: &Backups, volume: &LocalVolume, known_ns: i64) -> Option<VolumeStatus> {
     let history = backups.history(&volume.name);
     let plan = BackupPlan::parse(&volume.labels);
-    if history.is_none() && plan == Ok(None) {
+    if history.is_none() && plan == Ok(None) && known_ns == 0 {
         return None;
     }
     let history = history.unwrap_or_default();
     let since = history.runs.last().map_or(volume.created_ns, |run| run.started_ns);
     let next = plan.as_ref().ok().and_then(|plan| skep_backup::due(plan.as_ref()?, since, clock::now_ns()));
+    let known = (known_ns != 0).then(|| BackupRun { time: clock::rfc3339(known_ns), ..BackupRun::default() });
     let backup = BackupStatus {
-        last_good: history.last_good.as_ref().map(run_out),
+        last_good: history.last_good.as_ref().filter(|own| own.ended_ns >= known_ns).map(run_out).or(known),
         next: next.map(clock::rfc3339),
         error: plan.err().map(|error| error.to_string()),
         runs: history.runs.iter().map(run_out).collect(),

@@ -43,7 +43,7 @@ pub(super) struct Volume {
 impl Volume {
     fn new(engine: &Engine, backups: &Backups, record: Arc<LocalVolume>) -> Self {
         let (path, users) = (engine.volumes().mountpoint(&record.name), engine.volumes().users(&record.name));
-        let status = volume_backups::status(backups, &record);
+        let status = volume_backups::status(backups, &record, engine.volumes().claim(&record.name).backup_ns);
         Self { record, path, users, size: None, status }
     }
 }

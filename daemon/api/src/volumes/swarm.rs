@@ -43,7 +43,8 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
         stack: view.stack,
         size: facts.size_bytes,
         changed_at: time(facts.changed_ns),
-        has_backup_plan: !facts.backup_labels.is_empty(),
+        has_backup_plan: view.has_backup_plan,
+        needs_recovery: view.needs_recovery,
         last_backup: time(facts.backup_ns),
         last_backup_failed: facts.backup_failed,
     }

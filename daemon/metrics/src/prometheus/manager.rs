@@ -96,7 +96,7 @@ fn certificates_and_backups(families: &mut Families, state: &State, now: UnixTim
         if let Some(size) = facts.size_bytes {
             families.gauge("skep_volume_size_bytes", "The size of a volume, to a tenth").add(&labels, size as f64);
         }
-        if !facts.backup_labels.is_empty() || facts.backup_ns != 0 || facts.backup_failed {
+        if volume.has_backup_plan || facts.backup_ns != 0 || facts.backup_failed {
             let help = "When the last good backup began; 0 if there was none";
             families.gauge("skep_backup_last_success_timestamp_seconds", help).add(&labels, seconds(facts.backup_ns));
             families

@@ -18,6 +18,7 @@
 //!    (`worker/src/statuses/last_output.rs`), and the leader proposes it with that status, at a limited rate
 //!    (`manager/plan/src/conditions/failures.rs`).
 
+mod backups;
 pub mod failures;
 mod finding;
 mod nodes;
@@ -96,6 +97,7 @@ fn derive(state: &State, observed: &Observations) -> Findings {
     swarm::versions(state, &mut findings);
     let nodes = nodes::derive(state, observed, &mut findings);
     swarm::derive(state, observed, &nodes, &mut findings);
+    backups::derive(state, &mut findings);
     let volumes = volumes::derive(state, observed.now, &nodes, &mut findings);
     services::derive(state, observed.now, &nodes, &volumes, &mut findings);
     requests::derive(state, &nodes, &mut findings);

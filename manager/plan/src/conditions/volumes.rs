@@ -66,7 +66,8 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
                 Finding::new(&subjects::volume(state, &volume.id), kind, message)
             };
             if node.status().state() == NodeState::Down {
-                findings.add(finding(ConditionKind::Unavailable, "is not available").caused_by(obstacle));
+                let hint = format!("skep volume recover {}", volume.id);
+                findings.add(finding(ConditionKind::Unavailable, "is not available").caused_by(obstacle).hint(hint));
             }
             if let Some((cause, _)) = nodes.dangers(node.id()).iter().find(|(_, danger)| *danger == Danger::Disk) {
                 findings.add(finding(ConditionKind::AtRisk, "can't be written").caused_by(Some(*cause)));

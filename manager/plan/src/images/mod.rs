@@ -29,6 +29,17 @@ pub fn protected(state: &State) -> BTreeSet<String> {
     specs.flat_map(|spec| references(spec.container())).chain(used(state)).collect()
 }
 
+/// The images that are in use and in no registry, as `NAME@DIGEST`. The flag says whether the image has that name now.
+pub fn without_registry(state: &State) -> Vec<(String, bool)> {
+    let (used, mut found) = (protected(state), Vec::new());
+    for name in state.image_names() {
+        for image in name.images().filter(|image| !image.in_registry && used.contains(&image.digest)) {
+            found.push((format!("{}@{}", name.id, image.digest), name.newest.as_ref() == Some(image)));
+        }
+    }
+    found
+}
+
 /// Whether a node may get an image from other nodes. Managers may get all images. A worker gets those of its tasks,
 /// those of the tasks that a handover or a move is about to give it, and those of which it keeps a copy.
 pub fn may_get(state: &State, node_id: &NodeId, digest: &str) -> bool {

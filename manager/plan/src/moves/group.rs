@@ -77,17 +77,17 @@ impl VolumeGroup {
 }
 
 /// A slot that mounts a volume.
-struct VolumeUser {
+pub(super) struct VolumeUser {
     service: Arc<Service>,
     slot: u64,
     /// How the volume restricts the slot's node.
-    reach: Reach,
+    pub(super) reach: Reach,
     /// The bindings of all mounts of the slot.
-    bindings: Vec<Binding>,
+    pub(super) bindings: Vec<Binding>,
 }
 
 /// The slots that mount a volume by the specification of their service, or by the one that they have kept.
-fn users(state: &State, mounters: &Mounters<'_>, name: &str) -> Vec<VolumeUser> {
+pub(super) fn users(state: &State, mounters: &Mounters<'_>, name: &str) -> Vec<VolumeUser> {
     let user = |service: Arc<Service>, container: &ContainerSpec, slot| {
         let bindings = Consumer::of(&service).bindings(container, slot);
         let reach = bindings.iter().find(|binding| binding.source == name)?.reach;

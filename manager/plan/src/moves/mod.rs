@@ -28,6 +28,7 @@ mod group;
 mod machine;
 mod orders;
 mod records;
+pub mod recovery;
 mod request;
 mod views;
 

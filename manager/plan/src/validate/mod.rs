@@ -227,6 +227,11 @@ macro_rules! secrets_and_configs {
                 let name = object.name();
                 if ObjectKind::$kind == ObjectKind::Secret {
                     routes::check_secret(state, name, None)?;
+                    if crate::swarm_backups::enabled(state).and_then(|it| it.settings).is_some_and(|it| it.secret == name) {
+                        let message = format!("secret '{name}' is in use by the backups of the swarm");
+                        let hint = "give them another one, or run: skep swarm backups disable";
+                        return Err(Error::InUse(skep_common::Hinted::new(message, hint).into()));
+                    }
                 }
                 let services = if users.len() == 1 { "service" } else { "services" };
                 check_unused(&users, |user| user.name.clone(), |users| {

@@ -25,11 +25,16 @@ pub fn note_plan(state: &State, request: &BackupPlanRequest) -> Option<Action> {
     Some(Action::put(next))
 }
 
+/// The plan of a volume, if another node may open its repository.
+pub fn confirmed_plan(volume: &Volume) -> Option<BackupPlan> {
+    BackupPlan::parse(&volume.backup_labels).ok()?.filter(|_| !volume.backup_unconfirmed)
+}
+
 /// The arguments of `skep volume backup` that set a suspended plan again, with all its options. `None`: the plan is not
 /// suspended, or it has characters that a user could not check.
 pub(crate) fn arguments_to_resume(volume: &Volume) -> Option<String> {
     let plan = Some(&volume.backup_labels).filter(|plan| plan.contains_key(BACKUP_SUSPENDED.name))?;
-    let flags = ["schedule", "time-zone", "keep", "before", "after", "container", "env-file"];
+    let flags = ["schedule", "time-zone", "keep", "before", "after", "archive", "dump", "container", "env-file"];
     let given = flags.into_iter().filter_map(|flag| Some((flag, plan.get(&format!("skep.backup.{flag}"))?)));
     let quote =
         |value: &str| shlex::try_quote(value).ok().map(String::from).filter(|it| !it.contains(char::is_control));
@@ -52,8 +57,7 @@ pub(super) fn follow(state: &State, volume: &mut Volume, copy: Option<&VolumeFac
         Some(copy) if !volume.backup_pending => adopt(state, volume, &copy.backup_labels),
         _ => {}
     }
-    // The results of backups stay on their node. The next one must not begin a repository where it lacks the disk of
-    // the old one.
+    // The next node must not begin a repository where it lacks the disk of the old one.
     if let Some(copy) = copy.filter(|copy| copy.backup_ns != 0 && !copy.backup_failed)
         && let Ok(Some(plan)) = BackupPlan::parse(&copy.backup_labels)
     {

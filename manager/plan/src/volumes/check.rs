@@ -157,7 +157,7 @@ fn present_mount(state: &State, consumer: Consumer<'_>, mount: &Mount) -> Option
 
 /// Says that the scheduled backups of a volume end, or that its backups can't work.
 fn backup_note(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, mount: &Mount) -> Option<String> {
-    let plan_of = |mount: &Mount| BackupPlan::parse(&mount.volume.as_ref()?.labels).ok()?;
+    let plan_of = |mount: &Mount| BackupPlan::parse_any(&mount.volume.as_ref()?.labels).ok();
     let is_scheduled = |mount: &Mount| plan_of(mount).is_some_and(|plan| plan.schedule.is_some());
     let name = &mount.source;
     let users = mounters.followers(name);
@@ -165,7 +165,7 @@ fn backup_note(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, m
     if ends && present_mount(state, consumer, mount).is_some_and(|present| is_scheduled(&present)) {
         return Some(format!("the scheduled backups of volume {name} end"));
     }
-    plan_of(mount).filter(|plan| plan.container.is_empty() && !(plan.before.is_empty() && plan.after.is_empty()))?;
+    plan_of(mount).filter(|plan| plan.container.is_empty() && plan.has_commands())?;
     let others = users.iter().map(|user| user.consumer);
     let other =
         others.filter(|it| !it.spec.is_job() && !consumer.spec.is_job()).find(|it| it.name() != consumer.name())?;

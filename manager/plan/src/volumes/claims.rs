@@ -36,6 +36,7 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
             || state.stack(StackId::new(&volume.stack)).is_some();
         if volume.kind() == VolumeKind::Named {
             claim.named = true;
+            claim.backup_ns = volume.moved_backup_ns.max(crate::swarm_backups::result_of(state, volume).good_ns);
             claim.stamp = stamps::expected(volume);
             claim.used_backup_target.clone_from(&volume.used_backup_target);
             // A new node gets the plan only when `backups::follow` has judged it.

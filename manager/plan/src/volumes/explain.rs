@@ -61,7 +61,7 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
     match others.is_empty() {
         true => Hinted::new(
             format!("volume {name} is missing: {why}"),
-            format!("restore it and run `{adopt}`, or start with an empty one: skep volume rm {id}"),
+            format!("run `skep volume recover {name}`, or start with an empty one: skep volume rm {id}"),
         ),
         false => Hinted::new(
             format!("volume {name} is missing: {why}, but the name exists on {}", holders(state, others)),

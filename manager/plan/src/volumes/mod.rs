@@ -42,11 +42,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::template;
-use skep_proto::v1::{MountType, Task, Volume, VolumeKind, VolumeState};
+use skep_proto::v1::{MountType, NodeState, Task, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
 pub(crate) use backups::arguments_to_resume;
-pub use backups::note_plan;
+pub use backups::{confirmed_plan, note_plan};
 pub use binding::is_of_global;
 pub(crate) use binding::{Binding, Consumer, Reach, follows_data, has_numbered_volumes, reads_node_files};
 pub use check::{Finding, Findings, check};
@@ -94,6 +94,17 @@ fn tasks_with<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
             && spec.container().mounts.iter().any(|mount| mount.r#type() == kind && is_source(&mount.source))
     };
     state.tasks_of_node(volume.node_id()).filter(mounts).collect()
+}
+
+/// Whether a volume is missing, or its node is down.
+pub fn is_unavailable(state: &State, volume: &Volume) -> bool {
+    state_of(state, volume) == VolumeState::Missing
+        || state.node(volume.node_id()).is_none_or(|node| crate::nodes::node_state(&node) == NodeState::Down)
+}
+
+/// Whether `skep volume recover` applies to a volume.
+pub fn needs_recovery(state: &State, volume: &Volume) -> bool {
+    volume.kind() == VolumeKind::Named && is_unavailable(state, volume)
 }
 
 /// Whether a volume is ready, moving or missing.

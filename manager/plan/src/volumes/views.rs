@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::Hinted;
+use skep_common::labels::BackupPlan;
 use skep_proto::id::{OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::{Action, Task, Volume, VolumeFacts, VolumeKind, VolumeState, VolumeView};
 use skep_state::State;
@@ -13,6 +14,7 @@ use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
 use super::reports::{self, copy_on, is_absent, read_report};
 use super::{Site, site, state_of, users};
+use crate::swarm_backups;
 
 /// A volume about which the user has to decide.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +52,9 @@ pub fn list(state: &State) -> Vec<VolumeView> {
         for (name, mut facts) in present {
             let mut view = match state.volume(VolumeId::new(&name)) {
                 Some(volume) if volume.node_id == node.id => {
-                    facts.backup_ns = facts.backup_ns.max(volume.moved_backup_ns);
+                    let of_swarm = swarm_backups::result_of(state, &volume);
+                    facts.backup_ns = facts.backup_ns.max(volume.moved_backup_ns).max(of_swarm.good_ns);
+                    facts.backup_failed |= !of_swarm.error.is_empty() && is_in_swarm_backups(state, &volume);
                     view_of(state, &volume)
                 }
                 other => {
@@ -73,6 +77,7 @@ pub fn list(state: &State) -> Vec<VolumeView> {
                     VolumeView { name, node_id, hostname, state: state.into(), services, ..VolumeView::default() }
                 }
             };
+            view.has_backup_plan |= BackupPlan::has_target(&facts.backup_labels);
             view.facts = Some(VolumeFacts { stamp: None, ..facts });
             views.push(view);
         }
@@ -95,6 +100,10 @@ pub fn list(state: &State) -> Vec<VolumeView> {
     views
 }
 
+fn is_in_swarm_backups(state: &State, volume: &Volume) -> bool {
+    swarm_backups::enabled(state).is_some() && swarm_backups::covers(state, volume)
+}
+
 fn view_of(state: &State, volume: &Volume) -> VolumeView {
     VolumeView {
         name: volume.id.clone(),
@@ -104,6 +113,8 @@ fn view_of(state: &State, volume: &Volume) -> VolumeView {
         services: volume.services.clone(),
         stack: volume.stack.clone(),
         facts: None,
+        has_backup_plan: is_in_swarm_backups(state, volume),
+        needs_recovery: super::needs_recovery(state, volume),
     }
 }
 

@@ -41,7 +41,9 @@ struct Gap {
 
 impl Availability {
     pub(super) fn note_step(&mut self, step: &ScriptStep, view: ClusterView<'_>) {
-        if let ScriptStep::Restore | ScriptStep::Request(UserRequest::Node(..) | UserRequest::Adopt(..)) = step {
+        if let ScriptStep::Restore
+        | ScriptStep::Request(UserRequest::Node(..) | UserRequest::Adopt(..) | UserRequest::Recover(_)) = step
+        {
             self.gaps.clear();
             self.placement_changed = view.now;
         }

@@ -35,7 +35,7 @@ impl Convergence {
     pub(super) fn note_step(&mut self, step: &ScriptStep) {
         match step {
             ScriptStep::Machine(MachineEvent::LoseVolumes | MachineEvent::Reset, _)
-            | ScriptStep::Request(UserRequest::Adopt(..))
+            | ScriptStep::Request(UserRequest::Adopt(..) | UserRequest::Recover(_))
             | ScriptStep::Restore => self.is_data_in_doubt = true,
             ScriptStep::Machine(MachineEvent::FillDisk, _) => self.was_disk_full = true,
             ScriptStep::Outage(true) => self.had_outage = true,

@@ -90,6 +90,8 @@ pub enum UserRequest {
     Move(String, String),
     /// `adopt data n2`: the copy on that node becomes the volume, whatever it contains.
     Adopt(String, String),
+    /// `recover data`: continues with the newest copy on a node. The simulation has no repositories.
+    Recover(String),
 }
 
 /// A change of the specification of a node.
@@ -189,6 +191,7 @@ impl UserRequest {
             ["evacuate", node] => Self::Evacuate(node.into()),
             ["move", volume, node] => Self::Move(volume.into(), node.into()),
             ["adopt", volume, node] => Self::Adopt(volume.into(), node.into()),
+            ["recover", volume] => Self::Recover(volume.into()),
             [update, node] => Self::Node(parse(update)?, node.into()),
             _ => return Err(Error(words.join(" "))),
         })

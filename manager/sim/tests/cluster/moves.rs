@@ -529,3 +529,79 @@ fn a_move_interrupts_no_job() {
     assert_eq!(start(&mut w, "node1", MoveMode::Copy), Err(MoveError::JobRuns("migrate".into())));
     assert_eq!(w.ready("migrate"), running);
 }
+
+#[test]
+fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
+    use moves::recovery::{CandidateCopy, CopySource, LostVolumes, RepositoryContent};
+
+    let mut w = world();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    (0..30).for_each(|_| step(&mut w));
+    assert!(LostVolumes::of(&w.state, "data").unwrap_err().message.contains("is not lost"));
+    let (now, owner) = (w.now, w.state.volume(VolumeId::new("data")).unwrap().hostname.clone());
+    // Both lie about the time, and the second has never had the volumes.
+    for node in ["node0", "node2"] {
+        let kept = ["data", "log"].map(|name| (name.to_owned(), now + SECOND)).into();
+        change_facts(&mut w, node, |facts| facts.volumes.get_or_insert_default().kept = kept);
+    }
+    w.remove_node("node1");
+    let choose = |w: &Stepper, host: &str, content_ns, error: Option<&str>| {
+        let source = CopySource::Backup { target: "/backup".into(), snapshot: "1".into(), host: host.into() };
+        let (snapshots, error) = (vec![CandidateCopy { source, content_ns }], error.map(str::to_owned));
+        let listed = RepositoryContent { volume: "data".into(), is_of_swarm: false, snapshots, error };
+        LostVolumes::of(&w.state, "data")?.choose(&[listed], None)
+    };
+    for (host, time, is_backup) in [(owner.as_str(), 1, false), (&owner, now, true), ("former", now, false)] {
+        let chosen = choose(&w, host, time, None).unwrap();
+        assert_eq!((chosen.node.id.as_str(), chosen.copies.len()), ("node0", 2));
+        assert_eq!(matches!(chosen.copies["data"].source, CopySource::Backup { .. }), is_backup, "{host} at {time}");
+        assert!(chosen.warnings[0].contains("origin is unknown"), "{:?}", chosen.warnings);
+    }
+    // A repository that can't be read counts only if it has something newer.
+    choose(&w, &owner, 1, Some("no answer")).unwrap();
+    let data = Volume { moved_backup_ns: now, ..Volume::clone(&w.state.volume(VolumeId::new("data")).unwrap()) };
+    w.must(vec![Action::put(data)]);
+    assert!(choose(&w, &owner, 1, Some("no answer")).unwrap_err().message.contains("can't be read"));
+    add_copy(&mut w, "node0", "data");
+    assert!(choose(&w, &owner, now, None).unwrap_err().message.contains("would replace"));
+}
+
+#[test]
+fn the_backups_of_a_swarm_follow_a_volume_and_are_repeated_after_a_failure() {
+    use backup_change::Kind;
+    use skep_plan::swarm_backups;
+
+    let mut w = world();
+    let change = |w: &mut Stepper, volume: &str, kind| {
+        let change = BackupChange { kind: Some(kind), volume: volume.into() };
+        swarm_backups::change(&w.state, &change, UnixTime::from_ns(w.now)).map(|action| w.must(Vec::from_iter(action)))
+    };
+    let due = |w: &Stepper, minutes: i64| {
+        let due = swarm_backups::due(&w.state, UnixTime::from_ns(w.now + minutes * 60 * SECOND));
+        due.iter().map(|part| part.id().to_owned()).collect::<Vec<_>>()
+    };
+    for (name, labels) in [("own", [].into()), ("shop_key", [(skep_proto::STACK_LABEL.into(), "shop".into())].into())] {
+        let spec = SecretSpec { annotations: Some(Annotations { name: name.into(), labels }), ..SecretSpec::default() };
+        w.must(vec![Action::put(Secret { id: name.into(), meta: None, spec: Some(spec) })]);
+    }
+    let enable = |target: &str, secret: &str| {
+        let (target, secret, schedule) = (target.into(), secret.into(), "0 3 * * *".into());
+        Kind::Enable(BackupSettings { target, secret, schedule, ..BackupSettings::default() })
+    };
+    assert!(matches!(change(&mut w, "", enable("/a", "shop_key")), Err(swarm_backups::Error::SecretOfStack(_))));
+    change(&mut w, "", enable("/a", "own")).unwrap();
+    assert_eq!(due(&w, 0), ["", "data", "log"]);
+    for (volume, error, good_ns) in [("", "", 7), ("data", "", 7), ("log", "\x1b[2J", 0)] {
+        let result = BackupResult { round: 1, ended_ns: w.now, error: error.into(), good_ns };
+        change(&mut w, volume, Kind::Result(result)).unwrap();
+    }
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    (0..30).for_each(|_| step(&mut w));
+    assert_eq!((due(&w, 0).len(), due(&w, 30)), (0, vec!["log".to_owned()]));
+    let parts = swarm_backups::parts(&w.state);
+    assert!(parts[1].result.good_ns == 7 && !parts[2].result.error.contains('\x1b'));
+    change(&mut w, "", enable("/b", "own")).unwrap();
+    assert!(swarm_backups::parts(&w.state).iter().all(|part| part.is_pending && part.result.good_ns == 0));
+    w.change_cluster(|cluster| swarm_backups::after_restore(cluster, None));
+    assert!(due(&w, 30).is_empty());
+}

@@ -5,3 +5,4 @@ pub(crate) mod moves;
 pub(crate) mod placement;
 pub(crate) mod postgres;
 pub(crate) mod power_failure;
+pub(crate) mod recovery;

@@ -3,8 +3,10 @@
 mod restore;
 mod run;
 mod schedule;
+mod swarm;
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,6 +27,7 @@ use crate::plan::parse_env;
 use crate::repository::{BackupProgress, Context, Location, Repository, Snapshot, read_file};
 
 pub use restore::{Choice, Restored};
+pub use swarm::{SwarmContent, SwarmTarget};
 
 /// Maximum time that the daemon's stop waits for backups.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,6 +45,8 @@ struct Inner {
     hostname: String,
     /// The file with the id of this machine.
     id_file: std::path::PathBuf,
+    /// The directory for what a backup collects before it stores it.
+    scratch: std::path::PathBuf,
     histories: Histories,
     opened: Instant,
     /// Volumes that are being backed up or restored, and since when, in Unix nanoseconds.
@@ -52,9 +57,14 @@ struct Inner {
     tasks: TaskTracker,
 }
 
-/// Password and credentials for a repository, by the names of environment variables.
+/// Password and credentials for a repository.
 #[derive(Clone, Default)]
-pub struct Secrets(pub BTreeMap<String, String>);
+pub struct Secrets {
+    /// By the names of environment variables.
+    pub values: BTreeMap<String, String>,
+    /// The repository is one of a [`SwarmTarget`].
+    pub is_of_swarm: bool,
+}
 
 impl std::fmt::Debug for Secrets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -82,6 +92,12 @@ impl Drop for Busy {
 }
 
 impl Inner {
+    /// A new directory that only root can reach.
+    fn scratch(&self) -> std::io::Result<tempfile::TempDir> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.scratch)?;
+        tempfile::tempdir_in(&self.scratch)
+    }
+
     fn machine(&self) -> std::io::Result<Machine> {
         Machine::own(&self.hostname, &self.id_file)
     }
@@ -93,7 +109,12 @@ impl Backups {
     /// # Errors
     /// The directory can't be created or read.
     pub fn open(engine: Engine, directory: &Path, hostname: &str) -> std::io::Result<Self> {
+        let scratch = directory.with_extension("tmp");
+        if let Err(error) = skep_tree::remove(&scratch) {
+            tracing::warn!(path = %scratch.display(), %error, "the files of an interrupted backup can't be removed");
+        }
         let this = Self(Arc::new(Inner {
+            scratch,
             engine,
             hostname: hostname.to_owned(),
             id_file: directory.with_extension("id"),
@@ -128,7 +149,14 @@ impl Backups {
     pub async fn snapshots(&self, volume: &str, plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Vec<Snapshot>> {
         let (location, inner, stop) = (location(plan, secrets)?, Arc::clone(&self.0), self.0.stop.child_token());
         let _cancel = stop.clone().drop_guard();
-        let list = move || Repository::open(&location, inner.machine()?, false, Context::new(stop))?.snapshots();
+        let list = move || {
+            swarm::require_shared(&location)?;
+            match Repository::open(&location, inner.machine()?, false, Context::new(stop)) {
+                // The volume has had no backup yet.
+                Err(error) if location.is_of_swarm && error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+                opened => opened?.snapshots(),
+            }
+        };
         let mut found = spawn_blocking(list).await?.map_err(|error| failed(&error))?;
         found.retain(|snapshot| snapshot.is_of(volume));
         Ok(found)
@@ -180,8 +208,9 @@ fn location(plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Location> {
     if plan.target.is_empty() {
         return Err(Error::Invalid("the target of the backup is missing: a directory, or s3://BUCKET/PATH".to_owned()));
     }
+    let is_of_swarm = secrets.as_ref().is_some_and(|secrets| secrets.is_of_swarm);
     let (mut settings, source) = match secrets {
-        Some(Secrets(settings)) => (settings, "the request".to_owned()),
+        Some(Secrets { values, .. }) => (values, if is_of_swarm { "the secret" } else { "the request" }.to_owned()),
         None => {
             let path = plan.env_file.as_str();
             let unreadable =
@@ -193,7 +222,7 @@ fn location(plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Location> {
     let password = password.ok_or_else(|| {
         Error::Invalid(format!("the password of the repository is missing: {source} has no {PASSWORD}"))
     })?;
-    Ok(Location { target: plan.target.clone(), password, settings })
+    Ok(Location { target: plan.target.clone(), password, settings, is_of_swarm })
 }
 
 fn read_env(path: &str) -> std::io::Result<BTreeMap<String, String>> {

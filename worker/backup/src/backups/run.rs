@@ -1,5 +1,6 @@
 //! One backup of a volume: the commands before and after it, the snapshot, and its result.
 
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +11,9 @@ use skep_engine::{Error, Result};
 use tokio::task::spawn_blocking;
 
 use super::{Backups, Busy, Secrets, Work, location, now_ns};
-use crate::command;
 use crate::history::{History, PendingCommand, Run};
 use crate::repository::{Context, Location, Repository, Snapshot, Summary};
+use crate::{command, output};
 
 /// How long a cancelled backup waits for the command before it. The volume is busy in this time.
 const BEFORE_GRACE: Duration = Duration::from_secs(120);
@@ -21,7 +22,11 @@ const BEFORE_GRACE: Duration = Duration::from_secs(120);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Occasion {
     Schedule,
-    Request { save: bool },
+    Request {
+        save: bool,
+    },
+    /// The managers ask for it, and keep its result. The history belongs to the volume's own plan.
+    Swarm,
 }
 
 /// The repository for a backup.
@@ -38,7 +43,9 @@ impl Backups {
     /// # Errors
     /// The volume does not exist or is busy, or the secrets are missing. All other errors are in [`Work::result`].
     pub fn back_up(&self, volume: &str, plan: BackupPlan, secrets: Option<Secrets>, save: bool) -> Result<Work<Run>> {
-        self.start_backup(volume, plan, secrets, Occasion::Request { save })
+        let has_own_plan = BackupPlan::has_target(&self.0.engine.volumes().find(volume)?.labels);
+        let is_second = has_own_plan && secrets.as_ref().is_some_and(|secrets| secrets.is_of_swarm);
+        self.start_backup(volume, plan, secrets, if is_second { Occasion::Swarm } else { Occasion::Request { save } })
     }
 
     pub(super) fn start_backup(
@@ -120,7 +127,7 @@ impl Backups {
             (false, false) => tracing::error!(volume, snapshot, error, "volume backed up, with an error"),
         }
         // The next daemon repeats a backup that the shutdown has interrupted.
-        if !run.snapshot.is_empty() || !self.0.stop.is_cancelled() {
+        if occasion != Occasion::Swarm && (!run.snapshot.is_empty() || !self.0.stop.is_cancelled()) {
             let run = run.clone();
             if let Err(error) = self.change_history(volume, |history| history.add(run)).await {
                 tracing::warn!(volume, %error, "the result of the backup is not stored");
@@ -165,7 +172,7 @@ impl Backups {
             () = abandoned => None,
         };
         let result = match before.unwrap_or_else(interrupted) {
-            Ok(()) => self.read_volume(volume, to, context).await,
+            Ok(()) => self.read_volume(volume, plan.clone(), container.clone(), to, context).await,
             Err(error) => Err(Error::Conflict(format!(
                 "volume {volume} was not backed up: the command before it failed: {error}"
             ))),
@@ -193,6 +200,8 @@ impl Backups {
     async fn read_volume(
         &self,
         volume: &str,
+        plan: BackupPlan,
+        container: Option<String>,
         BackupTarget { location, create }: BackupTarget,
         context: Context,
     ) -> Result<(Repository, Snapshot, Summary)> {
@@ -204,6 +213,8 @@ impl Backups {
                 let message = format!("the repository {} is in volume {name} itself", location.target);
                 return Err(std::io::Error::other(Hinted::new(message, "use another directory")));
             }
+            super::swarm::require_shared(&location)?;
+            let stop = context.stop.clone();
             let mut repository = Repository::open(&location, inner.machine()?, create, context).map_err(|error| {
                 if error.kind() != std::io::ErrorKind::NotFound || create {
                     return error;
@@ -216,7 +227,20 @@ impl Backups {
             })?;
             repository.volume_created = created;
             let time = rustic_core::jiff::Timestamp::now();
-            let (snapshot, summary) = repository.back_up(content.path(), &name, time)?;
+            let collect = |what: &str, line: &str, store: fn(&mut dyn Read, &Path, &Path) -> io::Result<()>| {
+                let Some(container) = container.as_ref().filter(|_| !line.is_empty()) else { return Ok(None) };
+                let scratch = inner.scratch()?;
+                command::capture(&inner.engine, container, line, &stop, |it| store(it, content.path(), scratch.path()))
+                    .map_err(|error| io::Error::other(format!("the command for its {what} failed: {error}")))?;
+                io::Result::Ok(Some(scratch))
+            };
+            let archive = collect("archive", &plan.archive, output::store_archive)?;
+            let dump = collect("dump", &plan.dump, output::store_dump)?;
+            repository.dump_directory = dump.as_ref().map(|scratch| scratch.path().to_owned());
+            let frozen = content.snapshot()?;
+            let files = frozen.as_ref().map_or(content.path(), |(path, _)| path);
+            let directory = archive.as_ref().map_or(files, |scratch| scratch.path());
+            let (snapshot, summary) = repository.back_up(directory, &name, time)?;
             Ok((repository, snapshot, summary))
         };
         let failed = |error: std::io::Error| Error::Failed(format!("volume {volume} was not backed up: {error}"));

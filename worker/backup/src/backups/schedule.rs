@@ -105,7 +105,7 @@ impl Backups {
             let now = now_ns();
             let Some(mut due) = plan::due(&plan, last.unwrap_or(volume.created_ns), now) else { continue };
             let seen = *first_seen.entry(volume.name.clone()).or_insert(now);
-            if last.is_none() && due < seen && !(plan.before.is_empty() && plan.after.is_empty()) {
+            if last.is_none() && due < seen && plan.has_commands() {
                 due = seen.saturating_add(START_TIME_NS);
             }
             if let Ok(left @ 1..) = u64::try_from(due.saturating_sub(now)) {

@@ -68,7 +68,12 @@ impl Repository {
         options.parent_opts.force = read_all || parent.is_none();
         options.parent_opts.parents.extend(parent.map(|parent| parent.id()));
         let path = PathBuf::from(format!("/{name}"));
-        let source = Source { directory: directory.to_owned(), path: path.clone(), backend: Arc::clone(backend) };
+        let source = Source {
+            directory: directory.to_owned(),
+            path: path.clone(),
+            dump_directory: self.dump_directory.clone(),
+            backend: Arc::clone(backend),
+        };
         let library = self.library()?.to_indexed_ids().map_err(library_error)?;
         let file = library.archive(&options, &source, file, &[path]).map_err(library_error)?;
         drop(library);

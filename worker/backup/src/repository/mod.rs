@@ -73,6 +73,8 @@ pub(crate) struct Location {
     /// Settings of the connection to a bucket: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_ENDPOINT_URL` and
     /// others.
     pub settings: BTreeMap<String, String>,
+    /// The repository has only one volume or the state of a swarm, whichever machines have made its snapshots.
+    pub is_of_swarm: bool,
 }
 
 impl std::fmt::Debug for Location {
@@ -156,6 +158,10 @@ pub(crate) struct Repository {
     machine: Machine,
     /// When the volume that is backed up was created. Its snapshots record that.
     pub(crate) volume_created: Option<rustic_core::jiff::Timestamp>,
+    /// The directory with the dump that the next snapshot has as an additional file.
+    pub(crate) dump_directory: Option<std::path::PathBuf>,
+    /// See [`Location::is_of_swarm`].
+    is_of_swarm: bool,
 }
 
 impl std::fmt::Debug for Repository {
@@ -170,7 +176,7 @@ impl Repository {
     /// # Errors
     /// The repository does not exist or can't be read, or the password is wrong.
     pub(crate) fn open(location: &Location, machine: Machine, create: bool, context: Context) -> io::Result<Self> {
-        let Location { target, password, settings } = location;
+        let Location { target, password, settings, is_of_swarm } = location;
         if password.is_empty() {
             return Err(invalid("the password of the repository is missing"));
         }
@@ -198,9 +204,26 @@ impl Repository {
                 continue;
             };
             backend.set_key(&key)?;
-            return Ok(Self { backend, key, machine, volume_created: None });
+            return Ok(Self {
+                backend,
+                key,
+                machine,
+                volume_created: None,
+                dump_directory: None,
+                is_of_swarm: *is_of_swarm,
+            });
         }
         Err(invalid(format!("{target} has files of a repository, but no file {CONFIG}; use another place")))
+    }
+
+    /// Encrypts content with the key of the repository.
+    pub(crate) fn seal(&self, content: &[u8]) -> io::Result<Vec<u8>> {
+        key::Cipher::new(&self.key)?.seal(content)
+    }
+
+    /// Decrypts the result of [`Self::seal`].
+    pub(crate) fn unseal(&self, sealed: &[u8]) -> io::Result<Vec<u8>> {
+        key::Cipher::new(&self.key)?.open(sealed).ok_or_else(|| invalid("the snapshot was made in another repository"))
     }
 
     /// Opens the repository in the library, which consumes it when it loads the index.

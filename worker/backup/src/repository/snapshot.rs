@@ -99,11 +99,12 @@ impl Repository {
         Ok(in_order(found))
     }
 
-    /// The snapshots of `/NAME` of this machine, oldest first.
+    /// The snapshots of `/NAME` of this machine or its swarm, oldest first.
     pub(super) fn own_snapshots(&self, name: &str) -> io::Result<Vec<Snapshot>> {
         let mut all = self.snapshots()?;
         all.retain(|snapshot| {
-            snapshot.is_of(name) && self.machine.is(&snapshot.hostname, snapshot.machine_id.as_deref())
+            snapshot.is_of(name)
+                && (self.is_of_swarm || self.machine.is(&snapshot.hostname, snapshot.machine_id.as_deref()))
         });
         Ok(all)
     }
@@ -167,7 +168,7 @@ impl Repository {
         all.retain(|snapshot| snapshot.is_of(name));
         let nodes: BTreeSet<&str> = all.iter().map(|snapshot| snapshot.hostname.as_str()).collect();
         let machines: BTreeSet<&String> = all.iter().filter_map(|snapshot| snapshot.machine_id.as_ref()).collect();
-        if (nodes.len() > 1 || machines.len() > 1) && !is_one_history(&all) {
+        if (nodes.len() > 1 || machines.len() > 1) && !self.is_of_swarm && !is_one_history(&all) {
             // Either each machine has its own volume with this name, or several have a copy. The user must choose.
             let nodes = nodes.into_iter().collect::<Vec<_>>().join(", ");
             let message = format!("several nodes have backed up volume {name} ({nodes})");

@@ -19,6 +19,7 @@ use skep_tree::{MAX_DEPTH, attributes, root};
 use super::backend::Backend;
 use super::invalid;
 use super::mode::mode_out;
+use crate::output::DUMP;
 
 type Entry = ReadSourceEntry<Content>;
 
@@ -26,6 +27,8 @@ type Entry = ReadSourceEntry<Content>;
 #[derive(Clone)]
 pub(super) struct Source {
     pub(super) directory: PathBuf,
+    /// Another directory, whose dump counts as a file of the first one.
+    pub(super) dump_directory: Option<PathBuf>,
     /// Its path in the snapshot: `/NAME`.
     pub(super) path: PathBuf,
     /// Receives the progress and all errors, because the library would skip the file and report success.
@@ -103,13 +106,23 @@ impl Walker {
             return Err(invalid(format!("it is more than {MAX_DEPTH} directories deep")));
         }
         let node = node(&path, NodeType::Dir, &fstat(&directory)?, Some(directory.as_fd()))?;
-        self.levels.push(Level { names: root::names(&directory)?.into_iter(), directory, path: path.clone() });
+        let mut names = root::names(&directory)?;
+        if self.levels.is_empty()
+            && self.source.dump_directory.is_some()
+            && let Err(at) = names.binary_search(&DUMP.into())
+        {
+            names.insert(at, DUMP.into());
+        }
+        self.levels.push(Level { names: names.into_iter(), directory, path: path.clone() });
         Ok(Entry { path, node, open: None })
     }
 
     /// Reads an entry of the current directory. `None`: it is not backed up.
     fn entry(&mut self, name: &OsStr, path: &Path) -> io::Result<Option<Entry>> {
         let Some(parent) = self.levels.last().map(|level| level.directory.as_fd()) else { return Ok(None) };
+        let of_dump = self.source.dump_directory.as_ref().filter(|_| self.levels.len() == 1 && name == DUMP);
+        let of_dump = of_dump.map(File::open).transpose()?;
+        let parent = of_dump.as_ref().map_or(parent, AsFd::as_fd);
         let Some(mut stat) = root::lookup(parent, name)? else { return Ok(None) };
         let mut file = None;
         let kind = match root::kind(&stat) {

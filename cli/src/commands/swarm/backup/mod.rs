@@ -2,6 +2,7 @@
 //! encrypts it, so that the password stays here.
 
 mod age;
+mod volumes;
 
 use std::fs::File;
 use std::io::{IsTerminal as _, Read as _, Write as _};
@@ -13,12 +14,13 @@ use skep_client::Client;
 use skep_client::swarm::MembershipExt as _;
 use skep_common::Hinted;
 use skep_daemon::backup::{Contents, read};
-use skep_model::swarm::RestoreQuery;
+use skep_model::recovery::{RepositoryAccess, SwarmRestoreRequest};
+use skep_model::swarm::{RestoreQuery, Restored};
 
 use super::flags::AddressFlags;
 use crate::ui::bars::Bars;
 use crate::ui::output::{StandardOutput, line, note, warning};
-use crate::ui::{human, prompt};
+use crate::ui::{backups, human, prompt};
 
 /// Environment variable with the password.
 const PASSWORD: &str = "SKEP_BACKUP_PASSWORD";
@@ -42,8 +44,16 @@ pub(crate) struct Backup {
 /// Flags of `swarm restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
-    /// The backup; `-` reads it from standard input
+    /// The file of a backup, or `-` for standard input. Or the target of `swarm backups`, which has images and
+    /// volumes too: DIRECTORY/ or s3://BUCKET/PATH, with $RESTIC_PASSWORD and $AWS_…
+    #[arg(value_name = "BACKUP")]
     file: PathBuf,
+    /// With a target: the snapshot of the state (default: the newest one)
+    #[arg(long, value_name = "ID")]
+    snapshot: Option<String>,
+    /// With a target: recover the volumes of lost nodes without a prompt
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     password: Password,
     #[command(flatten)]
@@ -197,9 +207,6 @@ pub(super) async fn restore(client: &Client, args: Restore) -> Result<()> {
             "this node is already part of a swarm; restore on a new machine, or use `skep swarm leave --force` first"
         );
     }
-    let file = read_file(&args.file)?;
-    let (backup, contents) =
-        open(&file, &args.password.read(false)?).with_context(|| args.file.display().to_string())?;
     let AddressFlags { advertise_addr, availability, data_path_addr, listen_addr } = args.addresses;
     let listen_addr = listen_addr.unwrap_or_default();
     let query = RestoreQuery {
@@ -210,14 +217,31 @@ pub(super) async fn restore(client: &Client, args: Restore) -> Result<()> {
         with: args.with,
         without: args.without,
     };
-    let restored = client.swarm().restore(&query, backup).await?;
+    let target = args.file.display().to_string();
+    if !target.starts_with("s3://") && !target.ends_with('/') && !args.file.is_dir() {
+        ensure!(args.snapshot.is_none(), "{target} is a file, and has no snapshots");
+        let (backup, _) = open(&read_file(&args.file)?, &args.password.read(false)?).context(target)?;
+        return show_restored(&client.swarm().restore(&query, backup).await?);
+    }
+    let secrets = backups::secrets(&target, args.password.password_file.as_deref(), false)?;
+    let repository = RepositoryAccess { target, secrets };
+    let request = SwarmRestoreRequest { repository, snapshot: args.snapshot.unwrap_or_default() };
+    let bars = Bars::stderr();
+    let spinner = bars.spinner("Reading the state and the images");
+    let restored = client.swarm().restore_from(&query, &request).await?;
+    drop(spinner);
+    show_restored(&restored)?;
+    Box::pin(volumes::recover_all(client, &restored, request.repository, args.yes)).await
+}
+
+fn show_restored(restored: &Restored) -> Result<()> {
     line(format!(
         "Restored the swarm as it was at {}: current node ({}) is its only manager.\n\n\
          Nodes that still run connect within a minute; `skep node ls` shows them. To add managers, run `skep node promote` for some \
          of them, or `skep swarm join-token manager` and follow the instructions.",
-        contents.header.created, restored.node_id
+        restored.created, restored.node_id
     ))?;
-    if contents.autolock {
+    if restored.autolock {
         line(
             "\nThe swarm has autolock: after a restart, this manager needs the key that `skep swarm unlock-key` shows now.",
         )?;

@@ -256,6 +256,7 @@ control! {
     list_volumes(Empty) -> ListVolumesResponse;
     remove_volume(GetRequest) -> Empty;
     note_backup_plan(BackupPlanRequest) -> Empty;
+    change_backups(BackupChange) -> Empty;
     create_network(CreateNetworkRequest) -> Network;
     get_network(GetRequest) -> Network;
     list_networks(ListNetworksRequest) -> ListNetworksResponse;

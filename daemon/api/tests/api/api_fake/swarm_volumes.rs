@@ -14,6 +14,10 @@ impl Fake {
         Ok(v1::Empty {})
     }
 
+    pub(super) fn change_backups(&self, _: v1::BackupChange) -> Result<v1::Empty, Status> {
+        Ok(v1::Empty {})
+    }
+
     pub(super) fn remove_volume(&self, request: v1::GetRequest) -> Result<v1::Empty, Status> {
         Err(Status::not_found(format!("get {}: no such volume", request.reference)))
     }

@@ -1,0 +1,121 @@
+//! `/swarm/backups` and `/swarm/recoveries`: the scheduled backups of the whole swarm, and the way back after a loss.
+//! The daemon does the work with its own rights, so these routes are only for administrators.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use futures::stream;
+use skep_model::recovery::{
+    RecoveryPlan, RecoveryRequest, SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest,
+};
+use skep_model::volume::{BackupMessage, BackupProgress};
+use tokio::sync::watch;
+
+use crate::convert::write;
+use crate::facilities::{BackupOrder, Restore, Restored, SwarmRecovery};
+use crate::protocol::body::{JsonBody, SortedJson};
+use crate::protocol::params::{Params, Path};
+use crate::protocol::stream::json_stream;
+use crate::volumes::backups::PROGRESS_PERIOD;
+use crate::{ApiError, Swarm};
+
+type Facility = State<Arc<dyn SwarmRecovery>>;
+type StatusAnswer = Result<SortedJson<SwarmBackupStatus>, ApiError>;
+
+async fn answer(swarm: &Swarm, State(facility): Facility, order: Option<BackupOrder>) -> StatusAnswer {
+    swarm.control().await?;
+    if let Some(order) = order {
+        facility.change_backups(order).await?;
+    }
+    Ok(SortedJson(facility.backups().await?))
+}
+
+/// Shows the settings of the swarm's backups, and their last results.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/swarm/backups", operation_id = "SwarmBackups",
+    responses((status = 200, description = "The backups.", body = SwarmBackupStatus)),
+))]
+pub(crate) async fn inspect(swarm: Swarm, facility: Facility) -> StatusAnswer {
+    answer(&swarm, facility, None).await
+}
+
+/// Enables the backups of the state, the volumes and the images without a registry, and begins a round of them.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/backups", operation_id = "SwarmBackupsEnable",
+    request_body = SwarmBackupSettings,
+    responses((status = 200, description = "The repository exists, and the round has begun.", body = SwarmBackupStatus)),
+))]
+pub(crate) async fn enable(
+    swarm: Swarm,
+    facility: Facility,
+    JsonBody(settings): JsonBody<SwarmBackupSettings>,
+) -> StatusAnswer {
+    answer(&swarm, facility, Some(BackupOrder::Enable(settings))).await
+}
+
+/// Ends the backups of the swarm. Recoveries still use the existing ones.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/swarm/backups", operation_id = "SwarmBackupsDisable",
+    responses((status = 200, description = "The backups.", body = SwarmBackupStatus)),
+))]
+pub(crate) async fn disable(swarm: Swarm, facility: Facility) -> StatusAnswer {
+    answer(&swarm, facility, Some(BackupOrder::Disable)).await
+}
+
+/// Begins a round of the swarm's backups.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/backups/rounds", operation_id = "SwarmBackupsRound",
+    responses((status = 200, description = "The round has begun.", body = SwarmBackupStatus)),
+))]
+pub(crate) async fn begin_round(swarm: Swarm, facility: Facility) -> StatusAnswer {
+    answer(&swarm, facility, Some(BackupOrder::BeginRound)).await
+}
+
+/// Creates a swarm with the state and the images in a repository, with this node as its only manager.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/backups/restore", operation_id = "SwarmBackupsRestore",
+    params(skep_model::swarm::RestoreQuery),
+    request_body = SwarmRestoreRequest,
+    responses((status = 200, description = "The swarm is restored. Its lost volumes need a recovery.", body = Restored)),
+))]
+pub(crate) async fn restore(
+    swarm: Swarm,
+    State(facility): Facility,
+    params: Params,
+    JsonBody(request): JsonBody<SwarmRestoreRequest>,
+) -> Result<SortedJson<Restored>, ApiError> {
+    super::refuse_member(&swarm).await?;
+    let (given, target) = (super::backup::restore_in(&params)?, Some(request.repository.target.clone()));
+    let backup = facility.load_swarm(request).await?.into();
+    let restored = swarm.cluster.restore(Restore { backup, target, ..given }).await?;
+    swarm.follower.catch_up().await;
+    Ok(SortedJson(restored))
+}
+
+/// Finds the newest copy of a lost volume. With a confirmation, makes that copy the volume.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/recoveries/{name}", operation_id = "VolumeRecover",
+    request_body = RecoveryRequest,
+    responses((status = 200, description = "Lines of JSON, each with one message.", body = BackupMessage<RecoveryPlan>)),
+))]
+pub(crate) async fn recover(
+    swarm: Swarm,
+    State(facility): Facility,
+    Path(volume): Path,
+    JsonBody(mut request): JsonBody<RecoveryRequest>,
+) -> Result<Response, ApiError> {
+    swarm.control().await?;
+    request.node = swarm.resolve_self(request.node).await;
+    let (sender, progress) = watch::channel(BackupProgress::default());
+    let work = Box::pin(async move { facility.recover(volume, request, sender).await });
+    Ok(json_stream(stream::unfold(Some((work, progress)), |state| async move {
+        let (mut work, progress) = state?;
+        let (line, goes_on) = match tokio::time::timeout(PROGRESS_PERIOD, &mut work).await {
+            Ok(Ok(plan)) => (BackupMessage::<RecoveryPlan>::Done(plan), false),
+            Ok(Err(error)) => (BackupMessage::Failed { error: error.message }, false),
+            Err(_) => (BackupMessage::Progress { progress: progress.borrow().clone() }, true),
+        };
+        Some((format!("{}\n", write(&line)), goes_on.then_some((work, progress))))
+    })))
+}

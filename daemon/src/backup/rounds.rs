@@ -1,0 +1,137 @@
+//! On the leader, makes the backups that [`skep_plan::swarm_backups`] names as due, and stores their results.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use http::StatusCode;
+use serde_json::json;
+use skep_api::ApiError;
+use skep_backup::SwarmContent;
+use skep_model::volume::{BackupRequest, BackupRun};
+use skep_plan::swarm_backups::{self, BackupPart};
+use skep_plan::{images, volumes};
+use skep_proto::time::unix_ns;
+use skep_proto::v1::backup_change::Kind;
+use skep_proto::v1::{BackupResult, BackupSettings, Volume};
+use skep_state::State;
+use tokio::task::JoinSet;
+
+use super::coordinator::{Coordinator, swarm_id};
+use super::requests::{self, swarm_target};
+
+/// Time between two checks of what is due.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Backups at a time. Each needs some hundred megabytes on its node; with only one, a slow one would delay all others.
+const MAX_PARALLEL: usize = 3;
+/// Time limit for one backup. A nightly one fails before the next is due.
+const TIMEOUT: Duration = Duration::from_hours(20);
+/// How long the leader waits for the images that it lacks. The state is backed up without the others.
+const IMAGES_TIMEOUT: Duration = Duration::from_mins(30);
+
+impl Coordinator {
+    /// Runs until it is dropped.
+    pub(crate) async fn follow_schedule(self: Arc<Self>) {
+        let (mut running, mut ids) = (JoinSet::new(), BTreeSet::new());
+        loop {
+            let leader = self.node.manager().filter(|manager| manager.raft().leadership().borrow().is_self);
+            let state = leader.map(|manager| State::clone(&manager.store().view().state));
+            if let Some((backups, state)) = state.and_then(|state| Some((swarm_backups::enabled(&state)?, state))) {
+                let now = SystemTime::now().into();
+                for part in swarm_backups::due(&state, now) {
+                    if running.len() < MAX_PARALLEL && ids.insert(part.id().to_owned()) {
+                        running.spawn(Box::pin(Arc::clone(&self).attempt(part, backups.round)));
+                    }
+                }
+                if swarm_backups::next_round(&state, now).is_some_and(|at| at <= now)
+                    && let Err(error) = self.store(Kind::BeginRound(backups.round + 1), "").await
+                {
+                    tracing::warn!(%error, "the round of backups has not begun");
+                }
+            } else {
+                // The next leader repeats them.
+                running.shutdown().await;
+                ids.clear();
+                self.node.until_manager().await;
+            }
+            tokio::select! {
+                Some(Ok(id)) = running.join_next() => { ids.remove(&id); }
+                () = tokio::time::sleep(INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Makes one backup. Returns the id of its part.
+    async fn attempt(self: Arc<Self>, part: BackupPart, round: u64) -> String {
+        let (volume, started_ns) = (part.id(), unix_ns(SystemTime::now()));
+        let work = async {
+            let state = self.state().await?;
+            let settings = swarm_backups::settings(&state).unwrap_or_default();
+            match &part.volume {
+                Some(volume) => self.back_up_volume(&state, &settings, volume).await,
+                None => self.back_up_state(&state, &settings).await,
+            }
+        };
+        let (good_ns, error) = match tokio::time::timeout(TIMEOUT, Box::pin(work)).await {
+            Ok(Ok(error)) => (started_ns, error),
+            Ok(Err(error)) if error.message.is_empty() => (0, error.status.to_string()),
+            Ok(Err(error)) => (0, error.message),
+            Err(_) => (0, format!("it has not ended within {} hours", TIMEOUT.as_secs() / 3600)),
+        };
+        match error.is_empty() {
+            true => tracing::info!(volume, round, "a part of the swarm is backed up"),
+            false => tracing::error!(volume, round, error, "the backup of a part of the swarm has failed"),
+        }
+        let result = BackupResult { round, ended_ns: unix_ns(SystemTime::now()), error, good_ns };
+        if let Err(error) = self.store(Kind::Result(result), volume).await {
+            tracing::warn!(volume, %error, "the result of the backup is not stored, so it is repeated");
+            tokio::time::sleep(INTERVAL).await;
+        }
+        volume.to_owned()
+    }
+
+    /// Returns what has failed although there is a snapshot.
+    async fn back_up_state(&self, state: &State, settings: &BackupSettings) -> Result<String, ApiError> {
+        let target = swarm_target(state, settings)?;
+        let encoded = self.node.backup("schedule".to_owned()).await?;
+        // Read afterwards: the images of the encoded state are still in use, at least for a rollback.
+        let images = images::without_registry(&self.state().await?);
+        let copy = async {
+            for (image, _) in &images {
+                let Some(worker) = self.node.member().map(|member| member.worker().clone()) else { return };
+                if let Err(error) = worker.copy_image(image).await {
+                    tracing::warn!(image, %error, "no node provides the image for the backup");
+                }
+            }
+        };
+        // The backup names those that are missing.
+        let _ = tokio::time::timeout(IMAGES_TIMEOUT, Box::pin(copy)).await;
+        let content = SwarmContent { id: swarm_id(state), state: encoded, images };
+        let (store, keep) = (Arc::clone(self.node.images()), NonZeroUsize::new(settings.keep as usize));
+        Ok(self.backups.save_swarm(&target, content, store, keep).await?.join("; "))
+    }
+
+    /// Returns what has failed although there is a snapshot.
+    async fn back_up_volume(
+        &self,
+        state: &State,
+        settings: &BackupSettings,
+        volume: &Volume,
+    ) -> Result<String, ApiError> {
+        let request = requests::of_swarm(&swarm_target(state, settings)?, &volume.id, settings.keep).await?;
+        let answer = loop {
+            let state = self.state().await?;
+            let current = state.volume(volume.id()).filter(|volume| !volumes::is_unavailable(&state, volume));
+            let current = current.ok_or_else(|| ApiError::unavailable("it was missing, or its node was down"))?;
+            let request = json!(BackupRequest { is_idle: swarm_backups::is_idle(&state, &current), ..request.clone() });
+            match self.api.post(&current.node_id, &format!("/volumes/{}/backup", volume.name()), &request).await {
+                // Another backup of the volume runs.
+                Err(error) if error.status == StatusCode::CONFLICT => tokio::time::sleep(INTERVAL).await,
+                answer => break answer?,
+            }
+        };
+        let run: BackupRun = requests::result(answer, drop).await?;
+        if run.snapshot.is_empty() { Err(ApiError::internal("its node has made no snapshot")) } else { Ok(run.error) }
+    }
+}

@@ -1,0 +1,303 @@
+//! The backups of a swarm, and the way back after the loss of a node or of all nodes.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use skep_tests::{Cluster, eventually};
+use tempfile::TempDir;
+
+/// Presses the button for the recovery of the volume `data`, and confirms first another plan and then the one shown.
+const ON_THE_PAGE: &str = r#"
+skep ui --no-open --listen 127.0.0.1:7000 > login 2>&1 &
+trap "kill $!" EXIT
+until grep -qs http: login; do sleep 0.1; done
+page=http://127.0.0.1:7000
+action="$page/action?action=recover&volume=data"
+ask() { curl -sS --noproxy '*' -b jar -c jar -H "Origin: $page" "$@"; }
+ask "$(cat login)"
+ask $page/data | grep -o action=recover
+fields=$(ask "$action" | sed -E 's/.*name="node" value="(\w+)".*name="seen" value="(\w+)".*/node=\1\&seen=\2/')
+ask -X POST "$action&${fields}0" | grep 'have changed'
+ask -X POST "$action&$fields"
+"#;
+
+/// A cluster, and a directory that all its nodes have.
+struct Site {
+    cluster: Cluster,
+    directory: TempDir,
+}
+
+impl Site {
+    fn up(name: &str, nodes: usize) -> Result<Self> {
+        Self::of(Cluster::up(name, nodes, 1)?)
+    }
+
+    fn of(cluster: Cluster) -> Result<Self> {
+        let site = Self { cluster, directory: tempfile::tempdir()? };
+        site.cluster.load_shell("n1")?;
+        site.run("n1", "echo RESTIC_PASSWORD=sesame > env; skep secret create backup env")?;
+        Ok(site)
+    }
+
+    /// Runs a script on a node, in that directory. Returns its output and its errors.
+    fn run(&self, node: &str, script: &str) -> Result<String> {
+        let mut shell = self.cluster.lab.exec(node, "timeout")?;
+        shell.args(["600", "sh", "-ec", script]).current_dir(self.directory.path()).stdin(Stdio::null());
+        let output = shell.output()?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        ensure!(output.status.success(), "{script}: {text}");
+        Ok(text)
+    }
+
+    fn prints(&self, node: &str, script: &str, part: &str) -> Result<()> {
+        let text = self.run(node, script)?;
+        ensure!(text.contains(part), "{script}: no {part:?} in: {text}");
+        Ok(())
+    }
+
+    fn refuses(&self, node: &str, line: &str, part: &str) -> Result<()> {
+        self.prints(node, &format!("! {line}"), part)
+    }
+
+    /// Starts the service `db` on n2.
+    fn start_db(&self, flags: &str) -> Result<()> {
+        self.run("n1", &format!("skep service create --detach --name db --constraint node.hostname==n2 --update-monitor 1s --stop-signal KILL {flags} busybox sleep 10000"))?;
+        self.cluster.wait_for_tasks("n1", "db", 1)?;
+        self.run("n1", "skep service update --constraint-rm node.hostname==n2 db")?;
+        eventually("the report", || self.prints("n1", "skep volume ls --all --format '{{.Size}}'", "B"))
+    }
+
+    fn file(&self, node: &str, path: &str) -> Result<PathBuf> {
+        let (volume, name) = path.split_once('/').context("no volume")?;
+        let top = self.cluster.skep(node, &["volume", "inspect", "--format", "{{.Mountpoint}}", volume])?;
+        Ok(PathBuf::from(top.trim()).join(name))
+    }
+
+    fn lose(&self, node: &str) -> Result<()> {
+        self.cluster.lab.kill(node)?;
+        eventually("the advice", || self.refuses("n1", "skep status --all", "skep volume recover "))
+    }
+}
+
+#[test]
+fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
+    let site = Site::up("recover", 3)?;
+    site.run("n3", "skep swarm leave")?;
+    site.start_db(
+        "--mount 'source=data,target=/data,volume-label=skep.backup.dump=cat /data/rows' \
+         --mount source=cache,target=/cache,volume-label=skep.backup.exclude=true",
+    )?;
+    site.refuses(
+        "n1",
+        "skep swarm backups enable $PWD/all --secret backup --keep 1 --schedule '0 0 29 2 *'",
+        "exit code 1: cat",
+    )?;
+    site.prints("n1", "skep status --all || true", "backup of volume data has failed")?;
+    fs::write(site.file("n2", "data/rows")?, "first")?;
+    site.prints("n1", "skep swarm backups now", "volume data: backed up")?;
+    site.refuses("n1", "skep secret rm backup", "in use by the backups")?;
+    site.refuses("n1", "skep volume recover --yes data", "is not lost")?;
+    ensure!(!site.directory.path().join("all/volumes/cache").exists());
+    // So the node of the volume has not got the password of the swarm's state.
+    site.refuses("n2", "skep volume backups data $PWD/all/volumes/data --env-file $PWD/env", "password")?;
+
+    site.lose("n2")?;
+    site.prints("n1", "skep volume backups data", "n2")?;
+    site.refuses("n1", "skep volume recover data", "Its content is of ")?;
+    site.prints("n1", "skep volume recover --yes data", "service db uses it there")?;
+    site.prints("n1", "skep exec db cat /data/rows /data/skep.dump", "firstfirst")?;
+    site.prints("n1", "skep volume ls", " ago")?;
+    fs::write(site.file("n1", "data/rows")?, "second")?;
+    site.run("n1", "skep swarm backups now")?;
+    assert_eq!(fs::read_dir(site.directory.path().join("all/volumes/data/snapshots"))?.count(), 2, "one of each copy");
+
+    // The new machine has neither the image nor the secret, and finds the backups in another place.
+    site.cluster.lab.kill("n1")?;
+    let address = site.cluster.lab.address("n3")?;
+    let restore =
+        format!("mv all moved; RESTIC_PASSWORD=sesame skep swarm restore --yes --advertise-addr {address} $PWD/moved");
+    site.prints("n3", &restore, "The services run")?;
+    site.prints("n3", "skep exec db cat /data/rows /data/skep.dump", "secondsecond")?;
+    site.refuses("n3", "skep swarm backups now", "not enabled")?;
+
+    site.run(
+        "n3",
+        &format!("skep swarm leave --force; skep swarm init --advertise-addr {address}; skep secret create backup env"),
+    )?;
+    site.refuses("n3", "skep swarm backups enable $PWD/moved --secret backup", "another swarm")?;
+    site.cluster.down()
+}
+
+#[test]
+fn a_recovery_takes_the_newer_of_a_kept_copy_and_a_backup() -> Result<()> {
+    let site = Site::up("recover-kept", 3)?;
+    site.start_db("--mount source=data,target=/data")?;
+    fs::write(site.file("n2", "data/rows")?, "backed up")?;
+    let backup = "skep volume backup --node n2 data $PWD/own --env-file $PWD/env";
+    site.refuses("n1", &format!("{backup} --dump true"), "has written nothing")?;
+    site.refuses("n1", &format!("{backup} --archive 'tar -c -C / data'"), "none of the names")?;
+    site.refuses("n1", &format!("{backup} --archive 'tar -c -C /data .; exit 3'"), "exit code 3")?;
+    site.run("n1", &format!("{backup} --archive 'echo noise >&2; tar -c -C /data .' --schedule '0 0 29 2 *'"))?;
+    fs::write(site.file("n2", "data/rows")?, "kept")?;
+    site.run("n1", "skep volume move data n3")?;
+    eventually("the last backup on the next node", || site.prints("n3", "skep volume ls", " ago"))?;
+    eventually("the kept copy", || site.prints("n1", "skep volume ls --all", "kept"))?;
+
+    site.lose("n3")?;
+    site.prints("n1", "skep volume backups data", "n2")?;
+    site.run("n1", "skep volume restore --node n1 data")?;
+    assert_eq!(fs::read_to_string(site.file("n1", "data/rows")?)?, "backed up");
+    site.refuses("n1", "skep volume recover --yes --to n1 data", "newest copy of volume data is on node n2")?;
+    site.prints("n1", ON_THE_PAGE, "The volume is on n2")?;
+    eventually("the service", || site.prints("n1", "skep exec db cat /data/rows", "kept"))?;
+    site.cluster.down()
+}
+
+mod long {
+    use skep_tests::client;
+
+    use super::*;
+
+    const GUIDE: &str = include_str!("../../../../docs/guides/backups.md");
+    const LOGIN: &str = "export MYSQL_PWD=RESTIC_PASSWORD=sesame; ";
+    /// The services for the volumes in the guide's recipes.
+    const SERVICES: &str = "
+secrets:
+  db_root_password: {file: env}
+services:
+  postgres:
+    image: postgres
+    environment: {POSTGRES_USER: postgres, POSTGRES_PASSWORD_FILE: /run/secrets/db_root_password}
+    secrets: [db_root_password]
+    volumes: [postgres:/var/lib/postgresql/data]
+  mariadb:
+    image: mariadb
+    environment: {MARIADB_DATABASE: app, MARIADB_USER: app, MARIADB_PASSWORD_FILE: /run/secrets/db_root_password}
+    secrets: [db_root_password]
+    volumes: [mariadb:/var/lib/mysql]
+  sqlite:
+    image: sqlite
+    command: sleep 10000
+    volumes: [sqlite:/data]
+";
+    /// The service, the command for a statement, the database's own check with its answer, and what loads the dump.
+    const DATABASES: [[&str; 5]; 3] = [
+        [
+            "postgres",
+            "psql -U postgres -qtAc",
+            "pg_amcheck -U postgres -d postgres --install-missing --heapallindexed && echo ok",
+            "ok",
+            "psql -U postgres -f /var/lib/postgresql/data/skep.dump",
+        ],
+        ["mariadb", "mariadb -N app -e", "mariadb-check --extended app", "OK", "mariadb < /var/lib/mysql/skep.dump"],
+        [
+            "sqlite",
+            "sqlite3 -cmd '.timeout 60000' /data/app.db",
+            "sqlite3 /data/app.db 'pragma integrity_check'",
+            "ok",
+            "sqlite3 /data/app.db < /data/skep.dump",
+        ],
+    ];
+
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn the_recipes_of_the_guide_bring_back_databases_that_were_being_written() -> Result<()> {
+        let [Some(_), Some(_), Some(sqlite)] = ["postgresql", "mariadb", "sqlite"].map(client) else { return Ok(()) };
+        let (site, sqlite, tests) = (Site::up("recipes", 2)?, sqlite.display(), env!("CARGO_MANIFEST_DIR"));
+        let recipes = GUIDE.split("```").find(|block| block.contains("pg_basebackup")).context("no recipes")?;
+        fs::write(site.directory.path().join("compose.yaml"), [recipes.trim_start_matches("yaml"), SERVICES].concat())?;
+        let script = format!(
+            "{tests}/examples/images.py {sqlite}/.. images postgres mariadb; tar -c -C images . | skep load
+            for name in postgres mariadb; do skep tag $(skep images -q $name) $name; done
+            printf 'FROM busybox\\nCOPY root /\\nRUN mkdir -p /tmp' > Dockerfile; skep build -q -t sqlite -f Dockerfile {sqlite}
+            skep node update --availability pause n1; skep stack deploy db; skep node update --availability active n1"
+        );
+        site.run("n1", &script)?;
+        let shell = |name: &str, line: &str| {
+            site.cluster.skep("n1", &["exec", &format!("db_{name}"), "sh", "-c", &format!("{LOGIN}{line}")])
+        };
+        // As in the official image, root needs a password.
+        let protect =
+            "mariadb -e \"alter user root@localhost identified by '$MYSQL_PWD'\" && ! mariadb -pwrong -e 'select 1'";
+        eventually("MariaDB", || shell("mariadb", protect))?;
+        // No row is missing, and there are at least those from before the backup.
+        let has_rows = |name: &str, sql: &str| {
+            let query = "select case when count(*) = max(n) and max(n) >= 20 then 42 else -count(*) end from t";
+            let answer = shell(name, &format!("{sql} '{query}'"))?;
+            ensure!(answer.trim() == "42", "{name}: {answer}");
+            Ok(())
+        };
+        for [name, sql, ..] in DATABASES {
+            eventually(name, || shell(name, &format!("{sql} 'create table t (n int primary key)'")))?;
+            let write =
+                format!("{LOGIN}n=1; while {sql} \"insert into t values ($n)\"; do n=$((n + 1)); sleep 0.05; done");
+            site.cluster.skep("n1", &["exec", "--detach", &format!("db_{name}"), "sh", "-c", &write])?;
+            eventually("rows", || has_rows(name, sql))?;
+        }
+        site.run("n1", "skep swarm backups enable $PWD/all --secret backup")?;
+        site.lose("n2")?;
+        for [name, sql, check, verdict, load] in DATABASES {
+            site.run("n1", &format!("skep volume recover --yes db_{name}"))?;
+            eventually("the recovered rows", || has_rows(name, sql))?;
+            ensure!(shell(name, check)?.trim().ends_with(verdict), "{check}");
+            shell(name, &format!("{sql} 'drop table t' && {load}"))?;
+            has_rows(name, sql)?;
+        }
+        site.cluster.down()
+    }
+
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn the_next_leader_completes_a_backup_to_a_bucket_from_which_the_swarm_returns() -> Result<()> {
+        let Some(rclone) = client("rclone") else { return Ok(()) };
+        let site = Site::of(Cluster::up("bucket", 5, 3)?)?;
+        let (rclone, address) = (rclone.display(), site.cluster.lab.address("n5")?);
+        let serve = format!(
+            "skep swarm leave; mkdir -p s3/bucket
+            printf '%s\\n' AWS_ENDPOINT_URL=http://{address}:9000 AWS_ACCESS_KEY_ID=test-id AWS_SECRET_ACCESS_KEY=test-key >> env
+            {rclone}/rclone serve s3 --addr {address}:9000 --auth-key test-id,test-key s3 > s3.log 2>&1 &"
+        );
+        site.run("n5", &serve)?;
+        site.run("n1", "skep secret create bucket env")?;
+        eventually("the bucket", || site.run("n1", "skep swarm backups enable s3://bucket/a --secret bucket"))?;
+        site.run(
+            "n1",
+            "printf 'FROM busybox\\nRUN echo built > /origin' | skep build -q -t app -
+            before='touch /data/begun; until test -e /data/rows; do sleep 0.1; done'
+            skep service create --name db --constraint node.role==worker --secret backup \
+                --mount \"source=data,target=/data,volume-label=skep.backup.before=$before\" app sleep 10000
+            skep service update --constraint-rm node.role==worker db",
+        )?;
+        let leader = site.cluster.leader("n1")?;
+        let other = if leader == "n1" { "n2" } else { "n1" };
+        let mut round = site.cluster.lab.exec(other, "skep")?.args(["swarm", "backups", "now"]).spawn()?;
+        eventually("the backup", || Ok(fs::metadata(site.file("n4", "data/begun")?)?))?;
+        site.cluster.lab.kill(&leader)?;
+        fs::write(site.file("n4", "data/rows")?, "rows")?;
+        ensure!(round.wait()?.success(), "the round has failed");
+
+        ["n1", "n2", "n3", "n4"].into_iter().filter(|it| *it != leader).try_for_each(|it| site.cluster.lab.kill(it))?;
+        site.run("n5", &format!("set -a; . ./env; skep swarm restore --yes --advertise-addr {address} s3://bucket/a"))?;
+        site.prints("n5", "skep exec db cat /data/rows /origin /run/secrets/backup", "rowsbuilt\nRESTIC")?;
+        site.prints("n5", "skep swarm backups enable", "volume data: backed up")?;
+        site.cluster.down()
+    }
+
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn restic_reads_the_scheduled_backups_of_a_swarm() -> Result<()> {
+        let Some(restic) = client("restic") else { return Ok(()) };
+        let site = Site::up("scheduled", 2)?;
+        site.start_db("--mount source=data,target=/data")?;
+        site.run("n1", "skep swarm backups enable $PWD/all --secret backup --schedule '*/20 * * * * *'")?;
+        fs::write(site.file("n2", "data/rows")?, "later")?;
+        let derive = GUIDE.lines().find(|line| line.contains("pbkdf2")).context("no password in the guide")?;
+        let restic = format!("$(find {} -type f -name restic -perm -u+x) --no-cache", restic.display());
+        let script =
+            format!("export RESTIC_PASSWORD=sesame\n{derive}\n{restic} -r all/volumes/data dump latest /data/rows");
+        eventually("a scheduled backup", || site.prints("n1", &script, "later"))?;
+        site.cluster.down()
+    }
+}
