@@ -440,7 +440,14 @@ fn a_power_failure_loses_no_acknowledged_entry_and_brings_no_removed_one_back() 
 #[tokio::test]
 async fn an_incomplete_write_that_was_not_acknowledged_is_dropped() {
     let last = reopen_damaged(|bytes| {
-        let end = bytes.len();
+        // The last record may end with zeros, so only the lengths of the records tell its end.
+        // They follow a tag of 16 bytes.
+        let mut end = 16;
+        while end < bytes.len() {
+            end += 4 + u32::from_be_bytes(*bytes[end..].first_chunk().unwrap()) as usize;
+        }
+        assert!(end - bytes.len() < 16);
+        bytes.resize(end, 0);
         // The beginning of a batch, as after a crash during a write.
         let start = bytes[end - 400..end - 100].to_vec();
         bytes.extend_from_slice(&start);
