@@ -6,6 +6,10 @@
 //! can be long, for slow machines. Each follower also has an open call to the leader, which fails when the leader's
 //! process stops.
 //!
+//! The port of a frozen process accepts connections too. Such a leader was punctual, and is then completely silent,
+//! while the timers of its followers are on time. If the leader or the follower was late before, the machines are busy,
+//! and only the election timeout replaces the leader.
+//!
 //! [`Suspicion`] decides and is pure. `Inner::detect_failures` does what it decides. This module is not needed for
 //! safety: a manager that wrongly suspects the leader gets no votes, because the others refuse its pre-vote.
 
@@ -41,8 +45,14 @@ const PROBE_CONNECTIONS: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before the next probe of a leader that did not answer the question whether it leads. It may have just stopped.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long a leader may take to answer whether it leads.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a leader may take to answer whether it leads. The wait has steps, so a starved follower takes longer.
+const ASK_TIMEOUT: Duration = Duration::from_millis(1600);
+const ASK_STEPS: u32 = 16;
+/// A punctual leader that is silent for this time is frozen.
+const FROZEN_AFTER: Duration = Duration::from_millis(2300);
+/// A longer time between two messages shows a busy machine, and for how long that counts.
+const LATE_AFTER: Duration = Duration::from_millis(1100);
+const BUSY_PERIOD: Duration = Duration::from_secs(30);
 /// Pause before the first candidate requests votes, so that the other managers can detect the failure too.
 const ELECTION_DELAY: Duration = Duration::from_millis(10);
 /// Additional pause for each further candidate.
@@ -96,9 +106,17 @@ pub(crate) struct LeaderActivity {
     call_ended: Option<Instant>,
     /// When this manager found that the leader has failed.
     failed: Option<Instant>,
+    /// When a message of the leader or a timer of this manager was last late.
+    late: Option<Instant>,
 }
 
 impl LeaderActivity {
+    /// Whether a leader that does not answer is frozen, and not slow.
+    fn is_frozen(&self, now: Instant) -> bool {
+        self.last_message.is_some_and(|last| now >= last + FROZEN_AFTER && self.failed < Some(last))
+            && self.late.is_none_or(|late| now >= late + BUSY_PERIOD)
+    }
+
     /// Time since the leader's last message. `None` if there was none, or if the leader has failed since then.
     pub(crate) fn silence(&self) -> Option<Duration> {
         let last = self.last_message.filter(|last| self.failed.is_none_or(|failed| failed < *last));
@@ -125,9 +143,23 @@ impl FailureDetector {
     pub(crate) fn record_message(&self) {
         self.activity.send_if_modified(|activity| {
             let was_lost = activity.silence().is_none();
+            if activity.silence().is_some_and(|silence| silence > LATE_AFTER) {
+                activity.late = Some(Instant::now());
+            }
             activity.last_message = Some(Instant::now());
             was_lost
         });
+    }
+
+    /// Waits for [`ASK_TIMEOUT`], and records if this process is too busy to do that on time.
+    async fn wait_for_answer(&self) {
+        let started = Instant::now();
+        for _ in 0..ASK_STEPS {
+            sleep(ASK_TIMEOUT / ASK_STEPS).await;
+        }
+        if started.elapsed() > ASK_TIMEOUT * 5 / 4 {
+            self.activity.send_modify(|activity| activity.late = Some(Instant::now()));
+        }
     }
 
     /// Records that the open call to the leader has ended.
@@ -278,6 +310,11 @@ impl Suspicion {
         self.has_failed()
     }
 
+    /// Records that the leader is frozen.
+    fn froze(&mut self, now: Instant) {
+        self.next_election = Some(now + ELECTION_DELAY);
+    }
+
     /// Records that this manager has requested votes.
     pub(crate) fn requested_votes(&mut self, now: Instant) {
         let (shortest, longest) = ELECTION_BACKOFF;
@@ -381,6 +418,9 @@ impl Inner {
                     if suspicion.asked(Instant::now(), leads) {
                         debug_assert_eq!(leads, Some(false), "a leader that is only slow would be replaced");
                         self.abandon_leader(&leader, "it answers that it does not lead").await;
+                    } else if leads.is_none() && activity.borrow().is_frozen(Instant::now()) {
+                        suspicion.froze(Instant::now());
+                        self.abandon_leader(&leader, "its process is frozen").await;
                     }
                 }
                 DetectorAction::Elect => {
@@ -445,7 +485,12 @@ impl Inner {
     async fn ask_whether_leading(&self, leader: &FollowedLeader) -> Option<bool> {
         let (mut client, health) = self.pool.client(&leader.address, Purpose::Control).ok()?;
         let request = v1::RaftReadIndexRequest { to: leader.id, from: self.config.node };
-        match timeout(ASK_TIMEOUT, client.read_index(request)).await.ok()? {
+        let answer = tokio::select! {
+            biased;
+            answer = client.read_index(request) => answer,
+            () = self.detector.wait_for_answer() => return None,
+        };
+        match answer {
             Ok(_) => {
                 health.record_success();
                 Some(true)
@@ -547,6 +592,17 @@ mod tests {
                 }
             }
             assert_eq!(suspicion.next(time(at), activity, rank), step, "{name}");
+        }
+    }
+
+    #[test]
+    fn only_a_punctual_leader_counts_as_frozen() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (late, now, is_frozen) in [(None, 42, false), (None, 43, true), (Some(20), 43, false), (Some(5), 43, true)]
+        {
+            let activity = LeaderActivity { last_message: Some(at(40)), late: late.map(at), ..Default::default() };
+            assert_eq!(activity.is_frozen(at(now)), is_frozen, "{late:?} {now}");
         }
     }
 

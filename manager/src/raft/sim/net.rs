@@ -66,13 +66,21 @@ struct NetworkState {
     servers: BTreeMap<String, (ManagerProcess, RaftServer<RaftService>)>,
     /// Failed links: sender and receiver.
     cut: HashSet<(usize, usize)>,
+    /// The manager that exchanges no messages, although its port accepts connections.
+    frozen: Option<usize>,
     delay: Delay,
 }
 
 impl Net {
     pub(super) fn new(seed: u64) -> Arc<Self> {
         let rng = StdRng::seed_from_u64(seed);
-        Arc::new(Self(Mutex::new(NetworkState { rng, servers: BTreeMap::new(), cut: HashSet::new(), delay: HEALTHY })))
+        Arc::new(Self(Mutex::new(NetworkState {
+            rng,
+            servers: BTreeMap::new(),
+            cut: HashSet::new(),
+            frozen: None,
+            delay: HEALTHY,
+        })))
     }
 
     fn state(&self) -> MutexGuard<'_, NetworkState> {
@@ -87,7 +95,12 @@ impl Net {
         self.state().cut.insert((from, to));
     }
 
-    /// Ends all faults.
+    /// Lasts until the end of the simulation.
+    pub(super) fn freeze(&self, node: usize) {
+        self.state().frozen = Some(node);
+    }
+
+    /// Ends all faults of the network.
     pub(super) fn repair(&self) {
         let mut state = self.state();
         state.cut.clear();
@@ -148,7 +161,8 @@ impl Net {
     /// Waits until a message arrives. If the link has failed, returns an error when the connection is closed.
     async fn arrive(&self, from: &ManagerProcess, to: &ManagerProcess, at: Instant) -> Result<(), Status> {
         sleep_until(at).await;
-        if from.crashed.is_cancelled() || to.crashed.is_cancelled() {
+        let is_frozen = self.state().frozen.is_some_and(|node| node == from.node || node == to.node);
+        if is_frozen || from.crashed.is_cancelled() || to.crashed.is_cancelled() {
             std::future::pending::<()>().await;
         }
         if self.state().cut.contains(&(from.node, to.node)) {

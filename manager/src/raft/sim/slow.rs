@@ -1,5 +1,5 @@
 //! Managers on slow machines and a slow network. They must keep their leader and accept all commands, and a crashed
-//! leader must be replaced soon.
+//! or frozen leader must be replaced soon.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +22,8 @@ const ELECTION_PERIOD: Duration = Duration::from_secs(15);
 const COMMAND_DEADLINE: Duration = Duration::from_secs(15);
 /// Deadline for the replacement of a crashed leader, on slow and on fast machines.
 const REPLACE_DEADLINES: [Duration; 2] = [Duration::from_secs(15), Duration::from_secs(2)];
+/// The same for a frozen leader on fast machines.
+const FROZEN_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Commits a command on some manager, or on the leader that this manager returns.
 async fn commit(cluster: &Cluster, command: u64) -> Result<(), String> {
@@ -92,6 +94,13 @@ pub(super) async fn run(seed: u64) -> Result<usize, String> {
     }
     let fast = replace_leader(&mut cluster, REPLACE_DEADLINES[1]).await?;
     timeline.print(&format!("disks and network are fast; the leader crashed and was replaced within {fast:?}"));
+    sleep(SLOW_PERIOD + Duration::from_millis(seed % 10 * 50)).await;
+    let frozen = cluster.leader().ok_or("there is no leader")?;
+    cluster.net.freeze(frozen);
+    let others: Vec<_> = cluster.nodes().filter(|node| *node != frozen).collect();
+    if !until(FROZEN_DEADLINE, || cluster.leader_of(&others).is_some()).await {
+        return Err(format!("a frozen leader was not replaced within {FROZEN_DEADLINE:?}"));
+    }
     let invariants = Arc::clone(&cluster.invariants);
     invariants.violation().map_or_else(|| Ok(invariants.count()), Err)
 }

@@ -71,3 +71,17 @@ fn starved_managers_keep_their_leader() -> Result<()> {
     assert_eq!(cluster.wait_for_tasks("n1", "web", 3)?, tasks, "a task was replaced");
     cluster.down()
 }
+
+/// How soon that happens depends on the load of this machine. The simulation of Raft checks the time.
+#[test]
+fn a_change_outlasts_a_frozen_leader() -> Result<()> {
+    let cluster = Cluster::up("frozen", 3, 3)?;
+    let leader = cluster.leader("n1")?;
+    let other = if leader == "n2" { "n3" } else { "n2" };
+    cluster.lab.pause_daemon(&leader, true)?;
+    let started = Instant::now();
+    skep_tests::eventually("a change", || cluster.skep(other, &["node", "update", "--label-add", "a=b", other]))?;
+    println!("a change was accepted after {:?}", started.elapsed());
+    cluster.lab.pause_daemon(&leader, false)?;
+    cluster.down()
+}
