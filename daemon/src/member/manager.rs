@@ -87,6 +87,10 @@ pub(super) async fn start_manager(
         Some(listener) => listener,
         None => listen(membership.addresses.listen).await?,
     };
+    // A manager that resumes first asks the others about its log. If all boot together, they would wait at each other's
+    // open ports, so the port was only checked.
+    let address = listener.local_addr()?;
+    let listener = (!matches!(manager_start, ManagerStart::Resume)).then_some(listener);
     // The refusal of an old log has lowered the version, and the node may have left that swarm since.
     disk_version::check(&config.data_dir, skep_proto::formats::DISK)?;
     let manager_config = skep_manager::Config {
@@ -108,6 +112,11 @@ pub(super) async fn start_manager(
         disk_version::reset_to_first(&config.data_dir)?;
     }
     let manager = started?;
+    let listener = if let Some(listener) = listener { Ok(listener) } else { listen(address).await };
+    if listener.is_err() {
+        manager.shutdown().await;
+    }
+    let listener = listener?;
     let clocks = manager.clocks().clone();
     identity.clock().set_source(move || clocks.certificate_time());
     let (stop_server, server) = (CancellationToken::new(), TaskTracker::new());
