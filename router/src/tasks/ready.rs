@@ -62,6 +62,10 @@ impl ReadyTask {
         !self.tally.has_answered(visit) && self.requests.load(Relaxed) < MAX_TRYOUTS
     }
 
+    pub(super) fn is_removed(&self) -> bool {
+        self.is_removed.load(SeqCst)
+    }
+
     pub(super) fn avoid(&self) {
         self.avoided_seconds.store(AVOIDED_SECONDS, Relaxed);
     }

@@ -30,6 +30,8 @@ const MAX_ATTEMPTS: usize = 24;
 const MAX_SENT: usize = 3;
 /// A request whose client gives up counts as failed after this time, instead of [`LATE`].
 const LATE_FOR_CLIENT: Duration = Duration::from_secs(2);
+/// How often a request that waits for a connection checks whether its task was replaced.
+const REPLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Where and how a request is sent.
 pub(crate) struct Delivery<'a> {
@@ -257,7 +259,18 @@ impl Delivery<'_> {
         // The last task gets the time for three lost packets: its queue of connections may be full.
         let is_last = !task.is_avoided() && !self.balancer.has_alternative(task, failed);
         let limit = self.limits.connect * if is_last { 6 } else { 1 };
-        let link = Link::open(task.address, kind, limit).await;
+        // A task that was lost with its node never answers.
+        let replaced = async {
+            sleep(REPLACEMENT_POLL_INTERVAL).await;
+            while !(task.is_removed() && self.balancer.has_alternative(task, failed)) {
+                sleep(REPLACEMENT_POLL_INTERVAL).await;
+            }
+        };
+        let link = tokio::select! {
+            biased;
+            link = Link::open(task.address, kind, limit) => link,
+            () = replaced => Err(io::Error::from(io::ErrorKind::TimedOut).into()),
+        };
         if matches!(link, Err(OpenError::Unusable(_))) {
             task.avoid();
         }
