@@ -103,8 +103,10 @@ impl Driver {
         let listeners = Arc::new(Notify::new());
         let firewall = firewall.run(desired.clone(), (status_rx.clone(), listeners.clone()), found);
         let firewall = AbortOnDropHandle::new(tokio::spawn(firewall));
+        let resets = crate::resets::watch(desired.clone(), status_rx.clone(), pins.clone());
+        let resets = AbortOnDropHandle::new(tokio::spawn(resets));
         let rounds = run(reconciler, (desired.clone(), measured), incoming, status, config.verify);
-        let task = Mutex::new(Some(tokio::spawn(rounds.map(|()| drop(firewall)))));
+        let task = Mutex::new(Some(tokio::spawn(rounds.map(|()| drop((firewall, resets))))));
         let inner = Inner { requests, status: status_rx, obstacle, listeners, desired, pins, opening, task };
         Ok(Self { inner: Arc::new(inner) })
     }

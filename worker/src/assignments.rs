@@ -11,8 +11,8 @@ use skep_common::labels::TaskSettings;
 use skep_proto::id::{ConfigId, NetworkId, OwnedNetworkId, OwnedTaskId, SecretId, ServiceId, TaskId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
-    Assignment, AssignmentChange, AssignmentKind, Config, MachineAssignment, NetworkAssignment, NetworkChange,
-    NodeAssignment, RouterSettings, Secret, ServiceAssignment, Task, TaskAssignment,
+    Assignment, AssignmentChange, AssignmentKind, Config, FloatingAddress, MachineAssignment, NetworkAssignment,
+    NetworkChange, NodeAssignment, RouterSettings, Secret, ServiceAssignment, Task, TaskAssignment,
 };
 
 /// Identifies an item.
@@ -47,6 +47,9 @@ pub struct Assignments {
     /// What the labels of their services mean for the tasks.
     settings: OrdMap<OwnedTaskId, TaskSettings>,
 }
+
+/// The generation of assignments from before a reboot. Each manager's is newer, also after the restore of a backup.
+pub(crate) const RESTORED: u64 = 1;
 
 /// The most bytes of one change, in all its messages.
 const MAX_CHANGE_BYTES: usize = 512 << 20;
@@ -176,6 +179,27 @@ impl Assignments {
     /// Whether a manager has sent the complete set, so that tasks that are not in it may be removed.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.confirmed
+    }
+
+    /// Whether they are from before a reboot.
+    pub(crate) fn is_restored(&self) -> bool {
+        !self.confirmed && self.generation == RESTORED
+    }
+
+    /// The assignments with only some of their items.
+    pub(crate) fn filtered(&self, keep: impl Fn(&Kind) -> bool) -> Self {
+        let items = self.items.clone().into_iter().filter(|(_, item)| item.kind.as_ref().is_some_and(&keep));
+        Self { items: items.collect(), ..self.clone() }
+    }
+
+    /// Whether they contain the routes.
+    pub(crate) fn has_sites(&self) -> bool {
+        self.kinds().any(|kind| matches!(kind, Kind::Site(_)))
+    }
+
+    /// `None`: the swarm has no floating address.
+    pub(crate) fn floating(&self) -> Option<&FloatingAddress> {
+        self.node()?.floating.as_ref()
     }
 
     /// Whether the assignments contain all tasks with these sandboxes. If stored assignments don't, they are older than

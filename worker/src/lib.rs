@@ -37,8 +37,10 @@
 
 pub mod assignments;
 mod attachments;
+mod boot;
 mod connector;
 mod facts;
+mod floating;
 pub mod images;
 mod leftovers;
 mod logs;
@@ -115,10 +117,12 @@ const LAST_SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 const ASSIGNMENTS: &str = "assignments";
 const REMOVED_NODES: &str = "removed-nodes";
 const PEER_SOURCES: &str = "peer-sources";
+const FLOATING_VOTE: &str = "floating-vote";
 
 /// Removes what the worker of another cluster has stored: a new cluster starts with lower generations.
-pub fn forget(run_dir: &Path) {
-    for file in [ASSIGNMENTS, REMOVED_NODES, PEER_SOURCES] {
+pub fn forget(run_dir: &Path, data_dir: &Path) {
+    let _ = std::fs::remove_dir_all(data_dir.join(boot::DIRECTORY));
+    for file in [ASSIGNMENTS, REMOVED_NODES, PEER_SOURCES, FLOATING_VOTE] {
         let _ = std::fs::remove_file(run_dir.join(file));
     }
 }
@@ -141,6 +145,12 @@ pub struct Config {
     pub node_id: OwnedNodeId,
     /// Directory for the stored assignments, which must survive a restart of the daemon, but not a reboot.
     pub run_dir: PathBuf,
+    /// The directory below which the assignments for a reboot are stored.
+    pub data_dir: PathBuf,
+    /// Whether these include secrets, and the keys of the router.
+    pub keep_secrets: bool,
+    /// The program that runs when this node has taken the floating address.
+    pub floating_hook: Option<PathBuf>,
     /// A file in the data directory. The worker reads it regularly, to find out whether the disk answers.
     pub disk_probe: PathBuf,
     /// The data-path address, port and MTU for VXLAN.
@@ -175,7 +185,7 @@ impl Worker {
     /// Call inside a Tokio runtime. Not `async`, so that its futures are compiled once, here.
     pub fn start(config: Config, engine: Engine, connector: Arc<dyn Connector>) -> Self {
         let file = config.run_dir.join(ASSIGNMENTS);
-        let unconfirmed = load_assignments(&file);
+        let (unconfirmed, has_booted) = (load_assignments(&file), !file.exists());
         let file = Arc::new(parking_lot::Mutex::new(Some(file)));
         let assigned = watch::Sender::new(Arc::new(unconfirmed));
         let statuses = Arc::new(Statuses::default());
@@ -192,6 +202,7 @@ impl Worker {
             statuses: Arc::clone(&statuses),
             assigned: assigned.subscribe(),
             node: config.description.clone(),
+            has_booted,
         };
         let managers = attachments::Managers { connector: Arc::clone(&connector), connected: connected.subscribe() };
         engine.network().set_managers(Some(Arc::new(managers)));
@@ -212,6 +223,9 @@ impl Worker {
             },
             removed_nodes: RemovedNodes::load(config.run_dir.join(REMOVED_NODES)),
             peer_sources: PeerSources::load(config.run_dir.join(PEER_SOURCES)),
+            voter: floating::Voter::load(config.node_id.clone(), config.run_dir.join(FLOATING_VOTE)),
+            has_booted,
+            waiting: parking_lot::Mutex::default(),
             adopted: AtomicBool::new(false),
             applied,
             images,
@@ -235,9 +249,15 @@ impl Worker {
             facts: worker.0.facts.clone(),
             assigned: assigned.subscribe(),
             applied: applied_sender,
+            fails: Arc::default(),
         };
         let (others, lost) = (watch::Sender::default(), watch::Sender::default());
-        let nodes = reachability::watch(worker.0.link.connected.subscribe(), others.subscribe(), lost.clone());
+        let nodes = reachability::watch(
+            worker.0.link.connected.subscribe(),
+            others.subscribe(),
+            lost.clone(),
+            assigned.subscribe(),
+        );
         let (peers, sources) = (watch::Sender::default(), worker.0.peer_sources.subscribe());
         let introduce = introductions::introduce(
             local.underlay.address,
@@ -252,13 +272,15 @@ impl Worker {
             network,
             local,
         );
-        let background: [BoxFuture<'static, ()>; 8] = [
+        let background: [BoxFuture<'static, ()>; _] = [
             Box::pin(moves.run(assigned.subscribe(), worker.0.link.connected.subscribe())),
             Box::pin(volumes::report(worker.0.engine.volumes().clone(), worker.0.facts.clone())),
             Box::pin(images::damage::watch(Arc::clone(&worker.0))),
             Box::pin(configure_network),
             Box::pin(introduce),
             Box::pin(nodes),
+            Box::pin(boot::run(Arc::clone(&worker.0), config.data_dir, config.node_id.clone(), config.keep_secrets)),
+            Box::pin(floating::run(Arc::clone(&worker.0), config.floating_hook, Arc::clone(&router.fails))),
             Box::pin(router.run(config.router)),
             Box::pin(save_changes(file, assigned.subscribe())),
         ];
@@ -344,6 +366,7 @@ impl Worker {
             )
         };
         warnings.extend(status.narrow_paths.iter().map(narrow));
+        warnings.extend(self.0.waiting.lock().iter().map(|what| format!("WARNING: {what}")));
         let services = self.assignments();
         let ports: BTreeSet<_> = services.kinds().flat_map(network_config::ingress_ports).collect();
         if !ports.is_empty() {
@@ -502,6 +525,14 @@ impl Worker {
     /// one.
     pub fn set_peer_source(&self, node_id: &NodeId, source: IpAddr) {
         self.0.peer_sources.set(node_id, source);
+    }
+
+    /// Answers a node that wants the floating address. Returns whether this node promises it the lease.
+    ///
+    /// # Errors
+    /// The caller may not have the address, or its list of voters is outdated.
+    pub fn vote(&self, caller: &NodeId, request: skep_proto::v1::FloatingVoteRequest) -> Result<bool, Status> {
+        self.0.voter.vote(self.assignments().floating(), caller, request)
     }
 
     /// Whether a node was removed from the cluster, as far as the managers have told this node.

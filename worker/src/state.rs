@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 use crate::assignments::Assignments;
 use crate::connector::Connector;
 use crate::facts::Facts;
+use crate::floating::Voter;
 use crate::images::Images;
 use crate::moves::Moves;
 use crate::peers::introductions::PeerSources;
@@ -28,6 +29,11 @@ pub(crate) struct WorkerState {
     pub(crate) link: ManagerSession,
     pub(crate) removed_nodes: RemovedNodes,
     pub(crate) peer_sources: PeerSources,
+    pub(crate) voter: Voter,
+    /// Whether no earlier daemon has heard from a manager since the machine has started.
+    pub(crate) has_booted: bool,
+    /// What can't start after a reboot until a manager answers, in sentences for users.
+    pub(crate) waiting: parking_lot::Mutex<Vec<String>>,
     /// Whether the containers of an earlier daemon were adopted.
     pub(crate) adopted: AtomicBool,
     /// The generation that the network driver and the router have applied.

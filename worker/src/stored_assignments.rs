@@ -49,8 +49,18 @@ pub(crate) async fn save_changes(file: Arc<Mutex<Option<PathBuf>>>, mut assigned
 }
 
 pub(crate) fn save_assignments(file: &Path, assignments: &Assignments) -> std::io::Result<()> {
-    let mut change = assignments.to_change();
+    // The next daemon restores them again, with their secrets.
+    if assignments.is_restored() {
+        return Ok(());
+    }
+    let mut change = without_credentials(assignments);
     change.put.retain(|item| !matches!(item.kind, Some(Kind::Secret(_) | Kind::Site(_) | Kind::Host(_))));
+    record::write(file, &change.encode_to_vec())
+}
+
+/// The assignments without the credentials for other systems. They still have secrets and keys.
+pub(crate) fn without_credentials(assignments: &Assignments) -> AssignmentChange {
+    let mut change = assignments.to_change();
     for item in &mut change.put {
         // They have credentials, and are carried out only when a manager has confirmed them.
         if let Some(Kind::Node(node)) = &mut item.kind {
@@ -66,7 +76,7 @@ pub(crate) fn save_assignments(file: &Path, assignments: &Assignments) -> std::i
             node.image_requests.clear();
         }
     }
-    record::write(file, &change.encode_to_vec())
+    change
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use skep_engine::HttpEndpoint;
+use skep_lifecycle::Reboot;
 use skep_proto::id::TaskId;
 use skep_proto::v1::{ContainerSpec, NodeDescription, TaskStatus};
 use skep_runtime::InjectedFile;
@@ -25,6 +26,7 @@ pub(crate) struct TaskAgent {
     pub(crate) assigned: watch::Receiver<Arc<Assignments>>,
     /// This node's description for managers.
     pub(crate) node: NodeDescription,
+    pub(crate) has_booted: bool,
 }
 
 impl skep_engine::Agent for TaskAgent {
@@ -39,6 +41,11 @@ impl skep_engine::Agent for TaskAgent {
 
     fn tls_connector(&self, is_http2: bool) -> Option<TlsConnector> {
         skep_router::task_connector(is_http2).ok()
+    }
+
+    fn reboot(&self) -> Option<Reboot> {
+        let is_restored = self.assigned.borrow().is_restored();
+        self.has_booted.then_some(if is_restored { Reboot::WithoutManager } else { Reboot::WithManager })
     }
 
     fn forget(&self, task_id: &TaskId) {

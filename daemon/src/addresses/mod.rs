@@ -244,9 +244,10 @@ pub(crate) fn with_port(address: &str) -> String {
     }
 }
 
-/// All addresses of this machine.
+/// All addresses of this machine, without the floating address.
 pub(crate) fn interfaces() -> std::io::Result<Vec<Interface>> {
-    Ok(if_addrs::get_if_addrs()?.into_iter().map(|i| Interface { address: i.ip(), name: i.name }).collect())
+    let own = if_addrs::get_if_addrs()?.into_iter().filter(|i| i.name != skep_worker::netdrv::floating::LABEL);
+    Ok(own.map(|i| Interface { address: i.ip(), name: i.name }).collect())
 }
 
 /// The most subnets that a node reports.

@@ -79,6 +79,10 @@ pub struct Config {
     pub balancing: Balancing,
     /// Whether iptables and firewalld get rules for Skep's links.
     pub manage_firewall: bool,
+    /// Whether the secrets of tasks and the keys of the router are stored for a reboot without managers.
+    pub keep_secrets: bool,
+    /// The program that runs when this node has taken the floating address.
+    pub floating_address_hook: Option<PathBuf>,
     /// Settings of bridge networks.
     pub networks: NetworkSettings,
     /// DNS settings of containers.
@@ -208,6 +212,8 @@ impl Config {
             ("gateway-subnet", self.gateway_subnet != other.gateway_subnet),
             ("balancer", self.balancing != other.balancing),
             ("manage-firewall", self.manage_firewall != other.manage_firewall),
+            ("keep-secrets", self.keep_secrets != other.keep_secrets),
+            ("floating-address-hook", self.floating_address_hook != other.floating_address_hook),
             ("default-address-pools", self.networks.pools != other.networks.pools),
             ("default-network-opts", self.networks.options != other.networks.options),
             ("bip", self.networks.default_gateway != other.networks.default_gateway),

@@ -78,7 +78,7 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
             "gateway-subnet" | "bip" | "fixed-cidr" => "'10.9.0.0/16'",
             "default-address-pools" => "[{ base = '10.9.0.0/16', size = 24 }]",
             "default-network-opts" => "{ 'com.docker.network.driver.mtu' = '1400' }",
-            "ipv6" => "true",
+            "ipv6" | "keep-secrets" => "true",
             "allow-upgrade" | "manage-firewall" => "false",
             "dns" => "['10.9.9.9']",
             "dns-search" | "dns-opts" => "['a']",

@@ -71,6 +71,7 @@ impl Member {
     async fn dismiss_tasks(&self) {
         self.stop.cancel();
         self.worker.dismiss_tasks(LEAVE_TIMEOUT).await;
+        skep_worker::forget(&self.config.run_dir, &self.config.data_dir);
         // An unfinished change of role may still start a manager.
         self.tasks.close();
         self.tasks.wait().await;

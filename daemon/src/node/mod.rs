@@ -294,7 +294,7 @@ impl Node {
         listener: Option<tokio::net::TcpListener>,
         manager_start: ManagerStart,
     ) -> Result<()> {
-        skep_worker::forget(&self.config.run_dir);
+        skep_worker::forget(&self.config.run_dir, &self.config.data_dir);
         identity.save(&self.identity_dir())?;
         swarm_record::save(&self.config.data_dir, &membership)?;
         // Boxed with a type: otherwise the compiler exceeds its recursion limit.
@@ -386,7 +386,7 @@ impl Node {
             let _ = std::fs::remove_dir_all(self.config.data_dir.join(dir));
         }
         swarm_record::forget_keys(&self.config.data_dir);
-        skep_worker::forget(&self.config.run_dir);
+        skep_worker::forget(&self.config.run_dir, &self.config.data_dir);
         self.engine.network().forget_swarm();
         swarm_record::forget(&self.config.data_dir)
     }

@@ -77,6 +77,7 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
     let ports = PortsServer::new(PortServer(worker.clone(), managers.clone()));
     let introductions = IntroductionsServer::new(IntroductionServer(worker.clone()));
     let volumes = crate::servers::volume::service(worker.clone());
+    let floating = crate::servers::floating::service(worker.clone());
     let check_worker = worker.clone();
     let peer_check: PeerCheck = Arc::new(move |peer| match check_worker.was_removed(&peer.node_id) {
         true => Err(skep_manager::peer::removed(peer)),
@@ -90,7 +91,7 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
     let images = ImagesServer::new(images).max_decoding_message_size(MAX_REQUEST);
     let routes =
         Routes::new(images).add_service(ports).add_service(NodeApiServer::new(engine)).add_service(announcements);
-    let routes = routes.add_service(crate::servers::clock::service());
+    let routes = routes.add_service(crate::servers::clock::service()).add_service(floating);
     let routes = routes.add_service(introductions).add_service(volumes);
     if let Err(error) = identity::serve(Serving { listener, routes, holder, peer_check: Some(peer_check) }, stop).await
     {

@@ -2,6 +2,7 @@
 
 pub(crate) mod clock;
 pub(crate) mod engine;
+pub(crate) mod floating;
 pub(crate) mod image;
 pub(crate) mod introduction;
 pub(crate) mod manager_check;

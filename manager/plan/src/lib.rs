@@ -112,6 +112,7 @@ impl Planner {
         reap::run(&mut draft, &mut self.task_history);
         versions::reap(&mut draft, &mut self.versions);
         cluster::rotation::run(&mut draft, &mut self.outdated_certificate);
+        routing::floating::run(&mut draft);
         cluster::wire_version::run(&mut draft);
         self.forget_new_tasks(&draft);
         let mut plan = draft.finish();

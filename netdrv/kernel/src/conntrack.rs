@@ -168,7 +168,7 @@ impl Socket {
     }
 
     /// The entries that match `filter` and for which `keep` returns true.
-    fn find(&mut self, filter: &Filter, limit: usize, keep: impl Fn(&Entry) -> bool) -> Result<Vec<Entry>> {
+    pub fn find(&mut self, filter: &Filter, limit: usize, keep: impl Fn(&Entry) -> bool) -> Result<Vec<Entry>> {
         match self.dump(filter, &keep, limit, !filter.is_empty()) {
             // Kernels before 5.8 do not support filters, so list all entries.
             Err(Error::Refused { errno: Errno::INVAL | Errno::OPNOTSUPP, .. }) if !filter.is_empty() => {

@@ -16,6 +16,7 @@ pub mod link;
 mod netlink;
 pub mod nft;
 pub mod ns;
+pub mod packet;
 pub mod path;
 pub mod rtnl;
 pub mod tap;

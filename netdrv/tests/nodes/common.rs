@@ -283,7 +283,8 @@ impl Cluster {
         };
         let prefix = Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, third.into(), 0, 0, 0, 0, 0, 0), 64);
         let range = Ipv6Range::new(prefix, subnet).unwrap();
-        let peer = |i| Peer { underlay: self.underlay(i), balancer: at(i), tunnel_key: None, path_mtu: None };
+        let peer =
+            |i| Peer { underlay: self.underlay(i), balancer: at(i), tunnel_key: None, path_mtu: None, lost: false };
         Network::Overlay(Overlay {
             more,
             ipv6: self.ipv6.map(|only| Ipv6::new(range, only)),

@@ -31,7 +31,7 @@ pub use facts::{Container, Exit, Facts, Failure, Flaw, Process, Readiness, Resta
 pub use goal::{Desired, Goal, Owner};
 pub use health::{Check, Health, HealthStatus, Probe};
 pub use lifecycle::{Lifecycle, RECONNECT_GRACE};
-pub use recovery::{RecoveredState, ShimState, found};
+pub use recovery::{Reboot, RecoveredState, ShimState, found};
 pub use request::{Refusal, Request, RequestAction, answer};
 pub use restart::{Condition, Delay, Policy, Run};
 

@@ -1,6 +1,6 @@
 //! Decides the state of a container when the daemon starts. Its process may have exited while no daemon ran.
 
-use crate::{Container, Desired, Facts, Goal, Lifecycle, Owner, Policy};
+use crate::{Condition, Container, Desired, Exit, Facts, Goal, Lifecycle, Owner, Policy, Restarts};
 
 /// The state according to the container's shim or the shim's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +51,37 @@ pub fn found(owner: &Owner, seen: ShimState, was_started: bool) -> RecoveredStat
         // A user's container is also created to reach its files.
         (ShimState::Exited { was_started: false }, Owner::User) if !was_started => RecoveredState::NeverRan,
         (ShimState::Exited { .. }, _) => RecoveredState::Ended,
+    }
+}
+
+/// Where the first assignments after a reboot come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reboot {
+    /// A manager has sent them, and replaces the tasks that have ended.
+    WithManager,
+    /// The node has stored them, and has chosen the tasks that may start again.
+    WithoutManager,
+}
+
+impl Facts {
+    /// The facts of a service's task that ran until its machine was restarted.
+    #[must_use]
+    pub fn after_reboot(self, reboot: Reboot, policy: Policy) -> Self {
+        let Some(exit) = self.exit().filter(|_| !self.stop_ordered && policy.condition != Condition::Never) else {
+            return self;
+        };
+        match reboot {
+            Reboot::WithoutManager if policy.attempts.is_none_or(|most| self.restarts.count < most) => {
+                let restarts = Restarts { count: self.restarts.count + 1, ..Restarts::default() };
+                Self { container: Container::Registered, restarts, ..Self::default() }
+            }
+            _ if exit.error.is_some() => self,
+            // As after a power failure, the task counts as lost, and its successor has no restart delay.
+            Reboot::WithManager | Reboot::WithoutManager => {
+                let error = Some("the shutdown of its machine has stopped the container".to_owned());
+                Self { container: Container::Exited(Exit { code: 255, error, ..exit.clone() }), ..self }
+            }
+        }
     }
 }
 

@@ -34,6 +34,11 @@ pub(super) fn nodes(assignments: &Assignments, own_id: &NodeId) -> Nodes {
             nodes.routers.extend((machine.router && has_router).then_some(address));
         }
     }
+    if let Some(address) = assignments.floating().and_then(|floating| floating.address.parse().ok()) {
+        // Any node may have it, so no port of a single node is open there.
+        open.insert(address, BTreeSet::new());
+        nodes.routers.extend(has_router.then_some(address));
+    }
     for (address, ports) in open {
         nodes.addresses.insert(address);
         nodes.open_ports.extend(ports.into_iter().map(|(protocol, port)| (address, protocol, port)));

@@ -257,6 +257,7 @@ fn network(assigned: &NetworkAssignment, peers: &ById<v1::Node>, facts: &LocalNo
             balancer: p.balancer.parse().ok()?,
             tunnel_key: p.tunnel_key.as_ref().try_into().ok(),
             path_mtu: Some(p.path_mtu).filter(|mtu| *mtu != 0),
+            lost: p.lost,
         };
         Some((p.node_id.clone(), peer))
     };

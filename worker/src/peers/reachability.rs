@@ -2,7 +2,7 @@
 //!
 //! Managers report lost nodes. Without a manager, each node connects to the others itself, and removes those that no
 //! longer answer from its balancers. A node that never answered is not removed, because a firewall may drop these
-//! connections.
+//! connections. After a reboot that is unknown, and it is removed too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -15,6 +15,7 @@ use skep_net_plan::{Desired, Service};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use crate::assignments::Assignments;
 use crate::images::PORT;
 
 /// Time between two checks without a manager, and with one. With a manager, only nodes that never answered are checked.
@@ -35,12 +36,20 @@ pub(crate) async fn watch(
     mut connected: watch::Receiver<Option<String>>,
     mut others: watch::Receiver<BTreeSet<IpAddr>>,
     lost: watch::Sender<BTreeSet<IpAddr>>,
+    assigned: watch::Receiver<Arc<Assignments>>,
 ) {
-    let mut known = FailureCounts::new();
+    let (mut known, mut was_restored) = (FailureCounts::new(), false);
     loop {
         let has_manager = connected.borrow_and_update().is_some();
         let addresses = others.borrow_and_update().clone();
         known.retain(|address, _| addresses.contains(address));
+        let is_restored = assigned.borrow().is_restored();
+        if is_restored {
+            addresses.iter().for_each(|address| _ = known.entry(*address).or_insert(MAX_MISSED));
+        } else if was_restored {
+            known.clear();
+        }
+        was_restored = is_restored;
         let asked = addresses.into_iter().filter(|address| !has_manager || !known.contains_key(address));
         let answers = futures::stream::iter(asked).map(|address| async move { (address, answers(address).await) });
         for (address, answered) in answers.buffer_unordered(MAX_PARALLEL).collect::<Vec<_>>().await {

@@ -8,6 +8,7 @@ pub(crate) mod config;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use skep_engine::Engine;
@@ -35,6 +36,8 @@ pub(crate) struct RouterLoop {
     pub(crate) assigned: watch::Receiver<Arc<Assignments>>,
     /// The acknowledged generation.
     pub(crate) applied: watch::Sender<u64>,
+    /// Whether the router should serve, and does not.
+    pub(crate) fails: Arc<AtomicBool>,
 }
 
 impl RouterLoop {
@@ -64,8 +67,8 @@ impl RouterLoop {
     }
 
     fn wanted(&self, assignments: &Assignments) -> Wanted {
-        // Stored assignments have no keys, so a router of the earlier daemon knows more.
-        if !assignments.is_confirmed() {
+        // Stored assignments have all routes or none. A router of the earlier daemon may know more.
+        if !assignments.is_confirmed() && !assignments.has_sites() {
             return Wanted::Unknown;
         }
         let Some((settings, ingress)) =
@@ -96,6 +99,7 @@ impl RouterLoop {
                 self.engine.network().driver().check_listeners();
             }
             let problem = self.taken_port().or(status.problem);
+            self.fails.store(problem.is_some(), Ordering::Relaxed);
             let is_needed_first = !status.busy.is_subset(&busy) || problem != fault;
             if (&status.busy, &problem) != (&busy, &fault) {
                 (busy, fault) = (status.busy, problem);

@@ -85,6 +85,10 @@ pub struct RouteSettings {
     pub access_log: Option<bool>,
     /// Whether only nodes with the label `skep.router=true` run a router.
     pub labelled_nodes_only: Option<bool>,
+    /// An IPv4 address that one node with a working router has at a time.
+    pub floating_address: Option<String>,
+    /// The name of the node that has this address now. Ignored in a change.
+    pub floating_node: Option<String>,
 }
 
 /// An external account binding (RFC 8555, 7.3.4).

@@ -43,7 +43,8 @@ pub(crate) async fn local_ca(swarm: Swarm) -> Result<Json<LocalCa>, ApiError> {
     responses((status = 200, description = "The settings, without keys.", body = RouteSettings)),
 ))]
 pub(crate) async fn settings(swarm: Swarm) -> Result<Json<RouteSettings>, ApiError> {
-    let v1::RoutingSettings { acme, router, labelled_nodes_only } = view(&swarm).await?.settings.unwrap_or_default();
+    let view = view(&swarm).await?;
+    let v1::RoutingSettings { acme, router, labelled_nodes_only } = view.settings.unwrap_or_default();
     let (acme, router) = (acme.unwrap_or_default(), router.unwrap_or_default());
     Ok(Json(RouteSettings {
         acme_directory: Some(acme.directory),
@@ -54,6 +55,8 @@ pub(crate) async fn settings(swarm: Swarm) -> Result<Json<RouteSettings>, ApiErr
         trusted_proxies: Some(router.trusted_proxies),
         access_log: Some(router.access_log),
         labelled_nodes_only: Some(labelled_nodes_only),
+        floating_address: Some(view.floating_address),
+        floating_node: Some(view.floating_node),
     }))
 }
 
@@ -79,6 +82,7 @@ pub(crate) async fn update_settings(
         trusted_proxies: change.trusted_proxies.map(|subnets| v1::TrustedProxies { subnets }),
         access_log: change.access_log,
         labelled_nodes_only: change.labelled_nodes_only,
+        floating_address: change.floating_address,
     };
     swarm.control().await?.update_routing(swarm.call(request)).await?;
     Ok(StatusCode::NO_CONTENT)

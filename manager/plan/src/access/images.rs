@@ -219,6 +219,7 @@ pub(super) fn is_image_granted(state: &State, stack: &str, name: &str) -> bool {
 
 fn is_of_nodes(state: &State, address: IpAddr) -> bool {
     is_node_only(address)
+        || crate::routing::floating::of(state).is_some_and(|it| it.address.parse() == Ok(address.to_canonical()))
         || state.nodes().any(|node| crate::assignment::addresses(node).contains(&address.to_canonical()))
 }
 

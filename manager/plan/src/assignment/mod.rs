@@ -84,6 +84,8 @@ fn own(
         image_requests: requests::of_node(state, node.id()),
         image_copies,
         router: has_routes.then(|| record::stored(state).settings().router().clone()),
+        floating: routing::floating::of(state),
+        autolock: node.manager.is_some() && state.cluster().is_some_and(|cluster| cluster.spec().auto_lock),
         stranger_to_routers: confinement::needs_machines(state, node.id())
             && confinement::is_stranger_to_routers(state, node),
     };

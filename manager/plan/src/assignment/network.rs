@@ -121,6 +121,7 @@ pub(super) fn peer(node: &Node, network_id: &NetworkId) -> Option<Kind> {
         balancer: attachment.address.clone(),
         tunnel_key: node.description().tunnel_key.clone(),
         path_mtu: node.description().path_mtu,
+        lost: is_unreachable(node),
     }))
 }
 

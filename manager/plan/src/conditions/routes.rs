@@ -1,15 +1,19 @@
 //! Conditions of the host names of services, and of their certificates.
 
 use skep_proto::time::UnixTime;
+use skep_proto::v1::{ConditionKind, ConditionSubject};
 use skep_state::State;
 
 use super::finding::{Finding, Findings};
 use super::nodes::NodeCauses;
 use super::subjects;
 use crate::routing::report::{RouteProblem, RouteReport};
-use crate::routing::unattended_routers;
+use crate::routing::{floating, unattended_routers};
 
 pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut Findings) {
+    if let Some(finding) = of_floating_address(state) {
+        findings.add(finding);
+    }
     let report = RouteReport::new(state, now);
     let absence = unattended_routers(state).next().and_then(|node| nodes.harm(node.id()));
     for routed in report.table.services.values() {
@@ -22,4 +26,18 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
             findings.add(finding);
         }
     }
+}
+
+fn of_floating_address(state: &State) -> Option<Finding> {
+    let floating = floating::of(state)?;
+    let (address, reports) = (&floating.address, floating::reports(state, &floating));
+    let holder = reports.iter().find(|(_, report)| report.held_address == *address);
+    let (why, hint) = match holder.or_else(|| reports.iter().find(|(_, report)| !report.error.is_empty())) {
+        Some((_, report)) if report.error.is_empty() => return None,
+        Some((node, report)) => (format!("on node {}, {}", node.name(), report.error), "skep route settings"),
+        None => ("no node with a router has its lease".to_owned(), "skep node ls"),
+    };
+    let swarm = ConditionSubject { id: address.clone(), name: address.clone(), ..ConditionSubject::default() };
+    let message = format!("the floating address {address} does not answer: {why}");
+    Some(Finding::new(&swarm, ConditionKind::RouterError, message).critical().hint(hint))
 }

@@ -36,8 +36,11 @@ pub(crate) fn delay_if_allowed(policy: &RestartPolicy, ended: &Task) -> Option<D
 
 /// The delay of the policy, or the back-off if that is longer. The back-off starts after the third consecutive short
 /// run with half a second, and doubles up to 30 s. It ends with a run of a minute, with a new specification, and with a
-/// task that was told to stop.
+/// task that was told to stop. A task that was lost in a reboot is replaced at once, like that of a node that is down.
 pub(crate) fn delay_with_back_off(policy: &RestartPolicy, ended: &Task) -> Duration {
+    if ended.status().lost {
+        return Duration::ZERO;
+    }
     defaults::restart_delay(policy).max(back_off(short_runs(ended)))
 }
 

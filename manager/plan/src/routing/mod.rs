@@ -7,6 +7,7 @@
 pub(crate) mod assignments;
 pub mod certificates;
 pub(crate) mod claims;
+pub(crate) mod floating;
 pub(crate) mod record;
 pub mod report;
 mod secrets;

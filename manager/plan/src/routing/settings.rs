@@ -1,5 +1,6 @@
 //! The settings that all routes have in common.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -9,8 +10,10 @@ use skep_proto::v1::{AcmeSettings, Node, Routing, RoutingView, UpdateRoutingRequ
 use skep_state::State;
 
 pub use super::record::stored;
-use super::secrets;
 use super::table::RouteTable;
+use super::{floating, secrets};
+use crate::cluster::features::ISOLATION;
+use crate::nodes::require_on_all_nodes;
 
 /// The directory of Let's Encrypt.
 const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -39,6 +42,9 @@ pub enum SettingsError {
         )
     )]
     NoRouter,
+    /// A node does not know the setting.
+    #[error("{0}")]
+    Outdated(String),
 }
 
 /// The URL of the CA's directory.
@@ -53,7 +59,12 @@ pub fn view(state: &State) -> RoutingView {
     let acme = settings.acme.get_or_insert_default();
     directory(&routing).clone_into(&mut acme.directory);
     acme.eab_key.clear();
-    RoutingView { settings: Some(settings), local_ca_pem: routing.local_ca_pem.clone() }
+    RoutingView {
+        settings: Some(settings),
+        local_ca_pem: routing.local_ca_pem.clone(),
+        floating_address: floating::of(state).unwrap_or_default().address,
+        floating_node: floating::holder(state).unwrap_or_default(),
+    }
 }
 
 /// The record with changed settings. Other settings for the CA need another account, and end the back-off of failed
@@ -90,7 +101,26 @@ pub fn updated(state: &State, request: UpdateRoutingRequest) -> Result<Routing, 
     if let Some(proxies) = request.trusted_proxies {
         router.trusted_proxies = subnets(&proxies.subnets)?;
     }
+    if let Some(address) = request.floating_address.filter(|it| !it.is_empty() || routing.floating.is_some()) {
+        if !address.is_empty() {
+            check_floating(state, &address)?;
+        }
+        // The voters stay, because their promises may still be in force.
+        routing.floating.get_or_insert_default().address = address;
+    }
     Ok(routing)
+}
+
+fn check_floating(state: &State, text: &str) -> Result<(), SettingsError> {
+    let is_free = |address: Ipv4Addr| {
+        let is_unicast = (1..224).contains(&address.octets()[0]) && !address.is_loopback();
+        is_unicast && !state.nodes().any(|node| crate::assignment::addresses(node).contains(&address.into()))
+    };
+    if !text.parse().is_ok_and(is_free) {
+        let expected = "an IPv4 address that no node has, such as 192.168.1.100";
+        return Err(SettingsError::Invalid { setting: "floating address", expected });
+    }
+    require_on_all_nodes(state, ISOLATION, "floating addresses").map_err(|why| SettingsError::Outdated(why.to_string()))
 }
 
 fn check_acme(

@@ -4,9 +4,9 @@ use skep_common::text;
 use skep_proto::id::{NodeId, ServiceId, TaskId, is_container_id};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
-    BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, FirewallFault, ImageAnswer, ImageFault,
-    LimitFault, MemoryFault, MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault, OverlayFault, RequestFault,
-    RouterFault,
+    BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, FirewallFault, FloatingReport, ImageAnswer,
+    ImageFault, LimitFault, MemoryFault, MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault,
+    OverlayFault, RequestFault, RouterFault,
 };
 
 use super::checked::{MAX_NAME_CHARS, Reporter, error_status};
@@ -33,12 +33,13 @@ const MAX_UNNOTICED_SECONDS: u32 = 120;
 
 /// The facts, as those of the sender.
 pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
-    let NodeFacts { id: _, meta: _, faults, volumes, moves, images, mut busy_task_ids } = facts;
+    let NodeFacts { id: _, meta: _, faults, volumes, moves, images, floating, mut busy_task_ids } = facts;
     // A lie delays the stop of a task by its drain timeout at most.
     busy_task_ids.truncate(MAX_BUSY_TASKS);
     busy_task_ids.retain(|id| source.state.task(TaskId::new(id)).is_some_and(|task| task.http_port.is_some()));
     NodeFacts {
         busy_task_ids,
+        floating: floating.and_then(|report| checked_floating(report, source)),
         id: source.node_id.to_string(),
         meta: None,
         faults: checked_faults(faults, source),
@@ -46,6 +47,17 @@ pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
         moves: moves.map(checked_moves),
         images: checked_image_answers(images),
     }
+}
+
+/// The report is only shown to users. It decides nothing.
+fn checked_floating(
+    FloatingReport { held_address, error }: FloatingReport,
+    source: &Reporter<'_>,
+) -> Option<FloatingReport> {
+    has_isolation(source.state).then(|| FloatingReport {
+        held_address: held_address.parse::<std::net::Ipv4Addr>().map(|it| it.to_string()).unwrap_or_default(),
+        error: text::line(&error, MAX_FAULT_CHARS),
+    })
 }
 
 /// An answer only counts for a request that its sender got, so its id needs no further check.

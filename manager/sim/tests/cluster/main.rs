@@ -7,6 +7,7 @@ mod canonical;
 mod conditions;
 mod facts;
 mod fixtures;
+mod floating;
 mod images;
 mod jobs;
 mod memory;

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{Handle, IpNet, Result};
@@ -27,6 +27,16 @@ impl Handle {
             message.header.flags = AddressHeaderFlags::Nodad;
         }
         self.act(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL, what).await
+    }
+
+    /// Adds or renews an IPv4 address that the kernel removes after `seconds`, or up to 1.3 s later. Lists of
+    /// interfaces show `label` instead of the name of the link.
+    pub async fn lease_address(&self, device: u32, net: IpNet, label: &str, seconds: u32) -> Result<()> {
+        let what = || format!("add address {net} to link {device}");
+        let (mut message, mut lifetime) = (message(device, net), CacheInfo::default());
+        (lifetime.ifa_valid, lifetime.ifa_preferred) = (seconds, seconds);
+        message.attributes.extend([AddressAttribute::Label(label.to_owned()), AddressAttribute::CacheInfo(lifetime)]);
+        self.act(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE, what).await
     }
 
     /// Deletes an address of a link.

@@ -84,6 +84,11 @@ impl Handle {
         Ok(flags.contains(LinkFlags::Up) && !flags.contains(LinkFlags::Running))
     }
 
+    /// Whether the link is up and has a carrier.
+    pub async fn is_running(&self, name: &str) -> Result<bool> {
+        Ok(self.header(name).await?.flags.contains(LinkFlags::Running))
+    }
+
     /// Parsing the attributes of a link takes several times as long as the query.
     async fn header(&self, name: &str) -> Result<LinkHeader> {
         let what = || format!("find link {name}");

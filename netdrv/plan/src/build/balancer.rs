@@ -26,7 +26,7 @@ use ipnet::IpNet;
 /// Name of the bridge.
 pub(super) const BRIDGE: &str = "br0";
 /// Name of the VXLAN device.
-pub(super) const VXLAN: &str = "vx0";
+pub(crate) const VXLAN: &str = "vx0";
 /// Name of the link to the node's namespace; ingress networks only.
 pub(super) const UPLINK: &str = "gw0";
 /// Prefix of the names of the containers' ports.

@@ -34,6 +34,7 @@ use crate::slots::Slots;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::{Ipv6Range, Subnet};
 
+pub(crate) use balancer::VXLAN;
 pub use confinement::{ConfinedSandbox, is_confined_entry, may_forward_dns};
 pub use ipvs::Balancing;
 pub use planner::Planner;

@@ -325,4 +325,6 @@ pub struct Peer {
     pub tunnel_key: Option<[u8; 32]>,
     /// Smallest path MTU that it measured to another node, in bytes; `None` = no path is smaller than its link's MTU.
     pub path_mtu: Option<u32>,
+    /// Whether the managers have declared it down: see [`crate::lost`].
+    pub lost: bool,
 }

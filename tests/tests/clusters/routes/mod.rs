@@ -1,6 +1,7 @@
 //! Host names of services, requested with `curl` from outside of the cluster.
 
 mod acme;
+mod floating;
 mod long;
 mod names;
 mod releases;

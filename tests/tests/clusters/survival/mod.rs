@@ -1,10 +1,12 @@
 //! Failures of daemons, managers, nodes and networks.
 
 mod backup;
+mod boot;
 mod faults;
 mod force_new_cluster;
 mod full_disks;
 mod idle_connections;
+mod lost_node;
 mod partition;
 pub(crate) mod reboots;
 mod starved;

@@ -128,6 +128,10 @@ pub trait Agent: Send + Sync + 'static {
     fn siblings(&self, task_id: &TaskId) -> Option<(String, Vec<HttpEndpoint>)>;
     /// Starts TLS with a task as routers do.
     fn tls_connector(&self, is_http2: bool) -> Option<tokio_rustls::TlsConnector>;
+    /// `None`: an earlier daemon has dealt with the last reboot of the machine.
+    fn reboot(&self) -> Option<skep_lifecycle::Reboot> {
+        None
+    }
     /// Discards the status of a removed task.
     fn forget(&self, task_id: &TaskId);
     /// Brings the image of a container to this node, if it is not here.

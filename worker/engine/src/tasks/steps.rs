@@ -142,6 +142,10 @@ impl TaskSteps for NodeSteps {
         (facts.image, facts.stop_ordered) = (facts.container != Container::Absent, runtime.asked_to_stop(id));
         // The container has exited while no daemon ran.
         facts.end_unreported = facts.exit().is_some() && facts.sandbox.is_open();
+        let TaskContainer { was_started, is_job, desired, restart, .. } = *task.container;
+        if let Some(reboot) = task.agent().reboot().filter(|_| was_started && !is_job && desired == Desired::Running) {
+            facts = facts.after_reboot(reboot, restart);
+        }
         Ok(facts)
     }
 

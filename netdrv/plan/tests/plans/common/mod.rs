@@ -17,7 +17,7 @@ pub fn ip(a: u8, b: u8) -> Ipv4Addr {
 
 pub fn network(id: &str, third: u8, ingress: bool) -> Network {
     let plain = Overlay::new(id, id, 4096 + u32::from(third), Ipv4Net::new_assert(ip(third, 0), 24), ip(third, 2));
-    let peer = Peer { underlay: FAR, balancer: ip(third, 3), tunnel_key: None, path_mtu: None };
+    let peer = Peer { underlay: FAR, balancer: ip(third, 3), tunnel_key: None, path_mtu: None, lost: false };
     Network::Overlay(Overlay { ingress, peers: BTreeMap::from([("n2".into(), peer)]), ..plain })
 }
 

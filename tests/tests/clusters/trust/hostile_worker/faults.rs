@@ -17,6 +17,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
         id: n2.clone(),
         faults: kinds.into_iter().map(|kind| NodeFault { since_ns: i64::MIN, kind: Some(kind) }).collect(),
         images: vec![v1::ImageAnswer { request_id: error(), error: error() }; 3],
+        floating: Some(v1::FloatingReport { held_address: error(), error: error() }),
         volumes: Some(v1::NodeVolumes {
             present: [error(), "a".into()].into_iter().map(|name| (name, extreme.clone())).collect(),
             removed: vec![error()],

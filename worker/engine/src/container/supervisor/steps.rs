@@ -146,6 +146,7 @@ impl Steps for NodeSteps {
         let (spec, runtime) = (self.spec(entry, task).await?, &self.0.0.runtime);
         let created = match runtime.state(&spec.id).await {
             Ok(State::Missing) => runtime.create(&spec).await,
+            Ok(State::Exited(_)) if task.is_some() => runtime.renew(&spec).await,
             Ok(State::Exited(_)) => runtime.recreate(&spec).await,
             Ok(State::Created | State::Running { .. }) => Ok(()),
             Err(error) => Err(error),

@@ -1,0 +1,46 @@
+//! The voters for the floating address.
+
+use skep_plan::routing::settings;
+
+use super::*;
+
+fn voters(w: &Stepper) -> BTreeSet<String> {
+    settings::stored(&w.state).floating.iter().flat_map(|it| &it.voters).map(|it| it.node_id.clone()).collect()
+}
+
+/// The voters after a minute. Checks that they change one by one, and that no lease spans two changes.
+fn later(w: &mut Stepper) -> BTreeSet<String> {
+    let mut last_change = 0;
+    for turn in 0..120 {
+        let before = voters(w);
+        w.rest(1);
+        if voters(w) != before {
+            assert_eq!((&voters(w) ^ &before).len(), 1);
+            assert!(turn - std::mem::replace(&mut last_change, turn) > 8);
+        }
+    }
+    voters(w)
+}
+
+#[test]
+fn voters_change_one_by_one_and_only_with_a_majority() {
+    let mut w = Stepper::new(3);
+    let request = UpdateRoutingRequest { floating_address: Some("203.0.113.9".into()), ..Default::default() };
+    w.must(vec![Action::put(settings::updated(&w.state, request).unwrap())]);
+    w.rest(1);
+    let first = voters(&w);
+    assert_eq!(first.len(), 3);
+
+    // These two may still grant each other the lease.
+    w.cut_off("node1", PortAnswer::None);
+    w.cut_off("node2", PortAnswer::None);
+    w.rest(10);
+    (3..6).for_each(|n| w.add_node(&format!("node{n}")));
+    assert_eq!(later(&mut w), first);
+
+    w.set_connected("node1", true);
+    assert_eq!(later(&mut w), [0, 1, 3, 4, 5].map(|n| format!("node{n}")).into());
+
+    (1..6).for_each(|n| w.remove_node(&format!("node{n}")));
+    assert_eq!(later(&mut w), ["node0".to_owned()].into());
+}

@@ -1,0 +1,108 @@
+//! Keeps the assignments in the data directory, and uses them if no manager answers after a reboot.
+
+mod select;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message as _;
+use skep_common::{file, record};
+use skep_proto::id::OwnedNodeId;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::state::WorkerState;
+use crate::stored_assignments::load_assignments;
+
+/// The directory below the data directory. Its one file is named after the node, so no other swarm can use it.
+pub(crate) const DIRECTORY: &str = "assignments";
+/// How long a node waits for a manager. Managers that boot at the same time have a leader by then.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest time between two writes. Each has all assignments, and waits for the disk.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until it is dropped.
+pub(crate) async fn run(worker: Arc<WorkerState>, data_dir: PathBuf, node_id: OwnedNodeId, keeps_secrets: bool) {
+    let path = data_dir.join(DIRECTORY).join(node_id.as_str());
+    let (mut assigned, mut statuses) = (worker.assigned.subscribe(), worker.statuses.changes());
+    let until_confirmed = async {
+        if worker.has_booted {
+            restore(&worker, path.clone(), node_id).await;
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        _ = assigned.wait_for(|held| held.is_confirmed()) => {}
+        () = until_confirmed => {}
+    }
+    worker.waiting.lock().clear();
+    let mut stored = None;
+    loop {
+        assigned.mark_unchanged();
+        statuses.mark_unchanged();
+        let (worker, path) = (Arc::clone(&worker), path.clone());
+        stored = spawn_blocking(move || store(&worker, &path, keeps_secrets, stored)).await.unwrap_or_default();
+        sleep(SAVE_INTERVAL).await;
+        tokio::select! {
+            _ = assigned.changed() => {}
+            _ = statuses.changed() => {}
+        }
+    }
+}
+
+async fn restore(worker: &WorkerState, path: PathBuf, node_id: OwnedNodeId) {
+    sleep(MANAGER_TIMEOUT).await;
+    drop(worker.link.connected.subscribe().wait_for(Option::is_none).await);
+    let load = move || select::to_start(&load_assignments(&path), node_id.as_str());
+    let Ok((restored, waiting)) = spawn_blocking(load).await else { return };
+    let is_refused = !*worker.link.known.borrow() || worker.link.refusal.borrow().is_some();
+    if is_refused || !restored.is_restored() {
+        return;
+    }
+    tracing::warn!(
+        tasks = restored.tasks().count(),
+        ?waiting,
+        "no manager answers after the boot; starting the stored tasks"
+    );
+    *worker.waiting.lock() = waiting;
+    worker.assigned.send_if_modified(|held| {
+        let is_first = held.generation == 0;
+        if is_first {
+            *held = Arc::new(restored);
+        }
+        is_first
+    });
+}
+
+/// Writes the file, unless it has the content `stored`. Returns its content.
+fn store(worker: &WorkerState, path: &Path, keeps_secrets: bool, stored: Option<Vec<u8>>) -> Option<Vec<u8>> {
+    let current = Arc::clone(&worker.assigned.borrow());
+    let is_allowed = || worker.assigned.borrow().node().is_some_and(|node| !node.autolock);
+    if is_allowed() {
+        let content = select::to_store(&current, keeps_secrets, |id| worker.statuses.get(id)).encode_to_vec();
+        match if stored.as_ref() == Some(&content) { Ok(()) } else { write(path, &content) } {
+            // The node may have left its swarm meanwhile.
+            Ok(()) if is_allowed() => return Some(content),
+            Ok(()) => {}
+            Err(error) => {
+                tracing::warn!(%error, file = %path.display(), "after a reboot, tasks will wait for a manager")
+            }
+        }
+    }
+    drop(file::remove_durably(path));
+    None
+}
+
+fn write(path: &Path, content: &[u8]) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(path);
+    if std::fs::create_dir(directory).is_ok() {
+        file::sync_parent(directory)?;
+    }
+    // An interrupted write may have left secrets.
+    for other in std::fs::read_dir(directory)?.flatten().filter(|entry| entry.path() != path) {
+        std::fs::remove_file(other.path())?;
+    }
+    record::write_durably(path, None, content)
+}

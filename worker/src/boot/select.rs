@@ -1,0 +1,75 @@
+//! What a node stores for its next boot, and which tasks it then starts without a manager. Pure.
+//!
+//! Such a node is like one that was cut off all the time: the managers may have replaced its tasks, but they keep their
+//! addresses until it reports their end. So a task may start if a second instance of it damages no data.
+
+use skep_proto::id::TaskId;
+use skep_proto::v1::assignment::Kind;
+use skep_proto::v1::{AssignmentChange, MountType, RestartCondition, Task, TaskAssignment, TaskState, TaskStatus};
+
+use crate::assignments::{Assignments, RESTORED};
+use crate::stored_assignments::without_credentials;
+use crate::{attachments, translate};
+
+/// The assignments to store, with the running tasks only. `status`: what this node knows of a task.
+pub(super) fn to_store(
+    assignments: &Assignments,
+    keeps_secrets: bool,
+    status: impl Fn(&TaskId) -> Option<TaskStatus>,
+) -> AssignmentChange {
+    // A router without its keys would fail the visitors that another node could serve.
+    let keeps_routes = keeps_secrets
+        || !assignments
+            .kinds()
+            .any(|kind| matches!(kind, Kind::Host(_)) || matches!(kind, Kind::Site(site) if !site.users.is_empty()));
+    let mut change = AssignmentChange { generation: RESTORED, ..without_credentials(assignments) };
+    change.put.retain_mut(|item| match &mut item.kind {
+        Some(Kind::Secret(_)) => keeps_secrets,
+        Some(Kind::Site(_) | Kind::Host(_)) => keeps_routes,
+        Some(Kind::Task(assigned)) => {
+            attachments::container_of(assigned).is_none()
+                && assigned.task.as_mut().is_some_and(|task| {
+                    task.status = status(task.id()).or(task.status.take());
+                    task.in_service() && task.observed() == TaskState::Running
+                })
+        }
+        _ => true,
+    });
+    change
+}
+
+/// The stored assignments without the tasks that have to wait, and a sentence about everything that waits.
+pub(super) fn to_start(stored: &Assignments, own_id: &str) -> (Assignments, Vec<String>) {
+    let waits = |assigned: &TaskAssignment| {
+        let task = assigned.task.as_ref()?;
+        Some(format!("task {} waits for a manager: {}", task.name, reason_to_wait(stored, assigned, task)?))
+    };
+    let mut waiting: Vec<_> = stored.tasks().filter_map(waits).collect();
+    if stored.router().is_some() && !stored.has_sites() {
+        waiting.push("the router waits for a manager: its keys are not on this node (keep-secrets)".to_owned());
+    }
+    let started = stored.filtered(|kind| match kind {
+        Kind::Task(assigned) => waits(assigned).is_none(),
+        Kind::Endpoint(it) if it.node_id == own_id => {
+            stored.task(TaskId::new(&it.task_id)).is_some_and(|assigned| waits(assigned).is_none())
+        }
+        _ => true,
+    });
+    (started, waiting)
+}
+
+fn reason_to_wait(stored: &Assignments, assigned: &TaskAssignment, task: &Task) -> Option<String> {
+    let spec = assigned.spec.as_ref()?;
+    let volume = spec.container().mounts.iter().find(|it| it.r#type() == MountType::Volume && !it.source.is_empty());
+    // No other node takes over the directories of a global service.
+    let directory = spec.container().exclusive_mounts().find(|_| task.slot != 0);
+    if task.job {
+        Some("its job may have run on another node".to_owned())
+    } else if spec.restart().condition() == RestartCondition::None {
+        Some("its restart policy allows no restart".to_owned())
+    } else if let Some(mount) = volume.or(directory) {
+        Some(format!("another node may have taken over the data of {}", mount.source))
+    } else {
+        (!translate::has_files(stored, task.id())).then(|| "its secrets are not on this node (keep-secrets)".to_owned())
+    }
+}

@@ -1,0 +1,182 @@
+//! Takes the floating address of the swarm, and keeps it while this node's router works and a majority of the voters
+//! agrees. No manager takes part: they only choose the voters. [`skep_net_plan::lease`] has the rules.
+
+mod hook;
+mod voter;
+mod votes;
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use skep_net_plan::lease::{LIFETIME_SECONDS, VOTE_TIMEOUT};
+use skep_netdrv::floating::{FloatingError, FloatingLink};
+use skep_proto::v1::{FloatingAddress, FloatingReport};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::assignments::Assignments;
+use crate::state::WorkerState;
+use hook::HookRun;
+pub(crate) use voter::Voter;
+use votes::{Tally, Votes};
+
+/// The time between two renewals, and between two checks of the router.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Candidates wait for a random part of this time, so that they seldom split the votes.
+const JITTER: Duration = Duration::from_millis(200);
+/// How long the router may fail to answer. That is enough for its restart.
+const ROUTER_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The first renewals are announced, and then one in this many: a neighbour may miss an announcement.
+const ANNOUNCEMENTS: u64 = 10;
+
+/// Runs until it is dropped. The address then expires, unless the next daemon renews it in time.
+pub(crate) async fn run(worker: Arc<WorkerState>, hook: Option<PathBuf>, router_fails: Arc<AtomicBool>) {
+    let candidacy = watch::Sender::new(false);
+    let holder = Candidate { votes: Votes::new(Arc::clone(&worker)), worker: &worker, hook, claim: None };
+    tokio::join!(check_router(&worker, &router_fails, &candidacy), holder.run(candidacy.subscribe()));
+}
+
+/// Publishes whether this node may have the address.
+async fn check_router(worker: &WorkerState, router_fails: &AtomicBool, candidacy: &watch::Sender<bool>) {
+    let mut assigned = worker.assigned.subscribe();
+    let may_hold = |all: &Arc<Assignments>| all.floating().is_some_and(|it| voter::may_hold(it, &worker.voter.node_id));
+    loop {
+        let works = async {
+            // Without host names, the address leads to the published ports.
+            while worker.assigned.borrow().router().is_some() {
+                if !router_fails.load(Ordering::Relaxed) && ask_router().await.is_ok() {
+                    break;
+                }
+                sleep(JITTER).await;
+            }
+        };
+        let is_wanted = may_hold(&assigned.borrow_and_update());
+        candidacy.send_replace(is_wanted && timeout(ROUTER_TIMEOUT, works).await.is_ok());
+        if is_wanted { sleep(INTERVAL).await } else { drop(assigned.wait_for(may_hold).await) }
+    }
+}
+
+/// The kernel also accepts connections for a process that hangs, but only the router closes them.
+async fn ask_router() -> std::io::Result<usize> {
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, skep_net_plan::ROUTER_PORTS[0])).await?;
+    stream.shutdown().await?;
+    stream.read(&mut [0]).await
+}
+
+struct Candidate<'a> {
+    worker: &'a WorkerState,
+    votes: Votes,
+    hook: Option<PathBuf>,
+    claim: Option<AddressClaim>,
+}
+
+/// An address for which this node has asked the voters.
+struct AddressClaim {
+    address: Ipv4Addr,
+    link: FloatingLink,
+    renewals: u64,
+    expires: Instant,
+    hook: Option<HookRun>,
+}
+
+impl Candidate<'_> {
+    async fn run(mut self, mut candidacy: watch::Receiver<bool>) {
+        loop {
+            let floating = self.worker.assigned.borrow().floating().cloned().unwrap_or_default();
+            let address = floating.address.parse().ok().filter(|_| *candidacy.borrow_and_update());
+            if self.claim.as_ref().is_some_and(|claim| Some(claim.address) != address) {
+                self.give_up(&floating).await;
+            }
+            let Some(address) = address else {
+                self.report(None);
+                drop(candidacy.changed().await);
+                continue;
+            };
+            let wait = self.worker.voter.own_wait();
+            if self.claim.is_none() && !wait.is_zero() {
+                sleep(wait.min(INTERVAL) + JITTER.mul_f32(rand::random())).await;
+                continue;
+            }
+            let started = Instant::now();
+            let result = self.renew(&floating, address).await;
+            let pause =
+                if matches!(result, Ok(false)) { JITTER.mul_f32(0.5 + rand::random::<f32>()) } else { INTERVAL };
+            if !matches!(result, Ok(true)) {
+                self.give_up(&floating).await;
+            }
+            self.report(result.err());
+            tokio::time::sleep_until(started + pause).await;
+        }
+    }
+
+    /// Takes or renews the lease and the address. Returns whether this node may keep the address.
+    async fn renew(&mut self, floating: &FloatingAddress, address: Ipv4Addr) -> Result<bool, FloatingError> {
+        let claim = match &mut self.claim {
+            Some(claim) => claim,
+            None => {
+                let link = FloatingLink::find(address, self.hook.is_some()).await?;
+                self.claim.insert(AddressClaim { address, link, renewals: 0, expires: Instant::now(), hook: None })
+            }
+        };
+        claim.link.check_carrier().await?;
+        if claim.renewals > 0 && Instant::now() >= claim.expires {
+            // Another node may have had the address meanwhile, so the announcements and the hook are due again.
+            return Ok(false);
+        }
+        let deadline = boot_time() + VOTE_TIMEOUT;
+        let tally = timeout(VOTE_TIMEOUT, self.votes.request(floating)).await.unwrap_or(Tally::Open);
+        // Providers answer ARP for all addresses.
+        if tally == Tally::Granted && claim.renewals == 0 && self.hook.is_none() {
+            claim.link.check_unused().await?;
+        }
+        if tally != Tally::Granted || boot_time() > deadline {
+            return Ok(tally != Tally::Refused && Instant::now() < claim.expires);
+        }
+        claim.link.renew().await?;
+        if boot_time() > deadline {
+            return Ok(false);
+        }
+        claim.expires = Instant::now() + Duration::from_secs(LIFETIME_SECONDS.into());
+        if claim.renewals == 0 {
+            tracing::info!(%address, "this node has the floating address");
+            claim.hook = self.hook.clone().map(|program| HookRun::start(program, address));
+        }
+        if claim.renewals < ANNOUNCEMENTS || claim.renewals.is_multiple_of(ANNOUNCEMENTS) {
+            claim.link.announce()?;
+        }
+        claim.renewals += 1;
+        Ok(true)
+    }
+
+    /// Removes the address, and then frees the voters for another node.
+    async fn give_up(&mut self, floating: &FloatingAddress) {
+        let Some(AddressClaim { address, link, renewals, hook, .. }) = self.claim.take() else { return };
+        drop(hook);
+        if renewals > 0 {
+            tracing::info!(%address, "this node gives up the floating address");
+        }
+        match link.remove().await {
+            Ok(()) => self.votes.release(floating),
+            Err(error) => tracing::warn!(%address, %error, "the floating address stays until it expires"),
+        }
+    }
+
+    fn report(&self, error: Option<FloatingError>) {
+        let of_hook = || self.claim.as_ref()?.hook.as_ref()?.error();
+        let report = FloatingReport {
+            held_address: self.claim.as_ref().map(|claim| claim.address.to_string()).unwrap_or_default(),
+            error: error.map(|error| error.to_string()).or_else(of_hook).unwrap_or_default(),
+        };
+        self.worker.facts.update(|facts| facts.floating = (report != FloatingReport::default()).then_some(report));
+    }
+}
+
+/// Unlike [`Instant`], this clock continues while the machine is suspended.
+fn boot_time() -> Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::Boottime).try_into().unwrap_or_default()
+}
