@@ -113,7 +113,10 @@ mod tests {
     fn peers_of_encrypted_networks_are_listed_once() {
         let node = |n: u8, key: Option<[u8; 32]>| {
             let underlay = Ipv4Addr::new(192, 0, 2, n).into();
-            (format!("n{n}"), Node { underlay, balancer: Ipv4Addr::new(10, 0, 1, n), tunnel_key: key, path_mtu: None })
+            (
+                format!("n{n}"),
+                Node { underlay, balancer: Ipv4Addr::new(10, 0, 1, n), tunnel_key: key, path_mtu: None, lost: false },
+            )
         };
         let network = |id: &str, encrypted, peers| {
             let subnet = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 1, 0), 24);
