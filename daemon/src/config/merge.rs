@@ -149,7 +149,7 @@ pub(super) fn merge(options: &Options, file: File) -> Result<Config, Error> {
         gateway_subnet: file.gateway_subnet.unwrap_or_else(|| "172.19.0.0/16".into()),
         manage_firewall: file.manage_firewall.unwrap_or(true),
         keep_secrets: file.keep_secrets.unwrap_or(false),
-        floating_address_hook: file.floating_address_hook,
+        floating_address_hook: file.floating_address_hook.filter(|path| !path.as_os_str().is_empty()),
         balancing: match file.balancer.as_deref() {
             None | Some("nftables") => Balancing::Nftables,
             Some("ipvs") => Balancing::Ipvs,
