@@ -9,6 +9,7 @@
 //! This crate contains unsafe code, because namespaces, exec and signals need it. Each block has a reason.
 
 mod allocator;
+pub mod btrfs;
 mod cdi;
 mod cgroup;
 mod client;
@@ -45,6 +46,7 @@ pub use security::apparmor::Error as AppArmorError;
 pub use security::caps::Error as CapabilityError;
 pub use security::seccomp::Error as SeccompError;
 pub use security::selinux::{Error as SeLinuxError, Labels, PolicyError as SeLinuxPolicyError, Relabel};
+pub use shim::fence::Fence;
 pub use shim::protocol::Attach;
 pub use shim::shim_main;
 pub use shim::user_namespace::creating_as;

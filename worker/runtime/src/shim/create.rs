@@ -16,6 +16,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::devices::DeviceNode;
+use super::fence::FenceProcesses;
 use super::fork::clone;
 use super::init::{self, InitProcess};
 use super::protocol::CreateRequest;
@@ -54,11 +55,20 @@ pub(super) struct CreatedContainer {
     /// The listener of [`super::allocation`].
     pub(super) allocations: Option<OwnedFd>,
     pub(super) log: LogOptions,
+    pub(super) fence: Option<FenceProcesses>,
 }
 
 /// Creates the container of a request up to the point where it waits for its start.
 pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<CreatedContainer, Error> {
     let spec = &request.spec;
+    if spec.security.fence.is_some() && spec.namespaces.pid != Namespace::Own {
+        return Err(Error::Container(
+            "it shares a PID namespace, so it can't mount a volume with a standby copy".into(),
+        ));
+    }
+    // SAFETY: this process has one thread.
+    let fence = spec.security.fence.as_ref().map(|fence| unsafe { FenceProcesses::start(fence) });
+    let fence = fence.transpose().map_err(failed("start the fence"))?;
     let devices = devices(spec)?;
     let rules: Vec<String> = allowed().chain(devices.iter().map(DeviceNode::rule)).collect();
     let rules: Vec<String> = rules.into_iter().chain(spec.security.device_rules.iter().cloned()).collect();
@@ -90,7 +100,8 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
         exec_error_writer,
     };
     // SAFETY: this process has one thread, so the child's memory is consistent.
-    let Some((pid, pidfd)) = unsafe { clone(flags) }.map_err(failed("create process 1"))? else {
+    let cloned = unsafe { fence.as_ref().map_or_else(|| clone(flags), |fence| fence.clone_within(flags)) };
+    let Some((pid, pidfd)) = cloned.map_err(failed("create process 1"))? else {
         init::main(child);
     };
     // From now on, only the container has the other ends of the pipes.
@@ -119,7 +130,7 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
     // Makes the shim the last process that the kernel kills when memory runs out.
     let _ = fs::write("/proc/self/oom_score_adj", "-999");
     let (stdin, stderr, log) = (ours.stdin, ours.stderr, spec.log.clone());
-    Ok(CreatedContainer { pid, pidfd, stdin, stdout, stderr, exec_error, start, allocations, log })
+    Ok(CreatedContainer { pid, pidfd, stdin, stdout, stderr, exec_error, start, allocations, log, fence })
 }
 
 /// The shim's ends of the container's standard streams.

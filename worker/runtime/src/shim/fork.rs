@@ -13,7 +13,10 @@ pub(super) unsafe fn clone(flags: u64) -> io::Result<Option<(i32, OwnedFd)>> {
     let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
     arguments.flags = flags | u64::from(libc::CLONE_PIDFD.unsigned_abs());
     arguments.pidfd = &raw mut pidfd as u64;
-    arguments.exit_signal = u64::from(libc::SIGCHLD.unsigned_abs());
+    // A sibling inherits the signal.
+    if flags & u64::from(libc::CLONE_PARENT.unsigned_abs()) == 0 {
+        arguments.exit_signal = u64::from(libc::SIGCHLD.unsigned_abs());
+    }
     // SAFETY: without CLONE_VM the child goes on with a copy of this memory, and the kernel writes one descriptor.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, size_of_val(&arguments)) };
     match i32::try_from(pid) {

@@ -16,6 +16,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::attached::{Attached, Input};
 use super::create::{CreatedContainer, bind};
+use super::fence::FenceProcesses;
 use super::logs::{Lines, LogWriter};
 use super::protocol::{Attach, MAX_LINE, Request, ShimResponse, line};
 use super::{Error, allocation, failed, memory, reap, terminal};
@@ -94,6 +95,7 @@ struct MainProcess {
     reason: Vec<u8>,
     /// The listener of [`super::allocation`].
     allocations: Option<OwnedFd>,
+    fence: Option<FenceProcesses>,
 }
 
 /// An event that the loop waits for.
@@ -136,6 +138,7 @@ impl Shim {
                 exec_error: made.exec_error,
                 reason: Vec::new(),
                 allocations: made.allocations,
+                fence: made.fence,
             },
             outputs,
             input: Input::new(made.stdin),
@@ -429,7 +432,11 @@ impl Shim {
         }
         let reason = match self.program.phase {
             Phase::Failed(reason) => Some(reason),
-            _ => None,
+            _ => self
+                .program
+                .fence
+                .filter(FenceProcesses::has_expired)
+                .map(|_| "the lease of its volume has ended".into()),
         };
         self.attached.iter_mut().for_each(Attached::send_rest);
         reap::finish(&self.dirs, &self.cgroups, &self.cgroup, &self.program.pidfd, self.program.started_at, reason);

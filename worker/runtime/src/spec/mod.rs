@@ -179,6 +179,8 @@ pub struct Security {
     pub seccomp: Seccomp,
     /// Whether only writes take disk space: `fallocate` extends a file, and reserves nothing. Files can't be cloned.
     pub sparse_allocation: bool,
+    /// Kills the container at a deadline. It needs a PID namespace of its own.
+    pub fence: Option<crate::Fence>,
     /// AppArmor profile. Empty: the default profile; `unconfined`: no profile.
     pub apparmor: String,
     /// Parts of the SELinux label that replace those of the policy, for example `type:spc_t`. `disable`: no label.

@@ -434,6 +434,7 @@ fn security(record: &v1::LocalContainer, wanted: &v1::ContainerSpec) -> Security
         cap_drop: wanted.capability_drop.clone(),
         seccomp: seccomp(wanted),
         sparse_allocation: false,
+        fence: None,
         apparmor: wanted.privileges.as_ref().map(|privileges| privileges.apparmor.clone()).unwrap_or_default(),
         selinux: wanted.privileges.as_ref().map(|privileges| privileges.selinux.clone()).unwrap_or_default(),
         sysctls: wanted.sysctls.clone().into_iter().collect(),
