@@ -90,7 +90,7 @@ pub(crate) fn set(file: BorrowedFd<'_>, attributes: &FileAttributes) -> Result<(
     Ok(futimens(file, &times(attributes)?)?)
 }
 
-/// The same for a file that must not be opened, and was just created with the type in `attributes`.
+/// The same for a file that must not be opened, and has the type in `attributes`.
 pub(crate) fn set_at(directory: BorrowedFd<'_>, name: &str, attributes: &FileAttributes) -> Result<(), Error> {
     let (uid, gid) = owner(attributes)?;
     chownat(directory, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;

@@ -41,12 +41,13 @@ pub struct TreeReceiver {
 }
 
 impl TreeReceiver {
-    /// Creates the directory of the copy, and one for the store on the same file system. No other process may use them.
+    /// Creates the directory of the copy, and one for the store on the same file system, unless an earlier pass has
+    /// left them. No other process may use them.
     ///
     /// # Errors
-    /// One of them exists, or can't be created.
+    /// One of them can't be created.
     pub fn create(tree: &Path, store: &Path) -> Result<Self, Error> {
-        let create = |path| std::fs::create_dir(path).and_then(|()| File::open(path)).map(OwnedFd::from);
+        let create = |path| std::fs::create_dir_all(path).and_then(|()| File::open(path)).map(OwnedFd::from);
         Ok(Self {
             top: create(tree)?,
             top_path: tree.to_owned(),
@@ -196,7 +197,10 @@ impl TreeReceiver {
     fn create_special(&self, file: SpecialFile) -> Result<(), Error> {
         let (name, attributes) = (file.number.to_string(), file.attributes.unwrap_or_default());
         self.require_room(0)?;
+        let stored = root::lookup(self.store.as_fd(), OsStr::new(&name))?.map(|found| root::kind(&found));
         match FileType::from_raw_mode(attributes.mode) {
+            // Only its attributes can change.
+            kind if stored == Some(kind) => {}
             FileType::Symlink => symlinkat(&file.link_target[..], &self.store, &name)?,
             kind @ (FileType::Fifo | FileType::Socket | FileType::CharacterDevice | FileType::BlockDevice) => {
                 mknodat(&self.store, &name, kind, Mode::empty(), file.device)?;

@@ -113,7 +113,7 @@ impl TreeSender {
         let top = Pinned::top(&self.path).map_err(unreadable(&self.path))?;
         self.passes += 1;
         let mut sent = std::mem::take(&mut self.top);
-        let output = PieceBuffer { send, piece: TreePiece::default(), bytes: 0, since: Instant::now() };
+        let output = PieceBuffer::new(send);
         let mut walk = SendingWalk { sender: self, kind, horizon, output, total_length: 0 };
         walk.directory(&top, Path::new("/"), 0, &mut sent)?;
         walk.finish()?;
@@ -123,15 +123,25 @@ impl TreeSender {
 }
 
 /// Collects changes into pieces.
-struct PieceBuffer<'a> {
+pub(crate) struct PieceBuffer<'a> {
     send: &'a mut dyn FnMut(TreePiece) -> bool,
     piece: TreePiece,
     bytes: usize,
     since: Instant,
 }
 
-impl PieceBuffer<'_> {
-    fn push(&mut self, kind: Kind) -> Result<(), Error> {
+impl<'a> PieceBuffer<'a> {
+    pub(crate) fn new(send: &'a mut dyn FnMut(TreePiece) -> bool) -> Self {
+        Self { send, piece: TreePiece::default(), bytes: 0, since: Instant::now() }
+    }
+
+    /// Sends the last piece of a pass.
+    pub(crate) fn end(mut self, total_bytes: u64) -> Result<(), Error> {
+        (self.piece.end, self.piece.total_bytes) = (true, total_bytes);
+        self.flush()
+    }
+
+    pub(crate) fn push(&mut self, kind: Kind) -> Result<(), Error> {
         let change = TreeChange { kind: Some(kind) };
         self.bytes += change.encoded_len();
         self.piece.changes.push(change);
@@ -256,13 +266,7 @@ impl SendingWalk<'_, '_> {
         let blocks = if metadata.is_file() {
             self.regular(pinned, path, number, blocks)?
         } else {
-            let target = if metadata.is_symlink() { pinned.link_target() } else { Ok(OsString::new()) };
-            self.output.push(Kind::Special(SpecialFile {
-                number,
-                attributes: Some(attributes::basic(metadata)),
-                link_target: target.map_err(unreadable(path))?.into_vec().into(),
-                device: metadata.rdev(),
-            }))?;
+            self.output.push(special_file(pinned, number).map_err(unreadable(path))?)?;
             Vec::new()
         };
         self.require_unchanged(pinned, path)?;
@@ -305,7 +309,14 @@ impl SendingWalk<'_, '_> {
                 self.output.push(Kind::Forget(file.number))?;
             }
         }
-        (self.output.piece.end, self.output.piece.total_bytes) = (true, self.total_length);
-        self.output.flush()
+        self.output.end(self.total_length)
     }
+}
+
+/// The change that creates a symbolic link, device, pipe or socket in the receiver's store.
+pub(crate) fn special_file(pinned: &Pinned, number: u64) -> std::io::Result<Kind> {
+    let metadata = &pinned.metadata;
+    let target = if metadata.is_symlink() { pinned.link_target()? } else { OsString::new() };
+    let (attributes, link_target) = (Some(attributes::basic(metadata)), target.into_vec().into());
+    Ok(Kind::Special(SpecialFile { number, attributes, link_target, device: metadata.rdev() }))
 }

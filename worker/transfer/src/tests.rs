@@ -86,7 +86,7 @@ fn writable(path: &Path) -> io::Result<File> {
 }
 
 /// A line with all properties for each file of a tree.
-fn listing(top: &Path) -> Vec<String> {
+pub(crate) fn listing(top: &Path) -> Vec<String> {
     let (mut lines, mut first_names, mut paths) = (Vec::new(), BTreeMap::new(), vec![PathBuf::new()]);
     while let Some(path) = paths.pop() {
         let full = top.join(&path);
@@ -207,7 +207,7 @@ fn times_of_a_file_system_without_write_back_are_not_trusted() {
 }
 
 /// Changes a random file of a few. Most changes fail, because the file is missing or has another type.
-fn disturb(top: &Path, random: &mut StdRng) -> io::Result<()> {
+pub(crate) fn disturb(top: &Path, random: &mut StdRng) -> io::Result<()> {
     const PATHS: [&str; 8] = ["a", "b", "c", "a/a", "a/b", "b/a", "b/b", "a/a/a"];
     let [path, other] = [(); 2].map(|()| top.join(PATHS[random.random_range(0..PATHS.len())]));
     let (offset, length) = (random.random_range(0..12 * BLOCK), random.random_range(1..3 * BLOCK));
