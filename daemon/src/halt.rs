@@ -41,6 +41,8 @@ pub fn run(options: &Options) -> Result<usize> {
         let ended: Vec<bool> = ended.into_iter().collect::<Result<_>>()?;
         removed.context("the networks of this node could not be removed; a restart of the machine removes them")?;
         router_stopped?;
+        let unmounted = skep_engine::unmount_pool(&config.data_dir.join("engine"));
+        unmounted.context("the volumes with standby copies can't be unmounted")?;
         Ok(ended.into_iter().filter(|was_running| *was_running).count())
     })
 }

@@ -27,6 +27,9 @@ pub const ONE_OFFS: u32 = 6;
 /// The wire version from which a swarm has settings for its backups.
 pub const SWARM_BACKUPS: u32 = 6;
 
+/// The wire version from which volumes have standby copies.
+pub const STANDBY: u32 = 6;
+
 /// The oldest wire version that this program works with: that of commit 17684ca1.
 pub const OLDEST_WIRE: u32 = 5;
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use skep_common::labels::{Labels, VOLUME_SHARED};
+use skep_common::labels::{Failover, Labels, VOLUME_SHARED, VOLUME_STANDBY};
 
 use crate::v1::{
     ContainerSpec, LocalVolume, Mount, MountType, MovePhase, NodeVolumes, Volume, VolumeKind, VolumeStamp,
@@ -32,9 +32,21 @@ impl Volume {
         }
     }
 
+    /// The standby copy that the mounts of its services ask for.
+    pub fn wanted_failover(&self) -> Option<Failover> {
+        VOLUME_STANDBY.read(&self.labels)
+    }
+
     /// Whether no task may start on the volume, because a move needs its files to stay unchanged.
     pub fn blocks_tasks(&self) -> bool {
         self.moving.as_ref().is_some_and(|moving| moving.phase() != MovePhase::Copying)
+    }
+}
+
+impl crate::v1::VolumeMove {
+    /// Whether the volumes stay on their node, and only get into a subvolume or out of it.
+    pub fn is_conversion(&self) -> bool {
+        !self.adopt && self.source_node_id == self.target_node_id
     }
 }
 
@@ -96,6 +108,11 @@ impl Mount {
             && !self.source.is_empty()
             && !shared
             && !NETWORK.contains(&self.file_system())
+    }
+
+    /// The standby copy that the mount asks for.
+    pub fn wanted_failover(&self) -> Option<Failover> {
+        VOLUME_STANDBY.read(&self.volume.as_ref()?.labels)
     }
 
     /// Whether the mount is a volume that keeps no data when its containers have ended.

@@ -33,6 +33,7 @@ pub async fn remove_leftovers(engine: &Engine) {
     };
     futures::future::join_all(containers.into_iter().map(remove)).await;
     remove_networks(engine.network()).await;
+    crate::standby::leave(engine.volumes().clone()).await;
     // No manager will say how their moves have ended.
     let volumes = engine.volumes().clone();
     let thaw = move || volumes.frozen().iter().try_for_each(|name| volumes.thaw(name));

@@ -56,10 +56,12 @@ pub mod reports;
 mod router;
 mod session;
 mod sockets;
+mod standby;
 mod state;
 mod statuses;
 mod stored_assignments;
 mod task_agent;
+mod transfer;
 mod translate;
 mod volumes;
 
@@ -96,6 +98,7 @@ use peers::reachability;
 use peers::removed_nodes::RemovedNodes;
 use router::RouterLoop;
 use skep_registry::Registries;
+pub use standby::Standbys;
 use state::{ManagerSession, WorkerState};
 use statuses::Statuses;
 use stored_assignments::{load_assignments, save_assignments, save_changes};
@@ -196,7 +199,15 @@ impl Worker {
         let connected = watch::Sender::new(None);
         let images =
             Arc::new(Images::new(engine.clone(), config.registries, Arc::clone(&connector), connected.subscribe()));
-        let moves = Moves::new(engine.clone(), Arc::clone(&connector), Arc::clone(&images), facts.clone());
+        let standbys = Standbys::new(
+            engine.clone(),
+            Arc::clone(&connector),
+            Arc::clone(&images),
+            facts.clone(),
+            assigned.subscribe(),
+        );
+        tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&standbys).run()));
+        let moves = Moves::new(engine.clone(), Arc::clone(&connector), Arc::clone(&images), facts.clone(), standbys);
         let agent = TaskAgent {
             images: Arc::clone(&images),
             statuses: Arc::clone(&statuses),
@@ -432,6 +443,25 @@ impl Worker {
         Ok(answers.into())
     }
 
+    /// Answers the call of a standby for a snapshot.
+    ///
+    /// # Errors
+    /// The caller is no standby of this node.
+    pub fn send_snapshot(
+        &self,
+        caller: &NodeId,
+        request: skep_proto::v1::SnapshotRequest,
+    ) -> Result<tokio_stream::wrappers::ReceiverStream<Result<skep_proto::v1::TreePiece, Status>>, Status> {
+        let (answers, work) = Arc::clone(&self.0.moves.standbys).send(caller, request)?;
+        self.0.background.spawn(self.0.stop.clone().run_until_cancelled_owned(work));
+        Ok(answers.into())
+    }
+
+    /// The standby copies from and to this node.
+    pub fn standbys(&self) -> &Standbys {
+        &self.0.moves.standbys
+    }
+
     /// Asks a manager whether another node is a manager now.
     ///
     /// # Errors
@@ -566,6 +596,7 @@ impl Worker {
     /// Removes the swarm's networks from this node. Called after [`Worker::shutdown`] when the node leaves its swarm.
     pub async fn remove_network_config(&self) {
         leftovers::remove_networks(self.0.engine.network()).await;
+        standby::leave(self.0.engine.volumes().clone()).await;
     }
 
     /// Has the managers take this node's tasks out of the balancers and stop them. Does nothing without a session.

@@ -65,6 +65,7 @@ pub(crate) fn without_credentials(assignments: &Assignments) -> AssignmentChange
         // They have credentials, and are carried out only when a manager has confirmed them.
         if let Some(Kind::Node(node)) = &mut item.kind {
             node.moves = None;
+            node.standby.iter_mut().flat_map(|orders| &mut orders.incoming).for_each(|order| order.images.clear());
         }
         if let Some(Kind::Task(task)) = &mut item.kind
             && let Some(container) = task.spec.as_mut().and_then(|spec| spec.container.as_mut())

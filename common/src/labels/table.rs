@@ -7,9 +7,9 @@ use super::http::number;
 use super::ports::{Addresses, Subnets};
 use super::socket::SocketRights;
 use super::{
-    CpuSet, Cron, Definition, Device, DrainOrder, FieldName, HostName, HttpAddress, Label, LoadGoals, Missed, Names,
-    Namespace, Object, Overlap, Period, ProbePath, ReadinessTimeout, Rebalance, ReplicaRange, Size, UpdatePace, Value,
-    Verifier, Zone,
+    CpuSet, Cron, Definition, Device, DrainOrder, Failover, FieldName, HostName, HttpAddress, Label, LoadGoals, Missed,
+    Names, Namespace, Object, Overlap, Period, ProbePath, ReadinessTimeout, Rebalance, ReplicaRange, Size, UpdatePace,
+    Value, Verifier, Zone,
 };
 
 /// Defines a [`Label`] for each row, and [`ALL`].
@@ -171,6 +171,9 @@ table! {
     /// On a volume: it has the same content on all nodes, so its tasks may move to other nodes. On the containers of a
     /// service: several of them may write to their directories of the node at a time.
     VOLUME_SHARED: bool = "skep.volume.shared", on [Volume, ServiceContainer], default false;
+    /// Keeps a copy of a service's volume on a second node. It takes over when the first one is lost: by itself, or
+    /// after `skep volume recover`. That loses the last seconds of writes, and commits are slower.
+    VOLUME_STANDBY: Option<Failover> = "skep.volume.standby", on [Volume];
     /// The repository for backups of the volume: the path of a directory, or `s3://BUCKET/PATH`.
     BACKUP_TARGET: Option<String> = "skep.backup.target", on [Volume];
     /// When backups start. Without a schedule, they are made only on request.

@@ -155,6 +155,14 @@ keywords! {
         Off = "off",
     }
 
+    /// Who decides that the standby copy of a volume takes over.
+    Failover {
+        /// The managers.
+        Auto = "auto",
+        /// The user.
+        Manual = "manual",
+    }
+
     /// Who chooses the details of an update.
     UpdatePace {
         /// The managers.

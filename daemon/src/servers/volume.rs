@@ -1,8 +1,9 @@
-//! Sends a volume of this node to the target of its move. The worker knows from its assignments which node that is.
+//! Sends a volume of this node to the target of its move or to its standby, and grants leases. The worker knows from
+//! its assignments which node may call.
 
 use skep_manager::peer::require_node;
 use skep_proto::v1::volume_transfer_server::{VolumeTransfer, VolumeTransferServer};
-use skep_proto::v1::{CopyVolumeRequest, TreePiece};
+use skep_proto::v1::{CopyVolumeRequest, LeaseGrant, LeaseRequest, SnapshotHash, SnapshotRequest, TreePiece};
 use skep_worker::Worker;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -19,6 +20,7 @@ pub(crate) fn service(worker: Worker) -> VolumeTransferServer<VolumeServer> {
 #[tonic::async_trait]
 impl VolumeTransfer for VolumeServer {
     type CopyVolumeStream = ReceiverStream<Result<TreePiece, Status>>;
+    type CopySnapshotStream = Self::CopyVolumeStream;
 
     async fn copy_volume(
         &self,
@@ -26,5 +28,24 @@ impl VolumeTransfer for VolumeServer {
     ) -> Result<Response<Self::CopyVolumeStream>, Status> {
         let caller = require_node(&request)?.node_id;
         self.0.send_volume(caller, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn copy_snapshot(
+        &self,
+        request: Request<SnapshotRequest>,
+    ) -> Result<Response<Self::CopySnapshotStream>, Status> {
+        let caller = require_node(&request)?.node_id;
+        self.0.send_snapshot(&caller, request.into_inner()).map(Response::new)
+    }
+
+    async fn hash_snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<SnapshotHash>, Status> {
+        let caller = require_node(&request)?.node_id;
+        let hash = self.0.standbys().hash_snapshot(&caller, request.get_ref()).await?;
+        Ok(Response::new(SnapshotHash { hash: hash.into() }))
+    }
+
+    async fn renew_lease(&self, request: Request<LeaseRequest>) -> Result<Response<LeaseGrant>, Status> {
+        let caller = require_node(&request)?.node_id;
+        self.0.standbys().grant_lease(&caller, request.get_ref()).map(|()| Response::new(LeaseGrant {}))
     }
 }

@@ -36,6 +36,7 @@ mod round;
 pub mod routing;
 mod schedule;
 pub mod stack;
+pub mod standby;
 pub mod swarm_backups;
 pub mod untrusted;
 pub mod validate;
@@ -100,6 +101,7 @@ impl Planner {
         proof::run(&mut draft);
         moves::run(&mut draft);
         volumes::run(&mut draft, &mut self.volumes);
+        standby::run(&mut draft, ids);
         rebalance::run(&mut draft, &mut self.spread);
         orchestrate::run(&mut draft, &mut self.services, ids);
         deregistration::advance(&mut draft, &mut self.balancers, inputs);

@@ -44,6 +44,7 @@ pub enum Feature {
     HostNames,
     Outages,
     OneOffs,
+    Standbys,
 }
 
 /// Templates by the feature that enables them. `a|b` is one of the alternatives, `;` separates lines, and words in
@@ -72,6 +73,7 @@ const SERVICES: &Templates = &[
     (Feature::Moves, "idle replicas=0 volume=data"),
     (Feature::Volumes, "db volume=data"),
     (Feature::Volumes, "shard replicas=2 volume=shard-{{.Task.Slot}}|cache replicas=2 volume=own|dump volume=data"),
+    (Feature::Standbys, "safe volume=ledger standby=auto"),
     (Feature::Directories, "site reads=/site"),
     (Feature::HostNames, "rpc replicas=2 host=name"),
     (Feature::Global, "agent replicas=global"),
@@ -113,6 +115,9 @@ const STEPS: &Templates = &[
     (Feature::FullDisks, "fill-disk NODE|repair NODE"),
     (Feature::Outages, "outage true|outage true;PAUSE;outage false|visit NODE|visit none"),
     (Feature::OneOffs, "one-off SERVICE|one-off SERVICE;PAUSE;STEP|one-off db|one-off store"),
+    (Feature::Standbys, "power-off NODE;run 30s|partition NODE;PAUSE;STEP;PAUSE;repair NODE|partition NODE;run 30s"),
+    (Feature::Standbys, "lose-managers NODE;PAUSE|lose-peers NODE;PAUSE|repair NODE;run 20s|move ledger NODE"),
+    (Feature::Standbys, "update db standby=auto|update safe standby=manual|update safe standby=none|recover ledger"),
     (Feature::Elections, "elect"),
     (Feature::SlowLog, "delay 50ms|delay 300ms|refuse COUNT"),
     (Feature::LostVolumes, "lose-volumes NODE"),

@@ -27,7 +27,8 @@ impl Trace {
         let volumes = state.volumes().map(|volume| {
             let record = volume.moving.as_ref().or(volume.last_move.as_ref());
             let phase = record.map(|record| format!("{:?} {}", record.phase(), record.error));
-            format!("volume {} on {} {}", volume.id, volume.node_id, phase.unwrap_or_default())
+            let standby = volume.standby.as_ref().map(|it| format!(" {it:?}")).unwrap_or_default();
+            format!("volume {} on {} {}{standby}", volume.id, volume.node_id, phase.unwrap_or_default())
         });
         let lines = tasks.chain(nodes).chain(updates).chain(volumes).chain(deployments(state)).collect();
         let before = std::mem::replace(&mut self.0, lines);

@@ -15,6 +15,7 @@ pub(crate) struct VolumeIndex {
     by_node: OrdMap<(OwnedNodeId, OwnedVolumeId), Arc<Volume>>,
     by_name: OrdMap<(Arc<str>, OwnedVolumeId), Arc<Volume>>,
     moving: Table<Volume>,
+    with_standby: Table<Volume>,
     /// The number of volumes that have no data yet.
     without_data: usize,
     /// The names that each node reports.
@@ -28,6 +29,9 @@ impl VolumeIndex {
         let id = volume.id().to_owned();
         self.by_node.insert((volume.node_id().to_owned(), id.clone()), Arc::clone(volume));
         self.by_name.insert((volume.name().into(), id.clone()), Arc::clone(volume));
+        if volume.standby.is_some() || volume.wanted_failover().is_some() {
+            self.with_standby.insert(id.clone(), Arc::clone(volume));
+        }
         if volume.moving.is_some() {
             self.moving.insert(id, Arc::clone(volume));
         }
@@ -38,6 +42,7 @@ impl VolumeIndex {
         self.by_node.remove(&(volume.node_id().to_owned(), volume.id().to_owned()));
         self.by_name.remove(&(volume.name().into(), volume.id().to_owned()));
         self.moving.remove(volume.id());
+        self.with_standby.remove(volume.id());
         self.without_data -= usize::from(!volume.has_data);
     }
 
@@ -110,6 +115,11 @@ impl State {
     /// The volumes with a move that has not ended, by id.
     pub fn moving_volumes(&self) -> impl Iterator<Item = &Arc<Volume>> {
         self.index.volumes.moving.values()
+    }
+
+    /// The volumes that have a standby copy or ask for one, by id.
+    pub fn volumes_with_standby(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        self.index.volumes.with_standby.values()
     }
 
     /// Whether any volume has no data yet.

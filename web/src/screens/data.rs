@@ -43,6 +43,16 @@ pub(crate) async fn show(Extension(client): Extension<Client>) -> Result<Screen>
     Ok(Screen::new(Section::Data, "Data", content).summary(summary))
 }
 
+/// The node and the age of a standby copy, after the volume's own node.
+fn standby(volume: &SwarmVolume) -> Markup {
+    html! { @if let Some(standby) = volume.standby.as_ref().filter(|standby| !standby.node.is_empty()) {
+        "; standby on " (standby.node) ": "
+        @if standby.current { "under 5 s old" }
+        @else if let Some(time) = &standby.content_at { (ago(time)) }
+        @else { "not complete" }
+    } }
+}
+
 fn volume_table(volumes: &[SwarmVolume], health: &Health<'_>) -> Markup {
     if volumes.is_empty() {
         return empty(
@@ -53,7 +63,7 @@ fn volume_table(volumes: &[SwarmVolume], health: &Health<'_>) -> Markup {
     let rows = html! { @for (index, volume) in volumes.iter().take(MAX_ROWS).enumerate() {
         @let is_first = !volumes[..index].iter().any(|other| other.name == volume.name);
         tr id=[is_first.then(|| Place::Volume(&volume.name).anchor())] {
-            th scope="row" { (volume.name) small { "on " (Place::Node(&volume.node_id).link(&volume.node)) } }
+            th scope="row" { (volume.name) small { "on " (Place::Node(&volume.node_id).link(&volume.node)) (standby(volume)) } }
             td.wide { (state(volume, health)) }
             td.wide { (link::services(volume.services.iter().map(String::as_str))) }
             td.number.wide { (volume.size.map_or_else(nothing, |size| html! { (Unit::Disk.format(size as f32)) })) }

@@ -81,7 +81,7 @@ impl Engine {
         let (records, mut stored) =
             Records::<LocalContainer>::open(config.data_dir.join("containers"), |container| &container.id)?;
         let records = records.with_marks_in(config.run_dir.join("stopped"));
-        let volumes = Volumes::open(&config.data_dir, Arc::clone(&observer))?;
+        let volumes = Volumes::open(&config.data_dir, &config.run_dir, Arc::clone(&observer))?;
         for record in &mut stored.found {
             // A marked container was stopped on a full disk.
             record.wanted &= !records.is_marked(&record.id);
@@ -110,6 +110,8 @@ impl Engine {
         }));
         let (runtime, stop) = (Arc::clone(&containers.0.runtime), containers.0.jobs.stop.clone());
         containers.0.jobs.tasks.spawn(async move { stop.run_until_cancelled(runtime.adjust_ceilings()).await });
+        let (pooled, stop) = (volumes.clone(), containers.0.jobs.stop.clone());
+        containers.0.jobs.tasks.spawn(async move { stop.run_until_cancelled(pooled.maintain_pool()).await });
         let engine = Self { containers, networks, volumes };
         engine.set_dns(config.dns);
         Ok(engine)

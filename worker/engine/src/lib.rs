@@ -78,7 +78,8 @@ pub use tasks::admission::{check_http_port, check_image, missing_paths};
 pub use tasks::{Agent, DiskLimit, HttpEndpoint, TaskContainer, Tasks, task_container_id};
 pub use volumes::{
     ANONYMOUS_LABEL, ContentUsage, DRIVER as VOLUME_DRIVER, IncomingVolume, LastBackup, NewVolume, PresentVolume,
-    VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace, Volumes,
+    StandbyStore, VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace, VolumeSnapshot, Volumes,
+    unmount_pool,
 };
 
 /// Whether an id belongs to a user's container or a network of this node. Ids that managers assign are shorter.

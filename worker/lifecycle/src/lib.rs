@@ -21,6 +21,7 @@ mod lifecycle;
 mod recovery;
 mod request;
 mod restart;
+pub mod standby;
 mod task;
 pub mod volume;
 

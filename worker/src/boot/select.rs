@@ -24,6 +24,11 @@ pub(super) fn to_store(
             .any(|kind| matches!(kind, Kind::Host(_)) || matches!(kind, Kind::Site(site) if !site.users.is_empty()));
     let mut change = AssignmentChange { generation: RESTORED, ..without_credentials(assignments) };
     change.put.retain_mut(|item| match &mut item.kind {
+        Some(Kind::Node(node)) => {
+            // The roles of the copies may change while this node is off.
+            node.standby = None;
+            true
+        }
         Some(Kind::Secret(_)) => keeps_secrets,
         Some(Kind::Site(_) | Kind::Host(_)) => keeps_routes,
         Some(Kind::Task(assigned)) => {

@@ -7,12 +7,10 @@
 mod source;
 mod target;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use parking_lot::Mutex;
-use skep_common::text;
 use skep_engine::{Engine, Volumes};
 use skep_proto::v1::{MoveOrders, MovePhase, MoveReport};
 use tokio::sync::{Notify, watch};
@@ -24,11 +22,11 @@ use crate::Connector;
 use crate::assignments::Assignments;
 use crate::facts::Facts;
 use crate::images::Images;
+use crate::standby::Standbys;
+use crate::transfer::{SendingPermits, describe};
 
 /// The pause before a step on the disk is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The most characters of an error in a report.
-const MAX_ERROR_CHARS: usize = 500;
 
 /// The moves of this node.
 pub(crate) struct Moves {
@@ -36,18 +34,25 @@ pub(crate) struct Moves {
     connector: Arc<dyn Connector>,
     images: Arc<Images>,
     facts: Facts,
+    pub(crate) standbys: Arc<Standbys>,
     /// The orders that this node has prepared for: a source has frozen the volumes of each move in its last copy.
     orders: watch::Sender<MoveOrders>,
     /// The volumes that are being sent.
-    sending: Arc<Mutex<BTreeSet<String>>>,
+    sending: SendingPermits,
     /// Copies were discarded or retired.
     has_garbage: Notify,
 }
 
 impl Moves {
-    pub(crate) fn new(engine: Engine, connector: Arc<dyn Connector>, images: Arc<Images>, facts: Facts) -> Arc<Self> {
+    pub(crate) fn new(
+        engine: Engine,
+        connector: Arc<dyn Connector>,
+        images: Arc<Images>,
+        facts: Facts,
+        standbys: Arc<Standbys>,
+    ) -> Arc<Self> {
         let (orders, sending, has_garbage) = Default::default();
-        let moves = Self { engine, connector, images, facts, orders, sending, has_garbage };
+        let moves = Self { engine, connector, images, facts, standbys, orders, sending, has_garbage };
         moves.report_frozen();
         Arc::new(moves)
     }
@@ -147,6 +152,7 @@ impl Moves {
             drop(self.remove_discarded().await);
             tokio::select! {
                 () = self.has_garbage.notified() => {}
+                () = self.standbys.has_ended_copies.notified() => {}
                 () = tokio::time::sleep_until(next.unwrap_or_else(tokio::time::Instant::now)), if next.is_some() => {}
             }
         }
@@ -186,7 +192,7 @@ impl Moves {
     }
 
     fn report_error(&self, id: &str, error: &dyn std::error::Error) {
-        let error = text::message(&skep_common::error_chain(error), MAX_ERROR_CHARS);
+        let error = describe(error);
         tracing::warn!(id, error, "a step of a move has failed");
         self.report(id, |report| report.error = error);
     }

@@ -1,11 +1,9 @@
 //! Sends the content of a volume to the target of its move. The caller may be hostile: it gets only a volume of its own
 //! move, only the passes that the managers have ordered, and one thread for each volume.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{CopyVolumeRequest, MoveOrder, MoveOrders, MovePhase, TreePiece};
 use skep_transfer::{PassKind, TreeSender};
@@ -15,25 +13,12 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::Moves;
+use crate::transfer::{QUEUED_PIECES, SendingPermit, refusal};
 
 /// How long the caller may take for its first request, and this node's orders to catch up with the caller's.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pieces that wait for the network.
-const QUEUED_PIECES: usize = 4;
 
 type Pieces = mpsc::Sender<Result<TreePiece, Status>>;
-
-/// The right to send a volume. The thread that reads the volume holds it, because that thread may outlive its call.
-struct SendingPermit {
-    sending: Arc<Mutex<BTreeSet<String>>>,
-    volume: String,
-}
-
-impl Drop for SendingPermit {
-    fn drop(&mut self) {
-        self.sending.lock().remove(&self.volume);
-    }
-}
 
 impl Moves {
     /// Checks a call of another node. Returns the answers, and the future that produces them until the move or the call
@@ -49,10 +34,7 @@ impl Moves {
         if order_for(&orders.borrow(), &caller, &first).is_none() {
             return Err(Status::permission_denied(format!("no such volume moves to node {caller}")));
         }
-        if !self.sending.lock().insert(first.volume.clone()) {
-            return Err(Status::unavailable(format!("an earlier transfer of volume {} has not ended", first.volume)));
-        }
-        let permit = SendingPermit { sending: Arc::clone(&self.sending), volume: first.volume.clone() };
+        let permit = self.sending.take(&first.volume)?;
         let (pieces, answers) = mpsc::channel(QUEUED_PIECES);
         let work = async move {
             let ended = async { drop(orders.wait_for(|orders| order_for(orders, &caller, &first).is_none()).await) };
@@ -120,11 +102,6 @@ fn order_for<'a>(orders: &'a MoveOrders, caller: &NodeId, first: &CopyVolumeRequ
             && NodeId::new(&order.peer_node_id) == caller
             && order.volumes.iter().any(|volume| volume.name == first.volume)
     })
-}
-
-/// An error after which the caller gives the move up. It travels in a header, which has a size limit.
-fn refusal(error: impl std::error::Error) -> Status {
-    Status::failed_precondition(skep_common::shortened(&error.to_string(), super::MAX_ERROR_CHARS))
 }
 
 #[cfg(test)]

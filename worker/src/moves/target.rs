@@ -4,67 +4,31 @@
 //! not wait for a whole copy. Waits for the source have no deadline of their own, because the managers end a move that
 //! does not advance.
 
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backon::{BackoffBuilder as _, ExponentialBuilder};
+use backon::{BackoffBuilder as _, ExponentialBuilder, Retryable as _};
 use prost::Message;
-use skep_common::Hinted;
-use skep_proto::id::NodeId;
-use skep_proto::v1::volume_transfer_client::VolumeTransferClient;
+use skep_engine::Volumes;
 use skep_proto::v1::{CopyVolumeRequest, MoveOrder, MovePhase, TreePiece};
-use skep_transfer::{MAX_PIECE_BYTES, TreeReceiver};
+use skep_transfer::TreeReceiver;
 use tokio::sync::mpsc;
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::Streaming;
 
 use super::{Moves, RETRY_DELAY};
-use crate::images::{FetchError, PORT};
+use crate::transfer::{Error, Peer, next_piece};
 
 /// The pauses after broken connections. Together they last as long as a daemon may be away before its node is down.
 const RECONNECT: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(50))
     .with_max_delay(Duration::from_secs(2))
     .with_max_times(35);
+/// How often an adoption looks whether the lease has ended.
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Each report of progress costs the managers a log entry.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error("the connection to the source has failed: {0}")]
-    Connection(String),
-    #[error("the source has refused: {0}")]
-    Refused(String),
-    #[error("its daemon was restarted")]
-    Restarted,
-    #[error("{}", no_room(*.0, .1))]
-    NoRoom(u64, skep_transfer::Error),
-    #[error("it can't get the image of a task: {0}")]
-    Image(#[from] FetchError),
-    #[error(transparent)]
-    Transfer(#[from] skep_transfer::Error),
-    #[error(transparent)]
-    Volume(#[from] skep_engine::Error),
-    #[error(transparent)]
-    Thread(#[from] JoinError),
-}
-
-fn no_room(bytes: u64, why: &skep_transfer::Error) -> Hinted {
-    let text = format!("it has no space for {} MiB: {why}", bytes.div_ceil(1 << 20));
-    Hinted::new(text, "free some space there, or choose another node")
-}
-
-impl From<Status> for Error {
-    fn from(status: Status) -> Self {
-        match status.code() {
-            Code::FailedPrecondition => Self::Refused(status.message().to_owned()),
-            // Also a denial: the source may not have its order yet.
-            _ => Self::Connection(status.message().to_owned()),
-        }
-    }
-}
 
 /// Carries out the orders of a move to this node, and reports the results. Aborted when the move has ended.
 pub(super) async fn receive(moves: Arc<Moves>, id: String) {
@@ -127,6 +91,7 @@ impl IncomingMove {
         }
         let (id, volumes) = (self.id.clone(), order.volumes.clone());
         let (was_full, sent_bytes) = match order.phase() {
+            _ if !order.standby_id.is_empty() => (false, Box::pin(self.pass_of_standby(order)).await?),
             _ if order.adopt => {
                 self.moves.on_disk(move |all| volumes.iter().try_for_each(|one| all.require_copy(&one.name))).await?;
                 (true, 0)
@@ -157,6 +122,27 @@ impl IncomingMove {
             (report.completed_pass, report.was_full, report.sent_bytes) = (order.pass, was_full, sent_bytes);
         });
         Ok(())
+    }
+
+    /// Brings the standby copy up to date, and returns the bytes. An adoption waits for the end of the lease instead.
+    async fn pass_of_standby(&mut self, order: &MoveOrder) -> Result<u64, Error> {
+        let standbys = &*self.moves.standbys;
+        loop {
+            match standbys.copy(&order.standby_id) {
+                Some(copy) if !order.adopt => {
+                    let pass = || copy.pass(standbys, order.phase() == MovePhase::LastCopy);
+                    return pass.retry(RECONNECT).when(|error| matches!(error, Error::Connection(_))).await;
+                }
+                Some(copy) => {
+                    if let Some(lost) = copy.lost_writes(standbys) {
+                        self.moves.report(&self.id, |report| report.lost = Some(lost));
+                        return Ok(0);
+                    }
+                }
+                None => {}
+            }
+            tokio::time::sleep(STANDBY_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns whether the pass had to start from nothing, and its bytes.
@@ -194,10 +180,8 @@ impl IncomingMove {
     /// Opens a call for each volume, and checks that all of them fit on the disk.
     async fn connect(&mut self, order: &MoveOrder) -> Result<(), Error> {
         let failed = |error: &dyn std::error::Error| Error::Connection(error.to_string());
-        let address = SocketAddr::new(order.peer_address.parse::<IpAddr>().map_err(|error| failed(&error))?, PORT);
-        let channel = self.moves.connector.node(&address.to_string(), NodeId::new(&order.peer_node_id));
-        let channel = channel.map_err(|error| failed(&*error))?;
-        let mut client = VolumeTransferClient::new(channel).max_decoding_message_size(MAX_PIECE_BYTES);
+        let mut client = Peer::default().client(&*self.moves.connector, &order.peer_node_id, &order.peer_address)?;
+        let is_conversion = self.moves.orders.borrow().outgoing.iter().any(|outgoing| outgoing.id == order.id);
         let mut total_bytes = 0_u64;
         for volume in &order.volumes {
             let (requests, queued) = mpsc::channel(1);
@@ -207,10 +191,14 @@ impl IncomingMove {
             let mut pieces = client.copy_volume(ReceiverStream::new(queued)).await?.into_inner();
             total_bytes = total_bytes.saturating_add(next_piece(&mut pieces).await?.total_bytes);
             self.moves.engine.containers().release_copy(&name);
-            let place = self.moves.on_disk(move |all| all.begin_incoming(&name)).await?;
+            let subvolume = order.to_subvolume.then(|| order.id.clone());
+            let begin = if is_conversion { Volumes::begin_conversion } else { Volumes::begin_incoming };
+            let place = self.moves.on_disk(move |all| begin(all, &name, subvolume.as_deref())).await?;
             // The copy of an earlier attempt must not count as used space.
             self.moves.remove_discarded().await?;
+            let pool = order.to_subvolume.then(|| self.moves.engine.volumes().clone());
             let create = move || {
+                pool.inspect(|volumes| volumes.make_room(total_bytes));
                 let receiver = TreeReceiver::create(&place.content, &place.scratch)?;
                 receiver.require_room(total_bytes).map_err(|why| Error::NoRoom(total_bytes, why))?;
                 Ok::<_, Error>(receiver)
@@ -250,7 +238,11 @@ impl IncomingMove {
 
     async fn install(&mut self, order: &MoveOrder) -> Result<(), Error> {
         let (id, adopt, volumes) = (self.id.clone(), order.adopt, order.volumes.clone());
+        let standby_id = order.standby_id.clone();
         let install = self.moves.on_disk(move |all| {
+            if !standby_id.is_empty() {
+                return all.standby(&standby_id).promote(&volumes);
+            }
             volumes.iter().try_for_each(|volume| match adopt {
                 true => all.adopt(volume),
                 false => all.install_incoming(volume, &id),
@@ -261,8 +253,4 @@ impl IncomingMove {
         self.moves.report(&self.id, |report| (report.installed, report.error) = (true, String::new()));
         Ok(())
     }
-}
-
-async fn next_piece(pieces: &mut Streaming<TreePiece>) -> Result<TreePiece, Error> {
-    pieces.message().await?.ok_or_else(|| Error::Connection("it has ended the call".to_owned()))
 }

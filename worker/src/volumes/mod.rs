@@ -166,6 +166,7 @@ fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
             stack: record.labels.get(skep_proto::STACK_LABEL).map(|stack| format!("{stack:.64}")).unwrap_or_default(),
             is_plain: record.options.is_empty(),
             stamp: record.stamp,
+            subvolume: volume.subvolume.clone().unwrap_or_default(),
         };
         // The entry of the map has a few bytes of its own.
         bytes += record.name.len() + facts.encoded_len() + 8;
@@ -191,6 +192,7 @@ mod tests {
             let volume = |number: usize| PresentVolume {
                 record: Arc::new(LocalVolume { name: format!("{number:0>60}"), ..LocalVolume::default() }),
                 is_open: false,
+                subvolume: None,
                 backup: LastBackup::default(),
             };
             let inventory = VolumeInventory { present: (0..count).map(volume).collect(), ..VolumeInventory::default() };

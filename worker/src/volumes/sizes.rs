@@ -14,6 +14,8 @@ const MIN_PAUSE: Duration = Duration::from_secs(2);
 const MAX_PAUSE: Duration = Duration::from_secs(600);
 /// A pause is at least this many times as long as the measurement before it.
 const PAUSE_PER_WORK: u32 = 200;
+/// For a volume with very many files, the pauses grow beyond [`MAX_PAUSE`], to this many times a measurement.
+const STEADY_PAUSE_PER_WORK: u32 = 5000;
 /// The time of the last change of a volume in use is reported again when it has advanced by this much.
 const CHANGE_STEP: Duration = Duration::from_secs(3600);
 
@@ -72,7 +74,7 @@ pub(super) async fn measure(
                 Err(error) => tracing::debug!(volume = name, %error, "the volume can't be measured"),
             }
             pace.earliest = Instant::now() + began.elapsed() * PAUSE_PER_WORK;
-            pace.pause = (pace.pause * 2).min(MAX_PAUSE);
+            pace.pause = (pace.pause * 2).min(MAX_PAUSE.max(began.elapsed() * STEADY_PAUSE_PER_WORK));
             pace.due = is_open.then(|| (Instant::now() + pace.pause).max(pace.earliest));
         }
         let next = paces.values().filter_map(|pace| pace.due).min();

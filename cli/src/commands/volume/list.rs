@@ -26,6 +26,16 @@ impl VolumeRow<'_> {
         self.known.map(|known| known.node.as_str()).or_else(labelled)
     }
 
+    fn standby(&self) -> Option<String> {
+        let standby = self.known?.standby.as_ref()?;
+        Some(match &standby.content_at {
+            _ if standby.node.is_empty() => "none".to_owned(),
+            _ if standby.current => format!("{}: under 5 s old", standby.node),
+            Some(time) => format!("{}: {}", standby.node, human::ago(time)),
+            None => format!("{}: not complete", standby.node),
+        })
+    }
+
     fn last_backup(&self) -> Option<String> {
         // The node does not know of a backup of the swarm that has not reached it.
         let has_failed = self.known.is_some_and(|known| known.last_backup_failed);
@@ -74,6 +84,7 @@ pub(super) async fn run(client: &Client, args: &ListArgs, all: bool) -> Result<(
         table.column("Size", "SIZE", size).shown_if(shows_swarm);
         let users = |row: &VolumeRow<'_>| row.known.map(|known| known.services.join(", "));
         table.column("Users", "USED BY", users).shown_if(shows_swarm).shortens_to(16);
+        table.column("Standby", "STANDBY", VolumeRow::standby).shown_if(rows.iter().any(|row| row.standby().is_some()));
     }
     let backup = table.column("Backup", "LAST BACKUP", VolumeRow::last_backup);
     backup.shown_if(has_backups || shows_swarm).tone(backup::summary_tone);
@@ -81,7 +92,7 @@ pub(super) async fn run(client: &Client, args: &ListArgs, all: bool) -> Result<(
 }
 
 /// The fields for which a manager is asked.
-const SWARM_FIELDS: [&str; 4] = [".Node", ".State", ".Size", ".Users"];
+const SWARM_FIELDS: [&str; 5] = [".Standby", ".Node", ".State", ".Size", ".Users"];
 
 /// Joins both lists. `with_others`: volumes that only the managers know get a row, too.
 fn rows<'a>(listed: &'a [Volume], known: &'a [SwarmVolume], with_others: bool) -> Vec<VolumeRow<'a>> {

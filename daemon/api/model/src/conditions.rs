@@ -133,6 +133,8 @@ pub enum ConditionKind {
     Moving,
     MoveFailed,
     BackupFailed,
+    Unprotected,
+    FailedOver,
     NoCertificate,
     RouterError,
     NotNotified,

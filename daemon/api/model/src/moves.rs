@@ -30,6 +30,12 @@ pub struct MoveStatus {
     pub target: String,
     /// Nothing is copied.
     pub adopt: bool,
+    /// A standby copy has taken over, and may lack the writes from this time on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_from: Option<String>,
+    /// The former node has written nothing after this time. Absent: it had no lease.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_until: Option<String>,
     /// The step that the move is in.
     pub stage: MoveStage,
     /// The number of the pass over the files, from 1.

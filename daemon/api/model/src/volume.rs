@@ -221,6 +221,23 @@ pub struct SwarmVolume {
     pub last_backup: Option<String>,
     /// The last backup has made no snapshot.
     pub last_backup_failed: bool,
+    /// Absent: it asks for no standby copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standby: Option<VolumeStandby>,
+}
+
+/// The copy of a volume on a second node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct VolumeStandby {
+    /// The host name of that node. Empty: there is none.
+    pub node: String,
+    /// The copy is at most five seconds old.
+    pub current: bool,
+    /// Otherwise it has all writes before this time. Absent: it is not complete.
+    pub content_at: Option<String>,
+    /// It takes over without a command.
+    pub automatic: bool,
 }
 
 /// What a volume means for tasks.

@@ -112,6 +112,14 @@ pub(crate) async fn create(
     let stored = engine.volumes().find(&volume.name).map(|stored| stored.labels.clone()).unwrap_or_default();
     let checked = labels::check(Object::Volume, &volume.labels, &[&stored]);
     checked.map_err(ApiError::bad_request)?;
+    // Compose may use the file of a stack on one machine.
+    if labels::VOLUME_STANDBY.read(&volume.labels).is_some()
+        && !volume.labels.contains_key("com.docker.compose.project")
+    {
+        let text = format!("the label {} has no effect on the volume of one node", labels::VOLUME_STANDBY);
+        let hint = "give it to the volume in a stack file, or to the mount of a service with volume-label=";
+        return Err(ApiError::bad_request(skep_common::Hinted::new(text, hint)));
+    }
     let (plan, is_named) = (BackupPlan::labels(&volume.labels), !volume.name.is_empty());
     let (volumes, name) = (engine.volumes().clone(), volume.name.clone());
     tokio::task::spawn_blocking(move || volumes.require_not_kept(&name)).await??;

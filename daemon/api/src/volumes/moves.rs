@@ -6,6 +6,7 @@ use skep_model::moves::{
 use skep_proto::v1::{self, MovePhase};
 
 use crate::protocol::body::{JsonBody, SortedJson};
+use crate::protocol::clock;
 use crate::protocol::params::Path;
 use crate::{ApiError, Swarm};
 
@@ -61,6 +62,8 @@ fn status(view: v1::VolumeMoveView) -> MoveStatus {
         source: view.source,
         target: view.target,
         adopt: record.adopt,
+        lost_from: record.lost.map(|lost| clock::rfc3339(lost.from_ns)),
+        lost_until: record.lost.filter(|lost| lost.until_ns != 0).map(|lost| clock::rfc3339(lost.until_ns)),
         pass: record.pass,
         total_bytes: view.total_bytes,
         examined_bytes: view.examined_bytes,

@@ -1,7 +1,7 @@
 //! `/swarm/volumes`: the volumes of all nodes as the managers know them, and what that means for requests to one node.
 
 use skep_engine::{Engine, VolumeClaims};
-use skep_model::volume::{SwarmVolume, VolumeState};
+use skep_model::volume::{SwarmVolume, VolumeStandby, VolumeState};
 use skep_proto::v1;
 use tonic::Code;
 
@@ -41,6 +41,12 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
         state,
         services: view.services,
         stack: view.stack,
+        standby: view.standby.map(|standby| VolumeStandby {
+            node: standby.hostname,
+            current: standby.is_current,
+            content_at: time(standby.content_ns),
+            automatic: standby.is_automatic,
+        }),
         size: facts.size_bytes,
         changed_at: time(facts.changed_ns),
         has_backup_plan: view.has_backup_plan,

@@ -93,6 +93,15 @@ fn certificates_and_backups(families: &mut Families, state: &State, now: UnixTim
     for volume in skep_plan::volumes::list(state) {
         let Some(facts) = &volume.facts else { continue };
         let labels = [("node_id", volume.node_id.as_str()), ("node_name", &volume.hostname), ("volume", &volume.name)];
+        if let Some(standby) = &volume.standby {
+            let age = match standby.content_ns {
+                _ if standby.is_current => 0.0,
+                0 => f64::INFINITY,
+                content_ns => seconds(now.as_ns() - content_ns),
+            };
+            let help = "The age of a standby copy; 0 up to five seconds, and infinite without a complete one";
+            families.gauge("skep_volume_standby_age_seconds", help).add(&labels, age);
+        }
         if let Some(size) = facts.size_bytes {
             families.gauge("skep_volume_size_bytes", "The size of a volume, to a tenth").add(&labels, size as f64);
         }

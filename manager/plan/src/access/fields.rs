@@ -54,6 +54,7 @@ const LABELS: &[&str] = &[
     labels::SHM_SIZE.name,
     labels::CPUSET_CPUS.name,
     labels::VOLUME_SHARED.name,
+    labels::VOLUME_STANDBY.name,
 ];
 /// Not `rtprio` and `nice`, with which a process takes precedence over the daemon.
 const ULIMITS: [&str; 9] = ["as", "core", "cpu", "data", "fsize", "memlock", "nofile", "nproc", "stack"];

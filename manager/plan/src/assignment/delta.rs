@@ -205,6 +205,7 @@ struct Changes<'a> {
 impl Changes<'_> {
     fn collect(&mut self, difference: &Difference, is_wanted: &dyn Fn(&NodeId) -> bool) {
         self.nodes = crate::moves::affected_nodes(self.new, difference);
+        self.nodes.extend(crate::standby::affected_nodes(self.new, difference));
         for (old, new) in difference.tasks() {
             self.task(old.map(AsRef::as_ref), new.map(AsRef::as_ref));
             if new.or(old).and_then(|task| task.node_id()).is_some_and(is_wanted) {

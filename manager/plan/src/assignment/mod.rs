@@ -78,6 +78,7 @@ fn own(
     let itself = NodeAssignment {
         role: node.spec().role,
         moves: crate::moves::orders(state, node.id()),
+        standby: crate::standby::orders(state, node.id()),
         data_path_port: defaults::data_path_port(state),
         volumes: crate::volumes::claims(state, node.id()),
         renew_certificate: outdated.map_or(0, |cluster| cluster.ca_version),

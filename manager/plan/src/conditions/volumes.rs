@@ -4,19 +4,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::time::UnixTime;
+use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1::{ConditionKind, MovePhase, NodeState, Service, Volume, VolumeKind, VolumeState};
 use skep_state::State;
 
 use super::finding::{Finding, FindingId, Findings, explained};
 use super::nodes::{Danger, NodeCauses};
 use super::subjects;
-use crate::volumes::{VolumeProblem, divided, is_of_global, left_behind, problems};
+use crate::standby::{self, Exposure};
+use crate::volumes::{Mounters, VolumeProblem, divided, is_of_global, left_behind, problems};
 
 /// A move that has switched can only go forward, and the users of the volume wait. Its target confirms within a second.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a failed move is mentioned. The data is safe, and the command that began the move has shown the error.
 const FAILED_MOVE_SHOWN: Duration = Duration::from_hours(1);
+/// How long a failover is mentioned. It may have happened at night.
+const FAILOVER_SHOWN: Duration = Duration::from_hours(24);
 
 /// The findings for which tasks can't use their volumes.
 #[derive(Debug, Default)]
@@ -81,10 +84,35 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
             }
         }
     }
+    unprotected(state, now, nodes, findings);
     causes
 }
 
-/// Finds a move that is in progress, is stuck, or has just failed.
+/// Finds the volumes that ask for a standby, and would not survive their node.
+fn unprotected(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut Findings) {
+    let mounters = Mounters::new(state);
+    for (volume, group) in standby::groups(state, &mounters) {
+        let exposure = match group {
+            Ok(group) => group.require_protection(now).err(),
+            Err(error) => volume.wanted_failover().map(|_| error.into()),
+        };
+        let Some(exposure) = exposure else { continue };
+        let reason = exposure.to_string();
+        let message = format!("volume {} is not protected: {}", volume.id, reason.lines().next().unwrap_or_default());
+        let found = Finding::new(&subjects::volume(state, &volume.id), ConditionKind::Unprotected, message);
+        let has_failed = volume.last_move.as_ref().is_some_and(|last| last.phase() != MovePhase::Done);
+        findings.add(match exposure {
+            Exposure::Incomplete(_) | Exposure::Unfenced(_) => found.notice(),
+            Exposure::Unconverted if !has_failed => found.notice(),
+            Exposure::Away(_) => {
+                found.caused_by(volume.standby.as_ref().and_then(|it| nodes.obstacle(NodeId::new(&it.node_id))))
+            }
+            _ => found,
+        });
+    }
+}
+
+/// Finds a move that is in progress, is stuck, has just failed, or has lost writes.
 fn last_move(
     state: &State,
     volume: &Volume,
@@ -99,9 +127,25 @@ fn last_move(
             true => finding(ConditionKind::Moving, "has moved, but its new node has not confirmed that")
                 .critical()
                 .hint(format!("on {target}: skep info")),
+            false if moving.is_conversion() => finding(ConditionKind::Moving, "is being converted").notice(),
+            false if moving.is_failover => {
+                finding(ConditionKind::Moving, &format!("fails over to {target} when its lease has ended"))
+            }
             false => finding(ConditionKind::Moving, &format!("is moving to {target}")).notice(),
         };
         return Some(found.since(UnixTime::from_ns(moving.started_ns)));
+    }
+    if let Some(last) = volume.last_move.as_ref().filter(|last| last.phase() == MovePhase::Done) {
+        let (lost, source) = (last.lost?, crate::moves::node_name(state, &last.source_node_id));
+        let second = |ns: i64| jiff::Timestamp::from_second(ns / NS_PER_SECOND).unwrap_or_default();
+        let interval = match lost.until_ns {
+            0 => format!("after {}", second(lost.from_ns)),
+            until_ns => format!("between {} and {}", second(lost.from_ns), second(until_ns + NS_PER_SECOND)),
+        };
+        let predicate = format!("has taken over from {source}; writes {interval} may be lost");
+        let hint = format!("{source} keeps its copy under another name when it is back: skep volume ls --all");
+        let found = finding(ConditionKind::FailedOver, &predicate).hint(hint).since(last.checked_at());
+        return (now.since(last.checked_at()) < FAILOVER_SHOWN).then_some(found);
     }
     let failed = volume.last_move.as_ref().filter(|last| last.phase() == MovePhase::Failed)?;
     let at = UnixTime::from_ns(failed.checked_ns);

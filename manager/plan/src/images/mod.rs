@@ -50,6 +50,7 @@ pub fn may_get(state: &State, node_id: &NodeId, digest: &str) -> bool {
         || requests::of_node(state, node_id).iter().flat_map(|request| &request.images).any(has_digest)
         || copies::of_node(state, node_id).iter().any(is_copy)
         || crate::moves::needs_image(state, node_id, digest)
+        || crate::standby::needs_image(state, node_id, digest)
 }
 
 /// The host name of the node on which an image was built or loaded, if it is down and no other node keeps a copy. A

@@ -16,7 +16,9 @@ use skep_state::State;
 use super::MoveError;
 use super::group::VolumeGroup;
 use super::records::{MAX_MOVES, active, node_name};
-use super::request::{for_group, is_being_emptied, new_record, put, require_usable, running_move};
+use super::request::{
+    current_standby, for_group, is_being_emptied, new_record, put, require_usable, running_move, with_storage,
+};
 use super::views::shortfall;
 use crate::facts::hindrance;
 use crate::orchestrate::settle::drain_waits_until;
@@ -173,9 +175,11 @@ impl<'a> DrainPlan<'a> {
             stays(other, node, others) && !is_being_emptied(state, other) && require_usable(state, other).is_ok()
         };
         let slots = group.slots();
-        let target = self.vacancies.take(&slots, |other| can_receive(other) && is_good(other));
+        let standby_id = current_standby(state, group).map(|standby| &standby.node_id);
+        let target = self.vacancies.take(&slots, |other| standby_id == Some(&other.id) && can_receive(other));
+        let target = target.or_else(|_| self.vacancies.take(&slots, |other| can_receive(other) && is_good(other)));
         match target.or_else(|_| self.vacancies.take(&slots, can_receive)) {
-            Ok(target) => Ok(VolumeMove { target_node_id: target.id.clone(), ..record }),
+            Ok(target) => Ok(with_storage(state, group, VolumeMove { target_node_id: target.id.clone(), ..record })),
             Err(none) => Err(Stranded(format!("no other node suits service {} ({})", none.service, none.reason))),
         }
     }

@@ -50,6 +50,8 @@ pub enum MoveError {
     Grown(String),
     #[error("{}", Hinted::new(format!("job {} runs with the volume, and would be interrupted", .0), "try again after its end"))]
     JobRuns(String),
+    #[error("{}", Hinted::new(format!("node {node} has the standby copy of volume {volume}, which may lack the last writes"), FORCE))]
+    OnlyStandby { volume: String, node: String },
     #[error("volume {0} is not being moved")]
     NotMoving(String),
     #[error("{}", Hinted::new(format!("volume {volume} belongs to node {node} already"), adopt_hint(volume)))]

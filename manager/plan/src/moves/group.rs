@@ -14,9 +14,9 @@ use crate::volumes::{self, Binding, Consumer, Mounters, Reach};
 
 /// Volumes of one node, and the slots that mount them.
 #[derive(Debug, Default)]
-pub(super) struct VolumeGroup {
+pub(crate) struct VolumeGroup {
     /// By name. One that only a node knows so far has no `meta`.
-    pub(super) volumes: BTreeMap<String, Volume>,
+    pub(crate) volumes: BTreeMap<String, Volume>,
     users: BTreeMap<(OwnedServiceId, u64), Arc<Service>>,
 }
 
@@ -25,7 +25,7 @@ impl VolumeGroup {
     ///
     /// # Errors
     /// A service of the group can't leave the node.
-    pub(super) fn of(state: &State, mounters: &Mounters<'_>, first: Volume) -> Result<Self, MoveError> {
+    pub(crate) fn of(state: &State, mounters: &Mounters<'_>, first: Volume) -> Result<Self, MoveError> {
         let (mut group, node_id) = (Self::default(), first.node_id.clone());
         let mut found = vec![first];
         while let Some(volume) = found.pop() {
@@ -71,7 +71,7 @@ impl VolumeGroup {
     }
 
     /// Each service with the slot that mounts a volume.
-    pub(super) fn slots(&self) -> Vec<(&Service, u64)> {
+    pub(crate) fn slots(&self) -> Vec<(&Service, u64)> {
         self.users.iter().map(|((_, slot), service)| (service.as_ref(), *slot)).collect()
     }
 }

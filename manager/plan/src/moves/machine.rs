@@ -41,6 +41,8 @@ pub(super) struct Party {
 pub(super) struct MoveSituation {
     pub(super) source: Party,
     pub(super) target: Party,
+    /// The daemon of the source sends its heartbeats.
+    pub(super) source_answers: bool,
     /// The move has ended for none of its volumes.
     pub(super) has_all_volumes: bool,
     /// The name of a task that mounts a volume and has not ended.
@@ -93,6 +95,9 @@ impl MoveStep<'_> {
         let (record, MoveSituation { source, target, .. }) = (self.record, self.known);
         if !self.known.has_all_volumes {
             return Err(MoveFailure("the move of another of its volumes has ended".to_owned()));
+        }
+        if record.is_failover && self.known.source_answers {
+            return Err(MoveFailure(format!("node {} is back, so it needs no failover", source.name)));
         }
         let is_complete = target.report.completed_pass == record.pass;
         self.require(target)?;
@@ -171,7 +176,7 @@ impl MoveStep<'_> {
     fn advance(&self, phase: MovePhase) -> Result<Transition, MoveFailure> {
         self.require_place()?;
         let stopped_ns = if phase == MovePhase::Stopping { self.now.as_ns() } else { self.record.stopped_ns };
-        Ok(self.to(VolumeMove { stopped_ns, ..self.in_phase(phase) }))
+        Ok(self.to(VolumeMove { stopped_ns, lost: self.known.target.report.lost, ..self.in_phase(phase) }))
     }
 
     /// Waits while the pass advances. Its progress is stored only once in each `timeout`.
@@ -238,7 +243,15 @@ mod tests {
         let (source, target, stop_grace) = (party.clone(), party, Duration::from_secs(10));
         let mut case = Case {
             record: VolumeMove { phase: phase.into(), pass: 2, previous_bytes: 100 * MB, ..VolumeMove::default() },
-            known: MoveSituation { source, target, has_all_volumes: true, user, stop_grace, is_listed: true },
+            known: MoveSituation {
+                source,
+                target,
+                source_answers: true,
+                has_all_volumes: true,
+                user,
+                stop_grace,
+                is_listed: true,
+            },
             is_blocked: false,
             seconds: 1,
         };

@@ -38,19 +38,21 @@ use skep_proto::id::NodeId;
 use skep_proto::v1::{MovePhase, NodeChange, Task, Volume, VolumeMove};
 use skep_state::State;
 
-use crate::defaults;
 use crate::nodes::node_state;
 use crate::round::draft::Draft;
 use crate::volumes::{self, Mounters};
+use crate::{defaults, standby};
 pub(crate) use arrivals::arrivals;
 pub use drain::{forecast, start_drain};
 pub use error::MoveError;
+pub(crate) use group::VolumeGroup;
 use machine::{MoveSituation, Party, Transition};
 pub use orders::orders;
-pub(crate) use orders::{affected_nodes, needs_image};
-use records::{ActiveMove, active, node_name, report, with_record};
-pub(crate) use records::{MAX_MOVES, MAX_VOLUMES};
+pub(crate) use orders::{affected_nodes, needs_image, next_images};
+use records::{ActiveMove, active, report};
+pub(crate) use records::{MAX_MOVES, MAX_VOLUMES, node_name, with_record};
 pub use request::{MoveMode, cancel, start};
+pub(crate) use request::{for_group, new_record, obstacle, require_place};
 pub use views::{find, view, view_at};
 
 /// Advances all moves by one step. There are few, so no changes are tracked.
@@ -98,11 +100,20 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
     MoveSituation {
         source: party(&active.record.source_node_id),
         target: party(&active.record.target_node_id),
+        source_answers: state.node(NodeId::new(&active.record.source_node_id)).is_some_and(|it| standby::answers(&it)),
         has_all_volumes: active.volumes.len() == active.record.volumes.len(),
         user: users.first().map(|task| task.name.clone()),
         stop_grace: services.map(|service| defaults::stop_grace(&service)).max().unwrap_or_default(),
-        is_listed: active.volumes.iter().all(|volume| !volumes::is_absent(state, volume)),
+        is_listed: active.volumes.iter().all(|volume| is_listed(state, volume, active.record)),
     }
+}
+
+/// Whether the node of a volume reports it. Within a node, the report of the former copy does not count.
+fn is_listed(state: &State, volume: &Volume, record: &VolumeMove) -> bool {
+    let subvolume = if record.to_subvolume { record.id.as_str() } else { "" };
+    let is_former = record.is_conversion()
+        && volumes::copy_on(state, &volume.node_id, &volume.id).is_some_and(|copy| copy.subvolume != subvolume);
+    !is_former && !volumes::is_absent(state, volume)
 }
 
 /// Drains the source when the last move of its drain is done. After a failure it keeps its tasks, and also if it has

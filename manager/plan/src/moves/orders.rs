@@ -1,9 +1,12 @@
 //! What the two nodes of a move are told. No other node learns of it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use skep_proto::id::{NodeFactsId, NodeId, OwnedNodeId, VolumeId};
-use skep_proto::v1::{ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolume, NodeFacts, Volume, VolumeMove};
+use skep_proto::v1::{
+    ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolume, NodeFacts, Task, Volume, VolumeMove,
+};
 use skep_state::{Difference, State};
 
 use super::records::{ActiveMove, active};
@@ -17,7 +20,8 @@ pub fn orders(state: &State, node_id: &NodeId) -> Option<MoveOrders> {
         let VolumeMove { source_node_id: source, target_node_id: target, adopt, .. } = running.record;
         if target == node_id.as_str() {
             orders.incoming.push(MoveOrder { images: images(state, &running), ..order(state, &running, source) });
-        } else if source == node_id.as_str() && !adopt {
+        }
+        if source == node_id.as_str() && !adopt {
             orders.outgoing.push(order(state, &running, target));
         }
     }
@@ -63,6 +67,8 @@ fn order(state: &State, running: &ActiveMove<'_>, peer_id: &str) -> MoveOrder {
         peer_node_id: peer_id.to_owned(),
         peer_address: peer.map(|peer| peer.description().data_path_address.clone()).unwrap_or_default(),
         images: Vec::new(),
+        to_subvolume: record.to_subvolume,
+        standby_id: record.standby_id.clone(),
     }
 }
 
@@ -74,6 +80,11 @@ fn images(state: &State, running: &ActiveMove<'_>) -> Vec<ContainerSpec> {
     let mut users = running.users(state);
     // An adoption may be the repair of a service that is down, so only tasks that work make it wait.
     users.retain(|task| !running.record.adopt || is_available(state, task));
+    next_images(state, users)
+}
+
+/// The images of the successors of some tasks.
+pub(crate) fn next_images(state: &State, users: Vec<&Arc<Task>>) -> Vec<ContainerSpec> {
     let mut images = Vec::new();
     for spec in users.into_iter().flat_map(|task| orchestrate::target::next_specs(state, task)) {
         for image in skep_proto::image::all(spec.container()) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::id::{NodeFactsId, NodeId};
-use skep_proto::v1::{MovePhase, MoveReport, NodeState, Task, Volume, VolumeMove};
+use skep_proto::v1::{MovePhase, MoveReport, NodeState, Standby, Task, Volume, VolumeMove};
 use skep_state::State;
 
 use crate::volumes;
@@ -50,13 +50,13 @@ pub(super) fn report(state: &State, node_id: &str, move_id: &str) -> MoveReport 
     reports.into_iter().find(|report| report.id == move_id).cloned().unwrap_or_default()
 }
 
-pub(super) fn node_name(state: &State, node_id: &str) -> String {
+pub(crate) fn node_name(state: &State, node_id: &str) -> String {
     state.node(NodeId::new(node_id)).map_or_else(|| node_id.to_owned(), |node| node.name().to_owned())
 }
 
 /// A volume with another record of its move. From the switch on it belongs to the target, unless the move has failed
 /// after all.
-pub(super) fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
+pub(crate) fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
     let owner = match record.phase() {
         MovePhase::Switched | MovePhase::Done => &record.target_node_id,
         _ if record.source_node_id.is_empty() => &volume.node_id,
@@ -67,10 +67,13 @@ pub(super) fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
         _ => (Some(record.clone()), None),
     };
     // The backups were those of other content.
-    let moved_backup_ns = if record.adopt { 0 } else { volume.moved_backup_ns };
+    let moved_backup_ns = if record.adopt && record.standby_id.is_empty() { 0 } else { volume.moved_backup_ns };
     let is_done = record.phase() == MovePhase::Done;
     let stamp = volume.stamp.map(|stamp| if is_done { stamp.chosen_at(record.started_ns) } else { stamp });
-    Volume { node_id: owner.clone(), moving, last_move, moved_backup_ns, stamp, ..volume.clone() }
+    // The standby's snapshots do not continue those of another copy.
+    let is_reset = is_done && (record.to_subvolume || volume.standby.is_some());
+    let standby = if is_reset { Some(Standby::default()) } else { volume.standby.clone() };
+    Volume { node_id: owner.clone(), standby, moving, last_move, moved_backup_ns, stamp, ..volume.clone() }
 }
 
 /// Why a node can't take part in a move now: the end of a sentence about it. `None`: it can.

@@ -169,6 +169,7 @@ impl<'a> LostVolumes<'a> {
             let own: Vec<_> = repositories.iter().filter(|repository| repository.volume == volume.id).collect();
             copies.insert(volume.id.clone(), newest(state, volume, &own, &mut warnings)?);
         }
+        self.require_whole_standby(&copies)?;
         let holder = copies.values().find_map(|copy| state.node(NodeId::new(copy.node_id()?)));
         let node = self.default_node(to.or(holder.as_ref()))?;
         require_usable(state, &node).map_err(|error| Hinted::new(error.to_string(), "name another node with --to"))?;
@@ -200,6 +201,23 @@ impl<'a> LostVolumes<'a> {
             format!("if node {} is only cut off, its tasks may still write to their copy; switch it off", owner.name())
         }));
         Ok(Recovery { node, copies, warnings })
+    }
+
+    /// The volumes of a standby copy can only be adopted together.
+    fn require_whole_standby(&self, copies: &BTreeMap<String, CandidateCopy>) -> Result<(), Hinted> {
+        let is_standby = |copy: &CandidateCopy| matches!(copy.source, CopySource::Standby(_));
+        let Some(node_id) = copies.values().find(|copy| is_standby(copy)).and_then(CandidateCopy::node_id) else {
+            return Ok(());
+        };
+        let mut members = self.volumes.iter().filter(|volume| crate::standby::copy_of(self.state, volume).is_some());
+        let Some(other) = members.find(|volume| !copies.get(&volume.id).is_some_and(is_standby)) else { return Ok(()) };
+        let (name, node) = (&other.id, node_name(self.state, node_id));
+        Err(Hinted::new(
+            format!("volume {name} has a newer copy than its standby, but the other volumes of that standby have none"),
+            format!(
+                "take the standby, and restore what you need afterwards: skep volume move --adopt --force {name} {node}"
+            ),
+        ))
     }
 }
 
@@ -275,5 +293,7 @@ fn on_nodes(state: &State, volume: &Volume) -> Vec<CandidateCopy> {
     };
     let arrival = volume.last_move.as_ref().filter(|last| last.phase() == MovePhase::Done);
     let on_source = arrival.and_then(|last| earlier(&last.source_node_id, last.checked_ns));
-    [earlier(&volume.node_id, i64::MAX), on_source].into_iter().flatten().collect()
+    let standby = crate::standby::copy_of(state, volume)
+        .map(|copy| CandidateCopy { source: CopySource::Standby(copy.node_id), content_ns: copy.content_ns });
+    [earlier(&volume.node_id, i64::MAX), on_source, standby].into_iter().flatten().collect()
 }

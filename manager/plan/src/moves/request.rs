@@ -1,8 +1,9 @@
 //! Starts and cancels moves. Everything that the managers can know is checked before anything changes.
 
-use skep_proto::id::VolumeId;
+use skep_proto::formats::STANDBY;
+use skep_proto::id::{NodeId, VolumeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, MovePhase, Node, Volume, VolumeMove};
+use skep_proto::v1::{Action, MovePhase, Node, Standby, Volume, VolumeMove};
 use skep_state::State;
 
 use super::error::MoveError;
@@ -11,7 +12,8 @@ use super::records::{ActiveMove, MAX_MOVES, absence, active, node_name, with_rec
 use crate::nodes::node_state;
 use crate::proof::is_available;
 use crate::schedule::{NoVacancy, Vacancies};
-use crate::volumes::{self, Mounters};
+use crate::standby::{Pair, copy_of, failover_of, lack, require_eligible};
+use crate::volumes::{self, Consumer, Mounters};
 
 /// Where the target of a move gets the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,6 +103,9 @@ fn has_other_data(state: &State, node: &Node, volume: &Volume) -> bool {
 /// Refuses an adoption after which services may lack something that they have written.
 fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveError> {
     let (volume, node) = (name.to_owned(), target.name().to_owned());
+    if standby_on(state, name, &target.id).is_some() {
+        return Err(MoveError::OnlyStandby { volume, node });
+    }
     if let Some(at_ns) = volumes::kept_on(state, &target.id, name) {
         let time = volumes::utc(at_ns);
         return Err(match volumes::copy_on(state, &target.id, name) {
@@ -123,7 +128,7 @@ fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveE
     }
 }
 
-pub(super) fn new_record(id: &str, target: &Node, now: UnixTime) -> VolumeMove {
+pub(crate) fn new_record(id: &str, target: &Node, now: UnixTime) -> VolumeMove {
     VolumeMove {
         id: id.to_owned(),
         target_node_id: target.id.clone(),
@@ -135,7 +140,7 @@ pub(super) fn new_record(id: &str, target: &Node, now: UnixTime) -> VolumeMove {
 }
 
 /// Adds the volumes and their node to a new record, if they can leave that node.
-pub(super) fn for_group(state: &State, group: &VolumeGroup, mut record: VolumeMove) -> Result<VolumeMove, MoveError> {
+pub(crate) fn for_group(state: &State, group: &VolumeGroup, mut record: VolumeMove) -> Result<VolumeMove, MoveError> {
     for (name, volume) in &group.volumes {
         if let Some(other) = &volume.moving {
             return Err(moving(state, name, other));
@@ -154,16 +159,44 @@ pub(super) fn for_group(state: &State, group: &VolumeGroup, mut record: VolumeMo
         record.source_node_id.clone_from(&volume.node_id);
         record.volumes.push(name.clone());
     }
-    Ok(record)
+    Ok(with_storage(state, group, record))
 }
 
-/// An adoption is about one volume, because the user chooses the copy of each.
+/// Adds to a record where its target stores the volumes, and whether it has their standby copy to begin with.
+pub(super) fn with_storage(state: &State, group: &VolumeGroup, record: VolumeMove) -> VolumeMove {
+    let target = state.node(NodeId::new(&record.target_node_id));
+    let to_subvolume = state.knows(STANDBY)
+        && failover_of(group.volumes.values()).is_some()
+        && group.slots().iter().all(|(service, _)| require_eligible(state, Consumer::of(service)).is_ok())
+        && target.is_some_and(|target| lack(state, &target).is_none());
+    let standby = current_standby(state, group).filter(|standby| standby.node_id == record.target_node_id);
+    VolumeMove { to_subvolume, standby_id: standby.map(|standby| standby.id.clone()).unwrap_or_default(), ..record }
+}
+
+/// The standby to which a group can move without a whole copy.
+pub(super) fn current_standby<'a>(state: &'a State, group: &VolumeGroup) -> Option<&'a Standby> {
+    let pair = Pair::of(state, group.volumes.values().next()?)?;
+    (pair.is_current() && group.volumes.keys().eq(&pair.names())).then_some(pair.standby)
+}
+
+/// The standby of a volume, if it is this node and has a copy to adopt.
+fn standby_on<'a>(state: &'a State, name: &str, node_id: &str) -> Option<Pair<'a>> {
+    let volume = state.volume(VolumeId::new(name))?;
+    copy_of(state, &volume).filter(|copy| copy.node_id == node_id).and_then(|_| Pair::of(state, &volume))
+}
+
+/// An adoption is about one volume, because the user chooses the copy of each. A standby copy is adopted as a whole.
 fn adoption(
     state: &State,
     mounters: &Mounters<'_>,
     name: &str,
     record: VolumeMove,
 ) -> Result<(Vec<Action>, VolumeMove), MoveError> {
+    if let Some(pair) = standby_on(state, name, &record.target_node_id) {
+        let record = pair.promotion(record);
+        obstacle(state, mounters, &record).map_or(Ok(()), Err)?;
+        return Ok((put(pair.volumes, &record), record));
+    }
     let mut record = VolumeMove { volumes: vec![name.to_owned()], ..record };
     let volume = if state.volume(VolumeId::new(name)).is_some() {
         // The target is asked whether it has a copy: it may be one that it keeps from before a move.
@@ -186,7 +219,7 @@ fn adoption(
 }
 
 /// Why the users of a move's volumes could not run on its target.
-pub(super) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMove) -> Option<MoveError> {
+pub(crate) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMove) -> Option<MoveError> {
     let group = VolumeGroup::exactly(state, mounters, &record.volumes);
     if record.adopt {
         // A service that is down has nothing to lose. Its constraints may still name the node that was lost.
@@ -225,7 +258,7 @@ fn require_no_job(state: &State, volume: &Volume) -> Result<(), MoveError> {
         .map_or(Ok(()), |job| Err(MoveError::JobRuns(job.name().to_owned())))
 }
 
-fn require_place(state: &State, group: &VolumeGroup, target_id: &str) -> Result<(), MoveError> {
+pub(crate) fn require_place(state: &State, group: &VolumeGroup, target_id: &str) -> Result<(), MoveError> {
     let mut slots = group.slots();
     let runs_there =
         |id, slot| state.tasks_of_slot(id, slot).any(|task| task.node_id == target_id && task.occupies_node());

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use skep_common::container as rules;
-use skep_common::labels::ServiceSettings;
+use skep_common::labels::{ServiceSettings, VOLUME_STANDBY};
 use skep_proto::time::duration;
 use skep_proto::v1::{
     ContainerSpec, FileTarget, Mount, Placement, PortConfig, Replicated, ResourceRequirements, RestartPolicy,
@@ -91,6 +91,11 @@ pub(crate) fn needs_new_task(old: &TaskSpec, new: &TaskSpec) -> bool {
     let fixed_part = |spec: &TaskSpec| {
         let mut spec = TaskSpec { placement: None, restart: None, ..canonical_task(spec) };
         spec.container.iter_mut().for_each(|container| container.registry_auth.clear());
+        // A conversion restarts the tasks, if the volume needs one.
+        for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
+            mount.volume.iter_mut().for_each(|volume| drop(volume.labels.remove(VOLUME_STANDBY.name)));
+            normalise_mount(mount);
+        }
         spec
     };
     fixed_part(old) != fixed_part(new)

@@ -1,21 +1,25 @@
 //! Validates the facts of a node. What is wrong is left out or cut, and never refused: facts travel with heartbeats.
 
 use skep_common::text;
+use skep_proto::formats::STANDBY;
 use skep_proto::id::{NodeId, ServiceId, TaskId, is_container_id};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
     BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, FirewallFault, FloatingReport, ImageAnswer,
-    ImageFault, LimitFault, MemoryFault, MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault,
-    OverlayFault, RequestFault, RouterFault,
+    ImageFault, LimitFault, LostWrites, MemoryFault, MoveFacts, MoveReport, NetworkFault, NodeFacts, NodeFault,
+    OverlayFault, RequestFault, RouterFault, StandbyFacts, StandbyReport,
 };
 
 use super::checked::{MAX_NAME_CHARS, Reporter, error_status};
+use super::volumes::past;
 use crate::cluster::features::has_isolation;
 use crate::facts::subject;
 use crate::moves::{MAX_MOVES, MAX_VOLUMES};
 
 /// The most faults of a node. Honest nodes report those of 32 volumes, 32 backups, 16 limits and 24 routes.
 const MAX_FAULTS: usize = 128;
+/// The most standby copies from and to one node: one for each of its tasks.
+const MAX_STANDBYS: usize = 1000;
 /// The most characters of the error in a fault.
 const MAX_FAULT_CHARS: usize = 500;
 /// The most answers to requests for images: one for each service that is being updated.
@@ -33,7 +37,7 @@ const MAX_UNNOTICED_SECONDS: u32 = 120;
 
 /// The facts, as those of the sender.
 pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
-    let NodeFacts { id: _, meta: _, faults, volumes, moves, images, floating, mut busy_task_ids } = facts;
+    let NodeFacts { id: _, meta: _, faults, volumes, moves, standby, images, floating, mut busy_task_ids } = facts;
     // A lie delays the stop of a task by its drain timeout at most.
     busy_task_ids.truncate(MAX_BUSY_TASKS);
     busy_task_ids.retain(|id| source.state.task(TaskId::new(id)).is_some_and(|task| task.http_port.is_some()));
@@ -44,7 +48,8 @@ pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
         meta: None,
         faults: checked_faults(faults, source),
         volumes: volumes.map(|report| super::volumes::volumes(report, has_isolation(source.state), source.now)),
-        moves: moves.map(checked_moves),
+        moves: moves.map(|moves| checked_moves(moves, source)),
+        standby: standby.filter(|_| source.state.knows(STANDBY)).map(|standby| checked_standby(standby, source)),
         images: checked_image_answers(images),
     }
 }
@@ -70,18 +75,47 @@ fn checked_image_answers(answers: Vec<ImageAnswer>) -> Vec<ImageAnswer> {
 }
 
 /// A report counts only for a move of its node, and only for the pass that the node was told to make.
-fn checked_moves(MoveFacts { reports, frozen_volumes }: MoveFacts) -> MoveFacts {
+fn checked_moves(MoveFacts { reports, frozen_volumes }: MoveFacts, source: &Reporter<'_>) -> MoveFacts {
     let check = |report| {
-        let MoveReport { id, completed_pass, was_full, sent_bytes, total_bytes, examined_bytes, installed, error } =
-            report;
+        let MoveReport {
+            id,
+            completed_pass,
+            was_full,
+            sent_bytes,
+            total_bytes,
+            examined_bytes,
+            installed,
+            error,
+            lost,
+        } = report;
+        let lost = lost.filter(|_| source.state.knows(STANDBY)).map(|LostWrites { from_ns, until_ns }| LostWrites {
+            from_ns: past(from_ns, source.now),
+            until_ns: past(until_ns, source.now),
+        });
         let (id, error) = (text::line(&id, MAX_NAME_CHARS), text::message(&error, MAX_FAULT_CHARS));
-        MoveReport { id, completed_pass, was_full, sent_bytes, total_bytes, examined_bytes, installed, error }
+        MoveReport { id, completed_pass, was_full, sent_bytes, total_bytes, examined_bytes, installed, error, lost }
     };
     MoveFacts {
         // A drain may send more moves to a node than a user could start.
         reports: reports.into_iter().take(4 * MAX_MOVES).map(check).collect(),
         frozen_volumes: frozen_volumes.into_iter().take(MAX_MOVES * MAX_VOLUMES).filter_map(volume_name).collect(),
     }
+}
+
+/// Only the reports of the two nodes of a standby copy are read. Neither can cause a failover from a node that answers.
+fn checked_standby(facts: StandbyFacts, source: &Reporter<'_>) -> StandbyFacts {
+    let StandbyFacts { unsupported, copies, mut unanswered_terms } = facts;
+    let check = |StandbyReport { id, is_current, content_ns, term, silent_ns, error }| StandbyReport {
+        id: text::line(&id, MAX_NAME_CHARS),
+        is_current,
+        content_ns: past(content_ns, source.now),
+        term,
+        silent_ns: past(silent_ns, source.now),
+        error: text::line(&error, MAX_FAULT_CHARS),
+    };
+    unanswered_terms.truncate(MAX_STANDBYS);
+    let copies = copies.into_iter().take(MAX_STANDBYS).map(check).collect();
+    StandbyFacts { unsupported: text::line(&unsupported, MAX_FAULT_CHARS), copies, unanswered_terms }
 }
 
 /// One fault for each subject, in a fixed order. The managers set the times.
@@ -219,7 +253,12 @@ mod tests {
         let text = "\x1b[2J".repeat(1000);
         let report = MoveReport { id: text.clone(), error: text.clone(), ..MoveReport::default() };
         let frozen_volumes = vec![text, "../data".into(), "data".into()];
-        let checked = checked_moves(MoveFacts { reports: vec![report; 1000], frozen_volumes });
+        let state = State::default();
+        let source = Reporter { state: &state, node_id: NodeId::new("own"), address: None, now: UnixTime::EPOCH };
+        let copy = StandbyReport { error: report.error.clone(), content_ns: i64::MAX, ..StandbyReport::default() };
+        let copies = checked_standby(StandbyFacts { copies: vec![copy; 2000], ..Default::default() }, &source).copies;
+        assert!(copies.len() == MAX_STANDBYS && copies[0].content_ns == 0 && !copies[0].error.contains('\x1b'));
+        let checked = checked_moves(MoveFacts { reports: vec![report; 1000], frozen_volumes }, &source);
         assert_eq!((checked.reports.len(), checked.frozen_volumes), (4 * MAX_MOVES, vec!["data".to_owned()]));
         let MoveReport { id, error, .. } = &checked.reports[0];
         assert!([id, error].iter().all(|text| text.chars().count() <= MAX_FAULT_CHARS && !text.contains('\x1b')));

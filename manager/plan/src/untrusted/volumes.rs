@@ -45,11 +45,13 @@ pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> N
             stack,
             is_plain,
             stamp,
+            subvolume,
         } = facts;
         // `volumes::backups` decides whether the next node of the volume runs this plan.
         let backup_labels = BackupPlan::labels(&backup_labels);
         let size = name.len()
             + stack.len()
+            + subvolume.len()
             + backup_labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
         let facts = VolumeFacts {
             size_bytes: size_bytes.map(|size| size.min(MAX_SIZE)),
@@ -62,6 +64,7 @@ pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> N
             stack,
             is_plain,
             stamp: stamp.filter(|_| has_checks),
+            subvolume: Some(subvolume).filter(|_| has_checks).unwrap_or_default(),
         };
         (is_name(&name) && fits(size)).then_some((name, facts))
     });
@@ -80,7 +83,7 @@ pub(super) fn volumes(report: NodeVolumes, has_checks: bool, now: UnixTime) -> N
 }
 
 /// A time in the far future becomes unknown. It is not replaced by `now`, which would differ with each report.
-fn past(ns: i64, now: UnixTime) -> i64 {
+pub(super) fn past(ns: i64, now: UnixTime) -> i64 {
     let latest = now + std::time::Duration::from_secs(24 * 3600);
     if (0..=latest.as_ns()).contains(&ns) { ns } else { 0 }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use skep_common::Hinted;
-use skep_common::labels::{BACKUP_CONTAINER, BackupPlan};
+use skep_common::labels::{BACKUP_CONTAINER, BackupPlan, Failover};
 use skep_proto::id::{OwnedNodeId, ServiceId, VolumeId};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Mount, MountType, ServiceSpec, Volume, VolumeKind};
@@ -16,6 +16,7 @@ use super::explain::{self, described};
 use super::mounters::{Mounter, Mounters};
 use super::reports;
 use super::site::{self, Site};
+use crate::standby::{is_dispensable, lack, require_eligible};
 
 /// The most slots of a service that are checked.
 const MAX_SLOTS: u64 = 100;
@@ -82,6 +83,15 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
         let of_backups =
             spec.task().container().mounts.iter().filter_map(|it| backup_note(state, &mounters, consumer, it));
         findings.notes.extend(of_backups.map(finding));
+        for mount in &spec.task().container().mounts {
+            let Some(failover) = mount.wanted_failover() else { continue };
+            let obstacle = standby_obstacle(state, consumer, mount, failover).map(finding);
+            let price = "has a standby copy: commits are slower, and a failover loses the last seconds";
+            findings
+                .notes
+                .push(obstacle.clone().unwrap_or_else(|| finding(format!("volume {} {price}", mount.source))));
+            findings.warnings.extend(obstacle);
+        }
         findings.refusals.extend(changed_options(state, consumer).map(finding));
         if !has_data(spec) && !reads_node_files(spec) {
             continue;
@@ -90,6 +100,26 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
         findings.refusals.extend(refusal.map(|Hinted { message, hint }| finding(format!("{message}; {hint}"))));
     }
     findings
+}
+
+/// Why a mount may not get the standby copy that it asks for.
+fn standby_obstacle(state: &State, consumer: Consumer<'_>, mount: &Mount, failover: Failover) -> Option<String> {
+    let (name, class) = (&mount.source, consumer.class());
+    if !mount.is_of_node() || consumer.binding(mount, 1).is_none_or(|binding| binding.reach != Reach::Cluster) {
+        return Some(format!("volume {name} gets no standby copy: that needs a local volume of one replica"));
+    }
+    if let Err(reason) = require_eligible(state, consumer) {
+        return Some(format!("volume {name} gets no standby copy: {reason}"));
+    }
+    let nodes: Vec<_> = state.nodes().filter(|node| class.check(node).is_ok()).collect();
+    if nodes.len() < 2 {
+        return Some(format!("volume {name} gets no standby copy until a second node suits this service"));
+    }
+    if let Some((node, reason)) = nodes.iter().find_map(|node| Some((node.name(), lack(state, node)?))) {
+        return Some(format!("volume {name} can have no standby copy from or to node {node}, which {reason}"));
+    }
+    (failover == Failover::Auto && nodes.iter().any(|node| !is_dispensable(state, &node.id)))
+        .then(|| format!("volume {name} needs three managers for an automatic failover"))
 }
 
 /// The nodes to which their data ties services with one task, by the names of these services.

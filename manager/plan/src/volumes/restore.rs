@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skep_proto::id::NodeFactsId;
-use skep_proto::v1::{Action, TaskChange, TaskState, VolumeKind};
+use skep_proto::v1::{Action, Standby, TaskChange, TaskState, Volume, VolumeKind};
 use skep_state::State;
 
 /// The actions that make new volumes wait for these reports. A task that was about to create one is placed again.
@@ -20,5 +20,11 @@ pub fn after_restore(state: &State) -> Vec<Action> {
         let desired_state = Some(TaskState::Shutdown.into());
         Action::new(TaskChange { id: task.id.clone(), deregister: true, desired_state, ..TaskChange::default() })
     });
-    reports.chain(stops).collect()
+    // A term may have ended since the backup, so no owner counts as fenced.
+    let standbys = state.volumes_with_standby().filter(|volume| volume.standby.is_some());
+    let standbys = standbys.map(|volume| {
+        let standby = volume.standby.clone().map(|standby| Standby { term: 0, is_fenced: false, ..standby });
+        Action::put(Volume { standby, ..Volume::clone(volume) })
+    });
+    reports.chain(standbys).chain(stops).collect()
 }

@@ -112,6 +112,7 @@ fn view_of(state: &State, volume: &Volume) -> VolumeView {
         state: state_of(state, volume).into(),
         services: volume.services.clone(),
         stack: volume.stack.clone(),
+        standby: crate::standby::view(state, volume),
         facts: None,
         has_backup_plan: is_in_swarm_backups(state, volume),
         needs_recovery: super::needs_recovery(state, volume),

@@ -28,6 +28,12 @@ pub enum Violation {
     /// Two processes have a volume that the user has not shared between them.
     #[strum(to_string = "safety/two-writers")]
     TwoWriters,
+    /// After a failover, processes on two machines have the volume.
+    #[strum(to_string = "safety/two-owners")]
+    TwoOwners,
+    /// A standby takes over from a machine that works.
+    #[strum(to_string = "safety/needless-failover")]
+    NeedlessFailover,
     /// A process starts with an empty volume in place of its data.
     #[strum(to_string = "safety/empty-data")]
     EmptyData,
@@ -162,7 +168,7 @@ impl Checkers {
     }
 
     pub(crate) fn after_commit(&mut self, commit: &Commit, view: ClusterView<'_>) {
-        self.safety.note_adoptions(view);
+        self.safety.note_adoptions(view, &mut self.violations);
         self.jobs.note_successes(view);
         self.availability.check_stops(commit, view, &mut self.violations);
         self.success.check(view, &mut self.violations);

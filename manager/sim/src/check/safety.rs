@@ -2,9 +2,11 @@
 //! overbooked.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use itertools::Itertools as _;
-use skep_proto::v1::{MovePhase, ServiceSpec};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{MovePhase, ServiceSpec, VolumeMove};
 
 use super::view::volume_of;
 use super::{ClusterView, Violation, Violations};
@@ -21,6 +23,8 @@ pub(super) struct Safety {
     single: BTreeSet<usize>,
     /// By volume: the user has given up the writes of all processes before this one.
     adoptions: BTreeMap<String, usize>,
+    /// By id: the moves in which the managers have given up the writes that they have named.
+    failovers: BTreeMap<String, VolumeMove>,
     was_disk_reset: bool,
     /// The processes whose addresses and reservations the managers have lost in a restore.
     forgotten: BTreeSet<usize>,
@@ -57,12 +61,38 @@ impl Safety {
         self.per_node.extend(spread.filter_map(|spec| volume_of(spec.task())).map(String::from));
     }
 
-    pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>) {
+    pub(super) fn note_adoptions(&mut self, view: ClusterView<'_>, violations: &mut Violations) {
         for volume in view.state.moving_volumes() {
-            if volume.moving.as_ref().is_some_and(|it| it.adopt && it.phase() == MovePhase::Switched) {
+            let Some(record) = volume.moving.as_ref().filter(|it| it.adopt && it.phase() == MovePhase::Switched) else {
+                continue;
+            };
+            if !record.is_failover {
                 self.adoptions.insert(volume.name().into(), view.world.processes.len());
+            } else if self.failovers.insert(record.id.clone(), record.clone()).is_none() {
+                let former = &view.world.machines[&record.source_node_id];
+                if former.is_connected() && view.now.since(former.last_event) > Duration::from_secs(5) {
+                    violations.add(Violation::NeedlessFailover, &volume.id);
+                }
             }
         }
+    }
+
+    fn failovers_of(&self, process: &TaskProcess) -> impl Iterator<Item = &VolumeMove> {
+        self.failovers.values().filter(|it| process.workload.volume.iter().any(|name| it.volumes.contains(name)))
+    }
+
+    /// Whether the managers have reported the loss of what a process wrote at some moment.
+    fn is_reported_lost(&self, process: &TaskProcess, at: UnixTime) -> bool {
+        self.failovers_of(process).filter_map(|it| it.lost).any(|it| (it.from_ns..it.until_ns).contains(&at.as_ns()))
+    }
+
+    /// Whether only failovers have chosen among the copies of the volume that two processes have.
+    fn are_rival_owners(&self, a: &TaskProcess, b: &TaskProcess) -> bool {
+        let is_single = |name: &String| !self.per_node.contains(name) && !self.adoptions.contains_key(name);
+        a.node() != b.node()
+            && a.workload.volume == b.workload.volume
+            && a.workload.volume.iter().any(is_single)
+            && self.failovers_of(a).next().is_some()
     }
 
     pub(super) fn check_start(
@@ -79,6 +109,9 @@ impl Safety {
         for (_, other) in earlier.iter().enumerate().filter(|(pid, it)| it.runs() && !self.forgotten.contains(pid)) {
             if have_same_address(new, other) {
                 violations.add(Violation::SameAddress, format_args!("{new} and {other}"));
+            }
+            if self.are_rival_owners(new, other) {
+                violations.add(Violation::TwoOwners, format_args!("{new} and {other}"));
             }
             if other.node() == new.node() {
                 memory += reserved_memory(&other.workload.spec);
@@ -120,9 +153,15 @@ impl Safety {
         let adopted = self.adoptions.get(volume).copied().unwrap_or(0);
         // Only the managers know which slot has used the volume of which node.
         let forgotten = if self.per_node.contains(volume) { self.first_after_restore } else { 0 };
-        let mut writers = earlier.iter().enumerate().skip(adopted.max(forgotten));
+        let mut writers = earlier
+            .iter()
+            .enumerate()
+            .skip(adopted.max(forgotten))
+            .filter(|(_, it)| !self.is_reported_lost(it, it.started));
         let Some((pid, last)) = writers.rfind(|(pid, it)| it.is_reported && had_same_data(pid, it)) else { return };
-        let was_stopped = last.end.is_some_and(|(at, end)| end == End::Stopped && at < new.started);
+        let was_stopped = last
+            .end
+            .is_some_and(|(at, end)| end == End::Stopped && at < new.started && !self.is_reported_lost(last, at));
         // Managers learn of starts, and not of each write. So they can't notice a reset to a moment of the last run.
         let writes = if was_stopped && !self.was_disk_reset { 2 } else { 1 };
         if new.initial_content.get(&pid).is_none_or(|found| *found < writes) {

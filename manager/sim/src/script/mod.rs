@@ -118,6 +118,10 @@ pub enum MachineEvent {
     StopDaemon,
     /// It reaches no other machine.
     Partition,
+    /// It reaches only its standbys, and the owners of its standby copies.
+    LoseManagers,
+    /// It reaches all machines but these.
+    LosePeers,
     /// It can store no further image, and no copy of a volume.
     FillDisk,
     /// Ends all of the above.

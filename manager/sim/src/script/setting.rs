@@ -36,6 +36,8 @@ pub enum Setting {
     Memory(i64),
     /// `volume=data`, `volume=shard-{{.Task.Slot}}`, `volume=` (anonymous), or `reads=/site` (a read-only directory)
     Mount(MountType, String),
+    /// `standby=auto`, `standby=manual`, `standby=none`, after the volume
+    Standby(Option<String>),
     /// `port=ingress`, `port=host`. All services want the same port of a host.
     Port(PublishMode),
     /// `host=name`: a host name, which has visitors.
@@ -125,6 +127,8 @@ impl FromStr for Setting {
             }
             ("memory", percent) => Self::Memory(parse(percent)?),
             ("volume", name) => Self::Mount(MountType::Volume, name.into()),
+            ("standby", "none") => Self::Standby(None),
+            ("standby", failover) => Self::Standby(Some(failover.into())),
             ("reads", path) => Self::Mount(MountType::Bind, path.into()),
             ("port", "ingress") => Self::Port(PublishMode::Ingress),
             ("port", "host") => Self::Port(PublishMode::Host),
@@ -166,6 +170,12 @@ impl Setting {
             Self::Mount(kind, source) => {
                 let (target, read_only) = ("/data".into(), kind == MountType::Bind);
                 container.mounts = vec![Mount { r#type: kind.into(), source, target, read_only, ..Mount::default() }];
+            }
+            Self::Standby(failover) => {
+                for mount in &mut container.mounts {
+                    let labels = failover.iter().map(|failover| ("skep.volume.standby".into(), failover.clone()));
+                    mount.volume.get_or_insert_default().labels = labels.collect();
+                }
             }
             Self::Port(mode) => {
                 let published_port = if mode == PublishMode::Host { 8080 } else { 0 };

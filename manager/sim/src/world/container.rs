@@ -107,7 +107,14 @@ impl TaskRunner {
             Command::Reserve => ready!(self.reserve(host)),
             Command::CreateContainer | Command::RenewContainer => {
                 if let Some(volume) = &self.workload.volume {
-                    return host.disk.mount(volume, host.claims, host.now);
+                    let is_new = !host.disk.volumes.contains_key(volume);
+                    ready!(host.disk.mount(volume, host.claims, host.now))?;
+                    if is_new
+                        && self.workload.spec.container().mounts.iter().any(|it| it.wanted_failover().is_some())
+                        && host.claims.iter().any(|claim| claim.name == *volume && claim.named)
+                    {
+                        host.disk.volumes.entry(volume.clone()).or_default().subvolume = "first".into();
+                    }
                 }
             }
             Command::StartContainer => self.start(host),

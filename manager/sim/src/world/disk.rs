@@ -8,6 +8,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeVolumes, VolumeClaim, VolumeFacts, VolumeStamp};
 
 use super::Behaviour;
+use super::standby::StoredStandby;
 
 /// The number of writes to a volume, by process id. A process writes when it starts, and when it is stopped.
 pub(crate) type Content = BTreeMap<usize, u32>;
@@ -26,6 +27,8 @@ pub(crate) struct Disk {
     pub(super) incomplete: BTreeSet<String>,
     /// The copies that moves from this machine have left behind.
     pub(super) kept: BTreeMap<String, VolumeCopy>,
+    /// By the id of the copy.
+    pub(super) standbys: BTreeMap<String, StoredStandby>,
     /// The anonymous volumes of ended processes, each with the name of its service.
     pub(super) left: BTreeMap<String, String>,
     /// When the download of each image ends, or has ended.
@@ -36,6 +39,9 @@ pub(crate) struct Disk {
 pub(crate) struct VolumeCopy {
     pub(crate) content: Content,
     pub(super) stamp: Option<VolumeStamp>,
+    pub(super) subvolume: String,
+    /// The term, and the deadline.
+    pub(super) lease: Option<(i64, UnixTime)>,
     created: UnixTime,
     changed: UnixTime,
 }
@@ -76,7 +82,7 @@ impl Disk {
 
     /// Creates a missing volume, unless the managers expect data in it.
     pub(super) fn mount(&mut self, name: &str, claims: &[VolumeClaim], now: UnixTime) -> Poll<Result<(), Error>> {
-        if self.frozen.contains(name) {
+        if self.frozen.contains(name) || self.lacks_lease(name, now) {
             return Poll::Pending;
         }
         let claim = claims.iter().find(|claim| claim.name == name).cloned().unwrap_or_default();
@@ -104,6 +110,10 @@ impl Disk {
         }
     }
 
+    pub(super) fn lacks_lease(&self, name: &str, now: UnixTime) -> bool {
+        self.volumes.get(name).and_then(|volume| volume.lease).is_some_and(|(_, deadline)| deadline <= now)
+    }
+
     fn new_identity(&self, now: UnixTime) -> u64 {
         now.as_ns().cast_unsigned() + self.serial_number
     }
@@ -124,6 +134,7 @@ impl Disk {
             changed_ns: volume.changed.as_ns(),
             is_plain: true,
             stamp: volume.stamp,
+            subvolume: volume.subvolume.clone(),
             ..VolumeFacts::default()
         };
         NodeVolumes {

@@ -13,6 +13,7 @@ use super::disk::Disk;
 use super::moves::Transfer;
 use super::routers::Routers;
 use super::session::Session;
+use super::standby::StandbyMemory;
 use crate::script::MachineEvent;
 
 pub(crate) const MEMORY_BYTES: i64 = 100 << 26;
@@ -23,8 +24,11 @@ pub(crate) struct NodeMachine {
     pub(crate) disk: Disk,
     /// When the last [`MachineEvent`] happened.
     pub(crate) last_event: UnixTime,
-    is_daemon_stopped: bool,
+    pub(super) is_daemon_stopped: bool,
     pub(crate) is_unreachable: bool,
+    /// Whether it reaches its standbys and their owners, if that differs from the rest.
+    peers: Option<bool>,
+    pub(super) standby: StandbyMemory,
     snapshot: Option<Disk>,
     pub(super) reservations: BTreeMap<OwnedTaskId, Exclusive>,
     /// By the id of the task.
@@ -45,6 +49,10 @@ impl NodeMachine {
         !self.is_daemon_stopped && !self.is_unreachable
     }
 
+    pub(super) fn reaches_peers(&self) -> bool {
+        !self.is_daemon_stopped && self.peers.unwrap_or(!self.is_unreachable)
+    }
+
     /// What a manager finds if it probes the machine while it is not connected.
     pub(super) fn port_answer(&self) -> PortAnswer {
         if self.is_unreachable { PortAnswer::None } else { PortAnswer::Refused }
@@ -59,11 +67,15 @@ impl NodeMachine {
             MachineEvent::StopDaemon => {
                 self.is_daemon_stopped = true;
                 self.transfers.clear();
+                self.standby = StandbyMemory::default();
             }
-            MachineEvent::Partition => self.is_unreachable = true,
+            MachineEvent::Partition => (self.is_unreachable, self.peers) = (true, None),
+            MachineEvent::LoseManagers => (self.is_unreachable, self.peers) = (true, Some(true)),
+            MachineEvent::LosePeers => self.peers = Some(false),
             MachineEvent::FillDisk => self.disk.is_full = true,
-            MachineEvent::Repair if self.is_connected() && !self.disk.is_full => return,
+            MachineEvent::Repair if self.is_connected() && self.reaches_peers() && !self.disk.is_full => return,
             MachineEvent::Repair => {
+                self.peers = None;
                 (self.is_daemon_stopped, self.is_unreachable, self.disk.is_full) = (false, false, false);
             }
             MachineEvent::Reboot => self.lose_power(processes, now),
@@ -76,8 +88,8 @@ impl NodeMachine {
             MachineEvent::Snapshot => self.snapshot = Some(self.disk.clone()),
             MachineEvent::Reset => {
                 let Some(snapshot) = self.snapshot.clone() else { return };
-                self.lose_power(processes, now);
                 self.disk = snapshot;
+                self.lose_power(processes, now);
             }
         }
         self.last_event = now;
@@ -86,7 +98,9 @@ impl NodeMachine {
     fn lose_power(&mut self, processes: &mut [TaskProcess], now: UnixTime) {
         self.containers.values_mut().for_each(|container| container.lose_power(processes, now));
         self.reservations.clear();
+        self.disk.volumes.values_mut().flat_map(|volume| &mut volume.lease).for_each(|lease| lease.1 = now);
         self.transfers.clear();
+        self.standby = StandbyMemory::default();
         self.session = None;
     }
 
@@ -116,6 +130,11 @@ impl NodeMachine {
         let ends = self.pids().filter_map(|pid| Some(processes[pid].natural_end()?.0));
         let commands = self.containers.values().filter_map(|container| Some(container.timer?.1));
         let passes = self.transfers.values().filter_map(|transfer| transfer.pass_end);
-        ends.chain(commands).chain(passes).chain(self.disk.images.values().copied())
+        let leases = self.disk.volumes.values().filter_map(|volume| Some(volume.lease?.1));
+        ends.chain(leases)
+            .chain(self.standby.next_request)
+            .chain(commands)
+            .chain(passes)
+            .chain(self.disk.images.values().copied())
     }
 }

@@ -7,6 +7,7 @@ mod moves;
 mod process;
 mod routers;
 mod session;
+mod standby;
 mod steps;
 mod visitors;
 
@@ -40,8 +41,13 @@ impl World {
         self.routers.follow(&managers.log, &self.processes, now);
         for machine in self.machines.values_mut() {
             session::receive(machine, managers, now);
+            standby::fence(machine, &mut self.processes, now);
+            if machine.is_connected() {
+                standby::apply_orders(machine, &self.processes, now);
+            }
             machine.advance(&mut self.processes, &self.routers, now);
         }
+        standby::advance(&mut self.machines, now);
         moves::advance(&mut self.machines, &self.processes, now);
         for machine in self.machines.values_mut() {
             session::report(machine, &mut self.processes, &self.routers, managers, now);

@@ -8,7 +8,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{MoveFacts, MoveOrder, MovePhase, MoveReport};
 
 use super::disk::{Disk, Error};
-use super::{NodeMachine, TaskProcess};
+use super::{NodeMachine, TaskProcess, standby};
 
 const PASS_TIME: Duration = Duration::from_secs(1);
 
@@ -46,7 +46,13 @@ pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, processes: &
     for (name, order) in orders {
         let Some(mut target) = machines.remove(&name) else { continue };
         let source = machines.get(&order.peer_node_id).filter(|source| source.is_connected());
+        let lost = standby::lost_writes(&target, &order.standby_id, now);
+        // The source of a conversion.
+        let mut twin = NodeMachine::new(name.clone());
+        twin.disk = target.disk.clone();
+        let source = if order.peer_node_id == name { Some(&twin) } else { source };
         let transfer = target.transfers.entry(order.id.clone()).or_default();
+        transfer.report.lost = transfer.report.lost.or(lost);
         if let Poll::Ready(Err(error)) = transfer.advance(&order, &mut target.disk, source, processes, now) {
             transfer.report.error = error.to_string();
         }
@@ -84,8 +90,11 @@ impl Transfer {
         }
         let is_first = self.report.completed_pass == 0;
         match (order.phase(), source) {
+            _ if order.adopt && self.report.lost.is_some() => {}
+            _ if order.adopt && !order.standby_id.is_empty() => return Poll::Pending,
             _ if order.adopt => require_copies(order, disk)?,
             (MovePhase::Copying, None) => return Poll::Pending,
+            (_, Some(source)) if !order.standby_id.is_empty() => standby::pull(&order.standby_id, source, disk, now)?,
             (phase, Some(source)) if phase == MovePhase::Copying || !is_first => copy(order, source, processes, disk)?,
             _ => return Poll::Ready(Err(Error::Connection)),
         }
@@ -101,14 +110,17 @@ fn copy(order: &MoveOrder, source: &NodeMachine, processes: &[TaskProcess], targ
         if is_open && order.phase() == MovePhase::LastCopy {
             return Err(Error::InUse);
         }
-        if target.volumes.get(name).is_some_and(|own| !own.content.is_empty()) {
+        let is_conversion = source.disk.serial_number == target.serial_number;
+        if !is_conversion && target.volumes.get(name).is_some_and(|own| !own.content.is_empty()) {
             return Err(Error::NameTaken);
         }
         if target.is_full {
             return Err(Error::Full);
         }
-        target.volumes.remove(name);
-        target.incoming.insert(name.clone(), volume.clone());
+        target.volumes.retain(|other, _| is_conversion || other != name);
+        let mut copy = volume.clone();
+        (copy.subvolume, copy.lease) = (if order.to_subvolume { order.id.clone() } else { String::new() }, None);
+        target.incoming.insert(name.clone(), copy);
     }
     Ok(())
 }
@@ -120,10 +132,12 @@ fn require_copies(order: &MoveOrder, disk: &Disk) -> Result<(), Error> {
 
 fn install(order: &MoveOrder, disk: &mut Disk) -> Result<(), Error> {
     for name in names(order) {
-        if !disk.volumes.contains_key(name) {
+        if !order.standby_id.is_empty() {
+            standby::promote(&order.standby_id, name, disk)?;
+        } else if !disk.volumes.contains_key(name) || disk.frozen.contains(name) && disk.incoming.contains_key(name) {
             let copies = if order.adopt { &mut disk.kept } else { &mut disk.incoming };
             let mut volume = copies.remove(name).ok_or(Error::NoVolume)?;
-            volume.stamp = None;
+            (volume.stamp, volume.lease) = (None, None);
             disk.volumes.insert(name.clone(), volume);
             disk.kept.remove(name);
         }

@@ -116,6 +116,7 @@ fn facts(machine: &mut NodeMachine, now: UnixTime) -> NodeFacts {
         id: machine.name.clone(),
         volumes: Some(machine.disk.inventory()),
         moves: moves::facts(machine),
+        standby: super::standby::facts(machine, now),
         images: answer_image_requests(machine, now),
         faults: Vec::from_iter(machine.disk.is_full.then_some(NodeFault { since_ns: 0, kind: Some(full) })),
         ..NodeFacts::default()

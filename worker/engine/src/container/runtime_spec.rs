@@ -69,6 +69,11 @@ impl Containers {
             log_server: log_driver::address(container.log_driver.as_ref()).await?,
         };
         let mut made = spec::of_container(container, given)?;
+        let names = Vec::from_iter(container.spec.iter().flat_map(|spec| crate::volumes::names_of(&spec.mounts)));
+        if !names.is_empty() {
+            let volumes = self.0.volumes.clone();
+            made.security.fence = spawn_blocking(move || volumes.fence_for(names.into_iter())).await?;
+        }
         if on_host {
             made.names.base_hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
         }

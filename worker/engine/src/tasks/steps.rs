@@ -382,6 +382,10 @@ impl Containers {
         volumes::mark_for_task(&container.id, owning_service, task.container.limited_stack(), &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
         self.0.volumes.wait_until_thawed(&volumes).await;
+        let has_own_processes = container.spec.as_ref().is_none_or(|spec| spec.pid_mode.is_empty());
+        if has_own_processes && task.container.disk.as_ref().is_none_or(|it| it.admits(skep_runtime::btrfs::MAGIC)) {
+            self.0.volumes.place_new_volumes(&mounts).await;
+        }
         self.0.volumes.create_for_task(&container.id, service, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;
         spec.filesystem.files = files;

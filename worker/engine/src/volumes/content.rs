@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::task::spawn_blocking;
 
-use super::{NewVolume, REPLACEMENT, Volumes, not_empty};
+use super::{NewVolume, REPLACEMENT, VolumeSnapshot, Volumes, not_empty};
 use crate::error::{Error, Result};
 use crate::events::VolumeAction;
 use crate::{names, new_id};
@@ -87,6 +87,20 @@ impl VolumeContent {
     /// The directory with the content.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The content of this moment, with the snapshot that has it. `None`: the volume is in no subvolume. Blocks.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn snapshot(&self) -> io::Result<Option<(PathBuf, VolumeSnapshot)>> {
+        let volumes = &self.volumes;
+        let Some(subvolume) = volumes.subvolume_of(&self.volume) else { return Ok(None) };
+        // The volume may have got another name.
+        let directory = fs::read_link(volumes.0.dir.join(&self.volume))?;
+        let content = VolumeSnapshot::content(&directory.file_name().unwrap_or_default().to_string_lossy());
+        let snapshot = volumes.temporary(Some(&volumes.0.pool.path(&subvolume)))?;
+        Ok(Some((snapshot.path.join(content), snapshot)))
     }
 
     /// Replaces the content by what `fill` writes into an empty directory. `force`: also if the volume has content.

@@ -2,9 +2,13 @@
 
 mod anonymous;
 mod content;
+mod leases;
 mod moves;
 mod places;
+mod pool;
+mod snapshots;
 mod stamps;
+mod subvolumes;
 mod swarm;
 mod usage;
 
@@ -32,6 +36,8 @@ use crate::records::Records;
 pub use content::VolumeContent;
 pub use moves::IncomingVolume;
 pub use places::VolumePlace;
+pub use pool::unmount_pool;
+pub use snapshots::{StandbyStore, VolumeSnapshot};
 pub use swarm::{LastBackup, PresentVolume, VolumeClaims, VolumeInventory};
 pub use usage::ContentUsage;
 pub(crate) use usage::usage_of;
@@ -80,6 +86,8 @@ struct Inner {
     table: Mutex<VolumeTable>,
     observer: Arc<dyn Observer>,
     swarm: swarm::SwarmSide,
+    pool: pool::Pool,
+    leases: leases::Leases,
 }
 
 #[derive(Debug, Default)]
@@ -94,15 +102,22 @@ struct VolumeTable {
 }
 
 impl Volumes {
-    pub(crate) fn open(data_dir: &Path, observer: Arc<dyn Observer>) -> Result<Self> {
+    pub(crate) fn open(data_dir: &Path, run_dir: &Path, observer: Arc<dyn Observer>) -> Result<Self> {
         let dir = data_dir.join("volumes");
         // Containers can mount it before there is a volume.
         std::fs::create_dir_all(&dir)
             .map_err(|error| Error::failed("the directory of volumes can't be created", &error))?;
         let (records, stored) = Records::<LocalVolume>::open(data_dir.join("volume-records"), |volume| &volume.name)?;
+        let leases = leases::Leases::open(run_dir, stored.found.iter().map(|volume| (&volume.name, volume.lease_term)));
+        let leases = leases.map_err(|error| Error::failed("the leases of volumes can't be read", &error))?;
+        let pool = pool::Pool::open(&dir);
         let volumes = stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
         let table = Mutex::new(VolumeTable { volumes, ..VolumeTable::default() });
-        let all = Self(Arc::new(Inner { dir, records, table, swarm: swarm::SwarmSide::default(), observer }));
+        let all =
+            Self(Arc::new(Inner { dir, records, table, swarm: swarm::SwarmSide::default(), observer, pool, leases }));
+        if let Err(error) = all.remove_temporary_snapshots() {
+            tracing::warn!(%error, "the snapshots of an earlier daemon can't be removed");
+        }
         stored.lost.iter().try_for_each(|name| all.restore(name))?;
         all.load_frozen();
         // The restore of a new volume has no record yet.
@@ -365,7 +380,7 @@ impl Volumes {
             unmount_volume(&path).map_err(failed)?;
         }
         self.note_removal(name);
-        skep_tree::remove(&self.0.dir.join(name)).map_err(failed)?;
+        self.remove_directory(&self.0.dir.join(name)).map_err(failed)?;
         self.0.records.remove(name)?;
         table.volumes.remove(name);
         self.notify();
@@ -394,6 +409,7 @@ impl Volumes {
     /// Prepares a volume for a starting container. Returns the path of its content.
     pub(crate) fn open_for(&self, container: &str, name: &str) -> Result<PathBuf> {
         self.require_data(name)?;
+        self.require_lease(name)?;
         let volume = self.find(name).map_err(|_| self.absent(name))?;
         let source = VolumeSource::parse(&volume.options)?;
         self.note_touched(name);

@@ -21,6 +21,8 @@ use skep_common::file;
 use skep_proto::time::{UnixTime, unix_ns};
 use skep_proto::v1::{self, LocalVolume, MovedVolume};
 
+use super::pool::POOL;
+use super::subvolumes::subvolume_at;
 use super::{VolumeTable, Volumes, missing, names_of};
 use crate::error::{Error, Result};
 use crate::events::VolumeAction;
@@ -34,14 +36,15 @@ const KEEP_INCOMPLETE: Duration = Duration::from_secs(60);
 const THAW_TIMEOUT: Duration = Duration::from_secs(30);
 const THAW_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-const KEPT: &str = ".kept";
+pub(super) const KEPT: &str = ".kept";
 const INCOMING: &str = ".incoming";
 const INCOMPLETE: &str = ".incomplete";
+pub(super) const COPY_DIRECTORIES: [&str; 3] = [KEPT, INCOMING, INCOMPLETE];
 /// Prefix of the directories in these three that wait for their removal.
 const DISCARDED: &str = ".discarded-";
-const CONTENT: &str = "_data";
+pub(super) const CONTENT: &str = "_data";
 /// An empty file, so that a full disk can take it.
-const FROZEN: &str = "_frozen";
+pub(super) const FROZEN: &str = "_frozen";
 /// Contains the id of the move whose last copy is on disk.
 const COMPLETE: &str = "_complete";
 
@@ -52,6 +55,12 @@ pub struct IncomingVolume {
     pub content: PathBuf,
     /// For other files of the transfer.
     pub scratch: PathBuf,
+}
+
+impl IncomingVolume {
+    pub(super) fn within(directory: &Path) -> Self {
+        Self { content: directory.join(CONTENT), scratch: directory.join("_scratch") }
+    }
 }
 
 impl Volumes {
@@ -134,12 +143,9 @@ impl Volumes {
     ///
     /// # Errors
     /// This node has other data under the name, or its disk fails.
-    pub fn begin_incoming(&self, name: &str) -> Result<IncomingVolume> {
-        names::check("volume", name)?;
-        let directory = self.incoming(name);
-        discard(&self.0.dir.join(INCOMPLETE).join(name)).map_err(failed(name, "received"))?;
+    pub fn begin_incoming(&self, name: &str, subvolume: Option<&str>) -> Result<IncomingVolume> {
         // First, so that the volume can't be created after the check.
-        discard(&directory).and_then(|()| create_private(&directory)).map_err(failed(name, "received"))?;
+        let place = self.begin_conversion(name, subvolume)?;
         if self.delete_if_empty(name) {
             self.announce(name, VolumeAction::Destroy);
         }
@@ -148,7 +154,27 @@ impl Volumes {
             let hint = "\"skep volume ls --all\" shows both, with the names that \"skep volume rm\" takes";
             return Err(Error::conflict(format!("it has a volume {name} of its own"), hint));
         }
-        Ok(IncomingVolume { content: directory.join(CONTENT), scratch: directory.join("_scratch") })
+        Ok(place)
+    }
+
+    /// Prepares an empty place for a copy, beside the volume of this node that it will replace.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn begin_conversion(&self, name: &str, subvolume: Option<&str>) -> Result<IncomingVolume> {
+        names::check("volume", name)?;
+        let directory = self.incoming(name);
+        let create = || {
+            discard(&self.0.dir.join(INCOMPLETE).join(name))?;
+            match subvolume {
+                // The copy of an earlier attempt has the same place.
+                Some(subvolume) => {
+                    self.remove_directory(&directory).and_then(|()| self.create_in(subvolume, name, &directory))
+                }
+                None => discard(&directory).and_then(|()| create_private(&directory)),
+            }
+        };
+        create().map(|()| IncomingVolume::within(&directory)).map_err(failed(name, "received"))
     }
 
     /// Records that the last copy of a move is on disk.
@@ -170,7 +196,7 @@ impl Volumes {
     /// This node has no such copy, or its disk fails.
     pub fn install_incoming(&self, volume: &MovedVolume, move_id: &str) -> Result<()> {
         let name = &volume.name;
-        if !self.is_incoming_complete(name, move_id) {
+        if !self.is_incoming_complete(name, move_id) && self.subvolume_of(name).as_deref() != Some(move_id) {
             return Err(Error::Failed(format!("its copy of volume {name} is lost")));
         }
         self.install(volume, &self.incoming(name).join(CONTENT))
@@ -268,11 +294,9 @@ impl Volumes {
 
     /// Removes discarded copies.
     pub fn sweep(&self) {
-        for (name, path) in
-            [KEPT, INCOMING, INCOMPLETE].into_iter().flat_map(|directory| entries(&self.0.dir.join(directory)))
-        {
+        for (name, path) in COPY_DIRECTORIES.into_iter().flat_map(|directory| entries(&self.0.dir.join(directory))) {
             if name.starts_with(DISCARDED)
-                && let Err(error) = skep_tree::remove(&path)
+                && let Err(error) = self.remove_directory(&path)
             {
                 tracing::warn!(path = %path.display(), %error, "the copy of a volume can't be removed");
             }
@@ -300,7 +324,7 @@ impl Volumes {
         let discarded = discarded_name(&self.0.dir.join(KEPT).join(name));
         let renamed = fs::rename(self.0.dir.join(KEPT).join(name), &discarded);
         self.notify();
-        renamed.and_then(|()| skep_tree::remove(&discarded)).map_err(failed(name, "removed"))?;
+        renamed.and_then(|()| self.remove_directory(&discarded)).map_err(failed(name, "removed"))?;
         Ok(true)
     }
 
@@ -334,10 +358,10 @@ impl Volumes {
         if self.find(name).is_err() && self.is_kept(name) { Err(self.absent(name)) } else { Ok(()) }
     }
 
-    /// Waits until none of these volumes is frozen, or until the timeout.
+    /// Waits until none of these volumes is frozen or lacks its lease, or until the timeout.
     pub(crate) async fn wait_until_thawed(&self, names: &[String]) {
         let thawed = async {
-            while names.iter().any(|name| self.is_frozen(name)) {
+            while names.iter().any(|name| self.is_frozen(name) || self.require_lease(name).is_err()) {
                 tokio::time::sleep(THAW_POLL_INTERVAL).await;
             }
         };
@@ -351,8 +375,7 @@ impl Volumes {
         let own = self.mountpoint(name);
         let rename = || {
             if content.exists() {
-                fs::create_dir_all(self.0.dir.join(name))?;
-                fs::rename(content, &own)?;
+                self.rename_into_place(name, content)?;
             }
             File::open(&own)?;
             // The volume is back, so the content from before it left is of no use.
@@ -360,6 +383,7 @@ impl Volumes {
             file::sync_parent(&own).and_then(|()| file::sync_parent(&self.0.dir.join(name)))
         };
         rename().map_err(failed(name, "installed"))?;
+        self.notify();
         if self.find(name).is_err() {
             // With another time, its backups would count as those of another volume.
             let created_ns = if volume.created_ns == 0 { unix_ns(SystemTime::now()) } else { volume.created_ns };
@@ -372,6 +396,23 @@ impl Volumes {
         Ok(())
     }
 
+    fn rename_into_place(&self, name: &str, content: &Path) -> io::Result<()> {
+        let (copy, own) = (content.parent().unwrap_or(content), self.0.dir.join(name));
+        // A conversion replaces the volume.
+        if self.is_frozen(name) && self.mountpoint(name).exists() {
+            self.set_aside(&own, KEPT, name)?;
+        }
+        match fs::remove_dir(self.mountpoint(name)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => self.remove_directory(&own)?,
+        }
+        if subvolume_at(copy).is_none() {
+            return fs::create_dir(&own).and_then(|()| fs::rename(content, self.mountpoint(name)));
+        }
+        file::remove_durably(&copy.join(FROZEN))?;
+        fs::rename(copy, own)
+    }
+
     /// Returns whether there was a volume without files and without containers.
     fn delete_if_empty(&self, name: &str) -> bool {
         // No container can get the volume while the table is locked.
@@ -381,7 +422,7 @@ impl Volumes {
             && self.delete_locked(&mut table, name).is_ok()
     }
 
-    fn announce(&self, name: &str, action: VolumeAction) {
+    pub(super) fn announce(&self, name: &str, action: VolumeAction) {
         match action {
             VolumeAction::Create => self.note_created(name),
             _ => self.notify(),
@@ -408,18 +449,18 @@ pub(super) fn moving(name: &str) -> Error {
     Error::conflict(format!("volume {name} is being moved between nodes"), "try again when the move has ended")
 }
 
-fn failed(name: &str, verb: &str) -> impl Fn(io::Error) -> Error {
+pub(super) fn failed(name: &str, verb: &str) -> impl Fn(io::Error) -> Error {
     let what = format!("volume {name} can't be {verb}");
     move |error| Error::failed(&what, &error)
 }
 
 /// Only root may enter: a copy can contain devices and setuid programs.
-fn create_private(directory: &Path) -> io::Result<()> {
+pub(super) fn create_private(directory: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
 /// Frees the name of a copy at once. Its removal may take minutes.
-fn discard(copy: &Path) -> io::Result<()> {
+pub(super) fn discard(copy: &Path) -> io::Result<()> {
     match fs::rename(copy, discarded_name(copy)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         renamed => renamed,
@@ -431,8 +472,8 @@ fn discarded_name(copy: &Path) -> PathBuf {
 }
 
 /// The names and paths in a directory that may be missing.
-fn entries(directory: &Path) -> Vec<(String, PathBuf)> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+pub(super) fn entries(directory: &Path) -> Vec<(String, PathBuf)> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten().filter(|entry| entry.file_name() != POOL);
     entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path())).collect()
 }
 
@@ -486,8 +527,8 @@ mod tests {
     fn the_copy_of_a_failed_move_stays_while_it_may_be_the_last_data() {
         let dir = tempfile::tempdir().unwrap();
         let volumes = open(dir.path()).unwrap();
-        fs::create_dir_all(volumes.begin_incoming("data").unwrap().content.join("part")).unwrap();
-        fs::create_dir(volumes.begin_incoming("empty").unwrap().content).unwrap();
+        fs::create_dir_all(volumes.begin_incoming("data", None).unwrap().content.join("part")).unwrap();
+        fs::create_dir(volumes.begin_incoming("empty", None).unwrap().content).unwrap();
         volumes.retain_incoming(&BTreeSet::new()).unwrap();
         assert!(volumes.adopt(&moved()).is_err());
         volumes.insert(volume("data")).unwrap();
@@ -502,7 +543,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let restart = || open(dir.path()).unwrap();
         restart().insert(volume("data")).unwrap();
-        let incoming = restart().begin_incoming("data").unwrap();
+        let incoming = restart().begin_incoming("data", None).unwrap();
         assert!(restart().insert(volume("data")).is_err(), "the empty volume is gone, and no other can be created");
         fs::create_dir(&incoming.content).unwrap();
         fs::write(incoming.content.join("file"), "rows").unwrap();
@@ -514,7 +555,7 @@ mod tests {
             assert_eq!(restart().find("data").unwrap().created_ns, 7);
             assert_eq!(content(&restart()), "rows");
         }
-        assert!(restart().begin_incoming("data").is_err());
+        assert!(restart().begin_incoming("data", None).is_err());
         restart().retain_incoming(&BTreeSet::new()).unwrap();
         restart().sweep();
         assert_eq!((content(&restart()).as_str(), entries(&restart().0.dir.join(INCOMING)).len()), ("rows", 0));

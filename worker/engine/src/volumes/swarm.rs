@@ -38,6 +38,8 @@ pub struct PresentVolume {
     pub record: Arc<LocalVolume>,
     /// A container that runs has it, or a backup reads it.
     pub is_open: bool,
+    /// The subvolume that it is in.
+    pub subvolume: Option<String>,
     /// The results of its backups.
     pub backup: LastBackup,
 }
@@ -186,6 +188,7 @@ impl Volumes {
         records.retain(|record| self.has_directory(record));
         records.sort_by_key(|record| !claims.contains_key(&record.name));
         let free_bytes = File::open(&self.0.dir).ok().and_then(skep_tree::spare_bytes);
+        let subvolumes: Vec<_> = records.iter().map(|record| self.subvolume_of(&record.name)).collect();
         let incomplete = self.incomplete();
         let mut kept = self.kept();
         kept.retain(|name, _| self.find(name).is_err() || !claims.get(name).is_some_and(|claim| claim.named));
@@ -193,7 +196,8 @@ impl Volumes {
         let known = self.0.swarm.known.lock();
         let removed = known.removed.iter().filter(|name| !records.iter().any(|record| record.name == **name));
         let removed = removed.cloned().collect();
-        let present = records.into_iter().map(|record| PresentVolume {
+        let present = records.into_iter().zip(subvolumes).map(|(record, subvolume)| PresentVolume {
+            subvolume,
             is_open: open.contains(&record.name),
             backup: known.backups.get(&record.name).copied().unwrap_or_default(),
             record,

@@ -13,7 +13,7 @@ impl Observer for Unobserved {
 }
 
 pub(super) fn open(dir: &Path) -> Result<Volumes> {
-    Volumes::open(dir, Arc::new(Unobserved))
+    Volumes::open(dir, dir, Arc::new(Unobserved))
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn a_restore_that_a_move_overtakes_leaves_no_files() {
     let volumes = open(dir.path()).unwrap();
     let restored = volumes.create_with("data", |path| {
         std::fs::write(path.join("file"), "rows").unwrap();
-        volumes.begin_incoming("data")
+        volumes.begin_incoming("data", None)
     });
     assert!(restored.is_err() && !volumes.mountpoint("data").exists());
 }

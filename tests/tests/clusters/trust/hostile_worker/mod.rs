@@ -490,6 +490,9 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
                 .is_ok(),
             images.find_image(v1::FindImageRequest { name: "whoami".into() }).await.is_ok(),
             volumes.copy_volume(futures::stream::iter([copy])).await.is_ok(),
+            volumes.copy_snapshot(v1::SnapshotRequest::default()).await.is_ok(),
+            volumes.hash_snapshot(v1::SnapshotRequest::default()).await.is_ok(),
+            volumes.renew_lease(v1::LeaseRequest::default()).await.is_ok(),
         ]
     });
     ensure!(!accepted.contains(&true), "{accepted:?}");

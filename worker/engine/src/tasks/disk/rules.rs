@@ -46,7 +46,7 @@ impl DiskLimit {
 
     /// Whether the stack may run on a file system with this type in statfs(2). On btrfs and ZFS, for example, a stack
     /// can take space that none of its files shows.
-    pub(super) fn admits(&self, file_system: i64) -> bool {
+    pub(crate) fn admits(&self, file_system: i64) -> bool {
         const EXT4: i64 = 0xef53;
         !self.of_tokens || [EXT4, XFS, TMPFS].contains(&file_system)
     }

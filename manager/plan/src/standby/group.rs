@@ -1,0 +1,258 @@
+//! Decides the next step for volumes that are tied together, and says why they would not survive their node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_common::labels::{Failover, PID};
+use skep_proto::id::StackId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Availability, MovePhase, Node, QuotaKind, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
+use skep_state::State;
+
+use super::pair::{Pair, answers, failover_of, lack};
+use crate::facts::{Hindrance, hindrance};
+use crate::moves::{self, MoveError, VolumeGroup};
+use crate::nodes::is_unreachable;
+use crate::rollout::Rollout;
+use crate::schedule::Vacancies;
+use crate::volumes::{self, Consumer, Mounters};
+
+/// How long a standby may be away, and the daemon of an owner whose machine answers. A reboot or an upgrade is quicker.
+const MAX_ABSENCE: Duration = Duration::from_secs(60);
+/// The pause before another attempt that copies everything, or that may interrupt the services.
+const COPY_BACKOFF: Duration = Duration::from_mins(10);
+/// The pause after a failover that has failed.
+const FAILOVER_BACKOFF: Duration = Duration::from_secs(2);
+
+/// What happens to a group now.
+pub(super) enum StandbyStep {
+    /// Nothing, until something changes or until this time.
+    Wait(Option<UnixTime>),
+    Store(Option<Standby>),
+    Move(Box<VolumeMove>),
+}
+
+/// Why volumes lack the protection that they ask for.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Exposure {
+    #[error("{0}")]
+    Immovable(#[from] MoveError),
+    #[error("node {0} {1}")]
+    Unsupported(String, String),
+    #[error("volume {0} has driver options")]
+    DriverOptions(String),
+    #[error("service {0} shares a PID namespace")]
+    SharedProcesses(String),
+    #[error("the disk usage of tokens can't be limited on btrfs; to allow it: skep quota set {0} --disk unlimited")]
+    LimitedDisk(String),
+    #[error("it has yet to get into a subvolume, with a short restart of its services")]
+    Unconverted,
+    #[error("no other node is active, has btrfs and enough space, and suits its services")]
+    NoNode,
+    #[error("its standby {0} does not answer")]
+    Away(String),
+    #[error("its copy on {0} fails: {1}")]
+    Failing(String, String),
+    #[error("its copy on {0} is not complete yet")]
+    Incomplete(String),
+    #[error("its copy on {} is from {}", .0, volumes::utc(.1.as_ns()))]
+    Behind(String, UnixTime),
+    #[error("an automatic failover needs three managers")]
+    FewManagers,
+    #[error("its node holds no lease from {0} yet, so a failover needs a command")]
+    Unfenced(String),
+}
+
+/// Volumes that are tied together, of which one has a standby or asks for one.
+pub(crate) struct StandbyGroup<'a> {
+    state: &'a State,
+    mounters: &'a Mounters<'a>,
+    first: &'a Volume,
+    group: VolumeGroup,
+}
+
+/// Each such group that a service uses, with its first volume.
+pub(crate) fn groups<'a>(
+    state: &'a State,
+    mounters: &'a Mounters<'a>,
+) -> Vec<(&'a Volume, Result<StandbyGroup<'a>, MoveError>)> {
+    let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
+    for first in state.volumes_with_standby().map(Arc::as_ref).filter(|it| it.has_data && !it.services.is_empty()) {
+        if !seen.contains(&first.id) {
+            let group = VolumeGroup::of(state, mounters, first.clone());
+            seen.extend(group.iter().flat_map(|group| group.volumes.keys().cloned()));
+            groups.push((first, group.map(|group| StandbyGroup { state, mounters, first, group })));
+        }
+    }
+    groups
+}
+
+/// Checks that the volumes of a service may be in a subvolume.
+pub(crate) fn require_eligible(state: &State, service: Consumer<'_>) -> Result<(), Exposure> {
+    if PID.read(&service.container().labels).is_some() {
+        return Err(Exposure::SharedProcesses(service.name().to_owned()));
+    }
+    let grants = state.all_stack_grants().find(|grants| grants.of_tokens && service.stack() == Some(&grants.id));
+    let limited = grants.filter(|grants| grants.quota(QuotaKind::Disk) != Some(u64::MAX));
+    limited.map_or(Ok(()), |grants| Err(Exposure::LimitedDisk(grants.id.clone())))
+}
+
+impl<'a> StandbyGroup<'a> {
+    pub(super) fn volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.group.volumes.values()
+    }
+
+    pub(super) fn next(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> StandbyStep {
+        let step = match self.state.node(self.first.node_id()).filter(|owner| answers(owner)) {
+            _ if self.volumes().any(|volume| volume.moving.is_some()) => None,
+            None => self.fail_over(now, new_id),
+            // The copy may be the last data.
+            Some(_) if !self.is_intact() => None,
+            Some(owner) => match failover_of(self.volumes()) {
+                Some(_) if self.is_in_one_subvolume() => self.choose(now, new_id),
+                Some(_) => self.require_support(&owner).ok().and_then(|()| self.convert(&owner, now, new_id)),
+                None if self.copies().all(|copy| copy.subvolume.is_empty()) => Some(StandbyStep::Store(None)),
+                None if self.volumes().any(|volume| Pair::of(self.state, volume).is_some()) => {
+                    Some(StandbyStep::Store(Some(Standby::default())))
+                }
+                None => self.convert(&owner, now, new_id),
+            },
+        };
+        step.unwrap_or(StandbyStep::Wait(None))
+    }
+
+    /// # Errors
+    /// The volumes ask for a standby that would not take over now.
+    pub(crate) fn require_protection(&self, now: UnixTime) -> Result<(), Exposure> {
+        let Some(failover) = failover_of(self.volumes()).filter(|_| self.is_intact()) else { return Ok(()) };
+        if !self.is_in_one_subvolume() {
+            self.state.node(self.first.node_id()).iter().try_for_each(|owner| self.require_support(owner))?;
+            return Err(Exposure::Unconverted);
+        }
+        let pair = self.pair().ok_or(Exposure::NoNode)?;
+        let name = pair.standby_name();
+        match pair.content_at() {
+            _ if !pair.node().is_some_and(|node| answers(&node)) => Err(Exposure::Away(name)),
+            _ if !pair.report.error.is_empty() => Err(Exposure::Failing(name, pair.report.error.clone())),
+            None => Err(Exposure::Incomplete(name)),
+            Some(at) if !pair.is_recent(now) => Err(Exposure::Behind(name, at)),
+            _ if failover == Failover::Auto && !pair.keeps_quorum() => Err(Exposure::FewManagers),
+            _ if failover == Failover::Auto && !pair.is_fenced() => Err(Exposure::Unfenced(name)),
+            _ => Ok(moves::require_place(self.state, &self.group, &pair.standby.node_id)?),
+        }
+    }
+
+    /// The standby that has exactly these volumes.
+    fn pair(&self) -> Option<Pair<'a>> {
+        let pair = self.volumes().find_map(|volume| Pair::of(self.state, volume))?;
+        self.group.volumes.keys().eq(&pair.names()).then_some(pair)
+    }
+
+    fn copies(&self) -> impl Iterator<Item = VolumeFacts> {
+        self.volumes().map(|volume| volumes::copy_on(self.state, &volume.node_id, &volume.id).unwrap_or_default())
+    }
+
+    fn is_intact(&self) -> bool {
+        self.volumes().all(|volume| volumes::state_of(self.state, volume) == VolumeState::Ready)
+            && self.volumes().all(|volume| volumes::copy_on(self.state, &volume.node_id, &volume.id).is_some())
+    }
+
+    fn is_in_one_subvolume(&self) -> bool {
+        let names: BTreeSet<String> = self.copies().map(|copy| copy.subvolume).collect();
+        names.len() == 1 && !names.contains("")
+    }
+
+    fn require_support(&self, owner: &Node) -> Result<(), Exposure> {
+        if let Some(reason) = lack(self.state, owner) {
+            return Err(Exposure::Unsupported(owner.name().to_owned(), reason));
+        }
+        if let Some((volume, _)) = self.volumes().zip(self.copies()).find(|(_, copy)| !copy.is_plain) {
+            return Err(Exposure::DriverOptions(volume.id.clone()));
+        }
+        self.group.slots().iter().try_for_each(|(service, _)| require_eligible(self.state, Consumer::of(service)))
+    }
+
+    /// Whether the services may start on a node, if it has room.
+    fn suits(&self, node: &Node) -> bool {
+        node.spec().availability() == Availability::Active
+            && !hindrance(self.state, node.id()).is_some_and(Hindrance::prevents_starts)
+            && self.group.slots().iter().all(|(service, _)| Consumer::of(service).class().check(node).is_ok())
+    }
+
+    /// When the last move has ended without success.
+    fn last_failure(&self) -> Option<UnixTime> {
+        let last = self.volumes().filter_map(|volume| volume.last_move.as_ref());
+        last.filter(|record| record.phase() != MovePhase::Done).map(VolumeMove::checked_at).max()
+    }
+
+    /// Moves the volumes within their node: into one subvolume, or out of it.
+    fn convert(&self, owner: &Node, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
+        // A restart would count against the new version.
+        let is_changing = self.group.slots().iter().any(|(service, _)| Rollout::of(service).is_active())
+            || self.state.stack(StackId::new(&self.first.stack)).is_some_and(|stack| stack.deploying().is_some());
+        if is_changing || !self.suits(owner) {
+            return None;
+        }
+        if let Some(due) = self.last_failure().map(|at| at + COPY_BACKOFF).filter(|due| *due > now) {
+            return Some(StandbyStep::Wait(Some(due)));
+        }
+        let record = moves::for_group(self.state, &self.group, moves::new_record("", owner, now)).ok()?;
+        let is_possible = moves::obstacle(self.state, self.mounters, &record).is_none();
+        is_possible.then(|| StandbyStep::Move(Box::new(VolumeMove { id: new_id(), ..record })))
+    }
+
+    /// Chooses a standby, or replaces one that fails. That one stays if there is no other.
+    fn choose(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
+        let (state, pair) = (self.state, self.pair());
+        if let Some(pair) = &pair
+            && let Some(node) = pair.node().filter(|node| self.suits(node))
+        {
+            let due = match (answers(&node), pair.report.error.is_empty()) {
+                (true, true) => return None,
+                (true, false) => (UnixTime::from_ns(pair.standby.chosen_ns) + COPY_BACKOFF)
+                    .max(pair.content_at().unwrap_or_default() + MAX_ABSENCE),
+                (false, _) => node.meta().updated_at() + MAX_ABSENCE,
+            };
+            if due > now {
+                return Some(StandbyStep::Wait(Some(due)));
+            }
+        }
+        let bytes = self.copies().filter_map(|copy| copy.size_bytes).fold(0, u64::saturating_add);
+        let is_candidate = |node: &Node| {
+            answers(node)
+                && pair.as_ref().is_none_or(|pair| pair.standby.node_id != node.id)
+                && self.suits(node)
+                && lack(state, node).is_none()
+                && volumes::free_bytes(state, &node.id).is_none_or(|free| bytes <= free)
+                // This also excludes the owner.
+                && self.volumes().all(|volume| volumes::copy_on(state, &node.id, &volume.id).is_none())
+        };
+        let Some(any) = state.nodes().find(|node| is_candidate(node)) else {
+            return self.first.standby.is_none().then(|| StandbyStep::Store(Some(Standby::default())));
+        };
+        // A node without room for the tasks still saves the data.
+        let slots = self.group.slots();
+        let node = Vacancies::of(state, &slots).take(&slots, is_candidate).unwrap_or_else(|_| Arc::clone(any));
+        let standby = Standby { id: new_id(), node_id: node.id.clone(), chosen_ns: now.as_ns(), ..Standby::default() };
+        Some(StandbyStep::Store(Some(standby)))
+    }
+
+    /// For volumes whose owner does not answer.
+    fn fail_over(&self, now: UnixTime, new_id: &mut dyn FnMut() -> String) -> Option<StandbyStep> {
+        let pair = self.pair().filter(|pair| pair.is_fenced() && pair.is_recent(now))?;
+        let node = pair.node().filter(|node| answers(node) && self.suits(node))?;
+        let lost_at = match pair.owner().is_none_or(|owner| is_unreachable(&owner)) {
+            true => now,
+            false => pair.silent_since()? + MAX_ABSENCE,
+        };
+        let due = lost_at.max(self.last_failure().unwrap_or_default() + FAILOVER_BACKOFF);
+        if due > now {
+            return Some(StandbyStep::Wait(Some(due)));
+        }
+        // Otherwise the last writes would be lost for nothing.
+        moves::require_place(self.state, &self.group, &node.id).ok()?;
+        let record = VolumeMove { is_failover: true, ..moves::new_record(&new_id(), &node, now) };
+        Some(StandbyStep::Move(Box::new(pair.promotion(record))))
+    }
+}

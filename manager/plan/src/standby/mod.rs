@@ -1,0 +1,90 @@
+//! Keeps a copy of volumes on a second node, the standby, and decides when that takes over.
+//!
+//! The managers measure no time for safety. The standby alone grants the owner's lease, and waits for its end. They
+//! only say whether the owner needs one, so the volumes stay in use without a quorum, and also without a standby.
+//!
+//! # Walk: a standby copy
+//!
+//! 1. The volumes that services tie together get into one subvolume of btrfs: when they are created
+//!    (`worker/engine/src/volumes/subvolumes.rs`), or by a move within their node.
+//! 2. The planner chooses a standby on which their services can run (`manager/plan/src/standby/group.rs`).
+//! 3. Each second, the standby asks for a snapshot (`worker/src/standby/copy.rs`). The owner sends what the kernel
+//!    names as changed (`worker/transfer/src/snapshot/`). After a complete pass, the standby takes a snapshot, too.
+//! 4. For an automatic failover, the planner begins a *term* (`manager/plan/src/standby/pair.rs`). The owner limits
+//!    the life of its containers (`worker/runtime/src/shim/fence.rs`), and then asks the standby for a lease. Once the
+//!    standby has reported such a request, the owner is *fenced*. If the owner gets no answers, the term ends.
+//! 5. A failover is a move that adopts the standby's copy. The standby grants no further lease, and completes its pass
+//!    when the last one has ended (`worker/lifecycle/src/standby.rs`). If the owner is back by then, the move fails.
+//! 6. The former owner learns from its stamp that its copy is superseded, and gives it another name.
+
+mod group;
+mod orders;
+mod pair;
+
+use skep_proto::formats::STANDBY;
+use skep_proto::id::OwnedTaskId;
+use skep_proto::v1::{Standby, StandbyView, Volume};
+use skep_state::State;
+
+use crate::moves::with_record;
+use crate::round::draft::Draft;
+use crate::volumes::{Mounters, copy_on};
+use group::StandbyStep;
+pub(crate) use group::{Exposure, groups, require_eligible};
+pub(crate) use orders::{affected_nodes, needs_image, orders};
+pub(crate) use pair::{Pair, answers, failover_of, is_dispensable, lack};
+
+/// The complete copy that a standby has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replica {
+    /// The standby.
+    pub node_id: String,
+    /// It has all writes before this time, in Unix nanoseconds.
+    pub content_ns: i64,
+}
+
+/// The standby copy of a volume. `None`: there is no complete one.
+pub fn copy_of(state: &State, volume: &Volume) -> Option<Replica> {
+    // An adoption would take the node's own volume with that name.
+    let pair = Pair::of(state, volume).filter(|pair| copy_on(state, &pair.standby.node_id, &volume.id).is_none())?;
+    Some(Replica { node_id: pair.standby.node_id.clone(), content_ns: pair.content_at()?.as_ns() })
+}
+
+/// What clients learn about the standby of a volume. `None`: it needs none.
+pub(crate) fn view(state: &State, volume: &Volume) -> Option<StandbyView> {
+    let Some(pair) = Pair::of(state, volume) else { return volume.wanted_failover().map(|_| StandbyView::default()) };
+    Some(StandbyView {
+        node_id: pair.standby.node_id.clone(),
+        hostname: pair.standby_name(),
+        is_current: pair.is_current(),
+        content_ns: pair.content_at().filter(|_| !pair.is_current()).unwrap_or_default().as_ns(),
+        is_automatic: pair.is_fenced(),
+    })
+}
+
+/// The planner's step. Few volumes have a standby, so no changes are tracked.
+pub(crate) fn run(draft: &mut Draft<'_>, ids: &mut dyn FnMut() -> OwnedTaskId) {
+    if draft.state.volumes_with_standby().next().is_none() || !draft.state.knows(STANDBY) {
+        return;
+    }
+    let view = draft.state.clone();
+    for pair in Pair::all(&view) {
+        let next = pair.with_next_term(draft.now);
+        store(draft, pair.volumes.iter().copied(), Some(&next));
+    }
+    let view = draft.state.clone();
+    let mounters = Mounters::new(&view);
+    for group in groups(&view, &mounters).into_iter().filter_map(|(_, group)| group.ok()) {
+        match group.next(draft.now, &mut || ids().to_string()) {
+            StandbyStep::Wait(until) => until.into_iter().for_each(|until| draft.wake_at(until)),
+            StandbyStep::Store(standby) => store(draft, group.volumes(), standby.as_ref()),
+            StandbyStep::Move(record) => group.volumes().for_each(|it| _ = draft.put_record(with_record(it, &record))),
+        }
+    }
+}
+
+fn store<'a>(draft: &mut Draft<'_>, volumes: impl Iterator<Item = &'a Volume>, standby: Option<&Standby>) {
+    for volume in volumes.filter(|volume| volume.standby.as_ref() != standby) {
+        draft.put_record(Volume { standby: standby.cloned(), ..volume.clone() });
+    }
+}

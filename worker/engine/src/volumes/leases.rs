@@ -1,0 +1,118 @@
+//! The leases of volumes whose standby takes over by itself. The worker decides; the fence of each container enforces.
+//!
+//! The record of a volume has the term, and a file in memory has the deadline. So a lease outlives the daemon, and has
+//! ended after a boot.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use skep_lifecycle::standby::{LEASE, LeaseChange};
+use skep_runtime::Fence;
+
+use super::Volumes;
+use super::moves::failed;
+use crate::error::{Error, Result};
+
+/// Its lock is never held during a call to the disk, so a slow disk delays no renewal.
+#[derive(Debug)]
+pub(super) struct Leases {
+    directory: PathBuf,
+    /// The stored term and the deadline, by volume.
+    known: Mutex<BTreeMap<String, (i64, Duration)>>,
+}
+
+impl Leases {
+    /// `terms`: those in the records of all volumes.
+    pub(super) fn open<'a>(run_dir: &Path, terms: impl Iterator<Item = (&'a String, i64)>) -> io::Result<Self> {
+        let leases = Self { directory: run_dir.join("leases"), known: Mutex::default() };
+        for (name, term) in terms {
+            let stored = Fence::read(&leases.directory.join(name))?;
+            if term != 0 || stored.is_some() {
+                // Without a deadline, a change of the term was interrupted.
+                let deadline = stored.unwrap_or_default();
+                leases.set(name, if deadline > Fence::now() + LEASE { 0 } else { term }, deadline)?;
+            }
+        }
+        Ok(leases)
+    }
+
+    fn set(&self, name: &str, term: i64, deadline: Duration) -> io::Result<()> {
+        let mut known = self.known.lock();
+        std::fs::create_dir_all(&self.directory)?;
+        Fence::write(&self.directory.join(name), deadline)?;
+        known.insert(name.to_owned(), (term, deadline));
+        Ok(())
+    }
+}
+
+impl Volumes {
+    /// The volumes that have a deadline, each with the term that is on disk; 0 if there is none.
+    pub fn lease_terms(&self) -> BTreeMap<String, i64> {
+        self.0.leases.known.lock().iter().map(|(name, (term, _))| (name.clone(), *term)).collect()
+    }
+
+    /// Begins or ends a term. Blocks.
+    ///
+    /// # Errors
+    /// The record can't be written. The former deadline has ended nevertheless, so a full disk stops no container.
+    pub fn change_lease(&self, name: &str, change: LeaseChange) -> Result<()> {
+        let leases = &self.0.leases;
+        let set = |term, deadline| leases.set(name, term, deadline).map_err(failed(name, "leased"));
+        match change {
+            LeaseChange::Keep => Ok(()),
+            LeaseChange::Lift => {
+                set(0, Duration::MAX)?;
+                if self.find(name).is_ok() {
+                    self.change(name, |volume| volume.lease_term = 0)?;
+                }
+                leases.known.lock().remove(name);
+                std::fs::remove_file(leases.directory.join(name)).map_err(failed(name, "leased"))
+            }
+            LeaseChange::Begin(term, time) => {
+                set(0, if time.is_zero() { time } else { Duration::MAX })?;
+                self.change(name, |volume| volume.lease_term = term)?;
+                set(term, Fence::now() + time)
+            }
+        }
+    }
+
+    /// Whether all containers with these volumes end within a lease, also after a boot. Only then may this node ask for
+    /// one of this term.
+    pub fn obeys_term(&self, names: &[String], term: i64) -> bool {
+        let known = self.0.leases.known.lock();
+        names.iter().all(|name| known.get(name).is_some_and(|(own, _)| *own == term))
+    }
+
+    /// Applies a grant. `asked`: a moment of [`Fence::now`] before its request.
+    ///
+    /// # Errors
+    /// The file in memory can't be written.
+    pub fn extend_leases(&self, names: &[String], term: i64, asked: Duration) -> io::Result<()> {
+        let leases = &self.0.leases;
+        for (name, (own, deadline)) in leases.known.lock().iter_mut() {
+            if *own == term && names.contains(name) {
+                Fence::write(&leases.directory.join(name), asked + LEASE)?;
+                *deadline = asked + LEASE;
+            }
+        }
+        Ok(())
+    }
+
+    /// The fence of a container with these volumes. Each volume in a subvolume may get a term while it runs. Blocks.
+    pub(crate) fn fence_for(&self, names: impl Iterator<Item = String>) -> Option<Fence> {
+        let names = names.filter(|name| self.subvolume_of(name).is_some());
+        let files: Vec<PathBuf> = names.map(|name| self.0.leases.directory.join(name)).collect();
+        (!files.is_empty()).then_some(Fence { files, horizon: LEASE })
+    }
+
+    pub(super) fn require_lease(&self, name: &str) -> Result<()> {
+        if self.0.leases.known.lock().get(name).is_none_or(|(_, deadline)| *deadline > Fence::now()) {
+            return Ok(());
+        }
+        let hint = "it may have taken over; this node has to reach it, or a manager";
+        Err(Error::conflict(format!("volume {name} has no lease from its standby"), hint))
+    }
+}

@@ -1,0 +1,297 @@
+//! The snapshots of standby copies, on both nodes. The worker decides; all calls block, and can be repeated after a
+//! crash.
+//!
+//! Their names in the pool are `STANDBY.ROLE.NUMBER`. A standby also has the directory `.standby/STANDBY`, with marks.
+//! When a copy ends, its last snapshot becomes the kept content of its volumes. A promotion adopts that.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use skep_common::file;
+use skep_lifecycle::volume::admits;
+use skep_proto::time::unix_ns;
+use skep_proto::v1::MovedVolume;
+use skep_runtime::btrfs::{self, Access};
+
+use super::Volumes;
+use super::moves::{CONTENT, FROZEN, IncomingVolume, KEPT, create_private, discard, entries, failed};
+use super::subvolumes::subvolume_at;
+use crate::error::{Error, Result};
+
+const MARKS: &str = ".standby";
+/// The copy has all writes before the time of this file.
+const CONTENT_TIME: &str = "content";
+/// The standby grants no lease.
+const REVOKED: &str = "revoked";
+
+/// The role of the owner's snapshots: the one that the standby has, and the one that it gets.
+const SENT: &str = "sent";
+/// The role of the standby's snapshot after its last complete pass.
+const COMPLETE: &str = "complete";
+/// The role of subvolumes that only this daemon uses.
+const TEMPORARY: &str = "temporary";
+
+/// A snapshot or subvolume with the directories of volumes.
+#[derive(Debug)]
+pub struct VolumeSnapshot {
+    /// It rises, and is the same on both nodes.
+    pub number: u64,
+    /// The subvolume.
+    pub path: PathBuf,
+    /// It is removed when this value is dropped.
+    is_temporary: bool,
+}
+
+impl VolumeSnapshot {
+    /// The content of a volume, relative to [`VolumeSnapshot::path`].
+    pub fn content(volume: &str) -> PathBuf {
+        Path::new(volume).join(CONTENT)
+    }
+
+    /// Where a volume is received.
+    pub fn incoming(&self, volume: &str) -> IncomingVolume {
+        IncomingVolume::within(&self.path.join(volume))
+    }
+}
+
+impl Drop for VolumeSnapshot {
+    fn drop(&mut self) {
+        let path = std::mem::take(&mut self.path);
+        // After a failure, the next daemon removes it.
+        let remove = move || drop(btrfs::remove_subvolume(&path));
+        match tokio::runtime::Handle::try_current() {
+            _ if !self.is_temporary => {}
+            Ok(runtime) => drop(runtime.spawn_blocking(remove)),
+            Err(_) => remove(),
+        }
+    }
+}
+
+/// What a node stores for one standby copy.
+#[derive(Debug, Clone)]
+pub struct StandbyStore {
+    volumes: Volumes,
+    id: String,
+}
+
+impl StandbyStore {
+    /// The owner takes a snapshot of some volumes. Returns the snapshot `base`, if it still has that, and the new one.
+    /// They are the same if nothing has changed.
+    ///
+    /// # Errors
+    /// The volumes are not the expected data in one subvolume, or the disk is full or fails.
+    pub fn take_snapshot(&self, names: &[String], base: u64) -> io::Result<(Option<VolumeSnapshot>, VolumeSnapshot)> {
+        let (volumes, pool) = (&self.volumes, &self.volumes.0.pool);
+        let base = Some(self.snapshot(SENT, base)).filter(|base| base.path.exists());
+        // Other or older data must never replace the copy. A common snapshot proves the same as a manager's stamp.
+        let is_expected = |name: &String| match (volumes.confirmed_claim(name), volumes.find(name)) {
+            (Some(claim), Ok(record)) => claim.named && admits(&claim, record.stamp),
+            _ => base.is_some(),
+        };
+        let subvolume_of =
+            |name: &String| volumes.subvolume_of(name).filter(|_| volumes.is_present(name) && is_expected(name));
+        let subvolumes = Vec::from_iter(names.iter().map(subvolume_of).collect::<BTreeSet<_>>());
+        let [Some(subvolume)] = subvolumes.as_slice() else {
+            return Err(io::Error::other("its volumes are missing, or are not in one subvolume"));
+        };
+        let known = base.as_ref().map_or(0, |base| base.number);
+        self.remove(|role, number| role == SENT && number != known)?;
+        if let Some(old) = &base
+            && !btrfs::has_changed(&pool.path(subvolume), &old.path)?
+        {
+            return Ok((base, self.snapshot(SENT, known)));
+        }
+        if pool.is_short_of_space() {
+            return Err(io::Error::other("its disk is too full for a snapshot"));
+        }
+        let new = self.snapshot(SENT, unix_ns(SystemTime::now()).unsigned_abs().max(known + 1));
+        btrfs::snapshot(&pool.path(subvolume), &new.path, Access::ReadOnly)?;
+        Ok((base, new))
+    }
+
+    /// A temporary, writable snapshot of the snapshot with this number, on either node. For 0, an empty subvolume.
+    ///
+    /// # Errors
+    /// The snapshot is gone, or the disk fails.
+    pub fn branch(&self, number: u64) -> io::Result<VolumeSnapshot> {
+        let mut known = [COMPLETE, SENT].into_iter().map(|role| self.snapshot(role, number));
+        let source = known.find(|snapshot| snapshot.path.exists());
+        if source.is_none() && number != 0 {
+            return Err(io::Error::new(io::ErrorKind::NotFound, format!("snapshot {number} is gone")));
+        }
+        let mut branch = self.volumes.temporary(source.as_ref().map(|source| source.path.as_path()))?;
+        branch.number = number;
+        Ok(branch)
+    }
+
+    /// The number of the standby's complete copy, and a time before which that has all writes.
+    pub fn complete_copy(&self) -> Option<(u64, SystemTime)> {
+        let number = self.numbers().ok()?.into_iter().filter(|(role, _)| role == COMPLETE).map(|it| it.1).max()?;
+        Some((number, fs::metadata(self.mark(CONTENT_TIME)).and_then(|mark| mark.modified()).ok()?))
+    }
+
+    /// The standby keeps the result of a complete pass, in place of the one before.
+    ///
+    /// # Errors
+    /// The copy has ended, or the disk fails.
+    pub fn complete(&self, branch: &VolumeSnapshot) -> io::Result<()> {
+        let _pool = self.volumes.0.pool.lock()?;
+        if self.volumes.0.pool.path(&self.id).exists() {
+            return Err(io::Error::other("the copy has ended"));
+        }
+        create_private(&self.mark(""))?;
+        btrfs::snapshot(&branch.path, &self.snapshot(COMPLETE, branch.number).path, Access::Writable)?;
+        self.remove(|role, number| role == COMPLETE && number != branch.number)
+    }
+
+    /// Notes that the complete copy has all writes before a time. A power failure may bring an earlier time back.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn set_content_time(&self, time: SystemTime) -> io::Result<()> {
+        let mark = self.mark(CONTENT_TIME);
+        if let Ok(file) = File::open(&mark) {
+            return file.set_modified(time);
+        }
+        let file = File::create(&mark)?;
+        file.set_modified(time).and_then(|()| file.sync_all()).and_then(|()| file::sync_parent(&mark))
+    }
+
+    /// Whether the standby has promised to grant no further lease.
+    pub fn is_revoked(&self) -> bool {
+        self.mark(REVOKED).try_exists().unwrap_or(true)
+    }
+
+    /// Stores or ends that promise.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn set_revoked(&self, is_revoked: bool) -> io::Result<()> {
+        let mark = self.mark(REVOKED);
+        if is_revoked { file::replace_durably(&mark, &[]) } else { file::remove_durably(&mark) }
+    }
+
+    /// Makes the complete copy the volumes of this node.
+    ///
+    /// # Errors
+    /// It lacks one of them, another volume with such a name is in use, or the disk fails.
+    pub fn promote(&self, moved: &[MovedVolume]) -> Result<()> {
+        let volumes = &self.volumes;
+        self.keep().map_err(|error| Error::failed("the standby copy can't be promoted", &error))?;
+        for volume in moved {
+            let name = &volume.name;
+            let content = volumes.0.pool.path(&self.id).join(VolumeSnapshot::content(name));
+            File::open(content).map_err(failed(name, "found in the standby copy"))?;
+            if volumes.is_present(name) && volumes.subvolume_of(name).as_ref() != Some(&self.id) {
+                volumes.displace(name)?;
+            }
+            volumes.adopt(volume)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the complete copy the kept content of its volumes.
+    fn keep(&self) -> io::Result<()> {
+        let (volumes, subvolume) = (&self.volumes, self.volumes.0.pool.path(&self.id));
+        let _pool = volumes.0.pool.lock()?;
+        if let Some((number, time)) = self.complete_copy().filter(|_| !subvolume.exists()) {
+            let copy = self.snapshot(COMPLETE, number);
+            for (_, directory) in entries(&copy.path) {
+                File::create(directory.join(FROZEN))?.set_modified(time)?;
+            }
+            fs::rename(&copy.path, &subvolume)?;
+            rustix::fs::syncfs(File::open(&subvolume)?)?;
+        }
+        for (name, _) in entries(&subvolume) {
+            let kept = volumes.0.dir.join(KEPT).join(&name);
+            if ![volumes.subvolume_of(&name), subvolume_at(&kept)].contains(&Some(self.id.clone())) {
+                discard(&kept)?;
+                volumes.link(&self.id, &name, &kept)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn end(&self) -> io::Result<()> {
+        if self.mark("").exists() {
+            self.keep()?;
+            skep_tree::remove(&self.mark(""))?;
+            self.volumes.notify();
+        }
+        self.remove(|_, _| true)
+    }
+
+    fn mark(&self, name: &str) -> PathBuf {
+        self.volumes.0.dir.join(MARKS).join(&self.id).join(name)
+    }
+
+    fn snapshot(&self, role: &str, number: u64) -> VolumeSnapshot {
+        let path = self.volumes.0.pool.path(&format!("{}.{role}.{number}", self.id));
+        VolumeSnapshot { number, path, is_temporary: false }
+    }
+
+    /// The role and number of each snapshot.
+    fn numbers(&self) -> io::Result<Vec<(String, u64)>> {
+        let names = self.volumes.0.pool.list()?;
+        let own = names.iter().filter_map(|name| parse(name)).filter(|(id, ..)| *id == self.id);
+        Ok(own.map(|(_, role, number)| (role.to_owned(), number)).collect())
+    }
+
+    fn remove(&self, is_selected: impl Fn(&str, u64) -> bool) -> io::Result<()> {
+        self.volumes.remove_snapshots(|id, role, number| id == self.id && is_selected(role, number))
+    }
+}
+
+impl Volumes {
+    /// What this node stores for the standby copy with an id of the managers.
+    pub fn standby(&self, id: &str) -> StandbyStore {
+        StandbyStore { volumes: self.clone(), id: id.to_owned() }
+    }
+
+    /// Ends all other standby copies from and to this node.
+    ///
+    /// # Errors
+    /// A snapshot is still being sent, or the disk fails.
+    pub fn retain_standbys(&self, ids: &BTreeSet<String>) -> io::Result<()> {
+        let names = self.0.pool.list()?;
+        let of_snapshots = names.iter().filter_map(|name| parse(name)).filter(|(_, role, _)| *role != TEMPORARY);
+        let mut known: BTreeSet<String> = of_snapshots.map(|(id, ..)| id.to_owned()).collect();
+        known.extend(entries(&self.0.dir.join(MARKS)).into_iter().map(|(id, _)| id));
+        known.difference(ids).try_for_each(|id| self.standby(id).end())
+    }
+
+    /// A snapshot of a subvolume, or an empty one, that is removed with the result.
+    pub(super) fn temporary(&self, source: Option<&Path>) -> io::Result<VolumeSnapshot> {
+        let (_pool, path) = (self.0.pool.lock()?, self.0.pool.path(&format!("{}.{TEMPORARY}.0", crate::new_id())));
+        match source {
+            Some(source) => btrfs::snapshot(source, &path, Access::Writable)?,
+            None => btrfs::create_subvolume(&path)?,
+        }
+        Ok(VolumeSnapshot { number: 0, path, is_temporary: true })
+    }
+
+    /// Frees the old blocks that slow standbys keep. These copies then begin again.
+    pub(super) fn remove_sent_snapshots(&self) -> io::Result<()> {
+        self.remove_snapshots(|_, role, _| role == SENT)
+    }
+
+    /// Removes what an earlier daemon has left.
+    pub(super) fn remove_temporary_snapshots(&self) -> io::Result<()> {
+        self.remove_snapshots(|_, role, _| role == TEMPORARY)
+    }
+
+    fn remove_snapshots(&self, is_selected: impl Fn(&str, &str, u64) -> bool) -> io::Result<()> {
+        let mut names = self.0.pool.list()?;
+        names.retain(|name| parse(name).is_some_and(|(id, role, number)| is_selected(id, role, number)));
+        names.iter().try_for_each(|name| btrfs::remove_subvolume(&self.0.pool.path(name)))
+    }
+}
+
+/// The standby, role and number in the name of a snapshot.
+fn parse(name: &str) -> Option<(&str, &str, u64)> {
+    let mut parts = name.split('.');
+    Some((parts.next()?, parts.next()?, parts.next()?.parse().ok()?))
+}

@@ -1,0 +1,151 @@
+//! Volumes in subvolumes of btrfs. The directory of such a volume is a link to `.pool/SUBVOLUME/NAME`, so all other
+//! code finds it in its usual place, and a move renames only the link.
+
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use skep_common::file;
+use skep_proto::v1::{LocalVolume, Mount};
+use skep_runtime::btrfs;
+use tokio::task::spawn_blocking;
+
+use super::moves::{COPY_DIRECTORIES, create_private, failed};
+use super::pool::POOL;
+use super::{Volumes, missing, wanted};
+use crate::error::{Error, Result};
+use crate::events::VolumeAction;
+use crate::{names, new_id};
+
+/// How often the free space of the pool is checked.
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Volumes {
+    /// Why this node can have no subvolumes: the end of a sentence about it.
+    pub fn lack_of_snapshots(&self) -> Option<&'static str> {
+        self.0.pool.lack()
+    }
+
+    /// The name of the subvolume that a volume is in.
+    pub fn subvolume_of(&self, name: &str) -> Option<String> {
+        subvolume_at(&self.0.dir.join(name))
+    }
+
+    /// Gives the subvolumes space for this many more bytes, if the disk has it.
+    pub fn make_room(&self, bytes: u64) {
+        if let Err(error) = self.0.pool.make_room(bytes) {
+            tracing::debug!(%error, "the space for volumes with standby copies can't grow");
+        }
+    }
+
+    /// Keeps space free in the pool, until the future is dropped.
+    pub(crate) async fn maintain_pool(&self) {
+        let mut exists = self.0.pool.exists.subscribe();
+        while exists.wait_for(|exists| *exists).await.is_ok() {
+            tokio::time::sleep(SPACE_INTERVAL).await;
+            let this = self.clone();
+            let maintain = move || {
+                this.make_room(0);
+                if this.0.pool.is_short_of_space() {
+                    this.remove_sent_snapshots()?;
+                }
+                this.0.pool.remove_if_empty()
+            };
+            if let Ok(Err(error)) = spawn_blocking(maintain).await {
+                tracing::debug!(%error, "space of the subvolumes can't be freed");
+            }
+        }
+    }
+
+    /// Puts the new volumes of a task into one subvolume if it asks for a standby copy. That spares it the restart of a
+    /// conversion, which the managers order after a failure.
+    pub(crate) async fn place_new_volumes(&self, mounts: &[Mount]) {
+        if mounts.iter().any(|mount| mount.wanted_failover().is_some()) {
+            let (this, mounts) = (self.clone(), Vec::from_iter(mounts.iter().filter(|it| it.is_of_node()).cloned()));
+            if let Ok(Err(error)) = spawn_blocking(move || this.place(&mounts)).await {
+                tracing::warn!(%error, "a new volume can't be in a subvolume");
+            }
+        }
+    }
+
+    fn place(&self, mounts: &[Mount]) -> io::Result<()> {
+        if let Some(lack) = self.lack_of_snapshots() {
+            return Err(io::Error::other(format!("this node {lack}")));
+        }
+        let subvolume = mounts.iter().find_map(|mount| self.subvolume_of(&mount.source)).unwrap_or_else(new_id);
+        for name in mounts.iter().filter(|mount| wanted(mount).options.is_empty()).map(|mount| &mount.source) {
+            let (claim, own) = (self.claim(name), self.0.dir.join(name));
+            if claim.named && !claim.has_data && names::check("volume", name).is_ok() && !own.exists() {
+                self.create_in(&subvolume, name, &own)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the directory of a volume in a subvolume, and a link to it.
+    pub(super) fn create_in(&self, subvolume: &str, name: &str, link: &Path) -> io::Result<()> {
+        let (_pool, path) = (self.0.pool.lock()?, self.0.pool.path(subvolume));
+        if !path.exists() {
+            btrfs::create_subvolume(&path)?;
+        }
+        fs::create_dir(path.join(name))?;
+        rustix::fs::syncfs(fs::File::open(&path)?)?;
+        self.link(subvolume, name, link).inspect_err(|_| drop(fs::remove_dir(path.join(name))))
+    }
+
+    pub(super) fn link(&self, subvolume: &str, name: &str, link: &Path) -> io::Result<()> {
+        // Links are relative, so that the data directory can be moved. These make them valid wherever a copy is.
+        for directory in COPY_DIRECTORIES.map(|directory| self.0.dir.join(directory)) {
+            if !directory.join(POOL).is_symlink() {
+                create_private(&directory)?;
+                symlink(Path::new("..").join(POOL), directory.join(POOL))?;
+            }
+        }
+        symlink(Path::new(POOL).join(subvolume).join(name), link)?;
+        file::sync_parent(link)
+    }
+
+    /// Removes the directory of a volume or of a copy. A subvolume goes with its last volume.
+    pub(super) fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        if let Some(subvolume) = subvolume_at(path) {
+            skep_tree::remove(&self.0.dir.join(fs::read_link(path)?))?;
+            let _pool = self.0.pool.lock()?;
+            let _ = fs::remove_dir(self.0.pool.path(&subvolume));
+        }
+        skep_tree::remove(path)
+    }
+
+    /// Gives a volume another name, because its standby has taken over. It may have writes that this one lacks, so
+    /// only a user removes it.
+    ///
+    /// # Errors
+    /// A container has it open, or the disk fails.
+    pub fn displace(&self, name: &str) -> Result<()> {
+        let mut table = self.0.table.lock();
+        if table.running.values().any(|names| names.contains(name)) {
+            return Err(Error::Conflict(format!("another volume {name} is in use on this node")));
+        }
+        let LocalVolume { created_ns, mut labels, options, .. } =
+            LocalVolume::clone(table.volumes.get(name).ok_or_else(|| missing(name))?);
+        labels.retain(|label, _| label == skep_proto::STACK_LABEL);
+        let new = format!("{name:.200}-former-{}", jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S"));
+        let renamed = LocalVolume { name: new.clone(), created_ns, labels, options, ..LocalVolume::default() };
+        self.0.records.save(&new, &renamed)?;
+        let path = self.0.dir.join(&new);
+        fs::rename(self.0.dir.join(name), &path).map_err(failed(name, "renamed"))?;
+        table.volumes.remove(name);
+        table.volumes.insert(new.clone(), renamed.into());
+        drop(table);
+        tracing::warn!(volume = name, kept_as = new, "another copy of this volume has taken over");
+        self.announce(name, VolumeAction::Destroy);
+        self.announce(&new, VolumeAction::Create);
+        file::sync_parent(&path).map_err(failed(name, "renamed"))?;
+        self.0.records.remove(name)
+    }
+}
+
+/// The subvolume into which a link leads.
+pub(super) fn subvolume_at(link: &Path) -> Option<String> {
+    Some(fs::read_link(link).ok()?.strip_prefix(POOL).ok()?.parent()?.to_str()?.to_owned())
+}

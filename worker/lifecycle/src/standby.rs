@@ -1,0 +1,107 @@
+//! What the two nodes of a standby copy decide about its lease, and what the standby reports.
+//!
+//! The owner counts a lease from before its request, and the standby from the arrival. So it ends first on the owner,
+//! and their clocks need not agree. A moment is the time since any origin, by a clock that nobody can set.
+
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{LostWrites, StandbyOrder, StandbyReport};
+
+/// How long containers run without an answer of the standby. A daemon restarts in less, and a failover leaves the
+/// other half of its 30 s to the database.
+pub const LEASE: Duration = Duration::from_secs(15);
+/// The pause between two requests for a lease.
+pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// After this time without a grant, the owner tells the managers. The rest of the lease is enough for their election.
+pub const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
+/// What the standby adds to a lease: for the rates of the clocks, and for the kernel to end the processes.
+const MARGIN: Duration = Duration::from_secs(1);
+/// The greatest age of a current copy.
+const CURRENT: Duration = Duration::from_secs(5);
+
+/// How an owner changes the limit of a volume's containers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaseChange {
+    /// Only grants change it.
+    Keep,
+    /// They need no lease.
+    Lift,
+    /// They need leases of this term, and have this time for the first one.
+    Begin(i64, Duration),
+}
+
+/// Compares the stored term of a volume with an order that a manager has confirmed. `is_owner`: the managers say that
+/// the volume belongs to this node. If they don't, its standby may have taken over.
+pub fn lease_change(stored_term: i64, order: Option<&StandbyOrder>, is_owner: bool) -> LeaseChange {
+    match order.filter(|order| order.term != 0) {
+        Some(order) if order.term == stored_term => LeaseChange::Keep,
+        // The disk has forgotten the term.
+        Some(order) if order.is_fenced => LeaseChange::Begin(order.term, Duration::ZERO),
+        Some(order) => LeaseChange::Begin(order.term, LEASE),
+        None if is_owner => LeaseChange::Lift,
+        None => LeaseChange::Keep,
+    }
+}
+
+/// A moment by both clocks of a node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Moment {
+    /// For decisions.
+    pub steady: Duration,
+    /// For users.
+    pub unix: UnixTime,
+}
+
+/// What a standby knows about its copy and about the owner.
+#[derive(Debug, Clone)]
+pub struct StandbyLedger {
+    /// It grants no lease. This must be on its disk before it reports [`StandbyLedger::lost_writes`].
+    pub is_revoked: bool,
+    term: i64,
+    granted: Moment,
+    /// The copy has all writes before this time.
+    content: Option<UnixTime>,
+    current_until: Duration,
+}
+
+impl StandbyLedger {
+    /// For a daemon that has just learned of the copy. The one before it may have granted a lease until now.
+    pub fn new(is_revoked: bool, content: Option<UnixTime>, now: Moment) -> Self {
+        Self { is_revoked, term: 0, granted: now, content, current_until: Duration::ZERO }
+    }
+
+    /// Answers a request of the owner.
+    pub fn grant(&mut self, term: i64, now: Moment) -> bool {
+        if !self.is_revoked {
+            (self.term, self.granted) = (term, now);
+        }
+        !self.is_revoked
+    }
+
+    /// Notes that the snapshot for which the standby has asked at this moment is on its disk.
+    pub fn complete_pass(&mut self, asked: Moment) {
+        (self.content, self.current_until) = (Some(asked.unix), asked.steady + CURRENT);
+    }
+
+    /// What a promotion loses. `None`: there is no copy, or the owner may still have a lease.
+    pub fn lost_writes(&self, order: &StandbyOrder, now: Moment) -> Option<LostWrites> {
+        let has_ended = self.is_revoked && (order.term == 0 || now.steady >= self.granted.steady + LEASE + MARGIN);
+        let until_ns = if order.is_fenced { (self.granted.unix + LEASE + MARGIN).as_ns() } else { 0 };
+        self.content.filter(|_| has_ended).map(|content| LostWrites { from_ns: content.as_ns(), until_ns })
+    }
+
+    /// The report for the managers. `error`: that of the last pass.
+    pub fn report(&self, order: &StandbyOrder, error: &str, now: Moment) -> StandbyReport {
+        let is_current = now.steady < self.current_until;
+        let is_silent = order.is_fenced && now.steady >= self.granted.steady + GRANT_TIMEOUT;
+        StandbyReport {
+            id: order.id.clone(),
+            is_current,
+            content_ns: self.content.filter(|_| !is_current).map_or(0, UnixTime::as_ns),
+            term: self.term,
+            silent_ns: if is_silent { self.granted.unix.as_ns() } else { 0 },
+            error: if is_current { String::new() } else { error.to_owned() },
+        }
+    }
+}
