@@ -114,13 +114,18 @@ impl<'a> Database<'a> {
 
     /// Waits until the database works, and checks that it has all acknowledged rows.
     pub fn verify(&self) -> Result<()> {
+        let lost = self.lost()?;
+        ensure!(lost.is_empty(), "these acknowledged rows are lost: {lost:?}");
+        Ok(())
+    }
+
+    /// Waits until the database works. Returns the acknowledged rows that it lacks.
+    pub fn lost(&self) -> Result<Vec<(u64, f64)>> {
         self.await_writes()?;
         let acknowledged = self.acknowledged()?;
         let query = ["exec", "writer", "psql", "-qtAc", "select n from written"];
         let stored = eventually("the rows", || self.0.skep_ok("n1", &query))?;
         let stored: BTreeSet<u64> = stored.lines().filter_map(|line| line.parse().ok()).collect();
-        let lost: Vec<u64> = acknowledged.iter().map(|(n, _)| *n).filter(|n| !stored.contains(n)).collect();
-        ensure!(lost.is_empty(), "of {} acknowledged rows, these are lost: {lost:?}", acknowledged.len());
-        Ok(())
+        Ok(acknowledged.into_iter().filter(|(n, _)| !stored.contains(n)).collect())
     }
 }

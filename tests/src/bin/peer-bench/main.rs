@@ -17,6 +17,7 @@ mod releases;
 mod report;
 mod router;
 mod stage;
+mod standby;
 mod streams;
 mod throughput;
 mod volumes;
@@ -35,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Measures something, and publishes the results.
 type Part = fn() -> Result<()>;
 
-const PARTS: [(&str, Part); 14] = [
+const PARTS: [(&str, Part); 15] = [
     ("cluster", cluster::compare),
     ("many", cluster::compare_many),
     ("writes", writes::compare),
@@ -45,6 +46,7 @@ const PARTS: [(&str, Part); 14] = [
     ("logs", logs::compare),
     ("networks", throughput::compare),
     ("volumes", volumes::measure),
+    ("standby", standby::measure),
     ("page", page::measure),
     ("router", router::compare_speed),
     ("router-memory", router::compare_memory),

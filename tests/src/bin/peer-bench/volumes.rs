@@ -38,27 +38,41 @@ pub(crate) fn measure() -> Result<()> {
     publish("volumes", "Moving a database", &text, &rows)
 }
 
-fn moves(lab: &Lab) -> Result<String> {
+/// Runs a command on n1. It has no deadline, unlike those of the lab.
+pub(crate) fn skep(lab: &Lab, line: &str) -> Result<String> {
+    let output = lab.exec("n1", "sh")?.args(["-c", &format!("skep {line}")]).output()?;
+    ensure!(output.status.success(), "skep {line}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// A database of 1 GB on n2.
+pub(crate) fn filled(lab: &Lab) -> Result<Database<'_>> {
     let database = Database::start(lab, "n2")?;
-    // These commands have no deadline, unlike those of the lab.
-    let skep = |args: &[&str]| {
-        let output = lab.exec("n1", "skep")?.args(args).output()?;
-        ensure!(output.status.success(), "skep {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr));
-        Ok(())
-    };
-    database.await_writes()?;
-    skep(&["exec", "writer", "pgbench", "--initialize", "--quiet", "--scale", SCALE])?;
-    skep(&["exec", "writer", "psql", "-qc", "checkpoint"])?;
+    skep(lab, &format!("exec writer pgbench --initialize --quiet --scale {SCALE}"))?;
+    skep(lab, "exec writer psql -qc checkpoint").map(|_| database)
+}
+
+pub(crate) fn start_load(lab: &Lab) -> Result<()> {
     let load = format!("while sleep 0.2; do pgbench --no-vacuum --client 2 --rate {RATE} --time 3600; done");
-    skep(&["exec", "--detach", "writer", "sh", "-c", &load])?;
-    let mut rows = String::new();
+    skep(lab, &format!("exec --detach writer sh -c '{load}'")).map(drop)
+}
+
+/// The longest time between two acknowledged rows during a step and until the database works again, in seconds.
+pub(crate) fn away(database: &Database<'_>, step: impl FnOnce() -> Result<()>) -> Result<f64> {
+    let before = database.acknowledged()?.len();
+    step()?;
+    database.await_writes()?;
+    Ok(database.acknowledged()?[before - 1..].windows(2).map(|pair| pair[1].1 - pair[0].1).fold(0.0, f64::max))
+}
+
+fn moves(lab: &Lab) -> Result<String> {
+    let (database, mut rows) = (filled(lab)?, String::new());
+    start_load(lab)?;
     for (index, target) in TARGETS.iter().enumerate() {
-        let (before, begun) = (database.acknowledged()?.len(), Instant::now());
-        skep(&["volume", "move", "db", target])?;
+        let begun = Instant::now();
+        let away = away(&database, || skep(lab, &format!("volume move db {target}")).map(drop))?;
         let whole = begun.elapsed().as_secs_f64();
         database.verify()?;
-        let acknowledged = database.acknowledged()?;
-        let away = acknowledged[before - 1..].windows(2).map(|pair| pair[1].1 - pair[0].1).fold(0.0, f64::max);
         eprintln!("to {target}: away for {away:.2} s of {whole:.1} s");
         rows.push_str(&format!("| {}, to {target} | {away:.2} | {whole:.1} |\n", index + 1));
     }

@@ -6,3 +6,4 @@ pub(crate) mod placement;
 pub(crate) mod postgres;
 pub(crate) mod power_failure;
 pub(crate) mod recovery;
+pub(crate) mod standby;

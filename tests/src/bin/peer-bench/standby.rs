@@ -1,0 +1,122 @@
+//! Measures what a standby copy costs and saves, with a PostgreSQL of 1 GB. Docker Swarm has no such copies.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use skep_lab::{Lab, Plan, Stage};
+use skep_tests::postgres::PostgresPackages;
+use skep_tests::{api, released, retry};
+
+use crate::report::publish;
+use crate::volumes::{away, filled, skep, start_load};
+
+const LABEL: &str = "volume-label=skep.volume.standby=auto";
+const DISK_BYTES: u64 = 16 << 30;
+/// How long the load runs before a drain or a failure, and how long idle daemons are watched.
+const PERIOD: Duration = Duration::from_secs(30);
+/// How long a whole copy may take.
+const COPY_DEADLINE: Duration = Duration::from_mins(15);
+
+/// Writes the results into the document.
+pub(crate) fn measure() -> Result<()> {
+    let packages = PostgresPackages::find()?.context("PostgreSQL is not installed; run: make setup-test")?;
+    let mut rows = Vec::new();
+    for part in [database, idle] {
+        let name = "bench-standby".to_owned();
+        let plan =
+            Plan { name, nodes: 3, managers: 3, stage: Stage::Swarm, disk: Some(DISK_BYTES), virtual_machines: false };
+        let lab = Lab::up(&plan, &released("skep")?, &mut |_| {})?;
+        // The client is on n1, which never fails.
+        let measured =
+            packages.build(&lab).and_then(|()| skep(&lab, "node update --availability pause n1")).and_then(|_| {
+                part(&lab, &mut |what, result, budget| {
+                    eprintln!("{what}: {result}");
+                    rows.push(format!("| {what} | {result} | {budget} |\n"));
+                })
+            });
+        Lab::down(&plan.name)?;
+        measured?;
+    }
+    let text = format!(
+        "the database and the load of the section above. All nodes share the processors and one disk.\n\n\
+         | what | result | budget |\n|---|---|---|\n{}",
+        rows.concat()
+    );
+    publish("standby", "A standby copy", &text, &rows)
+}
+
+fn database(lab: &Lab, row: &mut dyn FnMut(&str, String, &str)) -> Result<()> {
+    let database = filled(lab)?;
+    let plain = [rate(lab, 1)?, rate(lab, 8)?];
+    let converted = away(&database, || {
+        skep(lab, &format!("service update --detach --mount-add source=db,target=/data,{LABEL} db"))?;
+        await_standby(lab, "db")
+    })?;
+    row("away while it gets a standby", format!("{converted:.1} s"), "");
+    for (clients, plain) in [1, 8].into_iter().zip(plain) {
+        let result = format!("{:.2} of {plain:.0} per second", rate(lab, clients)? / plain);
+        row(&format!("`pgbench --client {clients}`, against a plain volume"), result, "0.5");
+    }
+    skep(lab, "exec writer psql -qc checkpoint")?;
+    start_load(lab)?;
+    sleep(PERIOD);
+    await_standby(lab, "db")?;
+    let drained = away(&database, || skep(lab, "node drain --move-volumes n2").map(drop))?;
+    database.verify()?;
+    row("away in a drain, which loses no row", format!("{drained:.1} s"), "2 s");
+    skep(lab, "node update --availability active n2")?;
+    await_standby(lab, "db")?;
+    sleep(PERIOD);
+    row("away after a power failure", format!("{:.1} s", away(&database, || lab.cut_power("n3"))?), "30 s");
+    let lost = database.lost()?;
+    let span = lost.first().zip(lost.last()).map_or(0.0, |(first, last)| last.1 - first.1);
+    row("rows that this has lost", format!("{span:.1} s"), "5 s");
+    Ok(())
+}
+
+/// Transactions per second without a limit.
+fn rate(lab: &Lab, clients: u32) -> Result<f64> {
+    skep(lab, "exec writer psql -qc checkpoint")?;
+    let output = skep(lab, &format!("exec writer pgbench --no-vacuum --client {clients} --time 15"))?;
+    output.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok()).context(output)
+}
+
+fn idle(lab: &Lab, row: &mut dyn FnMut(&str, String, &str)) -> Result<()> {
+    let create = "service create --quiet --name files --stop-signal KILL";
+    skep(lab, &format!("{create} --mount source=plain,target=/data busybox sleep 10000"))?;
+    let before = idle_percent(lab)?;
+    skep(lab, &format!("service update --quiet --mount-add source=files,target=/data,{LABEL} files"))?;
+    skep(lab, "exec files sh -ec 'for d in $(seq 1000); do mkdir /data/$d; cd /data/$d; touch $(seq 1000); done'")?;
+    sleep(PERIOD);
+    await_standby(lab, "files")?;
+    let added = idle_percent(lab)?.into_iter().zip(before).map(|(now, before)| format!("{:.2} %", now - before));
+    row(
+        "an idle volume with a million files, in the two daemons",
+        Vec::from_iter(added).join(" and "),
+        "0.1 % of a core",
+    );
+    Ok(())
+}
+
+/// The share of a core that the daemons of n2 and n3 take.
+fn idle_percent(lab: &Lab) -> Result<[f64; 2]> {
+    let seconds = |node| -> Result<f64> {
+        let stat = procfs::process::Process::new(lab.daemon_pid(node).context("no daemon")?)?.stat()?;
+        Ok((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64)
+    };
+    let before = [seconds("n2")?, seconds("n3")?];
+    sleep(2 * PERIOD);
+    Ok([seconds("n2")? - before[0], seconds("n3")? - before[1]].map(|used| 100.0 * used / (2 * PERIOD).as_secs_f64()))
+}
+
+fn await_standby(lab: &Lab, name: &str) -> Result<()> {
+    retry(COPY_DEADLINE, Duration::from_secs(1), "the standby", || {
+        let listed = api(&lab.socket("n1"), "/swarm/volumes")?;
+        let is_ready =
+            |it: &Value| it["Name"] == name && it["Standby"]["Automatic"] == true && it["Standby"]["Current"] == true;
+        ensure!(listed.as_array().into_iter().flatten().any(is_ready), "{listed}");
+        Ok(())
+    })
+}

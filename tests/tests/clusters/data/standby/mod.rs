@@ -1,0 +1,241 @@
+//! Databases survive their node. `make bench PART=standby` measures the times.
+
+mod databases;
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use skep_tests::{Cluster, DEADLINE, eventually, retry};
+
+use databases::{POSTGRESQL, SQLITE, WrittenDatabase, build, skep};
+
+const AUTO: &str = ",volume-label=skep.volume.standby=auto";
+/// Longer than a lease, in seconds.
+const BEYOND_LEASE: f64 = 17.0;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    /// The page cache is lost.
+    PowerFailure,
+    /// The containers go on.
+    Partition,
+    /// The same, while the daemon, the shims and the processes of the fences are stopped.
+    FrozenPartition,
+    /// These are stopped, and the kernel still answers.
+    Frozen,
+    /// The disk fills up, and then the power fails.
+    FullDisk,
+}
+
+/// `None`: this machine has no btrfs.
+fn cluster(name: &str, disk_bytes: u64) -> Result<Option<Cluster>> {
+    let has_module =
+        || std::process::Command::new("modprobe").args(["-n", "btrfs"]).status().is_ok_and(|it| it.success());
+    if !fs::exists("/sys/fs/btrfs")? && !has_module() {
+        eprintln!("UNTESTED: standby copies need btrfs");
+        return Ok(None);
+    }
+    Cluster::with_disks(name, 3, 3, disk_bytes).map(Some)
+}
+
+/// Stops or continues everything of Skep that could end a container.
+fn freeze(cluster: &Cluster, node: &str, is_frozen: bool) -> Result<()> {
+    cluster.lab.pause_daemon(node, is_frozen)?;
+    let shims = fs::read_to_string(cluster.lab.cgroup(node).join("shims/cgroup.procs"))?;
+    for pid in shims.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)) {
+        // It may have ended.
+        let _ = kill_process(pid, if is_frozen { Signal::STOP } else { Signal::CONT });
+    }
+    Ok(())
+}
+
+/// Lets the node of some databases fail, waits until they work elsewhere, repairs the node, and checks them.
+/// `meanwhile` gets a node that works.
+fn fail_over(
+    cluster: &Cluster,
+    databases: &mut [&mut WrittenDatabase<'_>],
+    fault: Fault,
+    meanwhile: impl FnOnce(&str) -> Result<()>,
+) -> Result<()> {
+    let (lab, [victim, other]) = (&cluster.lab, databases[0].await_protection()?);
+    if matches!(fault, Fault::Frozen | Fault::FrozenPartition) {
+        freeze(cluster, &victim, true)?;
+    }
+    match fault {
+        Fault::PowerFailure => lab.cut_power(&victim)?,
+        Fault::Partition | Fault::FrozenPartition => drop(lab.partition(std::slice::from_ref(&victim))?),
+        Fault::Frozen => {}
+        Fault::FullDisk => {
+            lab.fill_disk(&victim)?;
+            databases[0].await_writes_for(2.0)?;
+            lab.cut_power(&victim)?;
+        }
+    }
+    meanwhile(&other)?;
+    for database in databases.iter_mut() {
+        retry(2 * DEADLINE, Duration::from_millis(250), "the failover", || database.note_failover(&other, &victim))?;
+        database.await_writes()?;
+    }
+    match fault {
+        Fault::PowerFailure | Fault::FullDisk => lab.restart(&victim).and_then(|()| lab.free_disk(&victim))?,
+        _ => freeze(cluster, &victim, false).and_then(|()| lab.heal().map(drop))?,
+    }
+    for database in databases {
+        database.verify().with_context(|| format!("{} after {fault:?} of {victim}", database.name))?;
+        for prefix in ["", "-extra"].map(|suffix| format!("{}{suffix}-former-", database.name)) {
+            eventually("the copy of the former owner", || {
+                let names = cluster.skep(&victim, &["volume", "ls", "--quiet"])?;
+                let former = names.lines().find(|name| name.starts_with(&prefix)).with_context(|| names.clone())?;
+                cluster.skep(&victim, &["volume", "rm", former])
+            })?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn postgresql_survives_a_power_failure_and_a_frozen_node() -> Result<()> {
+    let Some(cluster) = cluster("failover", 3 << 30)? else { return Ok(()) };
+    if !build(&cluster, POSTGRESQL)? {
+        return Ok(());
+    }
+    let mut database = WrittenDatabase::create(&cluster, "postgresql", "db", AUTO, 0.1)?;
+    for fault in [Fault::PowerFailure, Fault::FrozenPartition] {
+        fail_over(&cluster, &mut [&mut database], fault, |_| Ok(()))?;
+    }
+    let status = String::from_utf8(cluster.lab.skep("n1", &["status"])?.stdout)?;
+    ensure!(status.contains("has taken over from"), "{status}");
+    cluster.down()
+}
+
+#[test]
+fn a_volume_gets_a_standby_needs_neither_that_nor_a_quorum_and_loses_it_again() -> Result<()> {
+    let Some(cluster) = cluster("standby", 1 << 30)? else { return Ok(()) };
+    if !build(&cluster, SQLITE)? {
+        return Ok(());
+    }
+    let (lab, database) = (&cluster.lab, WrittenDatabase::create(&cluster, "sqlite", "db", "", 0.1)?);
+    let relabel =
+        |label| skep(&cluster, &format!("service update --detach --mount-add source=db,target=/data{label} db"));
+    let first = database.volume("n1")?["Node"].clone();
+    relabel(AUTO)?;
+    let [owner, standby] = database.await_protection()?;
+    database.verify()?;
+    ensure!(first == owner && database.runs()? == 2, "one restart on {first}");
+    ensure!(skep(&cluster, "volume ls --all")?.contains(&format!("{standby}: ")));
+
+    // Both daemons restart, as in an upgrade. Then the standby fails.
+    for node in [&owner, &standby] {
+        lab.restart(node)?;
+    }
+    database.await_protection()?;
+    lab.cut_power(&standby)?;
+    database.await_writes_for(BEYOND_LEASE)?;
+    lab.restart(&standby)?;
+    database.await_protection()?;
+
+    // The managers lose each other.
+    let block = "nft add table inet test; nft add chain inet test in '{ type filter hook input priority 0; }'; \
+                 nft add rule inet test in tcp dport 2377 iif != lo drop";
+    let on_all = |script: &str| {
+        lab.nodes().iter().try_for_each(|node| {
+            ensure!(lab.exec(node, "sh")?.args(["-ec", script]).status()?.success());
+            Ok(())
+        })
+    };
+    on_all(block)?;
+    database.await_writes_for(BEYOND_LEASE)?;
+    on_all("nft delete table inet test")?;
+    ensure!(database.await_protection()?[0] == owner && database.runs()? == 2, "the task was interrupted");
+
+    eventually("the drain", || skep(&cluster, &format!("node drain --move-volumes {owner}")))?;
+    database.verify()?;
+    let [owner, _] = database.await_protection()?;
+    relabel("")?;
+    eventually("a plain directory, and no image", || {
+        let plain = "cd $0/engine/volumes && test ! -L db && test ! -L db-extra && test ! -e .pool.btrfs";
+        ensure!(lab.exec(&owner, "sh")?.args(["-c", plain]).arg(lab.data_dir(&owner)).status()?.success());
+        Ok(())
+    })?;
+    database.verify()?;
+    cluster.down()
+}
+
+mod long {
+    use rand::rngs::StdRng;
+    use rand::seq::IndexedRandom as _;
+    use rand::{RngExt as _, SeedableRng as _};
+
+    use super::databases::MARIADB;
+    use super::*;
+
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn a_starved_node_keeps_its_volume_and_a_manual_standby_waits_for_the_user() -> Result<()> {
+        let Some(cluster) = cluster("manual", 1 << 30)? else { return Ok(()) };
+        if !build(&cluster, SQLITE)? {
+            return Ok(());
+        }
+        skep(&cluster, "node update --availability pause n1")?;
+        let (lab, mut database) = (&cluster.lab, WrittenDatabase::create(&cluster, "sqlite", "db", AUTO, 0.1)?);
+        let [owner, standby] = database.await_protection()?;
+        lab.throttle(&owner, Some(0.02))?;
+        database.await_writes_for(2.0 * BEYOND_LEASE)?;
+        lab.throttle(&owner, None)?;
+        ensure!(database.await_protection()?[0] == owner && database.runs()? == 1, "the task was interrupted");
+
+        skep(
+            &cluster,
+            &format!("service update --mount-add source=db,target=/data{} db", AUTO.replace("auto", "manual")),
+        )?;
+        lab.kill_daemon(&owner)?;
+        database.await_writes_for(BEYOND_LEASE)?;
+        lab.cut_power(&owner)?;
+        eventually("the recovery", || skep(&cluster, "volume recover --yes db"))?;
+        ensure!(database.volume("n1")?["Node"] == standby);
+        database.note_failover("n1", &owner)?;
+        database.verify()?;
+        cluster.down()
+    }
+
+    /// `make failovers` sets the variables.
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn databases_survive_random_faults() -> Result<()> {
+        let number = |name, default| std::env::var(name).ok().and_then(|it| it.parse().ok()).unwrap_or(default);
+        let (wanted, seed) = (number("SKEP_FAILOVERS", 12), number("SKEP_SEED", 1));
+        let Some(cluster) = cluster("failovers", 8 << 30)? else { return Ok(()) };
+        let (mut random, mut databases) = (StdRng::seed_from_u64(seed), Vec::new());
+        for product @ (image, _) in [POSTGRESQL, MARIADB, SQLITE] {
+            if !build(&cluster, product)? {
+                return Ok(());
+            }
+            for copy in 0..wanted.div_ceil(40).min(5) {
+                databases.push(WrittenDatabase::create(&cluster, image, &format!("{image}{copy}"), AUTO, 0.5)?);
+            }
+        }
+        let mut done = 0;
+        while done < wanted {
+            let owners =
+                databases.iter().map(|it| Ok(it.await_protection()?[0].clone())).collect::<Result<Vec<_>>>()?;
+            let victim = owners.choose(&mut random).context("no database")?;
+            let hit = databases.iter_mut().zip(&owners).filter(|(_, owner)| *owner == victim);
+            let mut hit: Vec<_> = hit.map(|(database, _)| database).collect();
+            let quick = [Fault::PowerFailure, Fault::Partition, Fault::FrozenPartition, Fault::FullDisk];
+            let fault = *quick.get(random.random_range(0..13) / 3).unwrap_or(&Fault::Frozen);
+            let leader_dies = random.random_bool(0.5).then(|| Duration::from_millis(random.random_range(0..20_000)));
+            fail_over(&cluster, &mut hit, fault, |asked| {
+                let Some(moment) = leader_dies else { return Ok(()) };
+                std::thread::sleep(moment);
+                let leader = eventually("a leader", || cluster.leader(asked))?;
+                cluster.lab.restart(if leader == *victim { asked } else { &leader })
+            })?;
+            done += hit.len() as u64;
+            eprintln!("{done} failovers: {fault:?} of {victim}; the leader was killed after {leader_dies:?}");
+        }
+        databases.iter().try_for_each(WrittenDatabase::verify)?;
+        cluster.down()
+    }
+}
