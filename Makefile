@@ -65,6 +65,7 @@ announce-test:
 	@echo "and compiles and runs all but the long tests. After make demo, that takes about 25 minutes on two cores."
 
 demo: announce-demo build ## demonstrate a cluster of three nodes on this machine; KEEP=1 leaves one with its page (root)
+	@$(SETUP) packages btrfs-progs
 	./target/skep lab demo $(if $(KEEP),--keep)
 
 test: announce-test setup-test compile-tests ## run every test but the long ones (root)
@@ -97,6 +98,9 @@ sim-scale: setup-test dist ## measure three managers with NODES=1000 simulated n
 
 chaos: setup-test compile-tests ## inject faults into a cluster for MINUTES=10; SEED repeats a run (root)
 	@"$(TESTED)/chaos" --minutes "$(MINUTES)" $(if $(SEED),--seed "$(SEED)")
+
+failovers: setup-long compile-tests ## let real databases fail over COUNT=200 times; SEED chooses the faults (root)
+	SKEP_FAILOVERS="$(or $(COUNT),200)" SKEP_SEED="$(SEED)" $(CLUSTER_TESTS) standby::long:: -- --ignored --nocapture
 
 soak: setup-test compile-tests ## look for leaks on one node for DURATION=60 minutes (root)
 	@"$(TESTED)/soak" --minutes "$(DURATION)"

@@ -309,6 +309,12 @@ fn answer(
 ) -> io::Result<bool> {
     let mut status = 200;
     let body = match request.path() {
+        // A bad release.
+        _ if std::env::var_os("WHOAMI_FAILS").is_some() => {
+            status = 500;
+            "WHOAMI_FAILS is set\n".to_owned()
+        }
+        "/visits" => format!("{}\n", count_visit()?),
         "/" => describe(request, peer, identity),
         "/health" => "ok\n".to_owned(),
         "/stream" if request.method != "HEAD" => {
@@ -333,6 +339,13 @@ fn answer(
     let keep_alive = request.keep_alive() && !shared.stopping();
     http::write_response(stream, status, &body, request.method == "HEAD", keep_alive)?;
     Ok(keep_alive)
+}
+
+/// Adds a byte to a file on disk, and returns its length.
+fn count_visit() -> io::Result<u64> {
+    let mut file = std::fs::File::options().create(true).append(true).open("/data/visits")?;
+    file.write_all(b".").and_then(|()| file.sync_all())?;
+    Ok(file.metadata()?.len())
 }
 
 fn describe(request: &HttpRequest, peer: SocketAddr, identity: &Identity) -> String {

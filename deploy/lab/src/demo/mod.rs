@@ -1,6 +1,8 @@
 //! The demonstration: creates a lab, tries Skep's features and measures each step. Stops at the first failure, and
 //! removes the lab in any case.
 
+mod shop;
+
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -18,7 +20,7 @@ const STEP: Duration = Duration::from_secs(60);
 const REQUEST: Duration = Duration::from_secs(2);
 /// Requests per node: enough for every task to answer.
 const REQUESTS: usize = 12;
-const STACK: &str = include_str!("../demo.yaml");
+const STACK: &str = include_str!("../../demo.yaml");
 
 /// Runs the demonstration. `say` gets one line a step.
 pub fn run(exe: &Path, image: &Path, name: &str, nodes: usize, say: &mut dyn FnMut(&str)) -> Result<()> {
@@ -93,6 +95,7 @@ fn steps(lab: &Lab, image: &Path, say: &mut dyn FnMut(&str)) -> Result<()> {
     published(lab, say)?;
     by_name(lab, first, say)?;
     node_lost(lab, first, say)?;
+    shop::show(lab, say)?;
     leader_lost(lab, say)
 }
 
@@ -161,8 +164,12 @@ fn node_lost(lab: &Lab, asked: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
         (now.len() >= 3 && now.iter().all(|n| *n != victim)).then_some(())
     })?;
     say(&line(begun, &format!("{victim} killed with everything on it: its {lost} task(s) of web run elsewhere")));
+    restart(lab, asked, &victim, say)
+}
+
+fn restart(lab: &Lab, asked: &str, victim: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
     let begun = Instant::now();
-    lab.restart(&victim)?;
+    lab.restart(victim)?;
     super::until(STEP, "the node's return", || {
         let list =
             lab.skep_ok(asked, &["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"]).ok()?;
