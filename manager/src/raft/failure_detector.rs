@@ -111,6 +111,13 @@ pub(crate) struct LeaderActivity {
 }
 
 impl LeaderActivity {
+    /// A gap also counts if the leader was given up meanwhile. Otherwise each long stall would cause an election.
+    fn record_message(&mut self, now: Instant) {
+        if self.last_message.replace(now).is_some_and(|last| now > last + LATE_AFTER) {
+            self.late = Some(now);
+        }
+    }
+
     /// Whether a leader that does not answer is frozen, and not slow.
     fn is_frozen(&self, now: Instant) -> bool {
         self.last_message.is_some_and(|last| now >= last + FROZEN_AFTER && self.failed < Some(last))
@@ -143,10 +150,7 @@ impl FailureDetector {
     pub(crate) fn record_message(&self) {
         self.activity.send_if_modified(|activity| {
             let was_lost = activity.silence().is_none();
-            if activity.silence().is_some_and(|silence| silence > LATE_AFTER) {
-                activity.late = Some(Instant::now());
-            }
-            activity.last_message = Some(Instant::now());
+            activity.record_message(Instant::now());
             was_lost
         });
     }
@@ -603,6 +607,18 @@ mod tests {
         {
             let activity = LeaderActivity { last_message: Some(at(40)), late: late.map(at), ..Default::default() };
             assert_eq!(activity.is_frozen(at(now)), is_frozen, "{late:?} {now}");
+        }
+    }
+
+    #[test]
+    fn a_stall_counts_as_late_also_after_a_verdict() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (failed, next_message, is_frozen) in [(None, 1, true), (None, 2, false), (Some(3), 4, false)] {
+            let mut activity = LeaderActivity { failed: failed.map(at), ..Default::default() };
+            activity.record_message(at(0));
+            activity.record_message(at(next_message));
+            assert_eq!(activity.is_frozen(at(next_message + 3)), is_frozen, "{failed:?} {next_message}");
         }
     }
 
