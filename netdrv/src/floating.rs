@@ -7,7 +7,6 @@ use std::time::Duration;
 use skep_common::Mac;
 use skep_net_kernel::link::{self, Handle, IpNet, absent_is_fine};
 use skep_net_kernel::packet::FrameSocket;
-use skep_net_plan::lease::LIFETIME_SECONDS;
 
 /// The name under which lists of interfaces show the address. It must never become the node's own address.
 pub const LABEL: &str = "skep-floating";
@@ -73,9 +72,9 @@ impl FloatingLink {
         owner.map_or(Ok(()), |mac| Err(FloatingError::InUse(mac)))
     }
 
-    /// Adds the address, or extends its lifetime.
-    pub async fn renew(&self) -> Result<(), FloatingError> {
-        Ok(self.handle.lease_address(self.link.index, self.net(), LABEL, LIFETIME_SECONDS).await?)
+    /// Adds the address, or replaces its lifetime.
+    pub async fn renew(&self, seconds: u32) -> Result<(), FloatingError> {
+        Ok(self.handle.lease_address(self.link.index, self.net(), LABEL, seconds).await?)
     }
 
     /// Updates the ARP caches of the other machines on the link (RFC 5227, 2.3).

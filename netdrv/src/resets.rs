@@ -11,12 +11,13 @@ use std::time::Duration;
 use skep_net_kernel::conntrack::{self, Entry, Filter, Flow};
 use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::packet::{FrameSocket, RawSocket};
-use skep_net_plan::lost::{self, Segment};
+use skep_net_plan::lost::{self, ResetSchedule, Segment};
 use skep_net_plan::{Desired, Protocol};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::machine_probe::probe_machines;
 use crate::pins::Pins;
 use crate::status::Status;
 
@@ -40,9 +41,15 @@ pub(crate) async fn watch(
     pins: Pins,
 ) {
     let mut known = BTreeMap::<String, Addresses>::new();
-    while desired.changed().await.is_ok() {
+    let (mut schedule, started) = (ResetSchedule::default(), Instant::now());
+    loop {
         let current = Arc::clone(&desired.borrow_and_update());
-        let before = std::mem::replace(&mut known, lost::addresses(&current));
+        // A reset can't be undone, and the managers' verdict may be outdated.
+        for (machine, answers) in probe_machines(schedule.set_lost(lost::machines(&current))).await {
+            schedule.probed(machine, answers, started.elapsed());
+        }
+        let now = started.elapsed();
+        let before = std::mem::replace(&mut known, lost::addresses(&current, |machine| schedule.is_due(machine, now)));
         let mut resets = Vec::new();
         for (network, all) in &known {
             let new = before.get(network).map_or_else(|| all.clone(), |before| all - before);
@@ -55,6 +62,11 @@ pub(crate) async fn watch(
             for error in futures::future::join_all(resets).await.into_iter().filter_map(Result::err) {
                 tracing::warn!(%error, "the connections to the tasks of a lost node can't be reset");
             }
+        }
+        let next = schedule.next_after(now);
+        tokio::select! {
+            changed = desired.changed() => if changed.is_err() { return },
+            () = sleep_until(started + next.unwrap_or_default()), if next.is_some() => {}
         }
     }
 }
@@ -83,7 +95,7 @@ async fn reset_network(
     };
     let (mut tracker, mut balanced, mut flows, (frames, raw)) = spawn_blocking(open).await??;
     // The node may return meanwhile.
-    let still_lost = || lost::addresses(&desired.borrow()).remove(network).unwrap_or_default();
+    let still_lost = || lost::addresses(&desired.borrow(), |_| true).remove(network).unwrap_or_default();
     let connections = flows.len();
     for _ in 0..ATTEMPTS {
         let addresses = still_lost();

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use prost::Message;
 use skep_common::labels::TaskSettings;
-use skep_proto::id::{ConfigId, NetworkId, OwnedNetworkId, OwnedTaskId, SecretId, ServiceId, TaskId};
+use skep_proto::id::{ConfigId, NetworkId, NodeId, OwnedNetworkId, OwnedTaskId, SecretId, ServiceId, TaskId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
     Assignment, AssignmentChange, AssignmentKind, Config, FloatingAddress, MachineAssignment, NetworkAssignment,
-    NetworkChange, NodeAssignment, RouterSettings, Secret, ServiceAssignment, Task, TaskAssignment,
+    NetworkChange, NetworkPeer, NodeAssignment, RouterSettings, Secret, ServiceAssignment, Task, TaskAssignment,
 };
 
 /// Identifies an item.
@@ -186,10 +186,26 @@ impl Assignments {
         !self.confirmed && self.generation == RESTORED
     }
 
-    /// The assignments with only some of their items.
-    pub(crate) fn filtered(&self, keep: impl Fn(&Kind) -> bool) -> Self {
-        let items = self.items.clone().into_iter().filter(|(_, item)| item.kind.as_ref().is_some_and(&keep));
-        Self { items: items.collect(), ..self.clone() }
+    /// The assignments with the items for which `edit` returns true. It may change them, except for their ids.
+    pub(crate) fn edited(&self, edit: impl Fn(&mut Kind) -> bool) -> Self {
+        let mut items = Items::new();
+        for (key, item) in &self.items {
+            let mut next = Assignment::clone(item);
+            if next.kind.as_mut().is_some_and(&edit) {
+                items.insert(key.clone(), if next == **item { Arc::clone(item) } else { Arc::new(next) });
+            }
+        }
+        Self { items, ..self.clone() }
+    }
+
+    /// Another node on each of the networks that it shares with this one.
+    pub(crate) fn peer(&self, node_id: &NodeId) -> Vec<(&NetworkId, &NetworkPeer)> {
+        let all = self.items.range(Key::new(AssignmentKind::Peer, node_id.as_str())..);
+        let of_node = all.map_while(|(key, item)| match &item.kind {
+            Some(Kind::Peer(peer)) if key.id == node_id.as_str() => Some((&*key.network, peer)),
+            _ => None,
+        });
+        of_node.collect()
     }
 
     /// Whether they contain the routes.

@@ -23,6 +23,8 @@ pub trait Connector: Send + Sync + 'static {
     fn describe(&self, description: &mut NodeDescription);
     /// When the node's certificate expires, if it should have been renewed by now.
     fn overdue_certificate(&self) -> Option<SystemTime>;
+    /// Whether the node's certificate has expired, so that it can't call any manager.
+    fn has_expired(&self) -> bool;
     /// Returns when the root certificate, the issuer or the subnets differ from those in `sent`.
     fn description_changed<'a>(&'a self, sent: &'a NodeDescription) -> BoxFuture<'a, ()>;
 }

@@ -120,12 +120,13 @@ const LAST_SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 const ASSIGNMENTS: &str = "assignments";
 const REMOVED_NODES: &str = "removed-nodes";
 const PEER_SOURCES: &str = "peer-sources";
+/// It stays when the node leaves: without it, a voter assumes that it has promised nothing since the boot.
 const FLOATING_VOTE: &str = "floating-vote";
 
 /// Removes what the worker of another cluster has stored: a new cluster starts with lower generations.
 pub fn forget(run_dir: &Path, data_dir: &Path) {
     let _ = std::fs::remove_dir_all(data_dir.join(boot::DIRECTORY));
-    for file in [ASSIGNMENTS, REMOVED_NODES, PEER_SOURCES, FLOATING_VOTE] {
+    for file in [ASSIGNMENTS, REMOVED_NODES, PEER_SOURCES] {
         let _ = std::fs::remove_file(run_dir.join(file));
     }
 }
@@ -188,7 +189,7 @@ impl Worker {
     /// Call inside a Tokio runtime. Not `async`, so that its futures are compiled once, here.
     pub fn start(config: Config, engine: Engine, connector: Arc<dyn Connector>) -> Self {
         let file = config.run_dir.join(ASSIGNMENTS);
-        let (unconfirmed, has_booted) = (load_assignments(&file), !file.exists());
+        let (unconfirmed, is_first_since_boot) = (load_assignments(&file), !file.exists());
         let file = Arc::new(parking_lot::Mutex::new(Some(file)));
         let assigned = watch::Sender::new(Arc::new(unconfirmed));
         let statuses = Arc::new(Statuses::default());
@@ -213,7 +214,7 @@ impl Worker {
             statuses: Arc::clone(&statuses),
             assigned: assigned.subscribe(),
             node: config.description.clone(),
-            has_booted,
+            is_first_since_boot,
         };
         let managers = attachments::Managers { connector: Arc::clone(&connector), connected: connected.subscribe() };
         engine.network().set_managers(Some(Arc::new(managers)));
@@ -235,7 +236,8 @@ impl Worker {
             removed_nodes: RemovedNodes::load(config.run_dir.join(REMOVED_NODES)),
             peer_sources: PeerSources::load(config.run_dir.join(PEER_SOURCES)),
             voter: floating::Voter::load(config.node_id.clone(), config.run_dir.join(FLOATING_VOTE)),
-            has_booted,
+            floating: floating::FloatingLoop::default(),
+            is_first_since_boot,
             waiting: parking_lot::Mutex::default(),
             adopted: AtomicBool::new(false),
             applied,
@@ -263,12 +265,8 @@ impl Worker {
             fails: Arc::default(),
         };
         let (others, lost) = (watch::Sender::default(), watch::Sender::default());
-        let nodes = reachability::watch(
-            worker.0.link.connected.subscribe(),
-            others.subscribe(),
-            lost.clone(),
-            assigned.subscribe(),
-        );
+        worker.0.floating.start(Arc::clone(&worker.0), config.floating_hook, Arc::clone(&router.fails));
+        let nodes = reachability::watch(worker.0.link.connected.subscribe(), others.subscribe(), lost.clone());
         let (peers, sources) = (watch::Sender::default(), worker.0.peer_sources.subscribe());
         let introduce = introductions::introduce(
             local.underlay.address,
@@ -291,7 +289,6 @@ impl Worker {
             Box::pin(introduce),
             Box::pin(nodes),
             Box::pin(boot::run(Arc::clone(&worker.0), config.data_dir, config.node_id.clone(), config.keep_secrets)),
-            Box::pin(floating::run(Arc::clone(&worker.0), config.floating_hook, Arc::clone(&router.fails))),
             Box::pin(router.run(config.router)),
             Box::pin(save_changes(file, assigned.subscribe())),
         ];
@@ -565,6 +562,18 @@ impl Worker {
         self.0.voter.vote(self.assignments().floating(), caller, request)
     }
 
+    /// Answers a node that has booted without managers: the tasks here that it can reach, and whether each is ready.
+    ///
+    /// # Errors
+    /// This node has no assignments yet.
+    pub fn confirm_tasks(&self, caller: &NodeId) -> Result<BTreeMap<String, bool>, Status> {
+        let assignments = self.assignments();
+        if assignments.generation == 0 {
+            return Err(Status::unavailable("this node does not know its tasks yet"));
+        }
+        Ok(boot::to_confirm(&assignments, caller, |id| self.0.statuses.get(id)))
+    }
+
     /// Whether a node was removed from the cluster, as far as the managers have told this node.
     pub fn was_removed(&self, node_id: &NodeId) -> bool {
         self.0.removed_nodes.contains(node_id)
@@ -591,6 +600,12 @@ impl Worker {
         {
             tracing::warn!(error = %error, file = %path.display(), "the assignments can't be stored for a restart of the daemon");
         }
+    }
+
+    /// Stops renewing the floating address. Call it after [`Worker::shutdown`] and as late as possible, because the
+    /// next daemon has only the lifetime of the address to take over.
+    pub async fn stop_floating(&self) {
+        self.0.floating.stop().await;
     }
 
     /// Removes the swarm's networks from this node. Called after [`Worker::shutdown`] when the node leaves its swarm.

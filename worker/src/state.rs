@@ -13,7 +13,7 @@ use tokio_util::task::TaskTracker;
 use crate::assignments::Assignments;
 use crate::connector::Connector;
 use crate::facts::Facts;
-use crate::floating::Voter;
+use crate::floating::{FloatingLoop, Voter};
 use crate::images::Images;
 use crate::moves::Moves;
 use crate::peers::introductions::PeerSources;
@@ -30,8 +30,9 @@ pub(crate) struct WorkerState {
     pub(crate) removed_nodes: RemovedNodes,
     pub(crate) peer_sources: PeerSources,
     pub(crate) voter: Voter,
+    pub(crate) floating: FloatingLoop,
     /// Whether no earlier daemon has heard from a manager since the machine has started.
-    pub(crate) has_booted: bool,
+    pub(crate) is_first_since_boot: bool,
     /// What can't start after a reboot until a manager answers, in sentences for users.
     pub(crate) waiting: parking_lot::Mutex<Vec<String>>,
     /// Whether the containers of an earlier daemon were adopted.

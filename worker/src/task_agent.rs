@@ -26,7 +26,7 @@ pub(crate) struct TaskAgent {
     pub(crate) assigned: watch::Receiver<Arc<Assignments>>,
     /// This node's description for managers.
     pub(crate) node: NodeDescription,
-    pub(crate) has_booted: bool,
+    pub(crate) is_first_since_boot: bool,
 }
 
 impl skep_engine::Agent for TaskAgent {
@@ -45,7 +45,7 @@ impl skep_engine::Agent for TaskAgent {
 
     fn reboot(&self) -> Option<Reboot> {
         let is_restored = self.assigned.borrow().is_restored();
-        self.has_booted.then_some(if is_restored { Reboot::WithoutManager } else { Reboot::WithManager })
+        self.is_first_since_boot.then_some(if is_restored { Reboot::WithoutManager } else { Reboot::WithManager })
     }
 
     fn forget(&self, task_id: &TaskId) {

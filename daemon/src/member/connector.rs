@@ -52,6 +52,10 @@ impl skep_worker::Connector for WorkerConnector {
         (self.0.holder().clock().now() > identity.renewal_at(OVERDUE_AFTER)).then_some(identity.not_after)
     }
 
+    fn has_expired(&self) -> bool {
+        self.0.holder().current().check_expiry(self.0.holder().clock().now()).is_err()
+    }
+
     fn description_changed<'a>(&'a self, sent: &'a NodeDescription) -> BoxFuture<'a, ()> {
         let mut identity = self.0.holder().watch();
         Box::pin(async move {

@@ -82,6 +82,7 @@ impl Member {
     pub(crate) async fn finish(&self, released: &CancellationToken) {
         let tasks_removed = released.run_until_cancelled(self.worker.tasks_removed()).await;
         self.worker.shutdown().await;
+        self.worker.stop_floating().await;
         if tasks_removed.is_some() {
             self.worker.remove_network_config().await;
         }

@@ -289,6 +289,7 @@ impl Member {
         self.tasks.wait().await;
         self.worker.shutdown().await;
         self.stop_manager().await;
+        self.worker.stop_floating().await;
     }
 
     /// Like [`Member::shutdown`], for a machine that has lost its address: calls of other nodes can't complete, and the

@@ -1,8 +1,8 @@
-//! Tells the worker from which address the packets of another node arrive.
+//! Tells the worker from which address the packets of another node arrive, and tells that node about tasks.
 
 use skep_manager::peer::{Address, require_node};
 use skep_proto::v1::introductions_server::Introductions;
-use skep_proto::v1::{IntroduceRequest, IntroduceResponse};
+use skep_proto::v1::{ConfirmTasksRequest, ConfirmTasksResponse, IntroduceRequest, IntroduceResponse};
 use skep_worker::Worker;
 use tonic::{Request, Response, Status};
 
@@ -17,5 +17,13 @@ impl Introductions for IntroductionServer {
         let source = address.0.ip().to_canonical();
         self.0.set_peer_source(&caller.node_id, source);
         Ok(Response::new(IntroduceResponse { source_address: source.to_string() }))
+    }
+
+    async fn confirm_tasks(
+        &self,
+        request: Request<ConfirmTasksRequest>,
+    ) -> Result<Response<ConfirmTasksResponse>, Status> {
+        let tasks = self.0.confirm_tasks(&require_node(&request)?.node_id)?;
+        Ok(Response::new(ConfirmTasksResponse { tasks }))
     }
 }

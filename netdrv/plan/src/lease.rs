@@ -5,21 +5,30 @@
 
 use std::time::Duration;
 
-/// The longest time from the start of a vote until the kernel has the address.
-pub const VOTE_TIMEOUT: Duration = Duration::from_millis(700);
-/// The lifetime of the address in the kernel.
-pub const LIFETIME_SECONDS: u32 = 2;
+/// How long a voter keeps its promise.
+pub const PROMISE: Duration = Duration::from_secs(4);
 /// The kernel checks lifetimes at most once a second, with a coarse timer.
 const EXPIRY_DELAY: Duration = Duration::from_millis(1300);
-/// How long a voter keeps its promise.
-pub const PROMISE: Duration =
-    VOTE_TIMEOUT.saturating_add(Duration::from_secs(LIFETIME_SECONDS as u64)).saturating_add(EXPIRY_DELAY);
+/// The longest time from the start of a vote until the kernel has the address. It leaves the shortest lifetime.
+pub const VOTE_TIMEOUT: Duration = PROMISE.saturating_sub(EXPIRY_DELAY).saturating_sub(Duration::from_secs(1));
 
-/// The last promise of a voter. Times count from the start of that voter.
+/// The lifetime that the address may get at this time after the start of a vote. 0: it is too late.
+///
+/// ```
+/// use skep_net_plan::lease::lifetime_seconds;
+/// let lifetimes = [0, 700, 701, 1700, 1701, 9000].map(|ms| lifetime_seconds(std::time::Duration::from_millis(ms)));
+/// assert_eq!(lifetimes, [2, 2, 1, 1, 0, 0]);
+/// ```
+#[must_use]
+pub fn lifetime_seconds(since_vote: Duration) -> u32 {
+    u32::try_from(PROMISE.saturating_sub(EXPIRY_DELAY).saturating_sub(since_vote).as_secs()).unwrap_or(0)
+}
+
+/// The last promise of a voter. Times count from any fixed moment.
 ///
 /// ```
 /// use skep_net_plan::lease::{PROMISE, Promise};
-/// let mut promise = Promise::at_start(String::new());
+/// let mut promise = Promise::at_start(String::new(), std::time::Duration::ZERO);
 /// assert!(!promise.grant("a", 1, PROMISE / 2), "it may have promised the lease before its start");
 /// assert!(promise.grant("a", 3, PROMISE));
 /// promise.release("a", 2);
@@ -38,9 +47,10 @@ pub struct Promise {
 
 impl Promise {
     /// `node`: the id of the node that has got the last promise before the start; empty if that is unknown.
+    /// `latest`: the latest time at which that can have happened.
     #[must_use]
-    pub fn at_start(node: String) -> Self {
-        Self { node, sequence: 0, until: PROMISE }
+    pub fn at_start(node: String, latest: Duration) -> Self {
+        Self { node, sequence: 0, until: latest + PROMISE }
     }
 
     /// The id of the node that has got it.

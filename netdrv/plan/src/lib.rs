@@ -27,9 +27,9 @@ pub use build::{
 };
 pub use desired::{
     Attachment, BoundPort, Bridge, BridgeLink, Callers, Desired, Direct, Endpoint, HostPort, Ipv6, IpvlanMode,
-    MacvlanMode, Naming, Network, NodePort, Nodes, Overlay, Peer, Protocol, PublishedPort, ROUTER_PORTS, ROUTER_USER,
-    Reached, RouterAccess, Routing, Sandbox, Service, ServiceNetwork, Sharing, SourceAddress, Sources, Underlay,
-    Upstream,
+    MacvlanMode, NODE_PORT, Naming, Network, NodePort, Nodes, Overlay, Peer, Protocol, PublishedPort, ROUTER_PORTS,
+    ROUTER_USER, Reached, RouterAccess, Routing, Sandbox, Service, ServiceNetwork, Sharing, SourceAddress, Sources,
+    Underlay, Upstream,
 };
 pub use diff::{Op, Phase, Step, VirtualServiceChange, diff};
 pub use flush::{CalledAddress, Flush, flushes};

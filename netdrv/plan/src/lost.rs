@@ -7,8 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
-use crate::desired::{Desired, Protocol};
+use crate::desired::{Desired, Peer, Protocol};
 
 /// The link of a balancer through which packets leave for other nodes.
 pub const LINK: &str = crate::build::VXLAN;
@@ -18,13 +19,75 @@ const SYN: u8 = 0x02;
 const RST: u8 = 0x04;
 const ACK: u8 = 0x10;
 
-/// The addresses of the tasks on lost nodes, by network id.
+/// How long a lost node whose machine answers may take to reach a manager. After an outage of the managers, all nodes
+/// count as lost until they have done so.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// When the connections with each lost node are reset, by its data-path address. Times count from any fixed moment.
+///
+/// ```
+/// use std::time::Duration;
+/// let [silent, alive]: [std::net::IpAddr; 2] = ["192.0.2.1".parse()?, "192.0.2.2".parse()?];
+/// let (mut schedule, at) = (skep_net_plan::lost::ResetSchedule::default(), Duration::from_secs);
+/// assert_eq!(schedule.set_lost([silent, alive].into()), [silent, alive]);
+/// schedule.probed(silent, false, at(1));
+/// schedule.probed(alive, true, at(1));
+/// assert!(schedule.is_due(silent, at(1)) && !schedule.is_due(alive, at(1)));
+/// assert_eq!(schedule.next_after(at(1)), Some(at(11)));
+/// assert!(schedule.is_due(alive, at(11)), "it is still lost");
+/// assert!(schedule.set_lost([silent].into()).is_empty());
+/// assert!(!schedule.is_due(alive, at(11)), "it has returned");
+/// # Ok::<(), std::net::AddrParseError>(())
+/// ```
+#[derive(Debug, Default)]
+pub struct ResetSchedule(BTreeMap<IpAddr, Duration>);
+
+impl ResetSchedule {
+    /// Forgets the nodes that are no longer lost. Returns those whose machines have to be probed.
+    pub fn set_lost(&mut self, lost: BTreeSet<IpAddr>) -> Vec<IpAddr> {
+        self.0.retain(|machine, _| lost.contains(machine));
+        lost.into_iter().filter(|machine| !self.0.contains_key(machine)).collect()
+    }
+
+    /// Records whether a machine answers.
+    pub fn probed(&mut self, machine: IpAddr, answers: bool, now: Duration) {
+        self.0.insert(machine, if answers { now + RETURN_TIMEOUT } else { now });
+    }
+
+    /// Whether the connections with a machine may be reset.
+    #[must_use]
+    pub fn is_due(&self, machine: IpAddr, now: Duration) -> bool {
+        self.0.get(&machine).is_some_and(|due| *due <= now)
+    }
+
+    /// When the next machine becomes due.
+    #[must_use]
+    pub fn next_after(&self, now: Duration) -> Option<Duration> {
+        self.0.values().copied().filter(|due| *due > now).min()
+    }
+}
+
+/// The data-path addresses of the lost nodes that have tasks.
 #[must_use]
-pub fn addresses(desired: &Desired) -> BTreeMap<String, BTreeSet<IpAddr>> {
+pub fn machines(desired: &Desired) -> BTreeSet<IpAddr> {
     let overlays = desired.networks.values().filter_map(|network| network.overlay());
-    let affected = overlays.filter(|network| network.peers.values().any(|peer| peer.lost)).map(|network| {
+    let peers = overlays.flat_map(|network| network.peers.values());
+    let lost: BTreeSet<_> = peers.filter(|peer| peer.lost).map(|peer| peer.underlay).collect();
+    if lost.is_empty() {
+        return lost;
+    }
+    let endpoints = desired.services.values().flat_map(|service| &service.endpoints);
+    endpoints.map(|endpoint| endpoint.underlay).filter(|machine| lost.contains(machine)).collect()
+}
+
+/// The addresses of the tasks on lost nodes, by network id. `counts` selects nodes by their data-path addresses.
+#[must_use]
+pub fn addresses(desired: &Desired, counts: impl Fn(IpAddr) -> bool) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    let is_lost = |peer: &Peer| peer.lost && counts(peer.underlay);
+    let overlays = desired.networks.values().filter_map(|network| network.overlay());
+    let affected = overlays.filter(|network| network.peers.values().any(is_lost)).map(|network| {
         let endpoints = desired.services.values().flat_map(|service| &service.endpoints);
-        let lost = endpoints.filter(|endpoint| network.peers.get(&endpoint.node_id).is_some_and(|peer| peer.lost));
+        let lost = endpoints.filter(|endpoint| network.peers.get(&endpoint.node_id).is_some_and(is_lost));
         let allocated = lost.filter_map(|endpoint| endpoint.addresses.get(&network.id));
         (network.id.clone(), allocated.flat_map(|it| crate::desired::addresses(*it, network.ipv6.as_ref())).collect())
     });

@@ -100,6 +100,36 @@ mod tests {
     use super::*;
 
     #[test]
+    fn after_a_reboot_a_task_starts_again_only_without_a_manager() {
+        use Reboot::{WithManager, WithoutManager};
+        let always = Policy { condition: Condition::Always, ..Policy::default() };
+        let exited = |error: Option<&str>| {
+            let exit = Exit { code: 143, error: error.map(str::to_owned), ..Exit::default() };
+            Facts { container: Container::Exited(exit), ..Facts::default() }
+        };
+        let running = Facts { container: Container::Running, ..Facts::default() };
+        // The exit code afterwards, and the number of restarts.
+        for (name, facts, reboot, policy, expected) in [
+            ("it starts again", exited(None), WithoutManager, always, (None, 1)),
+            ("it counts as lost", exited(None), WithManager, always, (Some(255), 0)),
+            ("it keeps its error", exited(Some("why")), WithManager, always, (Some(143), 0)),
+            (
+                "no attempt is left",
+                exited(None),
+                WithoutManager,
+                Policy { attempts: Some(0), ..always },
+                (Some(255), 0),
+            ),
+            ("no restart policy", exited(None), WithoutManager, Policy::default(), (Some(143), 0)),
+            ("it was stopped", Facts { stop_ordered: true, ..exited(None) }, WithoutManager, always, (Some(143), 0)),
+            ("an earlier daemon has started it", running, WithoutManager, always, (None, 0)),
+        ] {
+            let after = facts.after_reboot(reboot, policy);
+            assert_eq!((after.exit().map(|exit| exit.code), after.restarts.count), expected, "{name}");
+        }
+    }
+
+    #[test]
     fn containers_are_found_as_the_last_daemon_left_them() {
         let (user, task) = (Owner::User, Owner::Task("t".into()));
         let (ran, unused) = (ShimState::Exited { was_started: true }, ShimState::Exited { was_started: false });

@@ -1,5 +1,6 @@
 //! Keeps the assignments in the data directory, and uses them if no manager answers after a reboot.
 
+mod remote_tasks;
 mod select;
 
 use std::io;
@@ -13,13 +14,18 @@ use skep_proto::id::OwnedNodeId;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use crate::assignments::Assignments;
 use crate::state::WorkerState;
 use crate::stored_assignments::load_assignments;
+use remote_tasks::RemoteTasks;
+pub(crate) use select::to_confirm;
 
 /// The directory below the data directory. Its one file is named after the node, so no other swarm can use it.
 pub(crate) const DIRECTORY: &str = "assignments";
 /// How long a node waits for a manager. Managers that boot at the same time have a leader by then.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a node with restored tasks checks whether it is shut out of its swarm.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two writes. Each has all assignments, and waits for the disk.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -28,7 +34,7 @@ pub(crate) async fn run(worker: Arc<WorkerState>, data_dir: PathBuf, node_id: Ow
     let path = data_dir.join(DIRECTORY).join(node_id.as_str());
     let (mut assigned, mut statuses) = (worker.assigned.subscribe(), worker.statuses.changes());
     let until_confirmed = async {
-        if worker.has_booted {
+        if worker.is_first_since_boot {
             restore(&worker, path.clone(), node_id).await;
         }
         std::future::pending().await
@@ -52,27 +58,50 @@ pub(crate) async fn run(worker: Arc<WorkerState>, data_dir: PathBuf, node_id: Ow
     }
 }
 
+/// Runs the stored tasks until the node is shut out. The caller drops this when a manager sends assignments.
 async fn restore(worker: &WorkerState, path: PathBuf, node_id: OwnedNodeId) {
     sleep(MANAGER_TIMEOUT).await;
     drop(worker.link.connected.subscribe().wait_for(Option::is_none).await);
+    let own_id = node_id.to_string();
     let load = move || select::to_start(&load_assignments(&path), node_id.as_str());
     let Ok((restored, waiting)) = spawn_blocking(load).await else { return };
-    let is_refused = !*worker.link.known.borrow() || worker.link.refusal.borrow().is_some();
-    if is_refused || !restored.is_restored() {
+    if !restored.is_restored() {
         return;
     }
-    tracing::warn!(
-        tasks = restored.tasks().count(),
-        ?waiting,
-        "no manager answers after the boot; starting the stored tasks"
-    );
-    *worker.waiting.lock() = waiting;
+    let run_tasks = async {
+        let tasks = restored.tasks().count();
+        tracing::warn!(tasks, ?waiting, "no manager answers after the boot; starting the stored tasks");
+        *worker.waiting.lock() = waiting;
+        let update = |remote: &RemoteTasks| assign(worker, select::with_remote_tasks(&restored, &own_id, remote));
+        remote_tasks::follow(worker.connector.as_ref(), select::remote_nodes(&restored, &own_id), update).await;
+    };
+    tokio::select! {
+        biased;
+        () = wait_until_shut_out(worker) => {}
+        () = run_tasks => {}
+    }
+    tracing::warn!("the managers refuse this node, or its certificate has expired; its stored tasks may not run");
+    worker.waiting.lock().clear();
+    // An earlier daemon may have started them, so they are also assigned if this one has not.
+    assign(worker, select::to_stop(&restored));
+}
+
+/// Returns when working managers would give this node no session.
+async fn wait_until_shut_out(worker: &WorkerState) {
+    let is_refused = || !*worker.link.known.borrow() || worker.link.refusal.borrow().is_some();
+    while !is_refused() && !worker.connector.has_expired() {
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Replaces the assignments, unless they are those of a manager.
+fn assign(worker: &WorkerState, assignments: Assignments) {
     worker.assigned.send_if_modified(|held| {
-        let is_first = held.generation == 0;
-        if is_first {
-            *held = Arc::new(restored);
+        let is_allowed = !held.is_confirmed();
+        if is_allowed {
+            *held = Arc::new(assignments);
         }
-        is_first
+        is_allowed
     });
 }
 

@@ -3,10 +3,14 @@
 //! Such a node is like one that was cut off all the time: the managers may have replaced its tasks, but they keep their
 //! addresses until it reports their end. So a task may start if a second instance of it damages no data.
 
-use skep_proto::id::TaskId;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use skep_proto::id::{NodeId, TaskId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{AssignmentChange, MountType, RestartCondition, Task, TaskAssignment, TaskState, TaskStatus};
 
+use super::remote_tasks::{RemoteTasks, TaskReadiness};
 use crate::assignments::{Assignments, RESTORED};
 use crate::stored_assignments::without_credentials;
 use crate::{attachments, translate};
@@ -53,7 +57,7 @@ pub(super) fn to_start(stored: &Assignments, own_id: &str) -> (Assignments, Vec<
     if stored.router().is_some() && !stored.has_sites() {
         waiting.push("the router waits for a manager: its keys are not on this node (keep-secrets)".to_owned());
     }
-    let started = stored.filtered(|kind| match kind {
+    let started = stored.edited(|kind| match &*kind {
         Kind::Task(assigned) => waits(assigned).is_none(),
         Kind::Endpoint(it) if it.node_id == own_id => {
             stored.task(TaskId::new(&it.task_id)).is_some_and(|assigned| waits(assigned).is_none())
@@ -61,6 +65,63 @@ pub(super) fn to_start(stored: &Assignments, own_id: &str) -> (Assignments, Vec<
         _ => true,
     });
     (started, waiting)
+}
+
+/// The data-path addresses of the other nodes with endpoints, by node id.
+pub(super) fn remote_nodes(restored: &Assignments, own_id: &str) -> BTreeMap<String, IpAddr> {
+    let nodes = restored.kinds().filter_map(|kind| match kind {
+        Kind::Endpoint(it) if it.node_id != own_id => Some((it.node_id.clone(), it.data_path_address.parse().ok()?)),
+        _ => None,
+    });
+    nodes.collect()
+}
+
+/// The assignments with only those endpoints of other nodes that these confirm.
+pub(super) fn with_remote_tasks(restored: &Assignments, own_id: &str, remote: &RemoteTasks) -> Assignments {
+    restored.edited(|kind| match kind {
+        Kind::Endpoint(endpoint) if endpoint.node_id != own_id => {
+            let is_ready = remote.is_ready(endpoint);
+            endpoint.ready &= is_ready == Some(true);
+            is_ready.is_some()
+        }
+        _ => true,
+    })
+}
+
+/// The tasks of this node that another one can reach. `status`: what this node knows of a task.
+pub(crate) fn to_confirm(
+    assignments: &Assignments,
+    caller: &NodeId,
+    status: impl Fn(&TaskId) -> Option<TaskStatus>,
+) -> TaskReadiness {
+    // The packets of a lost node are dropped, so its connections would hang.
+    let shared: Vec<_> = assignments.peer(caller).into_iter().filter(|(_, it)| !it.lost).map(|(id, _)| id).collect();
+    let confirm = |assigned: &TaskAssignment| {
+        let task = assigned.task.as_ref()?;
+        let status = status(task.id()).unwrap_or_default();
+        let is_ready = task.in_service() && status.state() == TaskState::Running && !status.unready;
+        let is_reached = task.networks.iter().any(|network| shared.contains(&network.network_id()));
+        (is_reached && !status.state().is_terminal()).then(|| (task.id.clone(), is_ready))
+    };
+    assignments.tasks().filter_map(confirm).collect()
+}
+
+/// The assignments of a node that is shut out: its tasks stop, and it serves no visitor.
+pub(super) fn to_stop(restored: &Assignments) -> Assignments {
+    restored.edited(|kind| match kind {
+        Kind::Task(assigned) => {
+            if let Some(task) = &mut assigned.task {
+                task.set_desired_state(TaskState::Shutdown);
+            }
+            true
+        }
+        Kind::Node(node) => {
+            (node.router, node.floating) = (None, None);
+            true
+        }
+        Kind::Service(_) | Kind::Endpoint(_) => false,
+        _ => true,
+    })
 }
 
 fn reason_to_wait(stored: &Assignments, assigned: &TaskAssignment, task: &Task) -> Option<String> {
@@ -78,3 +139,6 @@ fn reason_to_wait(stored: &Assignments, assigned: &TaskAssignment, task: &Task) 
         (!translate::has_files(stored, task.id())).then(|| "its secrets are not on this node (keep-secrets)".to_owned())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,35 +8,64 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 /// The APIs of providers take some seconds, and limit the rate of calls.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The time between two successful runs. A late call of the former holder may have moved the address back.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a new holder may fail to move the address.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Repeats the program until it succeeds. Dropping this value kills it, so that it can't undo the next holder's call.
+/// Repeats the program. Dropping this value kills it, so that it can't undo the next holder's call.
 pub(super) struct HookRun {
-    error: watch::Receiver<Option<String>>,
+    results: watch::Receiver<HookResults>,
+    started: Instant,
     _task: AbortOnDropHandle<()>,
+}
+
+#[derive(Default)]
+struct HookResults {
+    has_succeeded: bool,
+    last_error: Option<String>,
+}
+
+impl HookResults {
+    /// Errors after a success do not count: the address leads here, and while the provider's API is down, no other
+    /// node could get it.
+    fn takeover_has_failed(&self, elapsed: Duration) -> bool {
+        !self.has_succeeded && self.last_error.is_some() && elapsed >= TAKEOVER_TIMEOUT
+    }
 }
 
 impl HookRun {
     pub(super) fn start(program: PathBuf, address: Ipv4Addr) -> Self {
-        let (sender, error) = watch::channel(None);
+        let (sender, results) = watch::channel(HookResults::default());
         let task = tokio::spawn(async move {
-            while let Err(error) = run(&program, address).await {
-                tracing::warn!(program = %program.display(), %error, "the hook of the floating address failed");
-                sender.send_replace(Some(format!("the hook {} fails: {error}", program.display())));
-                sleep(RETRY_DELAY).await;
+            loop {
+                let error = run(&program, address).await.err();
+                if let Some(error) = &error {
+                    tracing::warn!(program = %program.display(), %error, "the hook of the floating address failed");
+                }
+                sender.send_modify(|results| {
+                    results.has_succeeded |= error.is_none();
+                    results.last_error = error.as_ref().map(|it| format!("the hook {} fails: {it}", program.display()));
+                });
+                sleep(if error.is_some() { RETRY_DELAY } else { REPEAT_INTERVAL }).await;
             }
-            sender.send_replace(None);
         });
-        Self { error, _task: AbortOnDropHandle::new(task) }
+        Self { results, started: Instant::now(), _task: AbortOnDropHandle::new(task) }
     }
 
     pub(super) fn error(&self) -> Option<String> {
-        self.error.borrow().clone()
+        self.results.borrow().last_error.clone()
+    }
+
+    /// Whether another node should try to move the address.
+    pub(super) fn takeover_has_failed(&self) -> bool {
+        self.results.borrow().takeover_has_failed(self.started.elapsed())
     }
 }
 
@@ -55,4 +84,22 @@ async fn run(program: &Path, address: Ipv4Addr) -> std::io::Result<()> {
     let child = Command::new(program).arg(address.to_string()).stdin(Stdio::null()).process_group(0).spawn()?;
     let status = timeout(TIMEOUT, ProcessGroup(child).0.wait()).await??;
     if status.success() { Ok(()) } else { Err(std::io::Error::other(status.to_string())) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_hook_that_has_never_succeeded_costs_the_address() {
+        for (name, has_succeeded, fails, seconds, expected) in [
+            ("the first failures", false, true, 14, false),
+            ("only failures", false, true, 15, true),
+            ("the first run is slow", false, false, 59, false),
+            ("an outage of the provider's API", true, true, 600, false),
+        ] {
+            let results = HookResults { has_succeeded, last_error: fails.then(String::new) };
+            assert_eq!(results.takeover_has_failed(Duration::from_secs(seconds)), expected, "{name}");
+        }
+    }
 }

@@ -11,13 +11,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use skep_net_plan::lease::{LIFETIME_SECONDS, VOTE_TIMEOUT};
+use skep_net_plan::lease::{VOTE_TIMEOUT, lifetime_seconds};
 use skep_netdrv::floating::{FloatingError, FloatingLink};
 use skep_proto::v1::{FloatingAddress, FloatingReport};
+use skep_runtime::Fence;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::assignments::Assignments;
 use crate::state::WorkerState;
@@ -33,12 +36,40 @@ const JITTER: Duration = Duration::from_millis(200);
 const ROUTER_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The first renewals are announced, and then one in this many: a neighbour may miss an announcement.
 const ANNOUNCEMENTS: u64 = 10;
+/// How long a node whose hook has failed leaves the address to the others. That is enough for two of them to try.
+const HOOK_PAUSE: Duration = Duration::from_secs(30);
 
-/// Runs until it is dropped. The address then expires, unless the next daemon renews it in time.
-pub(crate) async fn run(worker: Arc<WorkerState>, hook: Option<PathBuf>, router_fails: Arc<AtomicBool>) {
-    let candidacy = watch::Sender::new(false);
-    let holder = Candidate { votes: Votes::new(Arc::clone(&worker)), worker: &worker, hook, claim: None };
-    tokio::join!(check_router(&worker, &router_fails, &candidacy), holder.run(candidacy.subscribe()));
+/// The task that takes and renews the address. It outlives the other parts of a daemon that stops.
+#[derive(Default)]
+pub(crate) struct FloatingLoop {
+    stop: CancellationToken,
+    task: TaskTracker,
+}
+
+impl FloatingLoop {
+    pub(crate) fn start(&self, worker: Arc<WorkerState>, hook: Option<PathBuf>, router_fails: Arc<AtomicBool>) {
+        let stop = self.stop.clone();
+        self.task.spawn(Box::pin(async move {
+            let candidacy = watch::Sender::new(false);
+            let holder = Candidate { votes: Votes::new(Arc::clone(&worker)), worker: &worker, hook, claim: None };
+            let deadline = async {
+                stop.cancelled().await;
+                sleep(INTERVAL).await;
+            };
+            tokio::select! {
+                () = check_router(&worker, &router_fails, &candidacy) => {}
+                () = holder.run(candidacy.subscribe(), &stop) => {}
+                () = deadline => {}
+            }
+        }));
+    }
+
+    /// Renews the address for the last time. It then expires, unless the next daemon renews it in time.
+    pub(crate) async fn stop(&self) {
+        self.stop.cancel();
+        self.task.close();
+        self.task.wait().await;
+    }
 }
 
 /// Publishes whether this node may have the address.
@@ -85,33 +116,47 @@ struct AddressClaim {
 }
 
 impl Candidate<'_> {
-    async fn run(mut self, mut candidacy: watch::Receiver<bool>) {
-        loop {
-            let floating = self.worker.assigned.borrow().floating().cloned().unwrap_or_default();
-            let address = floating.address.parse().ok().filter(|_| *candidacy.borrow_and_update());
-            if self.claim.as_ref().is_some_and(|claim| Some(claim.address) != address) {
-                self.give_up(&floating).await;
+    async fn run(mut self, mut candidacy: watch::Receiver<bool>, stop: &CancellationToken) {
+        while !stop.is_cancelled() {
+            match self.step(&mut candidacy).await {
+                Some(next) => _ = stop.run_until_cancelled(tokio::time::sleep_until(next)).await,
+                None => _ = stop.run_until_cancelled(candidacy.changed()).await,
             }
-            let Some(address) = address else {
-                self.report(None);
-                drop(candidacy.changed().await);
-                continue;
-            };
-            let wait = self.worker.voter.own_wait();
-            if self.claim.is_none() && !wait.is_zero() {
-                sleep(wait.min(INTERVAL) + JITTER.mul_f32(rand::random())).await;
-                continue;
-            }
-            let started = Instant::now();
-            let result = self.renew(&floating, address).await;
-            let pause =
-                if matches!(result, Ok(false)) { JITTER.mul_f32(0.5 + rand::random::<f32>()) } else { INTERVAL };
-            if !matches!(result, Ok(true)) {
-                self.give_up(&floating).await;
-            }
-            self.report(result.err());
-            tokio::time::sleep_until(started + pause).await;
         }
+        if self.claim.is_some() {
+            self.step(&mut candidacy).await;
+        }
+    }
+
+    /// Returns the time of the next step. `None`: when the candidacy changes.
+    async fn step(&mut self, candidacy: &mut watch::Receiver<bool>) -> Option<Instant> {
+        let floating = self.worker.assigned.borrow().floating().cloned().unwrap_or_default();
+        let address = floating.address.parse().ok().filter(|_| *candidacy.borrow_and_update());
+        if self.claim.as_ref().is_some_and(|claim| Some(claim.address) != address) {
+            self.give_up(&floating).await;
+        }
+        let Some(address) = address else {
+            self.report(None);
+            return None;
+        };
+        let (started, wait) = (Instant::now(), self.worker.voter.own_wait());
+        if self.claim.is_none() && !wait.is_zero() {
+            return Some(started + wait.min(INTERVAL) + JITTER.mul_f32(rand::random()));
+        }
+        let has_successor = floating.voters.iter().filter(|voter| voter.may_hold).count() > 1;
+        let hook_error = self.hook_run().filter(|hook| hook.takeover_has_failed()).and_then(HookRun::error);
+        if let Some(error) = hook_error.filter(|_| has_successor) {
+            self.give_up(&floating).await;
+            self.report(Some(error));
+            return Some(started + HOOK_PAUSE);
+        }
+        let result = self.renew(&floating, address).await;
+        let pause = if matches!(result, Ok(false)) { JITTER.mul_f32(0.5 + rand::random::<f32>()) } else { INTERVAL };
+        if !matches!(result, Ok(true)) {
+            self.give_up(&floating).await;
+        }
+        self.report(result.err().map(|error| error.to_string()));
+        Some(started + pause)
     }
 
     /// Takes or renews the lease and the address. Returns whether this node may keep the address.
@@ -128,20 +173,28 @@ impl Candidate<'_> {
             // Another node may have had the address meanwhile, so the announcements and the hook are due again.
             return Ok(false);
         }
-        let deadline = boot_time() + VOTE_TIMEOUT;
+        // Unlike `Instant`, this clock continues while the machine is suspended.
+        let asked = Fence::now();
+        let lifetime = move || lifetime_seconds(Fence::now().saturating_sub(asked));
         let tally = timeout(VOTE_TIMEOUT, self.votes.request(floating)).await.unwrap_or(Tally::Open);
         // Providers answer ARP for all addresses.
         if tally == Tally::Granted && claim.renewals == 0 && self.hook.is_none() {
             claim.link.check_unused().await?;
         }
-        if tally != Tally::Granted || boot_time() > deadline {
+        let mut seconds = lifetime();
+        if tally != Tally::Granted || seconds == 0 {
             return Ok(tally != Tally::Refused && Instant::now() < claim.expires);
         }
-        claim.link.renew().await?;
-        if boot_time() > deadline {
-            return Ok(false);
+        loop {
+            claim.link.renew(seconds).await?;
+            // The lifetime may have begun only now, and must not outlast the promises.
+            match lifetime() {
+                0 => return Ok(false),
+                left if left < seconds => seconds = left,
+                _ => break,
+            }
         }
-        claim.expires = Instant::now() + Duration::from_secs(LIFETIME_SECONDS.into());
+        claim.expires = Instant::now() + Duration::from_secs(seconds.into());
         if claim.renewals == 0 {
             tracing::info!(%address, "this node has the floating address");
             claim.hook = self.hook.clone().map(|program| HookRun::start(program, address));
@@ -166,17 +219,15 @@ impl Candidate<'_> {
         }
     }
 
-    fn report(&self, error: Option<FloatingError>) {
-        let of_hook = || self.claim.as_ref()?.hook.as_ref()?.error();
+    fn hook_run(&self) -> Option<&HookRun> {
+        self.claim.as_ref()?.hook.as_ref()
+    }
+
+    fn report(&self, error: Option<String>) {
         let report = FloatingReport {
             held_address: self.claim.as_ref().map(|claim| claim.address.to_string()).unwrap_or_default(),
-            error: error.map(|error| error.to_string()).or_else(of_hook).unwrap_or_default(),
+            error: error.or_else(|| self.hook_run()?.error()).unwrap_or_default(),
         };
         self.worker.facts.update(|facts| facts.floating = (report != FloatingReport::default()).then_some(report));
     }
-}
-
-/// Unlike [`Instant`], this clock continues while the machine is suspended.
-fn boot_time() -> Duration {
-    rustix::time::clock_gettime(rustix::time::ClockId::Boottime).try_into().unwrap_or_default()
 }

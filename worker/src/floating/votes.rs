@@ -9,6 +9,7 @@ use skep_net_plan::lease::PROMISE;
 use skep_proto::id::NodeId;
 use skep_proto::v1::floating_leases_client::FloatingLeasesClient;
 use skep_proto::v1::{FloatingAddress, FloatingVoteRequest, FloatingVoter};
+use skep_runtime::Fence;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
@@ -71,7 +72,7 @@ impl Votes {
             }
         }
         self.channels.retain(|id, _| floating.voters.iter().any(|voter| voter.node_id == *id));
-        let sequence = u64::try_from(super::boot_time().as_nanos()).unwrap_or(u64::MAX);
+        let sequence = u64::try_from(Fence::now().as_nanos()).unwrap_or(u64::MAX);
         let request = FloatingVoteRequest { version: floating.version, sequence, release };
         let (sender, answers) = mpsc::channel(floating.voters.len() + 1);
         for voter in &floating.voters {

@@ -40,7 +40,7 @@ pub use self::wanted::store_key;
 use crate::Connector;
 
 /// The port at which every node provides images to others.
-pub const PORT: u16 = 7946;
+pub const PORT: u16 = skep_net_plan::NODE_PORT;
 /// How long a manager or node may take to answer, when processors are busy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long nodes may take to look up a name. The user who creates a service waits for them.

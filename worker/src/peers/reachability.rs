@@ -2,31 +2,22 @@
 //!
 //! Managers report lost nodes. Without a manager, each node connects to the others itself, and removes those that no
 //! longer answer from its balancers. A node that never answered is not removed, because a firewall may drop these
-//! connections. After a reboot that is unknown, and it is removed too.
+//! connections.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use skep_net_plan::{Desired, Service};
-use tokio::net::TcpStream;
+use skep_netdrv::probe_machines;
 use tokio::sync::watch;
-
-use crate::assignments::Assignments;
-use crate::images::PORT;
 
 /// Time between two checks without a manager, and with one. With a manager, only nodes that never answered are checked.
 const PERIOD: Duration = Duration::from_secs(1);
 const PERIOD_WITH_MANAGER: Duration = Duration::from_secs(20);
-/// How long a node may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node is lost after this many checks in a row without an answer.
 const MAX_MISSED: u8 = 2;
-/// The most connections at the same time.
-const MAX_PARALLEL: usize = 32;
 
 /// For each node that has answered before, the number of failed checks since then.
 type FailureCounts = BTreeMap<IpAddr, u8>;
@@ -36,23 +27,14 @@ pub(crate) async fn watch(
     mut connected: watch::Receiver<Option<String>>,
     mut others: watch::Receiver<BTreeSet<IpAddr>>,
     lost: watch::Sender<BTreeSet<IpAddr>>,
-    assigned: watch::Receiver<Arc<Assignments>>,
 ) {
-    let (mut known, mut was_restored) = (FailureCounts::new(), false);
+    let mut known = FailureCounts::new();
     loop {
         let has_manager = connected.borrow_and_update().is_some();
         let addresses = others.borrow_and_update().clone();
         known.retain(|address, _| addresses.contains(address));
-        let is_restored = assigned.borrow().is_restored();
-        if is_restored {
-            addresses.iter().for_each(|address| _ = known.entry(*address).or_insert(MAX_MISSED));
-        } else if was_restored {
-            known.clear();
-        }
-        was_restored = is_restored;
-        let asked = addresses.into_iter().filter(|address| !has_manager || !known.contains_key(address));
-        let answers = futures::stream::iter(asked).map(|address| async move { (address, answers(address).await) });
-        for (address, answered) in answers.buffer_unordered(MAX_PARALLEL).collect::<Vec<_>>().await {
+        let asked = addresses.into_iter().filter(|address| !has_manager || !known.contains_key(address)).collect();
+        for (address, answered) in probe_machines(asked).await {
             count_answer(&mut known, address, answered);
         }
         let now = if has_manager { BTreeSet::new() } else { unreachable(&known) };
@@ -74,16 +56,6 @@ pub(crate) async fn watch(
             // A new node is checked at once: if it failed before its first answer, it would never count as lost.
             changed = others.changed() => if changed.is_err() { return },
         }
-    }
-}
-
-/// Whether a host has this address. Refusing the connection is an answer, too.
-async fn answers(address: IpAddr) -> bool {
-    let connected = tokio::time::timeout(ANSWER_TIMEOUT, TcpStream::connect(SocketAddr::new(address, PORT))).await;
-    match connected {
-        Ok(Ok(_)) => true,
-        Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
-        Err(_) => false,
     }
 }
 

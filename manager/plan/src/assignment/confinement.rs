@@ -6,11 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use skep_proto::id::{NodeFactsId, NodeId, StackGrantsId};
+use skep_proto::id::{NodeId, StackGrantsId};
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{
-    Assignment, GrantKind, MachineAssignment, Node, PortConfig, StackGrants, StackPolicy, Task, node_fault,
-};
+use skep_proto::v1::{Assignment, GrantKind, MachineAssignment, Node, PortConfig, StackGrants, StackPolicy, Task};
 use skep_state::State;
 
 use super::tasks;
@@ -77,9 +75,7 @@ pub(super) fn machine(state: &State, node: &Node) -> Assignment {
     let open: BTreeSet<_> = open.map(|port| (port.protocol, port.published_port)).collect();
     let port = |(protocol, published_port)| PortConfig { protocol, published_port, ..PortConfig::default() };
     // Another program may have the router's ports.
-    let has_fault = state
-        .node_facts(NodeFactsId::new(&node.id))
-        .is_some_and(|facts| facts.faults.iter().any(|fault| matches!(fault.kind, Some(node_fault::Kind::Router(_)))));
+    let has_fault = routing::router_fails_since(state, node.id()).is_some();
     let machine = MachineAssignment {
         node_id: node.id.clone(),
         addresses: addresses(node).iter().map(IpAddr::to_string).collect(),

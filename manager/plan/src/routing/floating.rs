@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use skep_proto::formats::FLOATING;
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{FloatingAddress, FloatingReport, FloatingVoter, Node, NodeState, Routing};
 use skep_state::State;
 
 use super::record::stored;
-use super::table::runs_router;
-use crate::cluster::features::ISOLATION;
+use super::table::{router_fails_since, runs_router};
 use crate::nodes::{is_unreachable, node_state};
 use crate::round::draft::Draft;
 
@@ -23,6 +23,8 @@ use crate::round::draft::Draft;
 const MAX_VOTERS: usize = 5;
 /// The time from the confirmation of a list to its next change. Promises last 4 s.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// How long a voter keeps its place although its router fails. A restart of the router must not change the list.
+const FAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often acknowledgements are checked while a change waits. They do not change the state.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -50,8 +52,11 @@ pub(crate) fn holder(state: &State) -> Option<String> {
 /// Moves the list of voters one step towards the best one.
 pub(crate) fn run(draft: &mut Draft<'_>) {
     let Some(mut floating) = of(&draft.state) else { return };
-    let (routing, wanted) = (stored(&draft.state), best_voters(&draft.state, &floating));
+    let (routing, wanted) = (stored(&draft.state), best_voters(&draft.state, &floating, draft.now));
     for known in &mut floating.voters {
+        if let Some(since) = router_fails_since(&draft.state, NodeId::new(&known.node_id)) {
+            draft.wake_at(since + FAULT_TIMEOUT);
+        }
         match draft.state.node(NodeId::new(&known.node_id)) {
             Some(node) => *known = voter(&draft.state, &node),
             None => known.may_hold = false,
@@ -76,7 +81,7 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
     }
 }
 
-/// Whether a majority of the voters has applied this generation. An administrator has vouched for removed nodes.
+/// Whether a majority of the voters has applied this generation. Removed nodes count as informed.
 fn is_confirmed(draft: &Draft<'_>, floating: &FloatingAddress, generation: u64) -> bool {
     let informed = floating.voters.iter().map(|voter| NodeId::new(&voter.node_id)).filter(|id| {
         draft.state.node(id).is_none()
@@ -94,15 +99,16 @@ fn voter(state: &State, node: &Node) -> FloatingVoter {
 }
 
 /// An odd number of nodes. Only voters take the address, so those that can do so come first.
-fn best_voters(state: &State, floating: &FloatingAddress) -> Vec<FloatingVoter> {
+fn best_voters(state: &State, floating: &FloatingAddress, now: UnixTime) -> Vec<FloatingVoter> {
     let address = floating.address.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
     let is_near = |subnet: &String| subnet.parse::<Ipv4Net>().is_ok_and(|subnet| subnet.contains(&address));
     let votes = |node: &Node| floating.voters.iter().any(|voter| voter.node_id == node.id);
-    let is_up = |node: &Node| node_state(node) != NodeState::Down && node.description().wire_version >= ISOLATION;
+    let is_up = |node: &Node| node_state(node) != NodeState::Down && node.description().wire_version >= FLOATING;
     let mut nodes: Vec<_> = state.nodes().filter(|node| votes(node) || is_up(node)).collect();
     nodes.sort_by_cached_key(|node| {
         let is_near = node.description().networks.iter().any(is_near);
-        std::cmp::Reverse((is_up(node), runs_router(state, node), is_near, votes(node), node.manager.is_some()))
+        let fails = router_fails_since(state, node.id()).is_some_and(|at| !votes(node) || now >= at + FAULT_TIMEOUT);
+        std::cmp::Reverse((is_up(node), runs_router(state, node), !fails, is_near, votes(node), node.manager.is_some()))
     });
     nodes.truncate(nodes.len().min(MAX_VOTERS).saturating_sub(1) | 1);
     nodes.into_iter().map(|node| voter(state, node)).collect()

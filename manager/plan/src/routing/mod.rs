@@ -16,4 +16,4 @@ mod table;
 pub(crate) mod traefik;
 
 pub use table::{AppliedRoutes, acknowledgements};
-pub(crate) use table::{RouteTable, runs_router, unattended_routers};
+pub(crate) use table::{RouteTable, router_fails_since, runs_router, unattended_routers};

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use skep_common::Hinted;
 use skep_common::labels::ROUTER;
+use skep_proto::formats::FLOATING;
 use skep_proto::v1::{AcmeSettings, Node, Routing, RoutingView, UpdateRoutingRequest};
 use skep_state::State;
 
 pub use super::record::stored;
 use super::table::RouteTable;
 use super::{floating, secrets};
-use crate::cluster::features::ISOLATION;
 use crate::nodes::require_on_all_nodes;
 
 /// The directory of Let's Encrypt.
@@ -120,7 +120,7 @@ fn check_floating(state: &State, text: &str) -> Result<(), SettingsError> {
         let expected = "an IPv4 address that no node has, such as 192.168.1.100";
         return Err(SettingsError::Invalid { setting: "floating address", expected });
     }
-    require_on_all_nodes(state, ISOLATION, "floating addresses").map_err(|why| SettingsError::Outdated(why.to_string()))
+    require_on_all_nodes(state, FLOATING, "floating addresses").map_err(|why| SettingsError::Outdated(why.to_string()))
 }
 
 fn check_acme(

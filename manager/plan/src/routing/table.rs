@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::labels::{HostName, HttpAddress, HttpSettings};
-use skep_proto::v1::{Node, NodeState, Service};
+use skep_proto::id::{NodeFactsId, NodeId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Node, NodeState, Service, node_fault};
 use skep_state::State;
 
 use super::record;
@@ -111,6 +113,13 @@ fn registered_domain(host: &HostName) -> &str {
 pub(crate) fn runs_router(state: &State, node: &Node) -> bool {
     has_registered(node)
         && node.spec().wants_router().unwrap_or_else(|| !record::stored(state).settings().labelled_nodes_only)
+}
+
+/// Since when a node reports that its router does not serve. `None`: it reports no such fault.
+pub(crate) fn router_fails_since(state: &State, node_id: &NodeId) -> Option<UnixTime> {
+    let facts = state.node_facts(NodeFactsId::new(node_id.as_str()))?;
+    let fault = facts.faults.iter().find(|fault| matches!(fault.kind, Some(node_fault::Kind::Router(_))))?;
+    Some(UnixTime::from_ns(fault.since_ns))
 }
 
 /// The ready nodes that run a router while there are routes.

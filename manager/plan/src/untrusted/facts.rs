@@ -1,7 +1,7 @@
 //! Validates the facts of a node. What is wrong is left out or cut, and never refused: facts travel with heartbeats.
 
 use skep_common::text;
-use skep_proto::formats::STANDBY;
+use skep_proto::formats::{FLOATING, STANDBY};
 use skep_proto::id::{NodeId, ServiceId, TaskId, is_container_id};
 use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{
@@ -59,7 +59,7 @@ fn checked_floating(
     FloatingReport { held_address, error }: FloatingReport,
     source: &Reporter<'_>,
 ) -> Option<FloatingReport> {
-    has_isolation(source.state).then(|| FloatingReport {
+    source.state.knows(FLOATING).then(|| FloatingReport {
         held_address: held_address.parse::<std::net::Ipv4Addr>().map(|it| it.to_string()).unwrap_or_default(),
         error: text::line(&error, MAX_FAULT_CHARS),
     })

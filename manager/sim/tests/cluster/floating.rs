@@ -1,6 +1,7 @@
 //! The voters for the floating address.
 
 use skep_plan::routing::settings;
+use skep_proto::id::NodeFactsId;
 
 use super::*;
 
@@ -22,12 +23,38 @@ fn later(w: &mut Stepper) -> BTreeSet<String> {
     voters(w)
 }
 
-#[test]
-fn voters_change_one_by_one_and_only_with_a_majority() {
-    let mut w = Stepper::new(3);
+fn with_address(nodes: usize) -> Stepper {
+    let mut w = Stepper::new(nodes);
     let request = UpdateRoutingRequest { floating_address: Some("203.0.113.9".into()), ..Default::default() };
     w.must(vec![Action::put(settings::updated(&w.state, request).unwrap())]);
     w.rest(1);
+    w
+}
+
+fn set_router_fault(w: &mut Stepper, node: &str, fails: bool) {
+    let fault = NodeFault { since_ns: w.now, kind: Some(node_fault::Kind::Router(RouterFault::default())) };
+    let facts = w.state.node_facts(NodeFactsId::new(node)).unwrap();
+    let faults = if fails { vec![fault] } else { Vec::new() };
+    w.must(vec![Action::put(NodeFacts { faults, ..NodeFacts::clone(&facts) })]);
+}
+
+#[test]
+fn a_voter_whose_router_keeps_failing_is_replaced() {
+    let mut w = with_address(2);
+    let first = voters(&w);
+    let node = first.first().unwrap();
+    set_router_fault(&mut w, node, true);
+    w.rest(10);
+    assert_eq!(settings::stored(&w.state).floating.as_ref().unwrap().confirmed_ns, 0, "no change has begun");
+    let second = later(&mut w);
+    assert!(second.len() == 1 && second != first, "{second:?}");
+    set_router_fault(&mut w, node, false);
+    assert_eq!(later(&mut w), second);
+}
+
+#[test]
+fn voters_change_one_by_one_and_only_with_a_majority() {
+    let mut w = with_address(3);
     let first = voters(&w);
     assert_eq!(first.len(), 3);
 

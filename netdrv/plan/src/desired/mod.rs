@@ -61,6 +61,9 @@ pub struct Desired {
     pub nodes: Arc<Nodes>,
 }
 
+/// The TCP port at which the daemon of every node answers the others.
+pub const NODE_PORT: u16 = 7946;
+
 /// The TCP ports of the routers of host names.
 pub const ROUTER_PORTS: [u16; 2] = [80, 443];
 /// The user id of their processes, which also owns their listening sockets.

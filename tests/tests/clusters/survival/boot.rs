@@ -1,5 +1,6 @@
 //! Services after a reboot, with and without managers.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
@@ -58,7 +59,12 @@ fn a_worker_starts_what_is_safe_without_managers() -> Result<()> {
     ["n2", "n3"].iter().try_for_each(|node| lab.restart(node))?;
     wait_for_https(&visitor, "n3")?;
     let address = cluster.published_address("n2")?;
-    eventually("only answers", || (0..9).try_for_each(|_| lab.ask(OUTSIDE, address, REQUEST_TIMEOUT).map(drop)))?;
+    eventually("only answers, from the tasks of both workers", || {
+        let answers = (0..9).map(|_| Ok(lab.ask(OUTSIDE, address, REQUEST_TIMEOUT)?.hostname));
+        let tasks: BTreeSet<_> = answers.collect::<Result<_>>()?;
+        ensure!(tasks.len() == 2, "{tasks:?}");
+        Ok(())
+    })?;
     let warnings = || skep(&cluster, "n2", "info --format {{.Warnings}}");
     let (said, running) = (warnings()?, skep(&cluster, "n2", "ps --format {{.Names}}")?);
     ensure!(running.starts_with("web.") && running.lines().count() == 1, "{running}");

@@ -303,6 +303,13 @@ impl Introductions for Services {
     async fn introduce(&self, _: Request<v1::IntroduceRequest>) -> Result<Response<v1::IntroduceResponse>, Status> {
         self.answer("Introduce", v1::IntroduceResponse { source_address: ESCAPES.repeat(100_000) })
     }
+
+    async fn confirm_tasks(
+        &self,
+        _: Request<v1::ConfirmTasksRequest>,
+    ) -> Result<Response<v1::ConfirmTasksResponse>, Status> {
+        self.answer("ConfirmTasks", v1::ConfirmTasksResponse { tasks: [(ESCAPES.repeat(100_000), true)].into() })
+    }
 }
 
 #[tonic::async_trait]
