@@ -50,6 +50,16 @@ impl crate::v1::VolumeMove {
     }
 }
 
+impl crate::v1::Standby {
+    /// The record without a node. It remembers the present one, whose copy may be the last.
+    #[must_use]
+    pub fn ended_at(&self, now_ns: i64) -> Self {
+        let mut former = self.former.clone();
+        former.extend((!self.node_id.is_empty()).then(|| (self.node_id.clone(), now_ns)));
+        Self { former, ..Self::default() }
+    }
+}
+
 impl crate::v1::NodeFacts {
     /// Whether the node has told these managers which volumes it has.
     pub fn has_volume_report(&self) -> bool {

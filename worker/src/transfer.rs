@@ -121,7 +121,7 @@ pub(crate) async fn next_piece(pieces: &mut Streaming<TreePiece>) -> Result<Tree
     pieces.message().await?.ok_or_else(|| Error::Connection("it has ended the call".to_owned()))
 }
 
-/// An error that the caller does not cure by connecting again.
+/// An error that a new connection does not fix.
 pub(crate) fn refusal(error: impl std::error::Error) -> Status {
     Status::failed_precondition(skep_common::shortened(&error.to_string(), MAX_ERROR_CHARS))
 }

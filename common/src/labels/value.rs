@@ -108,7 +108,7 @@ values! {
 macro_rules! keywords {
     ($($(#[$meta:meta])* $type:ident { $($(#[$variant_meta:meta])* $variant:ident = $word:tt,)+ })*) => {$(
         $(#[$meta])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
         pub enum $type {
             $($(#[$variant_meta])* #[display($word)] $variant,)+
         }
@@ -155,7 +155,7 @@ keywords! {
         Off = "off",
     }
 
-    /// Who decides that the standby copy of a volume takes over.
+    /// Who decides that the standby copy of a volume takes over. Of several choices, the greatest counts.
     Failover {
         /// The managers.
         Auto = "auto",

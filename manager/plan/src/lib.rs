@@ -36,7 +36,7 @@ mod round;
 pub mod routing;
 mod schedule;
 pub mod stack;
-pub mod standby;
+mod standby;
 pub mod swarm_backups;
 pub mod untrusted;
 pub mod validate;

@@ -84,6 +84,14 @@ impl StandbyLedger {
         (self.content, self.current_until) = (Some(asked.unix), asked.steady + CURRENT);
     }
 
+    /// Notes that the copy is damaged. Returns `false` if it is too late for that: its promotion may have been decided.
+    pub fn drop_content(&mut self) -> bool {
+        if !self.is_revoked {
+            (self.content, self.current_until) = (None, Duration::ZERO);
+        }
+        !self.is_revoked
+    }
+
     /// What a promotion loses. `None`: there is no copy, or the owner may still have a lease.
     pub fn lost_writes(&self, order: &StandbyOrder, now: Moment) -> Option<LostWrites> {
         let has_ended = self.is_revoked && (order.term == 0 || now.steady >= self.granted.steady + LEASE + MARGIN);

@@ -49,7 +49,7 @@ struct CopyProgress {
     peer: Peer,
     /// The snapshot that the next pass changes; 0: it copies everything.
     base: u64,
-    /// The subvolume that the last pass has completed. One that fails or is dropped takes it along.
+    /// The subvolume that the last pass has completed. A failed or cancelled pass removes it.
     branch: Option<VolumeSnapshot>,
     marked: Duration,
 }
@@ -90,6 +90,8 @@ impl StandbyCopy {
             let Some(order) = self.order(standbys) else { return };
             let (store, is_revoked) = (self.store.clone(), order.is_revoked);
             if is_confirmed && is_revoked != self.ledger.lock().is_revoked {
+                // The ledger must never promise more than the disk does.
+                self.ledger.lock().is_revoked = false;
                 match spawn_blocking(move || store.set_revoked(is_revoked)).await {
                     Ok(Ok(())) => self.ledger.lock().is_revoked = is_revoked,
                     error => tracing::warn!(?error, "the end of the grants can't be stored"),
@@ -137,7 +139,7 @@ impl StandbyCopy {
     pub(crate) async fn pass(&self, standbys: &Standbys, last: bool) -> Result<u64, Error> {
         let mut progress = self.progress.lock().await;
         let order = self.order(standbys).unwrap_or_default();
-        // A pass that fails takes its connection along.
+        // A failed pass closes its connection.
         let mut peer = std::mem::take(&mut progress.peer);
         let mut client = peer.client(&*standbys.connector, &order.peer_node_id, &order.peer_address)?;
         let (time, asked) = (SystemTime::now(), now());
@@ -157,8 +159,8 @@ impl StandbyCopy {
                     bytes += receive(standbys, &branch, name, &mut pieces).await?;
                 }
                 branch.number = header.number;
-                let store = self.store.clone();
-                Ok::<_, Error>(spawn_blocking(move || store.complete(&branch).map(|()| branch)).await??)
+                let (store, names) = (self.store.clone(), order.volumes.clone());
+                Ok::<_, Error>(spawn_blocking(move || store.complete(&branch, &names).map(|()| branch)).await??)
             };
             let received = received.await;
             if received.as_ref().is_err_and(Error::is_mismatch) {
@@ -186,10 +188,19 @@ impl StandbyCopy {
                 Ok(true) => sleep(COMPARISON_INTERVAL).await,
                 Ok(false) => {
                     tracing::error!("the standby copy differs from its original, and is made again");
-                    self.progress.lock().await.base = 0;
+                    self.discard().await;
                 }
                 Err(error) => tracing::warn!(%error, "the standby copy can't be compared with its original"),
             }
+        }
+    }
+
+    async fn discard(&self) {
+        let (mut progress, store) = (self.progress.lock().await, self.store.clone());
+        *progress = CopyProgress::default();
+        let is_dropped = self.ledger.lock().drop_content();
+        if is_dropped && let Ok(Err(error)) = spawn_blocking(move || store.discard()).await {
+            tracing::warn!(%error, "the damaged standby copy can't be removed");
         }
     }
 
@@ -198,7 +209,7 @@ impl StandbyCopy {
         let mut client = Peer::default().client(&*standbys.connector, &order.peer_node_id, &order.peer_address)?;
         let request = SnapshotRequest { standby_id: self.id.clone(), base: progress.base, last: false };
         let own = source::hash(self.store.clone(), order.volumes, progress.base);
-        // Both nodes get a moment to secure the snapshot.
+        // Passes pause while both nodes make a temporary snapshot.
         let resume = async move {
             sleep(PASS_INTERVAL).await;
             drop(progress);

@@ -1,7 +1,7 @@
 //! This node's part in standby copies. As the owner of volumes, it holds their lease (`lease`) and sends snapshots
 //! (`source`). As their standby, it grants that lease and pulls the snapshots (`copy`).
 //!
-//! Both go on with the orders of an earlier daemon, so they need no manager. Nothing ends without a manager's word.
+//! Both go on with the orders of an earlier daemon, so they need no manager. Only a manager ends a copy or a term.
 
 mod copy;
 mod lease;
@@ -127,9 +127,9 @@ impl Standbys {
     async fn report_support(&self) {
         loop {
             let volumes = self.engine.volumes().clone();
-            let lack = spawn_blocking(move || volumes.lack_of_snapshots()).await.unwrap_or_default();
-            self.report(|facts| facts.unsupported = lack.unwrap_or_default().to_owned());
-            if lack.is_none() {
+            let reason = spawn_blocking(move || volumes.why_no_snapshots()).await.unwrap_or_default();
+            self.report(|facts| facts.unsupported = reason.unwrap_or_default().to_owned());
+            if reason.is_none() {
                 return;
             }
             tokio::time::sleep(SUPPORT_INTERVAL).await;
@@ -156,7 +156,10 @@ fn release(volumes: &Volumes, ids: &BTreeSet<String>, superseded: &[String]) -> 
 /// Ends all copies and leases of a node that has left its swarm. Call when its tasks have ended.
 pub(crate) async fn leave(volumes: Volumes) {
     let end = move || {
-        volumes.lease_terms().keys().try_for_each(|name| volumes.change_lease(name, LeaseChange::Lift))?;
+        for name in volumes.lease_terms().keys() {
+            volumes.store_lease_term(name, LeaseChange::Lift)?;
+            volumes.change_lease(name, LeaseChange::Lift, true)?;
+        }
         release(&volumes, &BTreeSet::new(), &[])
     };
     if let Ok(Err(error)) = spawn_blocking(end).await {

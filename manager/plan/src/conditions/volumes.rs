@@ -11,7 +11,7 @@ use skep_state::State;
 use super::finding::{Finding, FindingId, Findings, explained};
 use super::nodes::{Danger, NodeCauses};
 use super::subjects;
-use crate::standby::{self, Exposure};
+use crate::standby::{self, Unprotected};
 use crate::volumes::{Mounters, VolumeProblem, divided, is_of_global, left_behind, problems};
 
 /// A move that has switched can only go forward, and the users of the volume wait. Its target confirms within a second.
@@ -92,19 +92,19 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
 fn unprotected(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut Findings) {
     let mounters = Mounters::new(state);
     for (volume, group) in standby::groups(state, &mounters) {
-        let exposure = match group {
+        let unprotected = match group {
             Ok(group) => group.require_protection(now).err(),
             Err(error) => volume.wanted_failover().map(|_| error.into()),
         };
-        let Some(exposure) = exposure else { continue };
-        let reason = exposure.to_string();
+        let Some(unprotected) = unprotected else { continue };
+        let reason = unprotected.to_string();
         let message = format!("volume {} is not protected: {}", volume.id, reason.lines().next().unwrap_or_default());
         let found = Finding::new(&subjects::volume(state, &volume.id), ConditionKind::Unprotected, message);
         let has_failed = volume.last_move.as_ref().is_some_and(|last| last.phase() != MovePhase::Done);
-        findings.add(match exposure {
-            Exposure::Incomplete(_) | Exposure::Unfenced(_) => found.notice(),
-            Exposure::Unconverted if !has_failed => found.notice(),
-            Exposure::Away(_) => {
+        findings.add(match unprotected {
+            Unprotected::Incomplete(_) | Unprotected::Unfenced(_) => found.notice(),
+            Unprotected::Unconverted if !has_failed => found.notice(),
+            Unprotected::Away(_) => {
                 found.caused_by(volume.standby.as_ref().and_then(|it| nodes.obstacle(NodeId::new(&it.node_id))))
             }
             _ => found,

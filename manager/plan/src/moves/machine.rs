@@ -97,7 +97,7 @@ impl MoveStep<'_> {
             return Err(MoveFailure("the move of another of its volumes has ended".to_owned()));
         }
         if record.is_failover && self.known.source_answers {
-            return Err(MoveFailure(format!("node {} is back, so it needs no failover", source.name)));
+            return Ok(self.to(self.in_phase(MovePhase::Cancelled)));
         }
         let is_complete = target.report.completed_pass == record.pass;
         self.require(target)?;

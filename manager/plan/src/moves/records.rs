@@ -72,7 +72,11 @@ pub(crate) fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
     let stamp = volume.stamp.map(|stamp| if is_done { stamp.chosen_at(record.started_ns) } else { stamp });
     // The standby's snapshots do not continue those of another copy.
     let is_reset = is_done && (record.to_subvolume || volume.standby.is_some());
-    let standby = if is_reset { Some(Standby::default()) } else { volume.standby.clone() };
+    let standby = match &volume.standby {
+        unchanged if !is_reset => unchanged.clone(),
+        Some(standby) if !record.adopt => Some(standby.ended_at(record.checked_ns)),
+        _ => Some(Standby::default()),
+    };
     Volume { node_id: owner.clone(), standby, moving, last_move, moved_backup_ns, stamp, ..volume.clone() }
 }
 

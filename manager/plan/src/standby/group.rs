@@ -10,7 +10,7 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Availability, MovePhase, Node, QuotaKind, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
 use skep_state::State;
 
-use super::pair::{Pair, answers, failover_of, lack};
+use super::pair::{Pair, answers, failover_of, unsupported_reason};
 use crate::facts::{Hindrance, hindrance};
 use crate::moves::{self, MoveError, VolumeGroup};
 use crate::nodes::is_unreachable;
@@ -35,7 +35,7 @@ pub(super) enum StandbyStep {
 
 /// Why volumes lack the protection that they ask for.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Exposure {
+pub(crate) enum Unprotected {
     #[error("{0}")]
     Immovable(#[from] MoveError),
     #[error("node {0} {1}")]
@@ -46,7 +46,7 @@ pub(crate) enum Exposure {
     SharedProcesses(String),
     #[error("the disk usage of tokens can't be limited on btrfs; to allow it: skep quota set {0} --disk unlimited")]
     LimitedDisk(String),
-    #[error("it has yet to get into a subvolume, with a short restart of its services")]
+    #[error("it is not converted to a subvolume yet; that restarts its services once")]
     Unconverted,
     #[error("no other node is active, has btrfs and enough space, and suits its services")]
     NoNode,
@@ -58,7 +58,7 @@ pub(crate) enum Exposure {
     Incomplete(String),
     #[error("its copy on {} is from {}", .0, volumes::utc(.1.as_ns()))]
     Behind(String, UnixTime),
-    #[error("an automatic failover needs three managers")]
+    #[error("an automatic failover needs three working managers")]
     FewManagers,
     #[error("its node holds no lease from {0} yet, so a failover needs a command")]
     Unfenced(String),
@@ -89,13 +89,13 @@ pub(crate) fn groups<'a>(
 }
 
 /// Checks that the volumes of a service may be in a subvolume.
-pub(crate) fn require_eligible(state: &State, service: Consumer<'_>) -> Result<(), Exposure> {
+pub(crate) fn require_eligible(state: &State, service: Consumer<'_>) -> Result<(), Unprotected> {
     if PID.read(&service.container().labels).is_some() {
-        return Err(Exposure::SharedProcesses(service.name().to_owned()));
+        return Err(Unprotected::SharedProcesses(service.name().to_owned()));
     }
     let grants = state.all_stack_grants().find(|grants| grants.of_tokens && service.stack() == Some(&grants.id));
     let limited = grants.filter(|grants| grants.quota(QuotaKind::Disk) != Some(u64::MAX));
-    limited.map_or(Ok(()), |grants| Err(Exposure::LimitedDisk(grants.id.clone())))
+    limited.map_or(Ok(()), |grants| Err(Unprotected::LimitedDisk(grants.id.clone())))
 }
 
 impl<'a> StandbyGroup<'a> {
@@ -109,7 +109,7 @@ impl<'a> StandbyGroup<'a> {
             None => self.fail_over(now, new_id),
             // The copy may be the last data.
             Some(_) if !self.is_intact() => None,
-            Some(owner) => match failover_of(self.volumes()) {
+            Some(owner) => match failover_of(self.volumes()).filter(|_| self.require_eligible().is_ok()) {
                 Some(_) if self.is_in_one_subvolume() => self.choose(now, new_id),
                 Some(_) => self.require_support(&owner).ok().and_then(|()| self.convert(&owner, now, new_id)),
                 None if self.copies().all(|copy| copy.subvolume.is_empty()) => Some(StandbyStep::Store(None)),
@@ -124,21 +124,22 @@ impl<'a> StandbyGroup<'a> {
 
     /// # Errors
     /// The volumes ask for a standby that would not take over now.
-    pub(crate) fn require_protection(&self, now: UnixTime) -> Result<(), Exposure> {
+    pub(crate) fn require_protection(&self, now: UnixTime) -> Result<(), Unprotected> {
         let Some(failover) = failover_of(self.volumes()).filter(|_| self.is_intact()) else { return Ok(()) };
+        self.require_eligible()?;
         if !self.is_in_one_subvolume() {
             self.state.node(self.first.node_id()).iter().try_for_each(|owner| self.require_support(owner))?;
-            return Err(Exposure::Unconverted);
+            return Err(Unprotected::Unconverted);
         }
-        let pair = self.pair().ok_or(Exposure::NoNode)?;
+        let pair = self.pair().ok_or(Unprotected::NoNode)?;
         let name = pair.standby_name();
         match pair.content_at() {
-            _ if !pair.node().is_some_and(|node| answers(&node)) => Err(Exposure::Away(name)),
-            _ if !pair.report.error.is_empty() => Err(Exposure::Failing(name, pair.report.error.clone())),
-            None => Err(Exposure::Incomplete(name)),
-            Some(at) if !pair.is_recent(now) => Err(Exposure::Behind(name, at)),
-            _ if failover == Failover::Auto && !pair.keeps_quorum() => Err(Exposure::FewManagers),
-            _ if failover == Failover::Auto && !pair.is_fenced() => Err(Exposure::Unfenced(name)),
+            _ if !pair.node().is_some_and(|node| answers(&node)) => Err(Unprotected::Away(name)),
+            _ if !pair.report.error.is_empty() => Err(Unprotected::Failing(name, pair.report.error.clone())),
+            None => Err(Unprotected::Incomplete(name)),
+            Some(at) if !pair.is_recent(now) => Err(Unprotected::Behind(name, at)),
+            _ if failover == Failover::Auto && !pair.keeps_quorum() => Err(Unprotected::FewManagers),
+            _ if failover == Failover::Auto && !pair.is_fenced() => Err(Unprotected::Unfenced(name)),
             _ => Ok(moves::require_place(self.state, &self.group, &pair.standby.node_id)?),
         }
     }
@@ -163,13 +164,15 @@ impl<'a> StandbyGroup<'a> {
         names.len() == 1 && !names.contains("")
     }
 
-    fn require_support(&self, owner: &Node) -> Result<(), Exposure> {
-        if let Some(reason) = lack(self.state, owner) {
-            return Err(Exposure::Unsupported(owner.name().to_owned(), reason));
+    fn require_support(&self, owner: &Node) -> Result<(), Unprotected> {
+        if let Some(reason) = unsupported_reason(self.state, owner) {
+            return Err(Unprotected::Unsupported(owner.name().to_owned(), reason));
         }
-        if let Some((volume, _)) = self.volumes().zip(self.copies()).find(|(_, copy)| !copy.is_plain) {
-            return Err(Exposure::DriverOptions(volume.id.clone()));
-        }
+        let with_options = self.volumes().zip(self.copies()).find(|(_, copy)| !copy.is_plain);
+        with_options.map_or(Ok(()), |(volume, _)| Err(Unprotected::DriverOptions(volume.id.clone())))
+    }
+
+    fn require_eligible(&self) -> Result<(), Unprotected> {
         self.group.slots().iter().try_for_each(|(service, _)| require_eligible(self.state, Consumer::of(service)))
     }
 
@@ -223,7 +226,7 @@ impl<'a> StandbyGroup<'a> {
             answers(node)
                 && pair.as_ref().is_none_or(|pair| pair.standby.node_id != node.id)
                 && self.suits(node)
-                && lack(state, node).is_none()
+                && unsupported_reason(state, node).is_none()
                 && volumes::free_bytes(state, &node.id).is_none_or(|free| bytes <= free)
                 // This also excludes the owner.
                 && self.volumes().all(|volume| volumes::copy_on(state, &node.id, &volume.id).is_none())
@@ -234,7 +237,10 @@ impl<'a> StandbyGroup<'a> {
         // A node without room for the tasks still saves the data.
         let slots = self.group.slots();
         let node = Vacancies::of(state, &slots).take(&slots, is_candidate).unwrap_or_else(|_| Arc::clone(any));
-        let standby = Standby { id: new_id(), node_id: node.id.clone(), chosen_ns: now.as_ns(), ..Standby::default() };
+        let before = self.volumes().filter_map(|volume| volume.standby.as_ref());
+        let former = before.flat_map(|standby| standby.ended_at(now.as_ns()).former).collect();
+        let (id, node_id) = (new_id(), node.id.clone());
+        let standby = Standby { id, node_id, chosen_ns: now.as_ns(), former, ..Standby::default() };
         Some(StandbyStep::Store(Some(standby)))
     }
 

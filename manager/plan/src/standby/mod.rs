@@ -14,7 +14,7 @@
 //!    the life of its containers (`worker/runtime/src/shim/fence.rs`), and then asks the standby for a lease. Once the
 //!    standby has reported such a request, the owner is *fenced*. If the owner gets no answers, the term ends.
 //! 5. A failover is a move that adopts the standby's copy. The standby grants no further lease, and completes its pass
-//!    when the last one has ended (`worker/lifecycle/src/standby.rs`). If the owner is back by then, the move fails.
+//!    when the last one has ended (`worker/lifecycle/src/standby.rs`). The return of the owner cancels the move.
 //! 6. The former owner learns from its stamp that its copy is superseded, and gives it another name.
 
 mod group;
@@ -28,27 +28,11 @@ use skep_state::State;
 
 use crate::moves::with_record;
 use crate::round::draft::Draft;
-use crate::volumes::{Mounters, copy_on};
+use crate::volumes::Mounters;
 use group::StandbyStep;
-pub(crate) use group::{Exposure, groups, require_eligible};
+pub(crate) use group::{Unprotected, groups, require_eligible};
 pub(crate) use orders::{affected_nodes, needs_image, orders};
-pub(crate) use pair::{Pair, answers, failover_of, is_dispensable, lack};
-
-/// The complete copy that a standby has.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Replica {
-    /// The standby.
-    pub node_id: String,
-    /// It has all writes before this time, in Unix nanoseconds.
-    pub content_ns: i64,
-}
-
-/// The standby copy of a volume. `None`: there is no complete one.
-pub fn copy_of(state: &State, volume: &Volume) -> Option<Replica> {
-    // An adoption would take the node's own volume with that name.
-    let pair = Pair::of(state, volume).filter(|pair| copy_on(state, &pair.standby.node_id, &volume.id).is_none())?;
-    Some(Replica { node_id: pair.standby.node_id.clone(), content_ns: pair.content_at()?.as_ns() })
-}
+pub(crate) use pair::{Pair, answers, failover_of, is_dispensable, unsupported_reason};
 
 /// What clients learn about the standby of a volume. `None`: it needs none.
 pub(crate) fn view(state: &State, volume: &Volume) -> Option<StandbyView> {
@@ -74,7 +58,15 @@ pub(crate) fn run(draft: &mut Draft<'_>, ids: &mut dyn FnMut() -> OwnedTaskId) {
     }
     let view = draft.state.clone();
     let mounters = Mounters::new(&view);
-    for group in groups(&view, &mounters).into_iter().filter_map(|(_, group)| group.ok()) {
+    for (first, group) in groups(&view, &mounters) {
+        let Ok(group) = group else {
+            // Its services can't follow a failover, so a lease could only stop them.
+            if view.node(first.node_id()).is_some_and(|owner| answers(&owner)) && first.moving.is_none() {
+                let ended = first.standby.as_ref().map(|standby| standby.ended_at(draft.now.as_ns()));
+                store(draft, [first].into_iter(), ended.as_ref());
+            }
+            continue;
+        };
         match group.next(draft.now, &mut || ids().to_string()) {
             StandbyStep::Wait(until) => until.into_iter().for_each(|until| draft.wake_at(until)),
             StandbyStep::Store(standby) => store(draft, group.volumes(), standby.as_ref()),

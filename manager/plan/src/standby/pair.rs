@@ -13,13 +13,12 @@ use skep_state::State;
 
 use crate::moves::node_name;
 use crate::nodes::{is_silent, node_state};
+use crate::volumes::copy_on;
 
 /// A copy that lags further behind its owner takes over only if the user says so.
 const MAX_LAG: Duration = Duration::from_secs(60);
 /// The age of a current copy, and the time in which managers notice a silent node.
 const NOTICE_TIME: Duration = Duration::from_secs(10);
-/// Fewer managers lose their quorum with any one of them.
-const MIN_MANAGERS: usize = 3;
 
 /// The volumes that have one standby copy.
 pub(crate) struct Pair<'a> {
@@ -46,6 +45,13 @@ impl<'a> Pair<'a> {
         let id = standby_id(volume)?;
         let all = state.volumes_with_standby().map(Arc::as_ref);
         Self::new(state, all.filter(|other| standby_id(other) == Some(id)).collect())
+    }
+
+    /// Like [`Pair::of`], if the standby has a complete copy that it can adopt.
+    pub(crate) fn adoptable(state: &'a State, volume: &Volume) -> Option<Self> {
+        // An adoption would take the node's own volume with that name.
+        let is_free = |pair: &Self| copy_on(state, &pair.standby.node_id, &volume.id).is_none();
+        Self::of(state, volume).filter(|pair| pair.content_at().is_some() && is_free(pair))
     }
 
     fn new(state: &'a State, volumes: Vec<&'a Volume>) -> Option<Self> {
@@ -131,7 +137,9 @@ impl<'a> Pair<'a> {
     /// a dead owner and a broken connection look the same.
     pub(super) fn with_next_term(&self, now: UnixTime) -> Standby {
         let Standby { term, is_fenced, .. } = *self.standby;
-        let is_wanted = failover_of(self.volumes.iter().copied()) == Some(Failover::Auto) && self.keeps_quorum();
+        // The loss of the owner must not end its term.
+        let is_useful = self.keeps_quorum() || term != 0 && !self.owner().is_some_and(|owner| answers(&owner));
+        let is_wanted = failover_of(self.volumes.iter().copied()) == Some(Failover::Auto) && is_useful;
         let complains = facts(self.state, self.owner_id(), |facts| facts.unanswered_terms.contains(&term));
         let (term, is_fenced) = match term {
             // The standby may have reported the end of the lease already.
@@ -140,7 +148,8 @@ impl<'a> Pair<'a> {
             _ if term == 0 || !is_wanted || complains => (0, false),
             _ => (term, is_fenced || self.report.term == term),
         };
-        Standby { term, is_fenced, ..self.standby.clone() }
+        let former = if self.is_current() { BTreeMap::new() } else { self.standby.former.clone() };
+        Standby { term, is_fenced, former, ..self.standby.clone() }
     }
 }
 
@@ -150,7 +159,7 @@ fn standby_id(volume: &Volume) -> Option<&str> {
 
 /// What volumes that are tied together ask for. A user who wants to decide for one of them decides for all.
 pub(crate) fn failover_of<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Option<Failover> {
-    volumes.filter_map(Volume::wanted_failover).max_by_key(|failover| *failover == Failover::Manual)
+    volumes.filter_map(Volume::wanted_failover).max()
 }
 
 /// Whether the daemon of a node sends its heartbeats.
@@ -158,13 +167,14 @@ pub(crate) fn answers(node: &Node) -> bool {
     node_state(node) == NodeState::Ready && !is_silent(node)
 }
 
-/// Whether the other managers are a quorum without this node.
+/// Whether the managers that are not down are a quorum without this node.
 pub(crate) fn is_dispensable(state: &State, node_id: &str) -> bool {
-    state.managers().count() >= MIN_MANAGERS || state.managers().all(|manager| manager.id != node_id)
+    let others = state.managers().filter(|manager| manager.id != node_id && node_state(manager) != NodeState::Down);
+    others.count() > state.managers().count() / 2 || state.managers().all(|manager| manager.id != node_id)
 }
 
 /// Why a node can be neither owner nor standby: the end of a sentence about it.
-pub(crate) fn lack(state: &State, node: &Node) -> Option<String> {
+pub(crate) fn unsupported_reason(state: &State, node: &Node) -> Option<String> {
     if node.description().wire_version < STANDBY {
         return Some("runs an older version of Skep".to_owned());
     }

@@ -16,7 +16,8 @@ use super::explain::{self, described};
 use super::mounters::{Mounter, Mounters};
 use super::reports;
 use super::site::{self, Site};
-use crate::standby::{is_dispensable, lack, require_eligible};
+use crate::moves::node_name;
+use crate::standby::{is_dispensable, require_eligible, unsupported_reason};
 
 /// The most slots of a service that are checked.
 const MAX_SLOTS: u64 = 100;
@@ -115,11 +116,11 @@ fn standby_obstacle(state: &State, consumer: Consumer<'_>, mount: &Mount, failov
     if nodes.len() < 2 {
         return Some(format!("volume {name} gets no standby copy until a second node suits this service"));
     }
-    if let Some((node, reason)) = nodes.iter().find_map(|node| Some((node.name(), lack(state, node)?))) {
+    if let Some((node, reason)) = nodes.iter().find_map(|node| Some((node.name(), unsupported_reason(state, node)?))) {
         return Some(format!("volume {name} can have no standby copy from or to node {node}, which {reason}"));
     }
     (failover == Failover::Auto && nodes.iter().any(|node| !is_dispensable(state, &node.id)))
-        .then(|| format!("volume {name} needs three managers for an automatic failover"))
+        .then(|| format!("volume {name} needs three working managers for an automatic failover"))
 }
 
 /// The nodes to which their data ties services with one task, by the names of these services.
@@ -138,7 +139,7 @@ fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<
     if consumer.is_single()
         && let Site::Node(node, source) = Site::of(state, mounters, consumer, consumer.container(), 1)
     {
-        notes.push(format!("runs on {} with its {}", explain::node_name(state, &node), described(&source)));
+        notes.push(format!("runs on {} with its {}", node_name(state, node.as_str()), described(&source)));
     }
     let companions = mounters.companions(state, consumer, 1);
     notes.extend(companions.iter().map(|other| {

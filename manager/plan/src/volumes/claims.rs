@@ -70,10 +70,12 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
     claims.into_iter().map(|(name, claim)| VolumeClaim { name, ..claim }).collect()
 }
 
-/// Whether a copy that a move has left may be the last data of a volume, which is missing, or on a node that is away.
+/// Whether a kept copy may be the last data of a volume: it is missing, on a node that is away, or its standby is not
+/// complete.
 fn may_be_lost(state: &State, name: &str) -> bool {
     state.volume(VolumeId::new(name)).is_some_and(|volume| {
         is_lost(state, &volume)
+            || volume.standby.as_ref().is_some_and(|standby| !standby.former.is_empty())
             || stamps::mismatch(state, &volume).is_some()
             || state.node(volume.node_id()).is_some_and(|node| node_state(&node) != NodeState::Ready)
     })

@@ -1,7 +1,7 @@
 //! Derives the fields of a volume from the services that mount it and from the reports of its node, and decides when it
 //! ends.
 
-use skep_common::labels::{BackupPlan, Failover, VOLUME_STANDBY};
+use skep_common::labels::{BackupPlan, VOLUME_STANDBY};
 use skep_proto::id::{ServiceId, VolumeId};
 use skep_proto::v1::{NodeVolumes, Task, TaskState, Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
@@ -111,8 +111,7 @@ fn take_labels(state: &State, volume: &mut Volume, users: &[Mounter<'_>], has_sa
     }
     volume.labels = labels;
     // One service that asks for a standby is enough.
-    let failovers = users.iter().filter_map(|user| user.mount.wanted_failover());
-    if let Some(failover) = failovers.max_by_key(|failover| *failover == Failover::Manual) {
+    if let Some(failover) = users.iter().filter_map(|user| user.mount.wanted_failover()).max() {
         VOLUME_STANDBY.set(&mut volume.labels, failover);
     }
 }

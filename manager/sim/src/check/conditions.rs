@@ -11,6 +11,8 @@ use crate::world::{NodeMachine, TaskProcess};
 
 /// What has not changed for this time is lasting.
 const LASTING: Duration = Duration::from_secs(15);
+/// A standby takes over within this time, or a condition says why not.
+const FAILOVER_TIME: Duration = Duration::from_secs(30);
 
 pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violations: &mut Violations) {
     let since = view.now - LASTING;
@@ -23,6 +25,18 @@ pub(super) fn check(view: ClusterView<'_>, last_intervention: UnixTime, violatio
     };
     for machine in view.world.machines.values().filter(|machine| machine.last_event < since) {
         check_machine(machine, &kinds_of(&machine.name), violations);
+    }
+    let is_lost = |machine: &NodeMachine| machine.is_unreachable && !machine.reaches_peers();
+    for volume in view.state.volumes_with_standby() {
+        let is_excused = |kind: &Kind| matches!(kind, Kind::Unprotected | Kind::MoveFailed);
+        if last_intervention <= view.now - FAILOVER_TIME
+            && view.world.machines.get(&volume.node_id).is_some_and(is_lost)
+            && volume.standby.as_ref().is_some_and(|standby| standby.is_fenced)
+            && !volume.services.is_empty()
+            && !kinds_of(&volume.id).iter().any(is_excused)
+        {
+            violations.add(Violation::NoFailover, format_args!("volume {}", volume.id));
+        }
     }
     let has_just_left = |process: &TaskProcess| {
         view.state.task(process.task().id()).is_some_and(|task| process.runs() && task.deregistered_at() > since)

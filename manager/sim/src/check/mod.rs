@@ -55,7 +55,7 @@ pub enum Violation {
     /// A working task was stopped while the image of its successor was still on its way.
     #[strum(to_string = "availability/stopped-before-image")]
     StoppedBeforeImage,
-    /// A replica without data is not replaced while its machine is gone.
+    /// A replica without data is not replaced while its machine is gone, or a standby does not take over.
     #[strum(to_string = "availability/no-failover")]
     NoFailover,
     /// The only task of a start-first service was stopped before another one worked.

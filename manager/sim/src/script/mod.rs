@@ -120,7 +120,7 @@ pub enum MachineEvent {
     Partition,
     /// It reaches only its standbys, and the owners of its standby copies.
     LoseManagers,
-    /// It reaches all machines but these.
+    /// It reaches the managers, but no standby or owner.
     LosePeers,
     /// It can store no further image, and no copy of a volume.
     FillDisk,

@@ -49,7 +49,7 @@ impl NodeMachine {
         !self.is_daemon_stopped && !self.is_unreachable
     }
 
-    pub(super) fn reaches_peers(&self) -> bool {
+    pub(crate) fn reaches_peers(&self) -> bool {
         !self.is_daemon_stopped && self.peers.unwrap_or(!self.is_unreachable)
     }
 

@@ -1,18 +1,16 @@
 //! The part of the machines in standby copies. Models `worker/src/standby/`, and the fences of containers.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use skep_lifecycle::standby::{GRANT_TIMEOUT, LEASE, LeaseChange, Moment, StandbyLedger, lease_change};
+use skep_lifecycle::standby::{
+    GRANT_TIMEOUT, LEASE, LeaseChange, Moment, RENEWAL_INTERVAL, StandbyLedger, lease_change,
+};
 use skep_lifecycle::volume::admits;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{LostWrites, StandbyFacts, StandbyOrder};
 
 use super::disk::{Disk, Error, VolumeCopy};
 use super::{End, NodeMachine, TaskProcess};
-
-/// The time between two requests for a lease, and for a snapshot.
-const INTERVAL: Duration = Duration::from_secs(2);
 
 /// A standby copy on the disk.
 #[derive(Debug, Clone, Default)]
@@ -87,7 +85,7 @@ pub(super) fn advance(machines: &mut BTreeMap<String, NodeMachine>, now: UnixTim
     for name in Vec::from_iter(machines.values().filter(is_due).map(|machine| machine.name.clone())) {
         let Some(mut machine) = machines.remove(&name) else { continue };
         let (orders, has_peers) = (machine.assignment.standby.clone().unwrap_or_default(), machine.reaches_peers());
-        machine.standby.next_request = Some(now + INTERVAL);
+        machine.standby.next_request = Some(now + RENEWAL_INTERVAL);
         machine.standby.grants.retain(|term, _| orders.outgoing.iter().any(|order| order.term == *term));
         for order in &orders.outgoing {
             let peer = machines.get_mut(&order.peer_node_id).filter(|peer| has_peers && peer.reaches_peers());

@@ -26,6 +26,7 @@ mod scale;
 mod silence;
 mod spread;
 mod stacks;
+mod standby;
 mod unplaced;
 mod updates;
 mod volumes;

@@ -96,11 +96,8 @@ impl VolumeContent {
     pub fn snapshot(&self) -> io::Result<Option<(PathBuf, VolumeSnapshot)>> {
         let volumes = &self.volumes;
         let Some(subvolume) = volumes.subvolume_of(&self.volume) else { return Ok(None) };
-        // The volume may have got another name.
-        let directory = fs::read_link(volumes.0.dir.join(&self.volume))?;
-        let content = VolumeSnapshot::content(&directory.file_name().unwrap_or_default().to_string_lossy());
         let snapshot = volumes.temporary(Some(&volumes.0.pool.path(&subvolume)))?;
-        Ok(Some((snapshot.path.join(content), snapshot)))
+        Ok(Some((snapshot.path.join(VolumeSnapshot::content(&self.volume)), snapshot)))
     }
 
     /// Replaces the content by what `fill` writes into an empty directory. `force`: also if the volume has content.

@@ -13,7 +13,6 @@ use skep_lifecycle::standby::{LEASE, LeaseChange};
 use skep_runtime::Fence;
 
 use super::Volumes;
-use super::moves::failed;
 use crate::error::{Error, Result};
 
 /// Its lock is never held during a call to the disk, so a slow disk delays no renewal.
@@ -46,36 +45,48 @@ impl Leases {
         known.insert(name.to_owned(), (term, deadline));
         Ok(())
     }
+
+    pub(super) fn remove(&self, name: &str) -> io::Result<()> {
+        let mut known = self.known.lock();
+        if known.contains_key(name) {
+            std::fs::remove_file(self.directory.join(name))?;
+            known.remove(name);
+        }
+        Ok(())
+    }
 }
 
 impl Volumes {
-    /// The volumes that have a deadline, each with the term that is on disk; 0 if there is none.
+    /// The volumes that have a deadline, each with the term that it obeys; 0 while that changes.
     pub fn lease_terms(&self) -> BTreeMap<String, i64> {
         self.0.leases.known.lock().iter().map(|(name, (term, _))| (name.clone(), *term)).collect()
     }
 
-    /// Begins or ends a term. Blocks.
+    /// Applies a change of the term in memory: once before [`Volumes::store_lease_term`], and once after it. The former
+    /// deadline ends with the first call, so a slow or full disk stops no container.
     ///
     /// # Errors
-    /// The record can't be written. The former deadline has ended nevertheless, so a full disk stops no container.
-    pub fn change_lease(&self, name: &str, change: LeaseChange) -> Result<()> {
+    /// The file in memory can't be written.
+    pub fn change_lease(&self, name: &str, change: LeaseChange, is_stored: bool) -> io::Result<()> {
         let leases = &self.0.leases;
-        let set = |term, deadline| leases.set(name, term, deadline).map_err(failed(name, "leased"));
+        match (change, is_stored) {
+            (LeaseChange::Keep, _) => Ok(()),
+            (LeaseChange::Begin(_, Duration::ZERO), false) => leases.set(name, 0, Duration::ZERO),
+            (_, false) => leases.set(name, 0, Duration::MAX),
+            (LeaseChange::Begin(term, time), true) => leases.set(name, term, Fence::now() + time),
+            (LeaseChange::Lift, true) => leases.remove(name),
+        }
+    }
+
+    /// Stores the term that a change leads to. Blocks.
+    ///
+    /// # Errors
+    /// The record can't be written, or a missing volume is to get a term.
+    pub fn store_lease_term(&self, name: &str, change: LeaseChange) -> Result<()> {
         match change {
-            LeaseChange::Keep => Ok(()),
-            LeaseChange::Lift => {
-                set(0, Duration::MAX)?;
-                if self.find(name).is_ok() {
-                    self.change(name, |volume| volume.lease_term = 0)?;
-                }
-                leases.known.lock().remove(name);
-                std::fs::remove_file(leases.directory.join(name)).map_err(failed(name, "leased"))
-            }
-            LeaseChange::Begin(term, time) => {
-                set(0, if time.is_zero() { time } else { Duration::MAX })?;
-                self.change(name, |volume| volume.lease_term = term)?;
-                set(term, Fence::now() + time)
-            }
+            LeaseChange::Begin(term, _) => self.change(name, |volume| volume.lease_term = term),
+            LeaseChange::Lift if self.find(name).is_ok() => self.change(name, |volume| volume.lease_term = 0),
+            LeaseChange::Lift | LeaseChange::Keep => Ok(()),
         }
     }
 

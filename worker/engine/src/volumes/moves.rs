@@ -427,6 +427,12 @@ impl Volumes {
             VolumeAction::Create => self.note_created(name),
             _ => self.notify(),
         }
+        // A lease belongs to one volume, and not to the next with its name.
+        if matches!(action, VolumeAction::Create | VolumeAction::Destroy)
+            && let Err(error) = self.0.leases.remove(name)
+        {
+            tracing::warn!(volume = name, %error, "the lease of a former volume can't be removed");
+        }
         self.0.observer.volume(name, action);
     }
 

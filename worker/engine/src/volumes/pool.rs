@@ -27,7 +27,7 @@ const FIRST_BYTES: u64 = 128 << 20;
 const HEADROOM_BYTES: u64 = 2 << 30;
 /// An image grows by multiples of this.
 const STEP_BYTES: u64 = 32 << 20;
-/// With less free space, snapshots give way to the applications.
+/// With less free space, sent snapshots are removed, and no new ones are taken.
 const SHORTAGE_BYTES: u64 = 64 << 20;
 /// How long the kernel may take to release an image after its last mount.
 const RELEASE: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_millis(100)).with_max_times(200);
@@ -69,7 +69,7 @@ impl Pool {
     }
 
     /// Why this node can have no pool: the end of a sentence about it.
-    pub(super) fn lack(&self) -> Option<&'static str> {
+    pub(super) fn unsupported_reason(&self) -> Option<&'static str> {
         if *self.exists.borrow() || self.root.parent().is_some_and(btrfs::contains) {
             return None;
         }

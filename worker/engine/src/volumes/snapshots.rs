@@ -133,11 +133,13 @@ impl StandbyStore {
         Some((number, fs::metadata(self.mark(CONTENT_TIME)).and_then(|mark| mark.modified()).ok()?))
     }
 
-    /// The standby keeps the result of a complete pass, in place of the one before.
+    /// The standby keeps these volumes of a complete pass, in place of the pass before.
     ///
     /// # Errors
     /// The copy has ended, or the disk fails.
-    pub fn complete(&self, branch: &VolumeSnapshot) -> io::Result<()> {
+    pub fn complete(&self, branch: &VolumeSnapshot, names: &[String]) -> io::Result<()> {
+        let mut removed = entries(&branch.path).into_iter().filter(|(name, _)| !names.contains(name));
+        removed.try_for_each(|(_, directory)| skep_tree::remove(&directory))?;
         let _pool = self.volumes.0.pool.lock()?;
         if self.volumes.0.pool.path(&self.id).exists() {
             return Err(io::Error::other("the copy has ended"));
@@ -145,6 +147,15 @@ impl StandbyStore {
         create_private(&self.mark(""))?;
         btrfs::snapshot(&branch.path, &self.snapshot(COMPLETE, branch.number).path, Access::Writable)?;
         self.remove(|role, number| role == COMPLETE && number != branch.number)
+    }
+
+    /// Removes the complete copy, so that nothing can promote it.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn discard(&self) -> io::Result<()> {
+        file::remove_durably(&self.mark(CONTENT_TIME))?;
+        self.remove(|role, _| role == COMPLETE)
     }
 
     /// Notes that the complete copy has all writes before a time. A power failure may bring an earlier time back.

@@ -23,13 +23,14 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Volumes {
     /// Why this node can have no subvolumes: the end of a sentence about it.
-    pub fn lack_of_snapshots(&self) -> Option<&'static str> {
-        self.0.pool.lack()
+    pub fn why_no_snapshots(&self) -> Option<&'static str> {
+        self.0.pool.unsupported_reason()
     }
 
-    /// The name of the subvolume that a volume is in.
+    /// The name of the subvolume whose snapshots have a volume. They don't have a displaced one under its new name.
     pub fn subvolume_of(&self, name: &str) -> Option<String> {
-        subvolume_at(&self.0.dir.join(name))
+        let link = self.0.dir.join(name);
+        subvolume_at(&link).filter(|_| fs::read_link(&link).is_ok_and(|directory| directory.ends_with(name)))
     }
 
     /// Gives the subvolumes space for this many more bytes, if the disk has it.
@@ -70,8 +71,8 @@ impl Volumes {
     }
 
     fn place(&self, mounts: &[Mount]) -> io::Result<()> {
-        if let Some(lack) = self.lack_of_snapshots() {
-            return Err(io::Error::other(format!("this node {lack}")));
+        if let Some(reason) = self.why_no_snapshots() {
+            return Err(io::Error::other(format!("this node {reason}")));
         }
         let subvolume = mounts.iter().find_map(|mount| self.subvolume_of(&mount.source)).unwrap_or_else(new_id);
         for name in mounts.iter().filter(|mount| wanted(mount).options.is_empty()).map(|mount| &mount.source) {

@@ -71,7 +71,7 @@ impl Fence {
         checked(unsafe { libc::timer_settime(timer, libc::TIMER_ABSTIME, &raw const setting, ptr::null_mut()) })
     }
 
-    /// The life of the timer. Returns only an error.
+    /// The main function of the timer process. Returns only an error.
     fn run_timer(&self, mut ready: io::PipeWriter) -> io::Result<()> {
         let _ = rustix::thread::set_name(c"skep-fence");
         let _ = fs::write("/proc/self/oom_score_adj", "-999");
@@ -82,19 +82,19 @@ impl Fence {
         // SAFETY: both pointers are valid during the call.
         checked(unsafe { libc::timer_create(libc::CLOCK_BOOTTIME, &raw mut event, &raw mut timer) })?;
         self.set(timer)?;
-        let (mut is_tied, mut tied) = io::pipe()?;
+        let (mut anchor_reader, mut anchor_writer) = io::pipe()?;
         // SAFETY: this process has one thread.
         let Some((anchor, _)) = unsafe { clone(libc::CLONE_NEWPID.unsigned_abs().into()) }? else {
-            drop((ready, is_tied));
+            drop((ready, anchor_reader));
             set_parent_process_death_signal(Some(Signal::KILL))?;
             // This fails if the timer has died before.
-            tied.write_all(b"!")?;
+            anchor_writer.write_all(b"!")?;
             loop {
                 std::thread::sleep(Duration::MAX);
             }
         };
-        drop(tied);
-        is_tied.read_exact(&mut [0])?;
+        drop(anchor_writer);
+        anchor_reader.read_exact(&mut [0])?;
         ready.write_all(&anchor.to_ne_bytes())?;
         loop {
             std::thread::sleep(READ_INTERVAL);

@@ -38,7 +38,7 @@ const BLOCK_BYTES: usize = 4096;
 /// The inode of the empty directory that a snapshot has in place of an inner subvolume.
 const INNER_SUBVOLUME: u64 = 2;
 
-/// A file in all snapshots. After a mount, btrfs may use the number of an inode again, so its birth counts too.
+/// A file in all snapshots. After a mount, btrfs may use an inode number again, so the creation time counts too.
 type FileIdentity = (u64, Option<SystemTime>);
 
 /// Makes one pass that changes a copy of the directory `old` into one of `new`. Without `old`, the copy is empty.
@@ -56,23 +56,23 @@ pub fn send_snapshot(
     let (old, new) = (old.map(|(path, _)| open(path)).transpose()?, open(new)?);
     let mut pass = SnapshotPass { output: PieceBuffer::new(send), store: HashMap::new(), last_number: 0 };
     if let Some(old) = &old {
-        pass.recall(old, same(Some(&new), old), changes, top)?;
+        pass.recall(old, if_same_file(Some(&new), old), changes, top)?;
         // A restore has replaced the whole directory.
-        if same(Some(&new), old).is_none() {
+        if if_same_file(Some(&new), old).is_none() {
             names(old, None, changes, top)?.iter().try_for_each(|name| pass.output.push(Kind::Remove(bytes(name))))?;
         }
     }
-    pass.directory(&new, same(old.as_ref(), &new), changes, top)?;
+    pass.directory(&new, if_same_file(old.as_ref(), &new), changes, top)?;
     pass.store.into_values().try_for_each(|number| pass.output.push(Kind::Forget(number)))?;
     pass.output.end(0)
 }
 
-/// A hash of the names, owners, modes, extended attributes and contents in a directory. `goes_on` can interrupt it.
+/// A hash of the names, owners, modes, extended attributes and contents in a directory.
 ///
 /// # Errors
 /// Those of [`send_snapshot`].
-pub fn hash_tree(top: &Path, goes_on: &dyn Fn() -> bool) -> Result<[u8; 32], Error> {
-    hash(&Pinned::top(top).map_err(unreadable(top))?, Path::new("/"), goes_on).map(Into::into)
+pub fn hash_tree(top: &Path, should_continue: &dyn Fn() -> bool) -> Result<[u8; 32], Error> {
+    hash(&Pinned::top(top).map_err(unreadable(top))?, Path::new("/"), should_continue).map(Into::into)
 }
 
 struct SnapshotPass<'a> {
@@ -90,7 +90,12 @@ impl SnapshotPass<'_> {
             let Some(before) = entry(Some(old), &name, &path)? else { continue };
             if before.metadata.is_dir() {
                 self.output.push(Kind::Enter(bytes(&name)))?;
-                self.recall(&before, same(entry(new, &name, &path)?.as_ref(), &before), changes.child(&name), &path)?;
+                self.recall(
+                    &before,
+                    if_same_file(entry(new, &name, &path)?.as_ref(), &before),
+                    changes.child(&name),
+                    &path,
+                )?;
                 self.output.push(Kind::Leave(true))?;
             } else if !self.store.contains_key(&identity(&before)) {
                 self.last_number += 1;
@@ -112,7 +117,7 @@ impl SnapshotPass<'_> {
         for name in names(new, old, changes, path)? {
             let (path, changes) = (path.join(&name), changes.child(&name));
             let (now, before) = (entry(Some(new), &name, &path)?, entry(old, &name, &path)?);
-            let kept = now.as_ref().and_then(|now| same(before.as_ref(), now));
+            let kept = now.as_ref().and_then(|now| if_same_file(before.as_ref(), now));
             if before.is_some() && kept.is_none() {
                 self.output.push(Kind::Remove(bytes(&name)))?;
             }
@@ -168,7 +173,7 @@ fn identity(file: &Pinned) -> FileIdentity {
 }
 
 /// `other`, if it is the same file in another snapshot.
-fn same<'a>(other: Option<&'a Pinned>, file: &Pinned) -> Option<&'a Pinned> {
+fn if_same_file<'a>(other: Option<&'a Pinned>, file: &Pinned) -> Option<&'a Pinned> {
     other.filter(|other| identity(other) == identity(file))
 }
 
@@ -231,8 +236,8 @@ fn read(
     Ok(())
 }
 
-fn hash(pinned: &Pinned, path: &Path, goes_on: &dyn Fn() -> bool) -> Result<blake3::Hash, Error> {
-    let go_on = || if goes_on() { Ok(()) } else { Err(Error::Interrupted) };
+fn hash(pinned: &Pinned, path: &Path, should_continue: &dyn Fn() -> bool) -> Result<blake3::Hash, Error> {
+    let go_on = || if should_continue() { Ok(()) } else { Err(Error::Interrupted) };
     let FileAttributes { mode, uid, gid, mut extended, .. } = attributes_of(pinned).map_err(unreadable(path))?;
     extended.sort_by(|a, b| a.name.cmp(&b.name));
     let (mut hasher, metadata) = (blake3::Hasher::new(), &pinned.metadata);
@@ -241,7 +246,7 @@ fn hash(pinned: &Pinned, path: &Path, goes_on: &dyn Fn() -> bool) -> Result<blak
         for name in names(pinned, None, ChangesAt::default(), path)? {
             let path = path.join(&name);
             let Some(inner) = entry(Some(pinned), &name, &path)? else { continue };
-            hasher.update(name.as_bytes()).update(b"/").update(hash(&inner, &path, goes_on)?.as_bytes());
+            hasher.update(name.as_bytes()).update(b"/").update(hash(&inner, &path, should_continue)?.as_bytes());
         }
     } else if metadata.is_symlink() {
         hasher.update(pinned.link_target().map_err(unreadable(path))?.as_bytes());
