@@ -99,8 +99,9 @@ sim-scale: setup-test dist ## measure three managers with NODES=1000 simulated n
 chaos: setup-test compile-tests ## inject faults into a cluster for MINUTES=10; SEED repeats a run (root)
 	@"$(TESTED)/chaos" --minutes "$(MINUTES)" $(if $(SEED),--seed "$(SEED)")
 
-failovers: setup-long compile-tests ## let real databases fail over COUNT=200 times; SEED chooses the faults (root)
-	SKEP_FAILOVERS="$(or $(COUNT),200)" SKEP_SEED="$(SEED)" $(CLUSTER_TESTS) standby::long:: -- --ignored --nocapture
+failovers: setup-long compile-tests $(if $(VM),dist) ## let real databases fail over COUNT=200 times; VM=1: in virtual machines; SEED chooses the faults (root)
+	SKEP_FAILOVERS="$(or $(COUNT),200)" SKEP_SEED="$(SEED)" $(if $(VM),SKEP_TESTED=target) \
+		$(CLUSTER_TESTS) databases_survive_$(if $(VM),their_virtual,random) -- --ignored --nocapture
 
 soak: setup-test compile-tests ## look for leaks on one node for DURATION=60 minutes (root)
 	@"$(TESTED)/soak" --minutes "$(DURATION)"

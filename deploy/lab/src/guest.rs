@@ -105,7 +105,9 @@ fn boot(hostname: &str, address: &str, now: i64) -> Result<()> {
         // Modules for missing hardware fail to load.
         let _ = rustix::system::finit_module(File::open(module)?.as_fd(), c"", 0);
     }
-    let time = rustix::time::Timespec { tv_sec: now, tv_nsec: 0 };
+    // `now` is from before the boot.
+    let mut time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    time.tv_sec += now;
     let _ = rustix::time::clock_settime(rustix::time::ClockId::Realtime, time);
     rustix::system::sethostname(hostname.as_bytes())?;
     fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;

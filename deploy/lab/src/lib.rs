@@ -319,6 +319,11 @@ impl Lab {
         output(command, deadline)
     }
 
+    /// Whether the nodes are virtual machines.
+    pub fn has_virtual_machines(&self) -> bool {
+        self.record.virtual_machines
+    }
+
     /// Like [`Lab::skep`]; an exit code other than 0 is an error with the command's error output.
     pub fn skep_ok(&self, node: &str, args: &[&str]) -> Result<String> {
         self.skep_ok_within(COMMAND_DEADLINE, node, args)

@@ -45,6 +45,8 @@ const MODULES: &[&str] = &[
     "virtio_net",
     "virtio_blk",
     "ext4",
+    "loop",
+    "btrfs",
     "overlay",
     "bridge",
     "br_netfilter",
@@ -89,7 +91,7 @@ pub(crate) fn prepare(layout: &Layout, exe: &Path, outside: Ipv4Addr, say: &mut 
     tree.link(Path::new("/init"), PROGRAM);
     // For scripts: `skep` has the same commands.
     tree.link(Path::new("/usr/bin/docker"), PROGRAM);
-    for tool in ["tc", "ip"] {
+    for tool in ["tc", "ip", "mkfs.btrfs"] {
         if let Some(path) = find(tool) {
             tree.program_at(&path, &Path::new("/usr/bin").join(tool))?;
         }

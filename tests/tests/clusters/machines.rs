@@ -14,7 +14,7 @@ use skep_tests::{Cluster, eventually, program};
 /// Emulated processors are slow.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn is_possible() -> bool {
+pub(crate) fn is_possible() -> bool {
     let emulates = cfg!(target_arch = "x86_64") && Command::new("qemu-system-x86_64").arg("--version").output().is_ok();
     let kernel = program("skep").is_ok_and(|exe| exe.ancestors().any(|above| above.join("test-kernel").exists()));
     if !(emulates && kernel) {

@@ -1,17 +1,17 @@
 //! Real databases whose volumes have standby copies, and what their clients were told.
 //!
 //! The client runs in the container of its database, so it goes on behind a partition. It appends each acknowledged
-//! row to a file that all nodes share.
+//! row to a file that all nodes share. In a virtual machine that is a pipe, which the lab reads over its own link.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
-use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use skep_tests::{Cluster, api, client, eventually};
+use skep_tests::{Cluster, api, client, retry};
 use tempfile::TempDir;
 
 /// Process 1 changes its user, as in most images, and so loses its parent-death signal.
@@ -54,6 +54,14 @@ pub(super) const SQLITE: Product = (
     check() { sql 'pragma integrity_check'; }"#,
 );
 
+/// How far the clock of a virtual machine may be behind, in seconds.
+const CLOCK_LAG: f64 = 5.0;
+
+/// Waits long enough for a database on an emulated processor.
+pub(super) fn patiently<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    retry(Duration::from_secs(300), Duration::from_millis(250), what, attempt)
+}
+
 pub(super) fn skep(cluster: &Cluster, line: &str) -> Result<String> {
     cluster.skep("n1", &line.split_whitespace().collect::<Vec<_>>())
 }
@@ -87,6 +95,8 @@ pub(super) struct WrittenDatabase<'a> {
     shared: TempDir,
     /// What the managers have reported, in Unix seconds.
     losses: Vec<Range<f64>>,
+    /// They end with their virtual machines.
+    relays: Vec<Child>,
 }
 
 impl<'a> WrittenDatabase<'a> {
@@ -101,9 +111,24 @@ impl<'a> WrittenDatabase<'a> {
              --mount type=bind,source={},target=/acknowledged {image}",
             shared.path().display()
         );
+        let mut database = Self { cluster, name: name.to_owned(), shared, losses: Vec::new(), relays: Vec::new() };
+        cluster.lab.nodes().iter().try_for_each(|node| database.relay_rows(node))?;
         skep(cluster, &create)?;
-        let database = Self { cluster, name: name.to_owned(), shared, losses: Vec::new() };
         database.await_writes().map(|()| database)
+    }
+
+    /// Brings the acknowledged rows of a virtual machine into the file, with the times of this machine. Call after each
+    /// boot.
+    pub(super) fn relay_rows(&mut self, node: &str) -> Result<()> {
+        let (lab, shared) = (&self.cluster.lab, self.shared.path());
+        if lab.has_virtual_machines() {
+            let read = "mkdir $0.new && mkfifo -m 666 $0.new/rows && mv $0.new $0 && exec cat <> $0/rows";
+            let mut reader = lab.exec(node, "sh")?.args(["-c", read]).arg(shared).stdout(Stdio::piped()).spawn()?;
+            let write = "while read run n at; do read now idle < /proc/uptime; echo $run $n $now >> $0/rows; done";
+            let rows = reader.stdout.take().context("no pipe")?;
+            self.relays.extend([reader, Command::new("sh").args(["-c", write]).arg(shared).stdin(rows).spawn()?]);
+        }
+        Ok(())
     }
 
     /// Its volume in the list of a manager.
@@ -115,7 +140,9 @@ impl<'a> WrittenDatabase<'a> {
 
     /// Waits until a current standby would take over. Returns the owner and the standby.
     pub(super) fn await_protection(&self) -> Result<[String; 2]> {
-        eventually(&format!("the standby of {}", self.name), || {
+        patiently(&format!("the standby of {}", self.name), || {
+            // A current copy may be five seconds old, and a database does not survive a crash during its creation.
+            ensure!(matches!(&self.acknowledged()?[..], [first, .., last] if last.at - first.at > 6.0));
             let volume = self.volume("n1")?;
             ensure!(volume["Standby"]["Automatic"] == true && volume["Standby"]["Current"] == true, "{volume}");
             Ok([&volume["Node"], &volume["Standby"]["Node"]].map(|node| node.as_str().unwrap_or_default().to_owned()))
@@ -132,13 +159,14 @@ impl<'a> WrittenDatabase<'a> {
             Ok(String::from_utf8(output.stdout)?.trim().parse()?)
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs_f64();
-        self.losses.push(seconds("LostFrom")?..seconds("LostUntil").unwrap_or(now));
+        let lag = if self.cluster.lab.has_virtual_machines() { CLOCK_LAG } else { 0.0 };
+        self.losses.push(seconds("LostFrom")?..seconds("LostUntil").map_or(now, |until| until + lag));
         Ok(())
     }
 
     fn acknowledged(&self) -> Result<Vec<AcknowledgedRow>> {
         // The uptime is rounded down to 10 ms.
-        let uptime = std::time::Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime))?;
+        let uptime = Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::Boottime))?;
         let boot = (SystemTime::now() - uptime).duration_since(UNIX_EPOCH)?.as_secs_f64() + 0.01;
         let row = |line: &str| {
             let [run, number, at] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
@@ -163,7 +191,7 @@ impl<'a> WrittenDatabase<'a> {
     /// Waits until the further rows span some seconds.
     pub(super) fn await_writes_for(&self, seconds: f64) -> Result<()> {
         let (before, name) = (self.acknowledged()?.len(), &self.name);
-        let written = eventually(&format!("further rows in {name}"), || {
+        let written = patiently(&format!("further rows in {name}"), || {
             ensure!(matches!(&self.acknowledged()?[before..], [first, .., last] if last.at - first.at >= seconds));
             Ok(())
         });
@@ -177,7 +205,7 @@ impl<'a> WrittenDatabase<'a> {
         let acknowledged = self.acknowledged()?;
         let call = |line: &str| {
             let line = format!("PATH=$PATH:$(echo /usr/lib/postgresql/*/bin); . /functions; {line}");
-            eventually(&line, || self.cluster.skep("n1", &["exec", "--user", "70", &self.name, "sh", "-c", &line]))
+            patiently(&line, || self.cluster.skep("n1", &["exec", "--user", "70", &self.name, "sh", "-c", &line]))
         };
         let verdict = call("test -e /extra/last && check")?;
         ensure!(verdict.trim().to_lowercase().ends_with("ok"), "{}: {verdict}", self.name);

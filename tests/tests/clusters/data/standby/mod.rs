@@ -3,13 +3,12 @@
 mod databases;
 
 use std::fs;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use skep_tests::{Cluster, DEADLINE, eventually, retry};
+use skep_tests::Cluster;
 
-use databases::{POSTGRESQL, SQLITE, WrittenDatabase, build, skep};
+use databases::{POSTGRESQL, SQLITE, WrittenDatabase, build, patiently, skep};
 
 const AUTO: &str = ",volume-label=skep.volume.standby=auto";
 /// Longer than a lease, in seconds.
@@ -64,6 +63,7 @@ fn fail_over(
         freeze(cluster, &victim, true)?;
     }
     match fault {
+        Fault::PowerFailure if lab.has_virtual_machines() => lab.kill(&victim)?,
         Fault::PowerFailure => lab.cut_power(&victim)?,
         Fault::Partition | Fault::FrozenPartition => drop(lab.partition(std::slice::from_ref(&victim))?),
         Fault::Frozen => {}
@@ -75,17 +75,21 @@ fn fail_over(
     }
     meanwhile(&other)?;
     for database in databases.iter_mut() {
-        retry(2 * DEADLINE, Duration::from_millis(250), "the failover", || database.note_failover(&other, &victim))?;
+        patiently("the failover", || database.note_failover(&other, &victim))?;
         database.await_writes()?;
     }
     match fault {
-        Fault::PowerFailure | Fault::FullDisk => lab.restart(&victim).and_then(|()| lab.free_disk(&victim))?,
-        _ => freeze(cluster, &victim, false).and_then(|()| lab.heal().map(drop))?,
+        Fault::PowerFailure => lab.restart(&victim)?,
+        Fault::FullDisk => lab.restart(&victim).and_then(|()| lab.free_disk(&victim))?,
+        Fault::Partition => drop(lab.heal()?),
+        Fault::Frozen | Fault::FrozenPartition => {
+            freeze(cluster, &victim, false).and_then(|()| lab.heal().map(drop))?
+        }
     }
     for database in databases {
         database.verify().with_context(|| format!("{} after {fault:?} of {victim}", database.name))?;
         for prefix in ["", "-extra"].map(|suffix| format!("{}{suffix}-former-", database.name)) {
-            eventually("the copy of the former owner", || {
+            patiently("the copy of the former owner", || {
                 let names = cluster.skep(&victim, &["volume", "ls", "--quiet"])?;
                 let former = names.lines().find(|name| name.starts_with(&prefix)).with_context(|| names.clone())?;
                 cluster.skep(&victim, &["volume", "rm", former])
@@ -150,11 +154,11 @@ fn a_volume_gets_a_standby_needs_neither_that_nor_a_quorum_and_loses_it_again() 
     on_all("nft delete table inet test")?;
     ensure!(database.await_protection()?[0] == owner && database.runs()? == 2, "the task was interrupted");
 
-    eventually("the drain", || skep(&cluster, &format!("node drain --move-volumes {owner}")))?;
+    patiently("the drain", || skep(&cluster, &format!("node drain --move-volumes {owner}")))?;
     database.verify()?;
     let [owner, _] = database.await_protection()?;
     relabel("")?;
-    eventually("a plain directory, and no image", || {
+    patiently("a plain directory, and no image", || {
         let plain = "cd $0/engine/volumes && test ! -L db && test ! -L db-extra && test ! -e .pool.btrfs";
         ensure!(lab.exec(&owner, "sh")?.args(["-c", plain]).arg(lab.data_dir(&owner)).status()?.success());
         Ok(())
@@ -164,11 +168,13 @@ fn a_volume_gets_a_standby_needs_neither_that_nor_a_quorum_and_loses_it_again() 
 }
 
 mod long {
+    use std::time::Duration;
+
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom as _;
     use rand::{RngExt as _, SeedableRng as _};
 
-    use super::databases::MARIADB;
+    use super::databases::{MARIADB, Product};
     use super::*;
 
     #[test]
@@ -193,7 +199,7 @@ mod long {
         lab.kill_daemon(&owner)?;
         database.await_writes_for(BEYOND_LEASE)?;
         lab.cut_power(&owner)?;
-        eventually("the recovery", || skep(&cluster, "volume recover --yes db"))?;
+        patiently("the recovery", || skep(&cluster, "volume recover --yes db"))?;
         ensure!(database.volume("n1")?["Node"] == standby);
         database.note_failover("n1", &owner)?;
         database.verify()?;
@@ -201,41 +207,69 @@ mod long {
     }
 
     /// `make failovers` sets the variables.
+    fn variable(name: &str, default: u64) -> u64 {
+        std::env::var(name).ok().and_then(|it| it.parse().ok()).unwrap_or(default)
+    }
+
     #[test]
     #[ignore = "long: make test-full"]
     fn databases_survive_random_faults() -> Result<()> {
-        let number = |name, default| std::env::var(name).ok().and_then(|it| it.parse().ok()).unwrap_or(default);
-        let (wanted, seed) = (number("SKEP_FAILOVERS", 12), number("SKEP_SEED", 1));
         let Some(cluster) = cluster("failovers", 8 << 30)? else { return Ok(()) };
-        let (mut random, mut databases) = (StdRng::seed_from_u64(seed), Vec::new());
-        for product @ (image, _) in [POSTGRESQL, MARIADB, SQLITE] {
-            if !build(&cluster, product)? {
+        let quick = [Fault::PowerFailure, Fault::Partition, Fault::FrozenPartition, Fault::FullDisk];
+        let faults = [&quick.repeat(3)[..], &[Fault::Frozen]].concat();
+        survive(&cluster, &[POSTGRESQL, MARIADB, SQLITE], &faults, variable("SKEP_FAILOVERS", 12))?;
+        cluster.down()
+    }
+
+    /// Each machine has a kernel and a page cache of its own, and mounts its pool after a real boot.
+    #[test]
+    #[ignore = "long: make test-full"]
+    fn databases_survive_their_virtual_machines() -> Result<()> {
+        if !crate::machines::is_possible() {
+            return Ok(());
+        }
+        // The larger databases need the optimised program.
+        let products = if std::env::var_os("SKEP_TESTED").is_some() { &[POSTGRESQL, MARIADB][..] } else { &[] };
+        let cluster = Cluster::of_virtual_machines("standby-vm", 3, 3)?;
+        let faults = [Fault::PowerFailure, Fault::PowerFailure, Fault::Partition];
+        survive(&cluster, &[products, &[SQLITE]].concat(), &faults, variable("SKEP_FAILOVERS", 1))?;
+        cluster.down()
+    }
+
+    /// Lets the nodes of databases fail, until there were this many failovers.
+    fn survive(cluster: &Cluster, products: &[Product], faults: &[Fault], wanted: u64) -> Result<()> {
+        let (mut random, mut databases) = (StdRng::seed_from_u64(variable("SKEP_SEED", 1)), Vec::new());
+        for product @ (image, _) in products {
+            if !build(cluster, *product)? {
                 return Ok(());
             }
             for copy in 0..wanted.div_ceil(40).min(5) {
-                databases.push(WrittenDatabase::create(&cluster, image, &format!("{image}{copy}"), AUTO, 0.5)?);
+                databases.push(WrittenDatabase::create(cluster, image, &format!("{image}{copy}"), AUTO, 0.5)?);
             }
         }
-        let mut done = 0;
+        let (mut done, mut rounds) = (0, 0);
         while done < wanted {
             let owners =
                 databases.iter().map(|it| Ok(it.await_protection()?[0].clone())).collect::<Result<Vec<_>>>()?;
             let victim = owners.choose(&mut random).context("no database")?;
             let hit = databases.iter_mut().zip(&owners).filter(|(_, owner)| *owner == victim);
             let mut hit: Vec<_> = hit.map(|(database, _)| database).collect();
-            let quick = [Fault::PowerFailure, Fault::Partition, Fault::FrozenPartition, Fault::FullDisk];
-            let fault = *quick.get(random.random_range(0..13) / 3).unwrap_or(&Fault::Frozen);
+            let fault = *faults.choose(&mut random).context("no fault")?;
             let leader_dies = random.random_bool(0.5).then(|| Duration::from_millis(random.random_range(0..20_000)));
-            fail_over(&cluster, &mut hit, fault, |asked| {
+            fail_over(cluster, &mut hit, fault, |asked| {
                 let Some(moment) = leader_dies else { return Ok(()) };
                 std::thread::sleep(moment);
-                let leader = eventually("a leader", || cluster.leader(asked))?;
+                let leader = patiently("a leader", || cluster.leader(asked))?;
                 cluster.lab.restart(if leader == *victim { asked } else { &leader })
             })?;
-            done += hit.len() as u64;
-            eprintln!("{done} failovers: {fault:?} of {victim}; the leader was killed after {leader_dies:?}");
+            (done, rounds) = (done + hit.len() as u64, rounds + 1);
+            if fault == Fault::PowerFailure {
+                databases.iter_mut().try_for_each(|database| database.relay_rows(victim))?;
+            }
+            eprintln!(
+                "{done} failovers in {rounds} faults: {fault:?} of {victim}; leader killed after {leader_dies:?}"
+            );
         }
-        databases.iter().try_for_each(WrittenDatabase::verify)?;
-        cluster.down()
+        databases.iter().try_for_each(WrittenDatabase::verify)
     }
 }
