@@ -27,7 +27,7 @@ const BUCKET_SETTINGS: [&str; 7] = [
     "AWS_ENDPOINT_URL_S3",
 ];
 /// The warning before a recovery.
-pub(crate) const LOSS: &str = "WARNING! The services will lack all that was written later.";
+pub(crate) const LOSS: &str = "WARNING! All later writes are lost.";
 
 /// The password of a repository, and the credentials for its bucket. `is_new`: a prompt asks twice.
 pub(crate) fn secrets(target: &str, password_file: Option<&Path>, is_new: bool) -> Result<BTreeMap<String, String>> {
@@ -84,7 +84,7 @@ pub(crate) async fn plan_recovery(client: &Client, volume: &str, request: &Recov
     for RecoveredCopy { volume, source, time } in &plan.copies {
         line(format!("Volume {volume} continues on node {} with {source}.", plan.node))?;
         if let Some(time) = time {
-            line(format!("  Its content is of {time}, {}.", human::ago(time).to_lowercase()))?;
+            line(format!("  Its content is from {time}, {}.", human::ago(time).to_lowercase()))?;
         }
     }
     plan.warnings.iter().for_each(|text| warning(text));

@@ -28,6 +28,9 @@ pub struct BackupPlan {
     pub dump: String,
     /// The container or service in which the commands run; empty: the only one that uses the volume.
     pub container: String,
+    /// The commands run only in a container whose mount [states](Self::is_stated_by) them. That holds for labels
+    /// without a target: a token can set these, and must not reach another container that uses its volume.
+    pub is_confined: bool,
     /// The node's file with the repository's password and the credentials for its bucket.
     pub env_file: String,
     /// When backups start; `None`: only on request.
@@ -44,6 +47,7 @@ impl Default for BackupPlan {
             archive: String::new(),
             dump: String::new(),
             container: String::new(),
+            is_confined: false,
             env_file: BACKUP_ENV_FILE.default_value(),
             schedule: None,
         }
@@ -74,6 +78,7 @@ impl BackupPlan {
         }
         let zone = BACKUP_TIME_ZONE.parse(&own)?;
         Ok(Self {
+            is_confined: target.is_empty(),
             target,
             keep: BACKUP_KEEP.parse(&own)?,
             before: BACKUP_BEFORE.parse(&own)?.unwrap_or_default(),
@@ -88,7 +93,16 @@ impl BackupPlan {
 
     /// Whether a backup runs something in a container.
     pub fn has_commands(&self) -> bool {
-        [&self.before, &self.after, &self.archive, &self.dump].iter().any(|command| !command.is_empty())
+        self.commands().iter().any(|command| !command.is_empty())
+    }
+
+    /// Whether the labels of a mount have exactly the commands of this plan.
+    pub fn is_stated_by(&self, labels: &Labels) -> bool {
+        Self::parse_any(labels).is_ok_and(|stated| stated.commands() == self.commands())
+    }
+
+    fn commands(&self) -> [&String; 4] {
+        [&self.before, &self.after, &self.archive, &self.dump]
     }
 
     /// Whether the labels of a volume name a repository, also if they are invalid or suspended.

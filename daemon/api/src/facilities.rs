@@ -18,7 +18,7 @@ use skep_model::recovery::{
     RecoveryPlan, RecoveryRequest, SwarmBackupSettings, SwarmBackupStatus, SwarmRestoreRequest,
 };
 pub use skep_model::swarm::Restored;
-use skep_model::volume::{BackupProgress, BackupRequest};
+use skep_model::volume::{BackupProgress, BackupRequest, BackupRun};
 use skep_plan::access::Permit;
 use skep_plan::access::tokens::{Credential, Principal};
 use skep_plan::untrusted::PortFacts;
@@ -342,6 +342,10 @@ pub trait OtherNodes: Send + Sync + 'static {
         purpose: RepositoryUse,
         request: &'a mut BackupRequest,
     ) -> BoxFuture<'a, Result<Option<OwnedNodeId>, ApiError>>;
+
+    /// Tells the leader of a snapshot that a user's request has added to the backups of the swarm.
+    fn note_swarm_backup(&self, volume: String, started_ns: i64, run: BackupRun)
+    -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// Selects the digests and names of images that a service uses or a rollback needs. Empty outside of a swarm.
     fn used_images(&self, references: Vec<String>) -> BoxFuture<'_, Result<BTreeSet<String>, ApiError>>;

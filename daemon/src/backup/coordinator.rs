@@ -119,17 +119,17 @@ pub(super) fn swarm_id(state: &State) -> String {
 }
 
 /// A time for clients. `None` for 0.
-pub(super) fn time_out(unix_ns: i64) -> Option<String> {
+pub(super) fn format_time(unix_ns: i64) -> Option<String> {
     jiff::Timestamp::from_nanosecond(unix_ns.into()).ok().filter(|_| unix_ns != 0).map(|time| format!("{time:.0}"))
 }
 
 fn status(state: &State) -> SwarmBackupStatus {
     let stored = swarm_backups::stored(state).unwrap_or_default();
-    let part = |BackupPart { volume, result, is_pending }| BackedUpPart {
+    let part = |BackupPart { volume, result, is_pending, .. }| BackedUpPart {
         volume: volume.map(|volume| volume.id.clone()),
-        round: result.round,
+        round: result.round.saturating_sub(result.is_interim.into()),
         is_pending,
-        last_good: time_out(result.good_ns),
+        last_good: format_time(result.good_ns),
         error: result.error,
     };
     SwarmBackupStatus {
@@ -142,7 +142,7 @@ fn status(state: &State) -> SwarmBackupStatus {
                 keep: Some(keep),
             }
         }),
-        next: swarm_backups::next_round(state, SystemTime::now().into()).and_then(|at| time_out(at.as_ns())),
+        next: swarm_backups::next_round(state, SystemTime::now().into()).and_then(|at| format_time(at.as_ns())),
         round: stored.round,
         parts: swarm_backups::parts(state).into_iter().map(part).collect(),
     }

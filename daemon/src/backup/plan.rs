@@ -10,9 +10,9 @@ use skep_api::ApiError;
 use skep_api::facilities::NodeChoices;
 use skep_common::Hinted;
 use skep_manager::backup::Backup;
-use skep_plan::validate;
+use skep_plan::{swarm_backups, validate};
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::{Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, VolumeKind};
+use skep_proto::v1::{Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, Volume, VolumeKind};
 use skep_state::{FindError, State};
 
 /// The first manager of a restored swarm.
@@ -111,10 +111,17 @@ pub(crate) fn plan(
     Ok(RestorePlan { backup, warnings: warnings(&state, own, &predecessors, &kept, survey) })
 }
 
-/// The ids of the volumes in a restored state that services use, and that no node which has answered can have.
+/// The ids of the volumes that a restored state needs, and that no node which has answered can have.
 pub(crate) fn lost_volumes(state: &State, own: &NewManager, survey: &Survey) -> Vec<String> {
-    let used = state.volumes().filter(|it| !it.services.is_empty() && !skep_plan::volumes::is_of_global(it));
-    let lost = used.filter(|volume| match volume.node_id == own.node_id.as_str() {
+    let needed = state.volumes().filter(|volume| swarm_backups::is_needed_after_restore(state, volume));
+    // The volume of a global service keeps the id of the node that the new manager replaces.
+    let is_own = |volume: &Volume| {
+        volume.node_id == own.node_id.as_str()
+            || volume.hostname == own.description.hostname
+                && state.node(volume.node_id()).is_none()
+                && own.has_volume(volume.name())
+    };
+    let lost = needed.filter(|volume| match is_own(volume) {
         true => volume.has_data && volume.kind() != VolumeKind::Directory && !own.has_volume(volume.name()),
         false => !survey.contains_key(&volume.node_id),
     });

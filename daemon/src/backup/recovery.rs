@@ -1,17 +1,16 @@
 //! Carries out `skep volume recover`: lists the snapshots, lets [`skep_plan::moves::recovery`] choose, restores what it
-//! has chosen, and has the node adopt each volume. A repeated request continues with the volumes that are still lost.
+//! has chosen, and then has the node adopt all volumes at once. A repeated request begins again.
 
 use std::time::Duration;
 
 use serde_json::json;
 use skep_api::ApiError;
-use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
 use skep_model::recovery::{RecoveredCopy, RecoveryPlan, RecoveryRequest, RepositoryAccess};
 use skep_model::volume::{BackupProgress, BackupRequest, RestoredVolume, Snapshot};
 use skep_plan::moves::recovery::{CandidateCopy, CopySource, LostVolumes, Recovery, RepositoryContent};
-use skep_plan::{moves, swarm_backups, volumes};
-use skep_proto::id::VolumeId;
+use skep_plan::{moves, swarm_backups};
+use skep_proto::formats::SWARM_BACKUPS;
 use skep_proto::time::timestamp_ns;
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{MovePhase, MoveVolumeRequest, Node, Volume};
@@ -19,7 +18,7 @@ use skep_state::State;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::coordinator::{Coordinator, given_target, time_out};
+use super::coordinator::{Coordinator, format_time, given_target};
 use super::requests::{self, is_same_target, swarm_target};
 use crate::facilities::in_process;
 
@@ -37,46 +36,51 @@ impl Coordinator {
         progress: &watch::Sender<BackupProgress>,
     ) -> Result<RecoveryPlan, ApiError> {
         let state = self.state().await?;
+        if !state.knows(SWARM_BACKUPS) {
+            return Err(ApiError::conflict("an upgrade is not complete: some managers do not know recoveries"));
+        }
         let to = (!request.node.is_empty()).then(|| state.find_node(&request.node)).transpose();
         let to = to.map_err(|_| ApiError::not_found(format!("{} is not the name or id of one node", request.node)))?;
         let lost = LostVolumes::of(&state, name).map_err(ApiError::conflict)?;
-        // The node that would restore a snapshot shows that it can read the repository.
-        let reader = lost.default_node(to.as_ref()).map_err(ApiError::conflict)?;
+        let destination = lost.default_node(to.as_ref()).map_err(ApiError::conflict)?;
+        let own = self.node.member().and_then(|member| state.node(&member.node_id()));
         let (mut contents, mut accesses) = (Vec::new(), Vec::new());
         for volume in &lost.volumes {
             for (is_of_swarm, access) in repositories(&state, volume, request.repository.as_ref()).await {
+                // A worker gets a password of the swarm only with the volume. Other repositories may need its files.
+                let reader = own.as_ref().filter(|_| is_of_swarm).unwrap_or(&destination);
                 let listed =
-                    async { self.list(&reader, &volume.id, access.as_ref().map_err(Clone::clone)?).await }.await;
+                    async { self.list(reader, &volume.id, access.as_ref().map_err(Clone::clone)?).await }.await;
                 let error = listed.as_ref().err().map(|error| skep_common::inline_hints(&error.message));
                 let snapshots = listed.unwrap_or_default();
                 contents.push(RepositoryContent { volume: volume.id.clone(), is_of_swarm, snapshots, error });
                 accesses.extend(access.map(|access| (&volume.id, access)));
             }
         }
-        let recovery = lost.choose(&contents, to.as_ref()).map_err(ApiError::conflict)?;
+        let recovery = lost.choose(&contents, to.as_ref(), &request.snapshots).map_err(ApiError::conflict)?;
         let plan = plan_out(&recovery);
         let Some(confirmed) = &request.confirmed else { return Ok(plan) };
         if *confirmed != plan.fingerprint {
             return Err(ApiError::conflict(format!("the copies of volume {name} have changed meanwhile; try again")));
         }
-        let (node, mut is_promoted) = (&recovery.node, false);
+        let node = &recovery.node;
         for (name, copy) in &recovery.copies {
             match &copy.source {
                 CopySource::Backup { target, snapshot, .. } => {
                     let access = accesses.iter().find(|(volume, access)| *volume == name && access.target == *target);
                     let (_, access) = access.ok_or_else(|| ApiError::internal("the snapshot has no repository"))?;
-                    let restore = json!(BackupRequest { snapshot: snapshot.clone(), ..access.clone() });
+                    let (snapshot, displace) = (snapshot.clone(), recovery.displaced.contains(name));
+                    let restore = json!(BackupRequest { snapshot, displace, ..access.clone() });
                     let answer = self.api.post(&node.id, &format!("/volumes/{name}/restore"), &restore).await?;
                     requests::result::<RestoredVolume>(answer, |now| drop(progress.send_replace(now))).await?;
                 }
                 CopySource::Empty => drop(self.api.post(&node.id, "/volumes/create", &json!({ "Name": name })).await?),
-                // One request promotes all volumes of a standby.
-                CopySource::Standby(_) if is_promoted => continue,
-                CopySource::Standby(_) => is_promoted = true,
-                CopySource::Earlier(_) => {}
+                CopySource::Standby(_) | CopySource::Earlier(_) => {}
             }
-            self.adopt(name, node).await?;
         }
+        let (volume, lost_volumes) = (name.to_owned(), recovery.copies.keys().cloned().collect());
+        let adoption = MoveVolumeRequest { volume, node: node.id.clone(), adopt: true, force: true, lost_volumes };
+        self.manager()?.control().move_volume(in_process(adoption)).await?;
         for name in recovery.copies.keys() {
             self.await_adoption(name, node).await?;
         }
@@ -104,21 +108,6 @@ impl Coordinator {
             .collect()
     }
 
-    async fn adopt(&self, name: &str, node: &Node) -> Result<(), ApiError> {
-        let state = self.state().await?;
-        // A restore may take hours.
-        let volume = state.volume(VolumeId::new(name)).filter(|volume| volume.node_id != node.id);
-        if let Some(volume) = volume.filter(|volume| !volumes::needs_recovery(&state, volume)) {
-            return Err(ApiError::conflict(Hinted::new(
-                format!("volume {name} works again on node {}, and stays there", volume.hostname),
-                "\"skep volume ls --all\" shows its unused copies",
-            )));
-        }
-        let request = MoveVolumeRequest { volume: name.to_owned(), node: node.id.clone(), adopt: true, force: true };
-        self.manager()?.control().move_volume(in_process(request)).await?;
-        Ok(())
-    }
-
     async fn await_adoption(&self, name: &str, node: &Node) -> Result<(), ApiError> {
         let (deadline, place) = (Instant::now() + ADOPTION_TIMEOUT, node.name());
         while Instant::now() < deadline {
@@ -126,7 +115,8 @@ impl Coordinator {
             match self.state().await.ok().and_then(|state| moves::find(&state, name)) {
                 Some(last) if last.phase() == MovePhase::Done && last.target_node_id == node.id => return Ok(()),
                 Some(last) if last.phase() >= MovePhase::Done => {
-                    let why = if last.error.is_empty() { "another request has ended that" } else { &last.error };
+                    let why =
+                        if last.error.is_empty() { "another request cancelled the adoption" } else { &last.error };
                     return Err(ApiError::conflict(format!("node {place} has not adopted volume {name}: {why}")));
                 }
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
@@ -146,7 +136,14 @@ async fn repositories(
     if let Some(settings) = swarm_backups::settings(state) {
         let given = given.take_if(|given| is_same_target(&given.target, &settings.target));
         let target = given.map_or_else(|| swarm_target(state, &settings), given_target);
-        found.push((true, async { requests::of_swarm(&target?, &volume.id, 0).await }.await));
+        found.push((true, async { requests::of_swarm(&target?, &volume.id).await }.await));
+    }
+    // A mirror, or a former target.
+    if let Some(Ok(target)) = given.map(given_target)
+        && target.exists().await
+    {
+        found.push((true, requests::of_swarm(&target, &volume.id).await));
+        given = None;
     }
     let given = given.cloned().map(|RepositoryAccess { target, secrets }| BackupRequest {
         target,
@@ -158,7 +155,7 @@ async fn repositories(
     found
 }
 
-fn plan_out(Recovery { node, copies, warnings }: &Recovery) -> RecoveryPlan {
+fn plan_out(Recovery { node, copies, displaced, warnings }: &Recovery) -> RecoveryPlan {
     let copy_out = |(name, copy): (&String, &CandidateCopy)| RecoveredCopy {
         volume: name.clone(),
         source: match &copy.source {
@@ -169,10 +166,10 @@ fn plan_out(Recovery { node, copies, warnings }: &Recovery) -> RecoveryPlan {
             }
             CopySource::Empty => "no data, because it is excluded from backups".to_owned(),
         },
-        time: time_out(copy.content_ns),
+        time: format_time(copy.content_ns),
     };
     let sources: Vec<_> = copies.iter().map(|(name, copy)| (name, &copy.source)).collect();
-    let chosen = format!("{} {sources:?}", node.id);
+    let chosen = format!("{} {sources:?} {displaced:?}", node.id);
     RecoveryPlan {
         node: node.name().to_owned(),
         node_id: node.id.clone(),

@@ -1,6 +1,6 @@
 //! Requests of a manager about the backups of a volume: which repository they name, and how their answers are read.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
 use futures::TryStreamExt as _;
@@ -8,15 +8,20 @@ use serde::de::DeserializeOwned;
 use skep_api::ApiError;
 use skep_api::facilities::{EngineNode, RepositoryUse};
 use skep_backup::{Secrets, SwarmTarget};
+use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
-use skep_model::volume::{BackupMessage, BackupProgress, BackupRequest};
+use skep_model::volume::{BackupMessage, BackupProgress, BackupRequest, BackupRun};
 use skep_plan::{swarm_backups, volumes};
 use skep_proto::id::{OwnedNodeId, VolumeId};
-use skep_proto::v1::{BackupSettings, Volume};
+use skep_proto::time::unix_ns;
+use skep_proto::v1::backup_change::Kind;
+use skep_proto::v1::control_server::Control as _;
+use skep_proto::v1::{BackupChange, BackupResult, BackupSettings, Role, Volume};
 use skep_state::State;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
+use crate::facilities::in_process;
 use crate::node::Node;
 
 /// A node reports its progress each second.
@@ -31,10 +36,9 @@ pub(super) fn swarm_target(state: &State, settings: &BackupSettings) -> Result<S
 }
 
 /// A request for the repository that the volume with this id has among the swarm's backups.
-pub(super) async fn of_swarm(target: &SwarmTarget, id: &str, keep: u32) -> Result<BackupRequest, ApiError> {
+pub(super) async fn of_swarm(target: &SwarmTarget, id: &str) -> Result<BackupRequest, ApiError> {
     let (target, Secrets { values, is_of_swarm }) = target.of_volume(id).await?;
-    let keep = (keep > 0).then_some(keep as usize);
-    Ok(BackupRequest { target, secrets: Some(values), is_of_swarm, keep, ..BackupRequest::default() })
+    Ok(BackupRequest { target, secrets: Some(values), is_of_swarm, ..BackupRequest::default() })
 }
 
 /// A request for the repository of a volume's own plan.
@@ -61,17 +65,24 @@ pub(crate) async fn complete(
     let (state, own_id) = (manager.store().view().state, member.node_id().to_string());
     let settings = swarm_backups::settings(&state);
     let names_swarm = settings.as_ref().is_some_and(|settings| is_same_target(&settings.target, &request.target));
-    if !request.target.is_empty() && (!names_swarm || purpose == RepositoryUse::Backup) {
-        return Ok(None);
-    }
-    let is_list = purpose == RepositoryUse::List;
-    let mut node_id = destination.filter(|it| !(is_list && it.is_down)).map_or(own_id, |it| it.id.to_string());
     let id = if purpose == RepositoryUse::Restore && !request.from.is_empty() {
         request.from.clone()
     } else {
         name.to_owned()
     };
+    if !request.target.is_empty() && (!names_swarm || purpose == RepositoryUse::Backup) {
+        return withhold_password(&state, &id, destination, purpose, request).await.map(|()| None);
+    }
+    let is_list = purpose == RepositoryUse::List;
+    let mut node_id = destination.filter(|it| !(is_list && it.is_down)).map_or(own_id, |it| it.id.to_string());
     let volume = state.volume(VolumeId::new(&id));
+    // Its node may not know yet that it has older data.
+    if purpose == RepositoryUse::Backup
+        && volume.as_ref().is_some_and(|it| it.node_id == node_id && volumes::is_unavailable(&state, it))
+    {
+        let message = format!("volume {name} is missing, or its node is down");
+        return Err(ApiError::conflict(Hinted::new(message, "\"skep status\" shows your choices")));
+    }
     // The report of this node may lack the user's last change.
     let labels = match node_id == member.node_id().as_str() {
         true => node.engine().volumes().find(name).ok().map(|local| local.labels.clone()),
@@ -91,16 +102,64 @@ pub(crate) async fn complete(
         }
         (Some(volume), _) => (purpose != RepositoryUse::Backup).then(|| of_plan(volume)).transpose()?,
         (None, Some(settings)) if purpose != RepositoryUse::Backup || swarm_backups::enabled(&state).is_some() => {
-            Some(of_swarm(&swarm_target(&state, &settings)?, &id, settings.keep).await?)
+            Some(of_swarm(&swarm_target(&state, &settings)?, &id).await?)
         }
         (None, _) => None,
     };
     if let Some(known) = known {
-        // The id of a replica's volume ends with its name.
-        let from = id.rsplit(':').next().unwrap_or_default().to_owned();
-        *request = BackupRequest { snapshot: request.snapshot.clone(), force: request.force, from, ..known };
+        redirect(request, &id, known);
     }
     Ok(Some(node_id.into()))
+}
+
+/// Gives a request about the volume with this id the repository of `known`.
+fn redirect(request: &mut BackupRequest, id: &str, known: BackupRequest) {
+    // The id of a replica's volume ends with its name.
+    let from = id.rsplit(':').next().unwrap_or_default().to_owned();
+    let BackupRequest { snapshot, force, displace, .. } = std::mem::take(request);
+    *request = BackupRequest { snapshot, force, displace, from, ..known };
+}
+
+/// Checks a request with a user's password. That for the backups of a swarm opens the key of its CA, so a node gets
+/// only what is derived from it, also for a mirror or a former target.
+async fn withhold_password(
+    state: &State,
+    id: &str,
+    destination: Option<&EngineNode>,
+    purpose: RepositoryUse,
+    request: &mut BackupRequest,
+) -> Result<(), ApiError> {
+    let secrets = request.secrets.clone().filter(|_| !request.is_of_swarm);
+    let given = secrets.map(|values| SwarmTarget::new(&request.target, Secrets { values, is_of_swarm: true }));
+    // The node reports a missing password.
+    let Some(Ok(given)) = given else { return Ok(()) };
+    if given.exists().await {
+        if purpose == RepositoryUse::Backup {
+            let message = format!("{} has the backups of a swarm", request.target);
+            return Err(ApiError::conflict(Hinted::new(message, "name another place, or none")));
+        }
+        redirect(request, id, of_swarm(&given, id).await?);
+        return Ok(());
+    }
+    let own = swarm_backups::settings(state).and_then(|settings| swarm_target(state, &settings).ok());
+    let worker = destination.filter(|it| state.node(&it.id).is_none_or(|node| node.spec().role() != Role::Manager));
+    match worker.filter(|_| own.is_some_and(|own| own.has_same_password(&given))) {
+        Some(worker) => Err(ApiError::conflict(Hinted::new(
+            format!("worker {} must not get the password of the swarm's backups", worker.name),
+            "use a manager, or give this repository another password",
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// See [`skep_api::facilities::OtherNodes::note_swarm_backup`].
+pub(crate) async fn note_backup(node: &Node, volume: String, good_ns: i64, run: BackupRun) -> Result<(), ApiError> {
+    let manager = node.manager().ok_or_else(|| ApiError::unavailable("this node is not a manager"))?;
+    let round = swarm_backups::stored(&manager.store().view().state).unwrap_or_default().round;
+    let (BackupRun { snapshot, error, .. }, ended_ns) = (run, unix_ns(SystemTime::now()));
+    let result = BackupResult { round, ended_ns, error, good_ns, snapshot, is_interim: false };
+    manager.control().change_backups(in_process(BackupChange { kind: Some(Kind::Result(result)), volume })).await?;
+    Ok(())
 }
 
 /// Reads the answer to a backup or restore until its result.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use skep_image::Digest;
-use skep_model::volume::BackupRequest;
+use skep_model::volume::{BackupRequest, BackupRun};
 use skep_proto::formats::VOLUME_CHECKS;
 use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::control_server::Control as _;
@@ -153,6 +153,15 @@ impl OtherNodes for ClusterFacility {
         request: &'a mut BackupRequest,
     ) -> BoxFuture<'a, Result<Option<OwnedNodeId>, ApiError>> {
         Box::pin(crate::backup::requests::complete(&self.0, volume, node, purpose, request))
+    }
+
+    fn note_swarm_backup(
+        &self,
+        volume: String,
+        started_ns: i64,
+        run: BackupRun,
+    ) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(crate::backup::requests::note_backup(&self.0, volume, started_ns, run))
     }
 
     fn used_images(&self, references: Vec<String>) -> BoxFuture<'_, Result<BTreeSet<String>, ApiError>> {

@@ -5,10 +5,11 @@
 //!
 //! 1. The schedule or an administrator begins a round. Everything without a result of that round is [`due`], so a new
 //!    leader continues it (`daemon/src/backup/rounds.rs`).
-//! 2. The leader stores the state and the images without a registry (`worker/backup/src/backups/swarm.rs`).
-//! 3. It asks the node of each volume for a backup. Each volume has a repository with a password of its own, so that
-//!    this node can read neither the state nor other volumes.
-//! 4. After a loss, the snapshots are candidates for a recovery (`manager/plan/src/moves/recovery.rs`).
+//! 2. The leader asks the node of each volume for a backup, and records the id of the snapshot. Each volume has a
+//!    repository with a password of its own, so that this node can read neither the state nor other volumes.
+//! 3. It then stores the state with these ids, and the images without a registry
+//!    (`worker/backup/src/backups/swarm.rs`).
+//! 4. After a loss, a recovery can take the recorded snapshot (`manager/plan/src/moves/recovery.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +24,13 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
-use crate::volumes;
+use crate::{access, volumes};
 
+/// Backups of volumes at a time. Each needs some hundred megabytes on its node; with only one, a slow one would delay
+/// all others.
+const MAX_PARALLEL: usize = 3;
+/// How long the state waits for the volumes of its round. Then it is backed up, and once more after them.
+const STATE_DELAY: Duration = Duration::from_hours(1);
 /// The time after which a failed backup is repeated. Its commands may put a database under load.
 const RETRY_DELAY: Duration = Duration::from_mins(30);
 /// The most characters of a stored error, which may come from a worker.
@@ -61,6 +67,8 @@ pub struct BackupPart {
     pub result: BackupResult,
     /// The current round has yet to attempt it.
     pub is_pending: bool,
+    /// It was still pending when the current round began.
+    pub is_overdue: bool,
 }
 
 impl BackupPart {
@@ -139,6 +147,11 @@ pub(crate) fn covers(state: &State, volume: &Volume) -> bool {
     volume.has_data && !is_excluded
 }
 
+/// Whether a restored swarm is incomplete without a volume. A global service starts on a new node without its data.
+pub fn is_needed_after_restore(state: &State, volume: &Volume) -> bool {
+    covers(state, volume) || !volume.services.is_empty() && !volumes::is_of_global(volume)
+}
+
 /// Whether no service of a volume has a task that runs or will run.
 pub fn is_idle(state: &State, volume: &Volume) -> bool {
     let mut services = volume.services.iter().filter_map(|name| state.service_named(name));
@@ -154,30 +167,66 @@ pub(crate) fn result_of(state: &State, volume: &Volume) -> BackupResult {
 /// The state, and then the volumes by name.
 pub fn parts(state: &State) -> Vec<BackupPart> {
     let Some(backups) = stored(state) else { return Vec::new() };
-    let part = |volume: Option<&Arc<Volume>>, result: BackupResult| BackupPart {
+    let part = |volume: Option<&Arc<Volume>>, result: BackupResult| {
         // A new volume waits for the next round: its database may not answer yet.
-        is_pending: backups.mode() == BackupMode::Enabled
-            && result.round < backups.round
-            && volume.is_none_or(|volume| volume.meta().created_ns <= backups.round_ns),
-        volume: volume.cloned(),
-        result,
+        let is_in_round = |round_ns| round_ns != 0 && volume.is_none_or(|volume| volume.meta().created_ns <= round_ns);
+        let is_pending = backups.mode() == BackupMode::Enabled
+            && (result.round < backups.round || result.is_interim)
+            && is_in_round(backups.round_ns);
+        let is_overdue = is_pending && result.round + 1 < backups.round && is_in_round(backups.previous_round_ns);
+        BackupPart { volume: volume.cloned(), result, is_pending, is_overdue }
     };
     let volumes = state.volumes().filter(|volume| covers(state, volume));
     let of_state = part(None, backups.of_state.clone().unwrap_or_default());
     std::iter::once(of_state).chain(volumes.map(|volume| part(Some(volume), result_of(state, volume)))).collect()
 }
 
-/// What has to be backed up now; first what has waited longest.
-pub fn due(state: &State, now: UnixTime) -> Vec<BackupPart> {
-    let mut due = if enabled(state).is_some() { parts(state) } else { Vec::new() };
-    due.retain(|BackupPart { volume, result, is_pending }| {
+/// Whether the current round has yet to attempt a volume.
+pub fn has_pending_volumes(state: &State) -> bool {
+    parts(state).iter().any(|part| part.volume.is_some() && part.is_pending)
+}
+
+/// The backups that begin now, beside those that are `running`; first what has waited longest.
+pub fn due(state: &State, now: UnixTime, running: &[BackupPart]) -> Vec<BackupPart> {
+    let Some(backups) = enabled(state) else { return Vec::new() };
+    let mut waiting = parts(state);
+    waiting.retain(|BackupPart { volume, result, is_pending, is_overdue }| {
         let is_repeated = !result.error.is_empty() && now.since(UnixTime::from_ns(result.ended_ns)) >= RETRY_DELAY;
-        // A move that has lost its target may never end, and must not hide that backups fail.
-        let waits = |volume: &Volume| volume.moving.is_some() && !volumes::is_unavailable(state, volume);
-        (*is_pending || is_repeated) && !volume.as_deref().is_some_and(waits)
+        let waits = match volume {
+            // A move that has lost its target may never end, and must not hide that backups fail.
+            Some(volume) => volume.moving.is_some() && !volumes::is_unavailable(state, volume),
+            None => {
+                let is_late = *is_overdue || now.since(UnixTime::from_ns(backups.round_ns)) >= STATE_DELAY;
+                let needs_interim = is_repeated || is_late && result.round < backups.round;
+                *is_pending && !needs_interim && has_pending_volumes(state)
+            }
+        };
+        (*is_pending || is_repeated) && !waits
     });
-    due.sort_by_key(|part| part.result.round);
-    due
+    waiting.sort_by_key(|part| part.result.ended_ns.max(part.volume.as_ref().map_or(0, |it| it.meta().created_ns)));
+    let mut started = running.to_vec();
+    for part in waiting {
+        if may_begin(state, &part, &started) {
+            started.push(part);
+        }
+    }
+    started.split_off(running.len())
+}
+
+/// A token can make a backup last for hours. So each stack of tokens has one at a time, all of them together leave one
+/// for other volumes, and the state does not count.
+fn may_begin(state: &State, part: &BackupPart, running: &[BackupPart]) -> bool {
+    if running.iter().any(|other| other.id() == part.id()) {
+        return false;
+    }
+    let Some(volume) = &part.volume else { return true };
+    let stacks: Vec<&str> = running.iter().filter_map(|other| Some(other.volume.as_ref()?.stack.as_str())).collect();
+    let is_of_tokens = |stack: &str| !stack.is_empty() && access::has_deploy_tokens(state, stack);
+    let has_share = || {
+        !stacks.contains(&volume.stack.as_str())
+            && stacks.iter().filter(|stack| is_of_tokens(stack)).count() < MAX_PARALLEL - 1
+    };
+    stacks.len() < MAX_PARALLEL && (!is_of_tokens(&volume.stack) || has_share())
 }
 
 /// The action for a change. `None`: it has no effect.
@@ -190,7 +239,7 @@ pub fn change(state: &State, change: &BackupChange, now: UnixTime) -> Result<Opt
     match kind {
         Kind::Enable(settings) => {
             check(state, settings)?;
-            (next.round, next.round_ns) = (next.round + 1, now.as_ns());
+            (next.round, next.round_ns, next.previous_round_ns) = (next.round + 1, now.as_ns(), 0);
             if next.settings.replace(settings.clone()).is_none_or(|old| old.target != settings.target) {
                 (next.first_round, next.of_state) = (next.round, None);
             }
@@ -200,14 +249,16 @@ pub fn change(state: &State, change: &BackupChange, now: UnixTime) -> Result<Opt
         Kind::Disable(_) => next.set_mode(BackupMode::Disabled),
         Kind::BeginRound(_) if next.mode() != BackupMode::Enabled => return Err(Error::NotEnabled),
         Kind::BeginRound(round) if *round <= next.round => return Ok(None),
-        Kind::BeginRound(round) => (next.round, next.round_ns) = (*round, now.as_ns()),
+        Kind::BeginRound(round) => {
+            (next.round, next.round_ns, next.previous_round_ns) = (*round, now.as_ns(), next.round_ns);
+        }
         Kind::Result(result) if result.round < next.first_round => return Ok(None),
         Kind::Result(result) if change.volume.is_empty() => {
             next.of_state = Some(merged(next.of_state.take().unwrap_or_default(), result));
         }
         Kind::Result(result) => {
             return Ok(state.volume(VolumeId::new(&change.volume)).map(|volume| {
-                let swarm_backup = Some(merged(result_of(state, &volume), result));
+                let swarm_backup = Some(merged(result_of(state, &volume), &with_valid_snapshot(result)));
                 Action::put(Volume { swarm_backup, ..Volume::clone(&volume) })
             }));
         }
@@ -215,12 +266,22 @@ pub fn change(state: &State, change: &BackupChange, now: UnixTime) -> Result<Opt
     Ok(Some(Action::put(Cluster { backups: Some(next), ..Cluster::clone(&cluster) })))
 }
 
+/// The id of a volume's snapshot comes from a worker.
+fn with_valid_snapshot(result: &BackupResult) -> BackupResult {
+    let is_id = result.snapshot.len() == 64 && result.snapshot.bytes().all(|byte| byte.is_ascii_hexdigit());
+    match is_id || result.good_ns == 0 {
+        true => result.clone(),
+        false => BackupResult { error: "its node has made no snapshot".to_owned(), good_ns: 0, ..result.clone() },
+    }
+}
+
 fn merged(old: BackupResult, new: &BackupResult) -> BackupResult {
     if new.round < old.round {
         return old;
     }
     let error = skep_common::text::line(&skep_common::inline_hints(&new.error), MAX_ERROR_CHARS);
-    BackupResult { error, good_ns: if new.good_ns == 0 { old.good_ns } else { new.good_ns }, ..*new }
+    let good = if new.good_ns == 0 { &old } else { new };
+    BackupResult { error, good_ns: good.good_ns, snapshot: good.snapshot.clone(), ..*new }
 }
 
 /// Prepares the cluster object of a backup. `target`: where the backup was found, if that was a repository.

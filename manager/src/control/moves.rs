@@ -24,7 +24,10 @@ pub(super) async fn start(
     };
     let plan = |state: &State| {
         let target = find_node(state, &request.node)?;
-        let started = moves::start(state, &request.volume, &target, mode, &call.id, now());
+        let started = match request.lost_volumes.as_slice() {
+            [] => moves::start(state, &request.volume, &target, mode, &call.id, now()),
+            names => moves::recovery::adopt(state, names, &target, &call.id, now()),
+        };
         started.map(|(actions, record)| (actions, moves::view(state, record))).map_err(refusal)
     };
     control.change_current(call, plan).await

@@ -182,7 +182,7 @@ async fn recover(client: &Client, volume: &str) -> Result<Question> {
                 @if let Some(time) = &copy.time { " Its content is from " strong { (ago(time)) } "." }
             }
         }
-        (note(Tone::Bad, "the services will lack all that was written later"))
+        (note(Tone::Bad, "all later writes are lost"))
         @for warning in &plan.warnings { (note(Tone::Warning, warning)) }
         p.faint { "Keep this tab open until the recovery has ended." }
     };

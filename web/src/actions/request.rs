@@ -68,8 +68,8 @@ pub(super) async fn send(client: &Client, action: Action) -> Result<Markup> {
         }
         Action::Recover { volume, node, seen } => {
             let (node, seen) = node.zip(seen).ok_or_else(incomplete)?;
-            let done =
-                recover(client, &volume, &RecoveryRequest { node, confirmed: Some(seen), repository: None }).await?;
+            let done = recover(client, &volume, &RecoveryRequest { node, confirmed: Some(seen), ..Default::default() })
+                .await?;
             Ok(begun(&format!("The volume is on {}, and its services start there.", done.node)))
         }
         Action::Move { volume, node } => {

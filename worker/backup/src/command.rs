@@ -3,8 +3,11 @@
 use std::io::{self, Read};
 use std::time::Duration;
 
+use bytes::{Buf as _, BytesMut};
+use skep_common::frames::{self, Output};
 use skep_common::labels::BackupPlan;
 use skep_engine::{ContainerInfo, Engine, Error, ExecConfig, ExecStreams, Result};
+use skep_proto::v1::{LocalContainer, VolumeOptions};
 use skep_runtime::ExecSpec;
 use tokio::io::AsyncReadExt as _;
 use tokio::runtime::Handle;
@@ -17,6 +20,8 @@ use crate::history::PendingCommand;
 const TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 /// Bytes at the end of the output that an error contains.
 const MAX_OUTPUT: usize = 2000;
+/// Bytes that are read from a process at once.
+const READ_BYTES: usize = 64 << 10;
 /// Labels with the name of a container's service.
 const SERVICE_LABELS: [&str; 2] = ["com.docker.swarm.service.name", "com.docker.compose.service"];
 
@@ -43,6 +48,7 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Res
     let mut users = engine.containers().running_users(volume);
     // Someone's shell in a one-off task must not make the choice ambiguous.
     users.retain(|container| !container.record.spec.as_ref().is_some_and(|spec| spec.is_idle()));
+    users.retain(|container| may_run(&container.record, volume, plan));
     if !plan.container.is_empty() {
         users.retain(|container| is_named(container, &plan.container));
     }
@@ -50,8 +56,9 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Res
         [container] => Ok(Some(container.record.id.clone())),
         [] => {
             let named = if plan.container.is_empty() { String::new() } else { format!(" {}", plan.container) };
+            let how = if plan.is_confined { " with these labels in its mount" } else { "" };
             Err(Error::Conflict(format!(
-                "no running container{named} uses volume {volume}, so the commands of its backup can't run"
+                "no running container{named} uses volume {volume}{how}, so the commands of its backup can't run"
             )))
         }
         several => {
@@ -63,6 +70,24 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Res
             ))
         }
     }
+}
+
+/// The options with which a container mounts a volume.
+fn mount_options<'a>(container: &'a LocalContainer, volume: &'a str) -> impl Iterator<Item = &'a VolumeOptions> {
+    let mounts = container.spec.iter().flat_map(|spec| &spec.mounts);
+    mounts.filter(move |mount| mount.source == volume).filter_map(|mount| mount.volume.as_ref())
+}
+
+/// See [`BackupPlan::is_confined`].
+fn may_run(container: &LocalContainer, volume: &str, plan: &BackupPlan) -> bool {
+    !plan.is_confined || mount_options(container, volume).any(|options| plan.is_stated_by(&options.labels))
+}
+
+/// Whether a token has deployed a container that mounts a volume. One that is gone counts as a token's.
+pub(crate) fn is_of_token(engine: &Engine, container: &str, volume: &str) -> bool {
+    let users = engine.containers().running_users(volume);
+    let user = users.iter().find(|user| user.record.id == container);
+    user.is_none_or(|user| mount_options(&user.record, volume).any(|options| !options.only_of_stack.is_empty()))
 }
 
 /// The container for a command that an earlier daemon did not run: the same one, or its successor. `None`: none runs.
@@ -132,7 +157,8 @@ pub(crate) fn capture(
     let streams = runtime.block_on(engine.containers().start_exec(&id, false, false, None, None))?;
     let streams = streams.ok_or(CommandError::Interrupted)?;
     let (deadline, stop) = (Instant::now() + TIMEOUT, stop.clone());
-    let mut output = Frames { streams, left: 0, is_error: false, errors: Vec::new(), deadline, stop };
+    let (received, content) = (BytesMut::new(), BytesMut::new());
+    let mut output = Frames { streams, received, content, errors: Vec::new(), deadline, stop };
     // An archive may have padding after its end.
     let stored = store(&mut output).and_then(|()| io::copy(&mut output, &mut io::sink()));
     match (runtime.block_on(check_exit(engine, &id, &output.errors)), stored) {
@@ -141,13 +167,13 @@ pub(crate) fn capture(
     }
 }
 
-/// Reads the standard output from the frames of a process. Each has a header with its stream and its length.
+/// Reads the standard output from the frames of a process.
 struct Frames {
     streams: ExecStreams,
-    /// The bytes that remain of the current frame.
-    left: usize,
-    /// That frame is of the standard error.
-    is_error: bool,
+    /// The bytes that follow the current frame.
+    received: BytesMut,
+    /// What remains of that frame.
+    content: BytesMut,
     /// The end of the standard error.
     errors: Vec<u8>,
     deadline: Instant,
@@ -156,25 +182,27 @@ struct Frames {
 
 impl Frames {
     async fn next(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while !buffer.is_empty() {
-            if self.left == 0 {
-                let mut start = [0; 4];
-                if self.streams.read(&mut start[..1]).await? == 0 {
-                    break;
+        while self.content.is_empty() {
+            let Some((stream, length)) = frames::first(&self.received).map_err(io::Error::other)? else {
+                self.received.reserve(READ_BYTES);
+                match self.streams.read_buf(&mut self.received).await? {
+                    0 if self.received.is_empty() => return Ok(0),
+                    0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                    _ => continue,
                 }
-                self.streams.read_exact(&mut start[1..]).await?;
-                (self.is_error, self.left) = (start[0] != 1, self.streams.read_u32().await? as usize);
-                continue;
+            };
+            self.received.advance(frames::HEADER);
+            let content = self.received.split_to(length);
+            if stream == Output::Stdout {
+                self.content = content;
+            } else {
+                self.errors.extend_from_slice(&content);
+                self.errors.drain(..self.errors.len().saturating_sub(MAX_OUTPUT));
             }
-            let count = self.left.min(buffer.len());
-            self.left -= self.streams.read_exact(&mut buffer[..count]).await?;
-            if !self.is_error {
-                return Ok(count);
-            }
-            self.errors.extend_from_slice(&buffer[..count]);
-            self.errors.drain(..self.errors.len().saturating_sub(MAX_OUTPUT));
         }
-        Ok(0)
+        let count = self.content.len().min(buffer.len());
+        self.content.copy_to_slice(&mut buffer[..count]);
+        Ok(count)
     }
 }
 
@@ -186,6 +214,36 @@ impl Read for Frames {
             Some(Ok(read)) if Instant::now() < deadline => read,
             Some(_) => Err(io::Error::other(CommandError::Timeout)),
             None => Err(io::Error::other(CommandError::Interrupted)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use skep_common::labels::{BACKUP_DUMP, BACKUP_TARGET, Labels};
+    use skep_proto::v1::{ContainerSpec, Mount};
+
+    use super::*;
+
+    #[test]
+    fn commands_that_a_token_can_set_run_only_where_the_mount_has_them() {
+        let dump = |command: &str| Labels::from([(BACKUP_DUMP.name.to_owned(), command.to_owned())]);
+        let mut with_target = dump("id");
+        with_target.insert(BACKUP_TARGET.name.to_owned(), "/backup".to_owned());
+        for (of_volume, source, labels, expected) in [
+            (dump("id"), "data", dump("id"), true),
+            (dump("id"), "data", Labels::new(), false),
+            (dump("id"), "data", dump("pg_dumpall"), false),
+            (dump("id"), "other", dump("id"), false),
+            (with_target, "data", Labels::new(), true),
+        ] {
+            let volume = Some(VolumeOptions { labels, ..VolumeOptions::default() });
+            let mounts = vec![Mount { source: source.to_owned(), volume, ..Mount::default() }];
+            let spec = Some(ContainerSpec { mounts, ..ContainerSpec::default() });
+            let container = LocalContainer { spec, ..LocalContainer::default() };
+            let plan = BackupPlan::parse_any(&of_volume).unwrap();
+            assert_eq!(may_run(&container, "data", &plan), expected, "{container:?}");
         }
     }
 }

@@ -9,9 +9,12 @@ use serde::{Deserialize, Serialize};
 use skep_image::{Digest, Fetched, Limits, Proven, Reference, Source, Store};
 
 use crate::output;
+use crate::repository::{Repository, Snapshot};
 
 /// The file that lists the images. Their documents and layers are next to it, named by their digests.
 const LIST: &str = "images.json";
+/// The most snapshots that are searched for an image. The last one has it, unless a search has failed before.
+const MAX_SEARCHED: usize = 10;
 
 #[derive(Serialize, Deserialize)]
 struct SavedImage {
@@ -40,6 +43,57 @@ fn blob(directory: &Path, digest: &Digest) -> PathBuf {
     directory.join(digest.as_str())
 }
 
+fn digest_of(name: &str) -> &str {
+    name.rsplit('@').next().unwrap_or(name)
+}
+
+fn read_list(directory: &Path) -> io::Result<Vec<SavedImage>> {
+    Ok(serde_json::from_slice(&fs::read(directory.join(LIST))?)?)
+}
+
+/// Installs the images that the store lacks from earlier snapshots. A restore reads only the newest one, so that has to
+/// have them too.
+pub(crate) fn reinstall(
+    store: &Store,
+    images: &[(String, bool)],
+    repository: &Repository,
+    scratch: &Path,
+) -> io::Result<()> {
+    let names = images.iter().map(|(name, _)| name.as_str());
+    let lacking = names.filter(|name| store.documents(digest_of(name)).is_err()).collect();
+    for (snapshot, names) in find_saved(repository, lacking, scratch)? {
+        let directory = tempfile::tempdir_in(scratch)?;
+        repository.restore(&snapshot, directory.path())?;
+        for saved in read_list(directory.path())?.into_iter().filter(|saved| names.contains(&saved.name)) {
+            // Another image may have the tag now.
+            install(store, &SavedImage { is_tagged: false, ..saved }, directory.path())
+                .map_err(|error| io::Error::other(error.to_string()))?;
+        }
+    }
+    Ok(())
+}
+
+/// The newest snapshots that have these images, each with the names of its images among them.
+pub(crate) fn find_saved(
+    repository: &Repository,
+    mut names: Vec<&str>,
+    scratch: &Path,
+) -> io::Result<Vec<(Snapshot, Vec<String>)>> {
+    let mut found = Vec::new();
+    for snapshot in repository.snapshots()?.into_iter().rev().take(MAX_SEARCHED) {
+        if names.is_empty() {
+            break;
+        }
+        let directory = tempfile::tempdir_in(scratch)?;
+        repository.restore_part(&snapshot, Some(LIST), directory.path())?;
+        let saved = read_list(directory.path())?.into_iter().map(|saved| saved.name);
+        let saved: Vec<String> = saved.filter(|name| names.contains(&name.as_str())).collect();
+        names.retain(|name| saved.iter().all(|other| other != name));
+        found.extend((!saved.is_empty()).then_some((snapshot, saved)));
+    }
+    Ok(found)
+}
+
 /// Writes images into a directory. Returns why some are missing there.
 pub(crate) fn save(store: &Store, images: &[(String, bool)], directory: &Path) -> io::Result<Vec<String>> {
     let put = |digest: Digest, content: &mut dyn io::Read| {
@@ -51,7 +105,7 @@ pub(crate) fn save(store: &Store, images: &[(String, bool)], directory: &Path) -
     };
     let document = |mut content: &[u8]| put(Digest::of(content), &mut content);
     let save = |name: &str, is_tagged| -> Result<SavedImage, Error> {
-        let image = store.documents(name.rsplit('@').next().unwrap_or(name))?;
+        let image = store.documents(digest_of(name))?;
         for layer in image.layers(&Limits::default())? {
             put(layer.digest.clone(), &mut store.open_blob(&layer.digest)?)?;
         }
@@ -77,7 +131,7 @@ pub(crate) fn save(store: &Store, images: &[(String, bool)], directory: &Path) -
 
 /// Installs the images of a directory.
 pub(crate) fn load(store: &Store, directory: &Path) -> io::Result<()> {
-    for saved in serde_json::from_slice::<Vec<SavedImage>>(&fs::read(directory.join(LIST))?)? {
+    for saved in read_list(directory)? {
         install(store, &saved, directory)
             .map_err(|error| io::Error::other(format!("image {}: {error}", saved.name)))?;
     }

@@ -15,7 +15,7 @@ mod output;
 mod plan;
 mod repository;
 
-pub use backups::{Backups, Choice, Restored, Secrets, SwarmContent, SwarmTarget, Work};
+pub use backups::{Backups, Choice, ExistingContent, Restored, Secrets, SwarmContent, SwarmTarget, Work};
 pub use failures::FailedSchedule;
 pub use history::{History, Run};
 pub use plan::due;

@@ -26,6 +26,9 @@ pub(crate) struct Args {
     /// Read that repository's password from a file (default: $RESTIC_PASSWORD, or a prompt)
     #[arg(long, value_name = "FILE", requires = "repository")]
     password_file: Option<PathBuf>,
+    /// Use this snapshot instead of the newest copy of its volume, repeatable
+    #[arg(long, value_name = "ID")]
+    snapshot: Vec<String>,
     /// Only show the copy and its age
     #[arg(long)]
     dry_run: bool,
@@ -35,7 +38,8 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
-    let mut request = RecoveryRequest { node: args.to.unwrap_or_default(), ..RecoveryRequest::default() };
+    let (node, snapshots) = (args.to.unwrap_or_default(), args.snapshot);
+    let mut request = RecoveryRequest { node, snapshots, ..RecoveryRequest::default() };
     if let Some(target) = args.repository {
         let secrets = secrets(&target, args.password_file.as_deref(), false)?;
         request.repository = Some(RepositoryAccess { target, secrets });

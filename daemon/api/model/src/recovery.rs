@@ -41,7 +41,7 @@ pub struct SwarmBackupStatus {
 pub struct BackedUpPart {
     /// `None`: the state.
     pub volume: Option<String>,
-    /// The round of the last attempt.
+    /// The last round that has attempted it. A backup of the state before that of the volumes does not count.
     pub round: u64,
     /// The newest round has yet to attempt it.
     pub is_pending: bool,
@@ -79,6 +79,8 @@ pub struct RecoveryRequest {
     pub node: String,
     /// A further repository, or other credentials for one that the swarm knows.
     pub repository: Option<RepositoryAccess>,
+    /// Prefixes of the ids of snapshots that are used instead of the newest copies of their volumes.
+    pub snapshots: Vec<String>,
     /// The `Fingerprint` of the plan that the user has accepted. Without it, nothing changes, and the answer is a plan.
     pub confirmed: Option<String>,
 }

@@ -102,6 +102,8 @@ pub struct BackupRequest {
     pub from: String,
     /// For a restore: replaces the content of the volume.
     pub force: bool,
+    /// For a restore: an existing volume with this name is kept as `NAME-former-TIME`.
+    pub displace: bool,
 }
 
 /// A line in the answer to a backup or restore: the progress every second, and at the end the result or an error.

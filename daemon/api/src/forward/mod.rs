@@ -15,18 +15,21 @@ mod search;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::body::{Body, Bytes};
 use axum::extract::{Extension, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
+use futures::StreamExt as _;
 use http::{Method, Uri, header};
 use serde_json::Value;
 use skep_common::Hinted;
 use skep_engine::Engine;
-use skep_model::volume::BackupRequest;
+use skep_model::volume::{BackupMessage, BackupRequest, BackupRun};
 use skep_proto::v1::BackupPlanRequest;
 use tokio_util::sync::CancellationToken;
 
 use crate::facilities::{EngineNode, OtherNodes, RepositoryUse};
 use crate::protocol::body::JsonBody;
+use crate::protocol::clock;
 use crate::protocol::query::{parameter, set_parameter, take_filter, with_path};
 use crate::routes::route::{Forwarding, Merged, Reply, Route};
 use crate::routes::target::{Target, split_container};
@@ -71,7 +74,7 @@ pub(crate) fn router(
 async fn answer(
     State(forwarder): State<Arc<Forwarder>>,
     Extension(version): Extension<ApiVersion>,
-    mut request: Request,
+    request: Request,
 ) -> Result<Response, ApiError> {
     let (forwarder, uri) = (&*forwarder, request.uri().clone());
     let Some(target) = Target::find(&forwarder.table, request.method(), uri.path()) else {
@@ -89,45 +92,74 @@ async fn answer(
         Forwarding::ContainerInBody => return change_network(forwarder, version, request).await,
         Forwarding::OwnContainer => commit_place(forwarder, version, &uri).await?,
     };
-    request = complete_backup_request(forwarder, &target, &mut destination, request).await?;
-    match destination {
+    let (mut request, is_swarm_backup) = complete_backup_request(forwarder, &target, &mut destination, request).await?;
+    let started_ns = clock::now_ns();
+    let response = match destination {
         Destination::Here(renamed) => {
             if let Some(renamed) = renamed {
                 *request.uri_mut() = renamed;
             }
-            Ok(forwarder.here(request).await)
+            forwarder.here(request).await
         }
         Destination::Node(node, renamed) => {
             let response = forward(forwarder, &node, version, &renamed, request).await?;
             let describes_volume =
                 is_get && matches!(target.route.forwarding, Forwarding::Volume(Reply::VolumeDetails, _));
-            let Some(node_name) = target.node.filter(|_| describes_volume) else { return Ok(response) };
-            // SDKs use the name in the answer for their next request. Without the node, it would select a volume of
-            // this node.
-            let mut volume = connection::document(&node, response).await?;
-            debug_assert!(volume.is_object(), "`answer::check` has validated the volume");
-            volume["Name"] = format!("{node_name}/{}", target.name).into();
-            Ok(axum::Json(volume).into_response())
+            if let Some(node_name) = target.node.as_ref().filter(|_| describes_volume) {
+                // SDKs use the name in the answer for their next request. Without the node, it would select a volume of
+                // this node.
+                let mut volume = connection::document(&node, response).await?;
+                debug_assert!(volume.is_object(), "`answer::check` has validated the volume");
+                volume["Name"] = format!("{node_name}/{}", target.name).into();
+                return Ok(axum::Json(volume).into_response());
+            }
+            response
         }
+    };
+    if is_swarm_backup && response.status().is_success() {
+        return Ok(response.map(|body| note_snapshot(Arc::clone(&forwarder.others), target.name, started_ns, body)));
     }
+    Ok(response)
+}
+
+/// Passes on the lines of a backup, and tells the leader its result first. A recovery takes no other snapshot of the
+/// swarm's backups.
+fn note_snapshot(others: Arc<dyn OtherNodes>, volume: String, started_ns: i64, lines: Body) -> Body {
+    let mut unnoted = Some((others, volume));
+    Body::from_stream(lines.into_data_stream().then(move |line| {
+        let result = match line.as_ref().map(|line| serde_json::from_slice::<BackupMessage<BackupRun>>(line)) {
+            Ok(Ok(BackupMessage::Done(run))) => unnoted.take().map(|(others, volume)| (others, volume, run)),
+            _ => None,
+        };
+        async move {
+            if let Some((others, volume, run)) = result
+                && let Err(error) = others.note_swarm_backup(volume, started_ns, run).await
+            {
+                let error = format!("the managers have not recorded the snapshot: {}", error.message);
+                return Ok(Bytes::from(format!("{}\n", serde_json::json!({ "error": error }))));
+            }
+            line
+        }
+    }))
 }
 
 /// Adds what the swarm knows to a request about the backups of a volume, and tells the leader which plan it saves. The
-/// node's own report of that plan would not be enough for another node to run it.
+/// node's own report of that plan would not be enough for another node to run it. Also returns whether the request
+/// has become a backup to the swarm's repository.
 async fn complete_backup_request(
     forwarder: &Forwarder,
     target: &Target,
     destination: &mut Destination,
     request: Request,
-) -> Result<Request, ApiError> {
+) -> Result<(Request, bool), ApiError> {
     let purpose = match target.route.path {
         backups::PATH => RepositoryUse::Backup,
         backups::LIST_PATH => RepositoryUse::List,
         backups::RESTORE_PATH => RepositoryUse::Restore,
-        _ => return Ok(request),
+        _ => return Ok((request, false)),
     };
     if request.method() != Method::POST || !forwarder.others.are_known() {
-        return Ok(request);
+        return Ok((request, false));
     }
     let (mut parts, body) = request.into_parts();
     let JsonBody::<BackupRequest>(mut body) =
@@ -142,11 +174,13 @@ async fn complete_backup_request(
     {
         forwarder.others.note_backup_plan(BackupPlanRequest { volume: target.name.clone(), labels }).await?;
     }
+    let may_become_swarm_backup = purpose == RepositoryUse::Backup && !body.is_of_swarm;
     if let Some(other) = forwarder.others.complete_backup_request(&target.name, node, purpose, &mut body).await? {
         *destination = Destination::of(forwarder.others.node(other.as_str())?, uri);
     }
     parts.headers.remove(header::CONTENT_LENGTH);
-    Ok(Request::from_parts(parts, serde_json::json!(body).to_string().into()))
+    let request = Request::from_parts(parts, serde_json::json!(body).to_string().into());
+    Ok((request, may_become_swarm_backup && body.is_of_swarm))
 }
 
 /// Answers a request for a list or for events with those of the nodes that it selects.

@@ -11,7 +11,7 @@ use axum::response::Response;
 use futures::{FutureExt as _, future, stream};
 use http::StatusCode;
 use serde::Serialize;
-use skep_backup::{Backups, Choice, Run, Secrets, Work};
+use skep_backup::{Backups, Choice, ExistingContent, Run, Secrets, Work};
 use skep_common::labels::{self, BackupPlan, Labels, Timetable};
 use skep_engine::{Engine, Error};
 use skep_model::volume::{
@@ -103,6 +103,7 @@ fn given_plan(request: &BackupRequest) -> Result<BackupPlan, ApiError> {
         archive: request.archive.clone(),
         dump: request.dump.clone(),
         container: request.container.clone(),
+        is_confined: false,
         env_file: parse("file", &request.env_file)?.unwrap_or_else(|| labels::BACKUP_ENV_FILE.default_value()),
         schedule: parse("schedule", &request.schedule)?.map(|cron| Timetable { cron, zone }),
     })
@@ -192,9 +193,14 @@ pub(crate) async fn restore(swarm: Swarm, job: Job) -> Result<Response, ApiError
     let plan = plan(&job)?;
     let is_unclaimed = super::swarm::is_unclaimed(&swarm, &job.engine, &job.volume).await;
     let secrets = secrets(&job.request);
-    let BackupRequest { snapshot, from, force, .. } = job.request;
+    let BackupRequest { snapshot, from, force, displace, .. } = job.request;
+    let existing = match (displace, force) {
+        (true, _) => ExistingContent::Displace,
+        (false, true) => ExistingContent::Replace,
+        (false, false) => ExistingContent::Refuse,
+    };
     let choice = Choice { id: snapshot, volume: if from.is_empty() { job.volume.clone() } else { from } };
-    let work = job.backups.restore(&job.volume, &plan, secrets, choice, force)?;
+    let work = job.backups.restore(&job.volume, &plan, secrets, choice, existing)?;
     Ok(respond(work, future::ready(None), move |restored| RestoredVolume {
         is_unclaimed,
         snapshot: snapshot_out(&restored.snapshot),

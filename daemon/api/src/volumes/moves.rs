@@ -21,7 +21,8 @@ pub(crate) async fn start(
     Path(volume): Path,
     JsonBody(MoveRequest { node, adopt, force }): JsonBody<MoveRequest>,
 ) -> Result<SortedJson<MoveStatus>, ApiError> {
-    let request = v1::MoveVolumeRequest { volume, node: swarm.resolve_self(node).await, adopt, force };
+    let node = swarm.resolve_self(node).await;
+    let request = v1::MoveVolumeRequest { volume, node, adopt, force, lost_volumes: Vec::new() };
     Ok(SortedJson(status(swarm.control().await?.move_volume(swarm.call(request)).await?.into_inner())))
 }
 

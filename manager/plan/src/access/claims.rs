@@ -3,10 +3,10 @@
 //! A refusal is the same for an object of another stack and for one that does not exist.
 
 use skep_common::Hinted;
-use skep_common::labels::{ALLOW_CALLERS, GROUPS, HostName, Value as _};
+use skep_common::labels::{ALLOW_CALLERS, BackupPlan, GROUPS, HostName, Value as _};
 use skep_proto::STACK_LABEL;
 use skep_proto::v1::{
-    Annotations, GrantKind, MountType, Network, PortConfig, PublishMode, Service, ServiceSpec, TaskSpec,
+    Annotations, GrantKind, Mount, MountType, Network, PortConfig, PublishMode, Service, ServiceSpec, TaskSpec,
 };
 use skep_state::State;
 
@@ -32,7 +32,18 @@ impl Owners<'_> {
             )?;
         }
         task.networks.iter().try_for_each(|attachment| self.check_network(&attachment.target))?;
+        container.mounts.iter().try_for_each(|mount| self.check_backup_labels(mount))?;
         volume_names(task).try_for_each(|name| self.check_volume(name))
+    }
+
+    /// The labels of a mount replace the volume's plan for backups. That of a granted volume belongs to its owner.
+    fn check_backup_labels(&self, mount: &Mount) -> Result<(), Denial> {
+        let has_plan = mount.volume.as_ref().is_some_and(|options| !BackupPlan::labels(&options.labels).is_empty());
+        if has_plan && self.is_granted(GrantKind::Volume, |granted| granted == mount.source) {
+            let what = format!("a label about the backups of the granted volume {}", mount.source);
+            return Err(Denial::reserved(what, "leave it out"));
+        }
+        Ok(())
     }
 
     /// Whether a service has something of a node or of another stack, which a token for this stack alone could not give

@@ -55,6 +55,11 @@ const LABELS: &[&str] = &[
     labels::CPUSET_CPUS.name,
     labels::VOLUME_SHARED.name,
     labels::VOLUME_STANDBY.name,
+    // These commands run only in a container whose mount has them. That does not hold for `after`, which outlives it.
+    labels::BACKUP_ARCHIVE.name,
+    labels::BACKUP_DUMP.name,
+    labels::BACKUP_CONTAINER.name,
+    labels::BACKUP_EXCLUDE.name,
 ];
 /// Not `rtprio` and `nice`, with which a process takes precedence over the daemon.
 const ULIMITS: [&str; 9] = ["as", "core", "cpu", "data", "fsize", "memlock", "nofile", "nproc", "stack"];

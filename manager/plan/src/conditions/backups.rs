@@ -20,18 +20,23 @@ pub(super) fn derive(state: &State, findings: &mut Findings) {
         }
         Some(BackupMode::Enabled) => {}
     }
-    for BackupPart { volume, result, .. } in swarm_backups::parts(state) {
+    for BackupPart { volume, result, is_overdue, .. } in swarm_backups::parts(state) {
+        let what = if result.error.is_empty() { "had not ended when the next one was due" } else { "has failed" };
         match volume {
-            _ if result.error.is_empty() => {}
+            _ if result.error.is_empty() && !is_overdue => {}
             // It has a condition of its own.
             Some(volume) if is_unavailable(state, &volume) => {}
+            Some(volume) if result.error.is_empty() => {
+                let message = format!("the backup of volume {} {what}", volume.id);
+                add(subjects::volume(state, &volume.id), message, "skep swarm backups ls");
+            }
             Some(volume) => {
-                let message = format!("the backup of volume {} has failed: {}", volume.id, result.error);
+                let message = format!("the backup of volume {} {what}: {}", volume.id, result.error);
                 add(subjects::volume(state, &volume.id), message, "skep swarm backups now");
             }
             // All tokens see this condition, and the error may name the images of other stacks.
             None => {
-                let message = "the backup of the swarm's state has failed".to_owned();
+                let message = format!("the backup of the swarm's state {what}");
                 add(ConditionSubject::default(), message, "skep swarm backups ls");
             }
         }

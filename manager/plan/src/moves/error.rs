@@ -52,6 +52,8 @@ pub enum MoveError {
     JobRuns(String),
     #[error("{}", Hinted::new(format!("node {node} has the standby copy of volume {volume}, which may lack the last writes"), FORCE))]
     OnlyStandby { volume: String, node: String },
+    #[error("{}", Hinted::new(format!("volume {volume} works again on node {node}, and stays there"), UNUSED))]
+    NotLost { volume: String, node: String },
     #[error("volume {0} is not being moved")]
     NotMoving(String),
     #[error("{}", Hinted::new(format!("volume {volume} belongs to node {node} already"), adopt_hint(volume)))]
@@ -60,6 +62,8 @@ pub enum MoveError {
 
 const PLACE: &str =
     "correct that, or choose another node: the service must be able to run on both nodes until the move has ended";
+
+const UNUSED: &str = "\"skep volume ls --all\" shows the unused copies";
 
 const FORCE: &str = "add --force to use that copy; the services then lack all that was written elsewhere";
 

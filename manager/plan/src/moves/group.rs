@@ -26,33 +26,56 @@ impl VolumeGroup {
     /// # Errors
     /// A service of the group can't leave the node.
     pub(crate) fn of(state: &State, mounters: &Mounters<'_>, first: Volume) -> Result<Self, MoveError> {
-        let (mut group, node_id) = (Self::default(), first.node_id.clone());
-        let mut found = vec![first];
+        let node_id = first.node_id.clone();
+        Self::collect(state, mounters, first, |name, VolumeUser { service, slot, reach, bindings }| {
+            if *reach != Reach::Cluster {
+                return Err(MoveError::OnEachNode { volume: name.to_owned(), service: service.name().to_owned() });
+            }
+            let mut tied = Vec::new();
+            for binding in bindings {
+                let other = match Consumer::of(service).volume(state, binding, *slot) {
+                    Some(stored) => Some(Volume::clone(&stored)),
+                    None if binding.reach == Reach::Cluster => locate(state, &binding.source).ok(),
+                    None => None,
+                };
+                match other.filter(|other| other.node_id == node_id) {
+                    Some(other) if other.kind() == VolumeKind::Named => tied.push(other),
+                    Some(_) => {
+                        let (service, node) = (service.name().to_owned(), node_name(state, &node_id));
+                        return Err(MoveError::Tied { service, data: binding.source.clone(), node });
+                    }
+                    None => {}
+                }
+            }
+            Ok(tied)
+        })
+    }
+
+    /// Like [`Self::of`], but with the volumes of all nodes, and without the data that can't move.
+    pub(super) fn across_nodes(state: &State, mounters: &Mounters<'_>, first: Volume) -> Result<Self, MoveError> {
+        Self::collect(state, mounters, first, |_, user| {
+            let followed = user.bindings.iter().filter(|it| user.reach == Reach::Cluster && it.reach == Reach::Cluster);
+            let stored = followed.filter_map(|binding| state.volume(VolumeId::new(&binding.source)));
+            Ok(stored.map(Arc::unwrap_or_clone).collect())
+        })
+    }
+
+    /// `tied`: the volumes that a user of the volume with this name adds to the group.
+    fn collect(
+        state: &State,
+        mounters: &Mounters<'_>,
+        first: Volume,
+        tied: impl Fn(&str, &VolumeUser) -> Result<Vec<Volume>, MoveError>,
+    ) -> Result<Self, MoveError> {
+        let (mut group, mut found) = (Self::default(), vec![first]);
         while let Some(volume) = found.pop() {
             let name = volume.id.clone();
             if group.volumes.insert(name.clone(), volume).is_some() {
                 continue;
             }
-            for VolumeUser { service, slot, reach, bindings } in users(state, mounters, &name) {
-                if reach != Reach::Cluster {
-                    return Err(MoveError::OnEachNode { volume: name, service: service.name().to_owned() });
-                }
-                for binding in bindings {
-                    let other = match Consumer::of(&service).volume(state, &binding, slot) {
-                        Some(stored) => Some(Volume::clone(&stored)),
-                        None if binding.reach == Reach::Cluster => locate(state, &binding.source).ok(),
-                        None => None,
-                    };
-                    match other.filter(|other| other.node_id == node_id) {
-                        Some(other) if other.kind() == VolumeKind::Named => found.push(other),
-                        Some(_) => {
-                            let (service, node) = (service.name().to_owned(), node_name(state, &node_id));
-                            return Err(MoveError::Tied { service, data: binding.source, node });
-                        }
-                        None => {}
-                    }
-                }
-                group.users.insert((service.id().to_owned(), slot), service);
+            for user in users(state, mounters, &name) {
+                found.extend(tied(&name, &user)?);
+                group.users.insert((user.service.id().to_owned(), user.slot), user.service);
             }
             if group.volumes.len() > MAX_VOLUMES {
                 return Err(MoveError::TooManyVolumes(name));
@@ -77,17 +100,17 @@ impl VolumeGroup {
 }
 
 /// A slot that mounts a volume.
-pub(super) struct VolumeUser {
+struct VolumeUser {
     service: Arc<Service>,
     slot: u64,
     /// How the volume restricts the slot's node.
-    pub(super) reach: Reach,
+    reach: Reach,
     /// The bindings of all mounts of the slot.
-    pub(super) bindings: Vec<Binding>,
+    bindings: Vec<Binding>,
 }
 
 /// The slots that mount a volume by the specification of their service, or by the one that they have kept.
-pub(super) fn users(state: &State, mounters: &Mounters<'_>, name: &str) -> Vec<VolumeUser> {
+fn users(state: &State, mounters: &Mounters<'_>, name: &str) -> Vec<VolumeUser> {
     let user = |service: Arc<Service>, container: &ContainerSpec, slot| {
         let bindings = Consumer::of(&service).bindings(container, slot);
         let reach = bindings.iter().find(|binding| binding.source == name)?.reach;

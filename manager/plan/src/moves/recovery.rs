@@ -1,25 +1,28 @@
 //! Chooses the copies with which services continue after the loss of a volume or of its node. The daemon lists the
-//! snapshots beforehand, restores the chosen ones, and lets the node adopt each volume.
+//! snapshots beforehand, restores the chosen ones, and then asks the leader to [`adopt`] all volumes.
 //!
 //! A worker could attract a task and its secrets by reporting a newer copy. So a copy counts only on a node that the
-//! managers have given the data, and only up to the time at which the volume left that node.
+//! managers have given the data, and only up to the time at which the volume left that node. Such a node also
+//! keeps the password of the volume's repository in the swarm, so only the recorded snapshot counts there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
 use skep_proto::id::{NodeId, VolumeId};
-use skep_proto::v1::{MovePhase, Node, NodeState, Volume, VolumeKind};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Action, MovePhase, Node, NodeState, Volume, VolumeKind, VolumeMove};
 use skep_state::State;
 
-use super::group::{VolumeGroup, users};
-use super::records::{MAX_VOLUMES, node_name};
-use super::request::require_usable;
+use super::error::MoveError;
+use super::group::{VolumeGroup, locate};
+use super::records::node_name;
+use super::request::{MoveMode, put, require_usable, start};
 use crate::nodes::node_state;
 use crate::schedule::{NoVacancy, Vacancies};
-use crate::swarm_backups;
-use crate::volumes::{self, Mounters, Reach, needs_recovery, utc};
+use crate::standby::Pair;
+use crate::volumes::{self, Mounters, needs_recovery, utc};
 
 /// Where the content of a copy is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,6 +60,17 @@ impl CandidateCopy {
             CopySource::Backup { .. } | CopySource::Empty => None,
         }
     }
+
+    fn snapshot(&self) -> Option<&str> {
+        match &self.source {
+            CopySource::Backup { snapshot, .. } => Some(snapshot),
+            CopySource::Standby(_) | CopySource::Earlier(_) | CopySource::Empty => None,
+        }
+    }
+
+    fn begins_with(&self, prefix: &str) -> bool {
+        self.snapshot().is_some_and(|id| id.starts_with(prefix))
+    }
 }
 
 /// What a repository has of a volume.
@@ -79,6 +93,8 @@ pub struct Recovery {
     pub node: Arc<Node>,
     /// By the name of the volume.
     pub copies: BTreeMap<String, CandidateCopy>,
+    /// The names under which that node has other data. It gets another name.
+    pub displaced: BTreeSet<String>,
     /// What the user has to know before the recovery.
     pub warnings: Vec<String>,
 }
@@ -87,10 +103,10 @@ pub struct Recovery {
 #[derive(Debug)]
 pub struct LostVolumes<'a> {
     state: &'a State,
-    /// Those that need a recovery, beginning with the one that the user has named.
-    pub volumes: Vec<Arc<Volume>>,
+    /// Those that need a recovery, by name.
+    pub volumes: Vec<Volume>,
     /// One that works. An interrupted recovery continues on its node.
-    intact: Option<Arc<Volume>>,
+    intact: Option<Volume>,
 }
 
 impl<'a> LostVolumes<'a> {
@@ -99,23 +115,16 @@ impl<'a> LostVolumes<'a> {
     /// # Errors
     /// There are none.
     pub fn of(state: &'a State, name: &str) -> Result<Self, Hinted> {
-        let named = |name: &str| state.volume(VolumeId::new(name)).filter(|it| it.kind() == VolumeKind::Named);
-        let first = named(name).ok_or_else(|| {
+        let first = state.volume(VolumeId::new(name)).filter(|it| it.kind() == VolumeKind::Named).ok_or_else(|| {
             let hint = "\"skep volume ls --all\" lists the volumes; for any other one, use \"skep volume restore\"";
             Hinted::new(format!("no service follows a volume {name} from node to node"), hint)
         })?;
-        let (mounters, mut all, mut visited) = (Mounters::new(state), vec![Arc::clone(&first)], 0);
-        while let Some(volume) = all.get(visited).filter(|_| visited < MAX_VOLUMES).cloned() {
-            let followers = users(state, &mounters, &volume.id).into_iter().filter(|it| it.reach == Reach::Cluster);
-            let bindings = followers.flat_map(|user| user.bindings).filter(|it| it.reach == Reach::Cluster);
-            for tied in bindings.filter_map(|binding| named(&binding.source)) {
-                if all.iter().all(|known| known.id != tied.id) {
-                    all.push(tied);
-                }
-            }
-            visited += 1;
-        }
-        let (volumes, mut intact): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| needs_recovery(state, it));
+        let mounters = Mounters::new(state);
+        let group = VolumeGroup::across_nodes(state, &mounters, Volume::clone(&first)).map_err(|error| {
+            Hinted::new(error.to_string(), "use \"skep volume restore\" and \"skep volume move --adopt --force\"")
+        })?;
+        let (volumes, mut intact): (Vec<_>, Vec<_>) =
+            group.volumes.into_values().partition(|it| needs_recovery(state, it));
         // Its tasks would refuse a plain volume with this name.
         let has_options = |name: &str| {
             mounters
@@ -159,15 +168,30 @@ impl<'a> LostVolumes<'a> {
         })
     }
 
-    /// Chooses the newest copy of each volume, and their node. `to`: the user's choice.
+    /// Chooses the newest copy of each volume, and their node. `to` and `snapshots`: the user's choices, the latter by
+    /// the beginnings of their ids.
     ///
     /// # Errors
-    /// A volume has no copy, its newest one can't be used, or a restore would replace data.
-    pub fn choose(&self, repositories: &[RepositoryContent], to: Option<&Arc<Node>>) -> Result<Recovery, Hinted> {
+    /// A volume has no copy, its newest one can't be used, or its name is taken on the node.
+    pub fn choose(
+        &self,
+        repositories: &[RepositoryContent],
+        to: Option<&Arc<Node>>,
+        snapshots: &[String],
+    ) -> Result<Recovery, Hinted> {
         let (state, mut warnings, mut copies) = (self.state, Vec::new(), BTreeMap::new());
+        let exists = |id: &str| repositories.iter().flat_map(|it| &it.snapshots).any(|copy| copy.begins_with(id));
+        if let Some(id) = snapshots.iter().find(|id| !exists(id)) {
+            let message = format!("no repository that can be read has a snapshot {id} of a lost volume");
+            return Err(Hinted::new(message, "\"skep volume backups\" lists the snapshots"));
+        }
         for volume in &self.volumes {
             let own: Vec<_> = repositories.iter().filter(|repository| repository.volume == volume.id).collect();
-            copies.insert(volume.id.clone(), newest(state, volume, &own, &mut warnings)?);
+            let copy = match named_snapshot(&own, snapshots)? {
+                Some(named) => named,
+                None => newest(state, volume, &own, &mut warnings)?,
+            };
+            copies.insert(volume.id.clone(), copy);
         }
         self.require_whole_standby(&copies)?;
         let holder = copies.values().find_map(|copy| state.node(NodeId::new(copy.node_id()?)));
@@ -178,6 +202,7 @@ impl<'a> LostVolumes<'a> {
             let message = format!("the services also need volume {}, which is on node {}", intact.id, intact.hostname);
             return Err(Hinted::new(message, format!("first: skep volume move {} {place}", intact.id)));
         }
+        let mut displaced = BTreeSet::new();
         for (name, copy) in &copies {
             match copy.node_id() {
                 Some(id) if id != node.id => {
@@ -188,10 +213,9 @@ impl<'a> LostVolumes<'a> {
                     ));
                 }
                 None if volumes::copy_on(state, &node.id, name).is_some() => {
-                    return Err(Hinted::new(
-                        format!("node {place} has other data under the name {name}, which a recovery would replace"),
-                        format!("name another node with --to, or: skep volume restore --force --node {place} {name}"),
-                    ));
+                    require_displaceable(state, &node, name, copy)?;
+                    warnings.push(format!("node {place} has other data as {name}; it is kept as {name}-former-TIME"));
+                    displaced.insert(name.clone());
                 }
                 _ => {}
             }
@@ -200,7 +224,7 @@ impl<'a> LostVolumes<'a> {
         warnings.extend(owners.find(|owner| node_state(owner) == NodeState::Down).map(|owner| {
             format!("if node {} is only cut off, its tasks may still write to their copy; switch it off", owner.name())
         }));
-        Ok(Recovery { node, copies, warnings })
+        Ok(Recovery { node, copies, displaced, warnings })
     }
 
     /// The volumes of a standby copy can only be adopted together.
@@ -209,7 +233,7 @@ impl<'a> LostVolumes<'a> {
         let Some(node_id) = copies.values().find(|copy| is_standby(copy)).and_then(CandidateCopy::node_id) else {
             return Ok(());
         };
-        let mut members = self.volumes.iter().filter(|volume| crate::standby::copy_of(self.state, volume).is_some());
+        let mut members = self.volumes.iter().filter(|volume| Pair::adoptable(self.state, volume).is_some());
         let Some(other) = members.find(|volume| !copies.get(&volume.id).is_some_and(is_standby)) else { return Ok(()) };
         let (name, node) = (&other.id, node_name(self.state, node_id));
         Err(Hinted::new(
@@ -221,6 +245,131 @@ impl<'a> LostVolumes<'a> {
     }
 }
 
+/// The actions with which a node adopts the volumes of a recovery, and the record of one of them. The ids of their
+/// moves begin with `id`.
+///
+/// # Errors
+/// A volume can't be adopted, or works again: a restore may take hours. Then none is adopted, because their tasks
+/// need them on one node.
+pub fn adopt(
+    state: &State,
+    names: &[String],
+    target: &Node,
+    id: &str,
+    now: UnixTime,
+) -> Result<(Vec<Action>, VolumeMove), MoveError> {
+    let mut records: Vec<VolumeMove> = Vec::new();
+    for (number, name) in names.iter().enumerate() {
+        let volume = locate(state, name)?;
+        if volume.node_id != target.id && !needs_recovery(state, &volume) {
+            return Err(MoveError::NotLost { volume: volume.id, node: volume.hostname });
+        }
+        if records.iter().any(|record| record.volumes.contains(name)) {
+            continue;
+        }
+        let (_, new) = start(state, name, target, MoveMode::ForcedAdopt, &format!("{id}-{number}"), now)?;
+        // With one record, the volumes also switch or fail together.
+        let is_plain =
+            |it: &VolumeMove| it.id.starts_with(id) && it.standby_id.is_empty() && it.phase() == MovePhase::Copying;
+        match records.iter_mut().find(|it| is_plain(it) && is_plain(&new) && it.source_node_id == new.source_node_id) {
+            Some(shared) => shared.volumes.push(name.clone()),
+            None => records.push(new),
+        }
+    }
+    let mut actions = Vec::new();
+    for record in &records {
+        let volumes: Vec<Volume> = record.volumes.iter().map(|name| locate(state, name)).collect::<Result<_, _>>()?;
+        actions.extend(put(&volumes, record));
+    }
+    Ok((actions, records.pop().unwrap_or_default()))
+}
+
+/// Checks that the volume which a node has under a name may get another name, so that `copy` can take its place.
+fn require_displaceable(state: &State, node: &Node, name: &str, copy: &CandidateCopy) -> Result<(), Hinted> {
+    let place = node.name();
+    let hint = match state.volumes_of_node(node.id()).any(|other| other.name() == name && other.id != name) {
+        true => "services use it, so name another node with --to".to_owned(),
+        // Only a restore renames a volume.
+        false if copy.source == CopySource::Empty => {
+            format!("name another node with --to, or remove that data: skep volume rm {place}/{name}")
+        }
+        false => return Ok(()),
+    };
+    Err(Hinted::new(format!("node {place} has other data under the name {name}"), hint))
+}
+
+/// The snapshot of a volume whose id begins with one of `ids`.
+fn named_snapshot(repositories: &[&RepositoryContent], ids: &[String]) -> Result<Option<CandidateCopy>, Hinted> {
+    let all = repositories.iter().flat_map(|repository| &repository.snapshots);
+    let mut named = all.filter(|copy| ids.iter().any(|id| copy.begins_with(id)));
+    let first = named.next();
+    // A mirror has the same snapshots.
+    match named.all(|other| other.snapshot() == first.and_then(CandidateCopy::snapshot)) {
+        true => Ok(first.cloned()),
+        false => Err(Hinted::new("several snapshots of one volume match", "name one, and give more digits")),
+    }
+}
+
+/// The last snapshot of a repository that counts as a copy of the volume.
+fn last_snapshot(volume: &Volume, repository: &RepositoryContent) -> Option<CandidateCopy> {
+    if repository.is_of_swarm {
+        let recorded = volume.swarm_backup.as_ref()?;
+        let copy = repository.snapshots.iter().find(|copy| copy.snapshot() == Some(recorded.snapshot.as_str()))?;
+        return Some(CandidateCopy { content_ns: recorded.good_ns, ..copy.clone() });
+    }
+    let moved_ns = volume.last_move.as_ref().map_or(0, |last| last.checked_ns);
+    // A former node may go on to back up the copy that was given up.
+    let is_of_owner = |copy: &CandidateCopy| {
+        copy.content_ns <= moved_ns
+            || matches!(&copy.source, CopySource::Backup { host, .. } if *host == volume.hostname)
+    };
+    repository.snapshots.iter().rfind(|copy| is_of_owner(copy)).cloned()
+}
+
+/// Compares the chosen copy with the backups that the managers know. Fails if a newer one can't be read or is gone.
+/// Returns how to use a snapshot of the swarm that they do not know.
+fn check_backups(
+    state: &State,
+    volume: &Volume,
+    repositories: &[&RepositoryContent],
+    is_newer: impl Fn(i64) -> bool,
+    warnings: &mut Vec<String>,
+) -> Result<Option<String>, Hinted> {
+    let (name, recorded) = (&volume.id, volume.swarm_backup.clone().unwrap_or_default());
+    let own_ns =
+        volumes::copy_on(state, &volume.node_id, name).map_or(0, |it| it.backup_ns).max(volume.moved_backup_ns);
+    let is_missing = |known_ns: i64| known_ns != 0 && is_newer(known_ns);
+    let missing = |known_ns| format!("the backup of volume {name} from {} is not in its repository", utc(known_ns));
+    for repository in repositories {
+        let Some(error) = &repository.error else {
+            // A node also reports the backups that a user has made to other places.
+            warnings.extend((!repository.is_of_swarm && is_missing(own_ns)).then(|| missing(own_ns)));
+            continue;
+        };
+        let message = format!("the backups of volume {name} can't be read: {error}");
+        if is_newer(if repository.is_of_swarm { recorded.good_ns } else { own_ns }) {
+            let hint = "repair that, or give the repository and its password: --repository TARGET";
+            return Err(Hinted::new(message, hint));
+        }
+        warnings.push(message);
+    }
+    let last = repositories.iter().filter(|it| it.is_of_swarm).filter_map(|it| it.snapshots.last());
+    let unrecorded = last.filter(|copy| copy.snapshot() != Some(recorded.snapshot.as_str()));
+    let unrecorded = unrecorded.max_by_key(|copy| copy.content_ns);
+    let offer = |copy: &CandidateCopy| {
+        let (id, time) = (copy.snapshot().unwrap_or_default(), utc(copy.content_ns));
+        format!(
+            "the repository has a snapshot dated {time}, which any former node of the volume could have written; to \
+             use it: skep volume recover --snapshot {id:.8} {name}"
+        )
+    };
+    if is_missing(recorded.good_ns) && !BackupPlan::is_excluded(&volume.labels) {
+        let hint = "name its place with --repository, or another backup with --snapshot";
+        return Err(Hinted::new(missing(recorded.good_ns), unrecorded.map_or_else(|| hint.to_owned(), offer)));
+    }
+    Ok(unrecorded.filter(|copy| is_newer(copy.content_ns)).map(offer))
+}
+
 /// The newest copy of a volume.
 fn newest(
     state: &State,
@@ -229,35 +378,13 @@ fn newest(
     warnings: &mut Vec<String>,
 ) -> Result<CandidateCopy, Hinted> {
     let name = &volume.id;
-    let moved_ns = volume.last_move.as_ref().map_or(0, |last| last.checked_ns);
-    // A former node may go on to back up the copy that was given up.
-    let is_of_owner = |copy: &CandidateCopy| {
-        copy.content_ns <= moved_ns
-            || matches!(&copy.source, CopySource::Backup { host, .. } if *host == volume.hostname)
-    };
-    let backups =
-        repositories.iter().filter_map(|it| it.snapshots.iter().rfind(|copy| it.is_of_swarm || is_of_owner(copy)));
+    let backups = repositories.iter().filter_map(|repository| last_snapshot(volume, repository));
     let is_ready = |id: &str| state.node(NodeId::new(id)).is_some_and(|node| node_state(&node) == NodeState::Ready);
     let (usable, away): (Vec<_>, Vec<_>) =
         on_nodes(state, volume).into_iter().partition(|copy| copy.node_id().is_some_and(is_ready));
-    let best = backups.chain(&usable).max_by_key(|copy| copy.content_ns).cloned();
+    let best = backups.chain(usable.iter().cloned()).max_by_key(|copy| copy.content_ns);
     let is_newer = |ns: i64| best.as_ref().is_none_or(|best| ns > best.content_ns);
-    for (repository, error) in repositories.iter().filter_map(|it| Some((it, it.error.as_ref()?))) {
-        let known_ns = match repository.is_of_swarm {
-            true => swarm_backups::result_of(state, volume).good_ns,
-            false => {
-                volumes::copy_on(state, &volume.node_id, name).map_or(0, |it| it.backup_ns).max(volume.moved_backup_ns)
-            }
-        };
-        let message = format!("the backups of volume {name} can't be read: {error}");
-        if is_newer(known_ns) {
-            return Err(Hinted::new(
-                message,
-                "repair that, or give the repository and its password: --repository TARGET",
-            ));
-        }
-        warnings.push(message);
-    }
+    let unrecorded = check_backups(state, volume, repositories, is_newer, warnings)?;
     let unproven = volumes::keepers(state, name).map(|(node, at_ns)| (node.id.clone(), at_ns));
     let unproven =
         unproven.chain(volumes::copies(state, name).into_iter().map(|(node, it)| (node.id.clone(), it.changed_ns)));
@@ -269,14 +396,17 @@ fn newest(
         let doubt = if is_ready(&id) { "its origin is unknown" } else { "that node is away" };
         format!("node {node} reports a copy of {time}, but {doubt}; to use it: skep volume move --adopt --force {name} {node}")
     });
-    warnings.extend(other.clone());
+    warnings.extend(other.iter().chain(&unrecorded).cloned());
     let empty =
         BackupPlan::is_excluded(&volume.labels).then_some(CandidateCopy { source: CopySource::Empty, content_ns: 0 });
     best.or(empty).ok_or_else(|| {
         let hint = format!(
             "name a backup with --repository, or remove a lost node and begin without data: skep volume rm {name}"
         );
-        Hinted::new(format!("the swarm knows no copy and no backup of volume {name}"), other.unwrap_or(hint))
+        Hinted::new(
+            format!("the swarm knows no copy and no backup of volume {name}"),
+            other.or(unrecorded).unwrap_or(hint),
+        )
     })
 }
 
@@ -293,7 +423,10 @@ fn on_nodes(state: &State, volume: &Volume) -> Vec<CandidateCopy> {
     };
     let arrival = volume.last_move.as_ref().filter(|last| last.phase() == MovePhase::Done);
     let on_source = arrival.and_then(|last| earlier(&last.source_node_id, last.checked_ns));
-    let standby = crate::standby::copy_of(state, volume)
-        .map(|copy| CandidateCopy { source: CopySource::Standby(copy.node_id), content_ns: copy.content_ns });
-    [earlier(&volume.node_id, i64::MAX), on_source, standby].into_iter().flatten().collect()
+    let standby = Pair::adoptable(state, volume).map(|pair| CandidateCopy {
+        source: CopySource::Standby(pair.standby.node_id.clone()),
+        content_ns: pair.content_at().unwrap_or_default().as_ns(),
+    });
+    let former = volume.standby.iter().flat_map(|it| &it.former).map(|(node_id, until_ns)| earlier(node_id, *until_ns));
+    [earlier(&volume.node_id, i64::MAX), on_source, standby].into_iter().chain(former).flatten().collect()
 }

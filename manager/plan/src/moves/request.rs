@@ -12,7 +12,7 @@ use super::records::{ActiveMove, MAX_MOVES, absence, active, node_name, with_rec
 use crate::nodes::node_state;
 use crate::proof::is_available;
 use crate::schedule::{NoVacancy, Vacancies};
-use crate::standby::{Pair, copy_of, failover_of, lack, require_eligible};
+use crate::standby::{Pair, failover_of, require_eligible, unsupported_reason};
 use crate::volumes::{self, Consumer, Mounters};
 
 /// Where the target of a move gets the data.
@@ -168,7 +168,7 @@ pub(super) fn with_storage(state: &State, group: &VolumeGroup, record: VolumeMov
     let to_subvolume = state.knows(STANDBY)
         && failover_of(group.volumes.values()).is_some()
         && group.slots().iter().all(|(service, _)| require_eligible(state, Consumer::of(service)).is_ok())
-        && target.is_some_and(|target| lack(state, &target).is_none());
+        && target.is_some_and(|target| unsupported_reason(state, &target).is_none());
     let standby = current_standby(state, group).filter(|standby| standby.node_id == record.target_node_id);
     VolumeMove { to_subvolume, standby_id: standby.map(|standby| standby.id.clone()).unwrap_or_default(), ..record }
 }
@@ -182,7 +182,7 @@ pub(super) fn current_standby<'a>(state: &'a State, group: &VolumeGroup) -> Opti
 /// The standby of a volume, if it is this node and has a copy to adopt.
 fn standby_on<'a>(state: &'a State, name: &str, node_id: &str) -> Option<Pair<'a>> {
     let volume = state.volume(VolumeId::new(name))?;
-    copy_of(state, &volume).filter(|copy| copy.node_id == node_id).and_then(|_| Pair::of(state, &volume))
+    Pair::adoptable(state, &volume).filter(|pair| pair.standby.node_id == node_id)
 }
 
 /// An adoption is about one volume, because the user chooses the copy of each. A standby copy is adopted as a whole.

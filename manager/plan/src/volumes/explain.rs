@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use skep_common::Hinted;
-use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{NodeVolumes, Volume, VolumeFacts, VolumeKind};
 use skep_state::State;
 
 use super::reports;
 use super::stamps::{Mismatch, mismatch};
+use crate::moves::node_name;
 
 /// The most nodes or services that a message names.
 pub(super) const MAX_NAMES: usize = 8;
@@ -26,7 +27,7 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
         (_, Some(Mismatch::Replaced)) => format!("node {node} has another volume with this name"),
         (_, Some(Mismatch::Older)) => format!("node {node} has older data than its tasks have last used"),
         (_, Some(Mismatch::Superseded(other))) => {
-            format!("the copy on node {node} was given up for that on node {}", node_name(state, other))
+            format!("the copy on node {node} was given up for that on node {}", node_name(state, other.as_str()))
         }
     };
     if volume.kind() == VolumeKind::Slot {
@@ -50,7 +51,7 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
     let why = match state.facts_with_kept_volumes().find(|facts| facts.volumes.as_ref().is_some_and(has_part)) {
         Some(facts) => format!(
             "{why}; until you choose, node {} keeps an incomplete copy in engine/volumes/.incomplete",
-            node_name(state, NodeId::new(&facts.id))
+            node_name(state, &facts.id)
         ),
         None => why,
     };
@@ -88,7 +89,7 @@ pub(super) fn ambiguous(state: &State, name: &str, nodes: &Holders) -> Hinted {
 
 /// A task needs data of several nodes. `sources`: one name or path for each node.
 pub(super) fn apart(state: &State, sources: &BTreeMap<OwnedNodeId, String>) -> Hinted {
-    let places = sources.iter().map(|(node, source)| format!("{source} on {}", node_name(state, node)));
+    let places = sources.iter().map(|(node, source)| format!("{source} on {}", node_name(state, node.as_str())));
     Hinted::new(
         format!("it needs data of different nodes: {}", names(places)),
         "bring the volumes together: skep volume move VOLUME NODE",
@@ -118,13 +119,9 @@ pub(super) fn described(name: &str) -> String {
     format!("{} {source}", if source.starts_with('/') { "directory" } else { "volume" })
 }
 
-pub(super) fn node_name(state: &State, id: &NodeId) -> String {
-    state.node(id).map_or_else(|| id.to_string(), |node| node.name().to_owned())
-}
-
 fn holders(state: &State, nodes: &Holders) -> String {
     names(nodes.iter().map(|(id, facts)| {
-        let name = node_name(state, id);
+        let name = node_name(state, id.as_str());
         let Some(VolumeFacts { size_bytes: Some(bytes), changed_ns, .. }) = facts else { return name };
         format!("{name} ({}, changed {})", size(*bytes), utc(*changed_ns))
     }))

@@ -14,6 +14,7 @@ use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
 use super::reports::{self, copy_on, is_absent, read_report};
 use super::{Site, site, state_of, users};
+use crate::moves::node_name;
 use crate::swarm_backups;
 
 /// A volume about which the user has to decide.
@@ -207,7 +208,7 @@ pub(crate) fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
         let replicated = users.iter().filter(|user| user.binding.reach == Reach::Slot);
         let mut tasks = replicated.flat_map(|user| state.tasks_of_service(ServiceId::new(user.consumer.id)));
         let task = tasks.find(|task| task.is_ready() && task.node_id != volume.node_id)?;
-        let (name, node) = (&volume.id, explain::node_name(state, task.node_id()?));
+        let (name, node) = (&volume.id, node_name(state, task.node_id()?.as_str()));
         let (service, follower) = (state.service(task.service_id())?, follower.consumer.name());
         let service = service.name();
         Some(Hinted::new(
@@ -234,7 +235,7 @@ fn stray_reader(state: &State, mounters: &Mounters<'_>, directory: &Volume) -> O
     };
     mounters.readers(writer, path).into_iter().find_map(|reader| {
         let task = state.tasks_of_service(ServiceId::new(reader.id)).find(is_stray)?;
-        let (reader, writer, node) = (reader.name(), writer.name(), explain::node_name(state, task.node_id()?));
+        let (reader, writer, node) = (reader.name(), writer.name(), node_name(state, task.node_id()?.as_str()));
         Some(Hinted::new(
             format!("{reader} reads directory {path} on {node}, but {writer} writes to it on {}", directory.hostname),
             format!("skep service update --force {reader}"),

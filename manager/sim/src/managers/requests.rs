@@ -52,9 +52,8 @@ impl Managers {
                 moves::start(state, volume, &node(state, to)?, MoveMode::Copy, &id, now)?.0
             }
             UserRequest::Recover(volume) => {
-                let recovery = moves::recovery::LostVolumes::of(state, volume)?.choose(&[], None)?;
-                let first = recovery.copies.keys().next().ok_or("it has no copy")?;
-                moves::start(state, first, &recovery.node, MoveMode::ForcedAdopt, &id, now)?.0
+                let recovery = moves::recovery::LostVolumes::of(state, volume)?.choose(&[], None, &[])?;
+                moves::recovery::adopt(state, &Vec::from_iter(recovery.copies.into_keys()), &recovery.node, &id, now)?.0
             }
             UserRequest::Adopt(volume, on) => {
                 moves::start(state, volume, &node(state, on)?, MoveMode::ForcedAdopt, &id, now)?.0

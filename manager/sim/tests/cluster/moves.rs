@@ -549,7 +549,7 @@ fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
         let source = CopySource::Backup { target: "/backup".into(), snapshot: "1".into(), host: host.into() };
         let (snapshots, error) = (vec![CandidateCopy { source, content_ns }], error.map(str::to_owned));
         let listed = RepositoryContent { volume: "data".into(), is_of_swarm: false, snapshots, error };
-        LostVolumes::of(&w.state, "data")?.choose(&[listed], None)
+        LostVolumes::of(&w.state, "data")?.choose(&[listed], None, &[])
     };
     for (host, time, is_backup) in [(owner.as_str(), 1, false), (&owner, now, true), ("former", now, false)] {
         let chosen = choose(&w, host, time, None).unwrap();
@@ -563,7 +563,103 @@ fn a_recovery_takes_the_newest_copy_whose_origin_is_known() {
     w.must(vec![Action::put(data)]);
     assert!(choose(&w, &owner, 1, Some("no answer")).unwrap_err().message.contains("can't be read"));
     add_copy(&mut w, "node0", "data");
-    assert!(choose(&w, &owner, now, None).unwrap_err().message.contains("would replace"));
+    let chosen = choose(&w, &owner, now, None).unwrap();
+    assert!(chosen.displaced.contains("data") && chosen.warnings.iter().any(|it| it.contains("data-former-")));
+}
+
+#[test]
+fn a_recovery_takes_only_the_recorded_snapshot_of_the_swarm() {
+    use moves::recovery::{CandidateCopy, CopySource, LostVolumes, RepositoryContent};
+
+    let mut w = world();
+    w.remove_node("node0");
+    for name in ["data", "log"] {
+        let swarm_backup = Some(BackupResult { good_ns: 7, snapshot: format!("{name}1"), ..BackupResult::default() });
+        w.must(vec![Action::put(Volume {
+            swarm_backup,
+            ..Volume::clone(&w.state.volume(VolumeId::new(name)).unwrap())
+        })]);
+    }
+    // All snapshots claim a time in the future.
+    let listed = |volume: &str, ids: &[&str]| {
+        let copy = |id: &&str| CandidateCopy {
+            source: CopySource::Backup { target: "/backup".into(), snapshot: (*id).into(), host: "node0".into() },
+            content_ns: w.now + SECOND,
+        };
+        let snapshots = ids.iter().map(copy).collect();
+        RepositoryContent { volume: volume.into(), is_of_swarm: true, snapshots, error: None }
+    };
+    let choose = |ids: &[&str], named: &[String]| {
+        LostVolumes::of(&w.state, "data")?.choose(&[listed("data", ids), listed("log", &["log1"])], None, named)
+    };
+    let chosen = choose(&["data1", "forged"], &[]).unwrap();
+    assert_eq!(
+        chosen.copies["data"],
+        CandidateCopy { content_ns: 7, ..listed("data", &["data1"]).snapshots.remove(0) }
+    );
+    assert!(chosen.warnings[0].contains("--snapshot forged data"), "{:?}", chosen.warnings);
+    for ids in [&["data0"][..], &[]] {
+        assert!(choose(ids, &[]).unwrap_err().message.contains("is not in its repository"), "{ids:?}");
+    }
+    let named = ["data".to_owned()];
+    assert_eq!(choose(&["data0"], &named).unwrap().copies["data"], listed("data", &["data0"]).snapshots[0]);
+    assert!(choose(&["data0", "data1"], &named).is_err() && choose(&["forged"], &named).is_err());
+}
+
+#[test]
+fn a_recovery_adopts_all_its_volumes_or_none() {
+    let mut w = world();
+    let names = ["data", "log"].map(str::to_owned);
+    let adopt = |w: &Stepper| {
+        let target = w.state.node(NodeId::new("node1")).unwrap();
+        moves::recovery::adopt(&w.state, &names, &target, "recovery", UnixTime::from_ns(w.now))
+    };
+    names.iter().for_each(|name| add_copy(&mut w, "node1", name));
+    change_facts(&mut w, "node0", |facts| _ = facts.volumes.get_or_insert_default().present.remove("data"));
+    assert!(matches!(adopt(&w), Err(MoveError::NotLost { volume, .. }) if volume == "log"));
+    w.remove_node("node0");
+    let (actions, record) = adopt(&w).unwrap();
+    assert_eq!(record.volumes, names);
+    w.must(actions);
+    assert!(names.iter().all(|name| moves::find(&w.state, name).as_ref() == Some(&record)));
+}
+
+#[test]
+fn tokens_leave_room_for_other_backups_and_those_that_wait_are_a_condition() {
+    use skep_plan::{conditions, swarm_backups};
+
+    let mut w = world();
+    for stack in ["a", "b", "c"] {
+        w.must(vec![Action::put(StackGrants { id: stack.into(), of_tokens: true, ..StackGrants::default() })]);
+    }
+    let of_node = Volume { node_id: "node0".into(), has_data: true, ..Volume::default() };
+    for id in ["a_1", "a_2", "b_1", "c_1"] {
+        w.must(vec![Action::put(Volume { id: id.into(), stack: id[..1].into(), ..of_node.clone() })]);
+    }
+    // The others have had a backup since.
+    let result = Some(BackupResult { ended_ns: w.now + 1, ..BackupResult::default() });
+    for name in ["data", "log"] {
+        let volume = Volume::clone(&w.state.volume(VolumeId::new(name)).unwrap());
+        w.must(vec![Action::put(Volume { swarm_backup: result.clone(), ..volume })]);
+    }
+    let (now, later) = (w.now, UnixTime::from_ns(w.now + 3600 * SECOND));
+    w.change_cluster(|it| it.backups = Some(SwarmBackups { round: 1, round_ns: now, ..SwarmBackups::default() }));
+    let ids = |parts: &[swarm_backups::BackupPart]| parts.iter().map(|part| part.id().to_owned()).collect::<Vec<_>>();
+    let running = swarm_backups::due(&w.state, UnixTime::from_ns(now), &[]);
+    assert_eq!(ids(&running), ["a_1", "b_1", "data"]);
+    assert_eq!(ids(&swarm_backups::due(&w.state, later, &running)), [""], "the state needs no place");
+
+    let is_reported = |w: &Stepper| {
+        let report = conditions::of_swarm(&w.state, &conditions::Observations::default());
+        report.conditions.iter().any(|it| it.message.contains("backup of volume log had not ended"))
+    };
+    assert!(!is_reported(&w));
+    let change = BackupChange { kind: Some(backup_change::Kind::BeginRound(2)), volume: String::new() };
+    w.must(Vec::from_iter(swarm_backups::change(&w.state, &change, later).unwrap()));
+    assert!(is_reported(&w));
+
+    let of_global = Volume { id: "agent.node0:x".into(), kind: VolumeKind::Slot.into(), ..of_node };
+    assert!(swarm_backups::is_needed_after_restore(&w.state, &of_global));
 }
 
 #[test]
@@ -577,7 +673,7 @@ fn the_backups_of_a_swarm_follow_a_volume_and_are_repeated_after_a_failure() {
         swarm_backups::change(&w.state, &change, UnixTime::from_ns(w.now)).map(|action| w.must(Vec::from_iter(action)))
     };
     let due = |w: &Stepper, minutes: i64| {
-        let due = swarm_backups::due(&w.state, UnixTime::from_ns(w.now + minutes * 60 * SECOND));
+        let due = swarm_backups::due(&w.state, UnixTime::from_ns(w.now + minutes * 60 * SECOND), &[]);
         due.iter().map(|part| part.id().to_owned()).collect::<Vec<_>>()
     };
     for (name, labels) in [("own", [].into()), ("shop_key", [(skep_proto::STACK_LABEL.into(), "shop".into())].into())] {
@@ -590,11 +686,16 @@ fn the_backups_of_a_swarm_follow_a_volume_and_are_repeated_after_a_failure() {
     };
     assert!(matches!(change(&mut w, "", enable("/a", "shop_key")), Err(swarm_backups::Error::SecretOfStack(_))));
     change(&mut w, "", enable("/a", "own")).unwrap();
-    assert_eq!(due(&w, 0), ["", "data", "log"]);
-    for (volume, error, good_ns) in [("", "", 7), ("data", "", 7), ("log", "\x1b[2J", 0)] {
-        let result = BackupResult { round: 1, ended_ns: w.now, error: error.into(), good_ns };
-        change(&mut w, volume, Kind::Result(result)).unwrap();
-    }
+    assert_eq!(due(&w, 0), ["data", "log"]);
+    let good = BackupResult { round: 1, ended_ns: w.now, good_ns: 7, snapshot: "a".repeat(64), ..Default::default() };
+    change(&mut w, "", Kind::Result(BackupResult { is_interim: true, ..good.clone() })).unwrap();
+    assert_eq!(due(&w, 60), ["data", "log"]);
+    change(&mut w, "data", Kind::Result(good.clone())).unwrap();
+    change(&mut w, "log", Kind::Result(BackupResult { snapshot: "a".into(), ..good.clone() })).unwrap();
+    assert_eq!(swarm_backups::parts(&w.state)[2].result.good_ns, 0, "a prefix could name another snapshot");
+    change(&mut w, "log", Kind::Result(BackupResult { error: "\x1b[2J".into(), good_ns: 0, ..good.clone() })).unwrap();
+    assert_eq!(due(&w, 0), [""], "the state has to name the snapshots of the volumes");
+    change(&mut w, "", Kind::Result(good)).unwrap();
     start(&mut w, "node1", MoveMode::Copy).unwrap();
     (0..30).for_each(|_| step(&mut w));
     assert_eq!((due(&w, 0).len(), due(&w, 30)), (0, vec!["log".to_owned()]));

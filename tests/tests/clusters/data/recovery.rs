@@ -102,16 +102,32 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
     ensure!(!site.directory.path().join("all/volumes/cache").exists());
     // So the node of the volume has not got the password of the swarm's state.
     site.refuses("n2", "skep volume backups data $PWD/all/volumes/data --env-file $PWD/env", "password")?;
+    let given = "RESTIC_PASSWORD=sesame skep volume";
+    site.refuses("n1", &format!("{given} backup --node n2 data $PWD/all"), "has the backups of a swarm")?;
+    site.refuses("n1", &format!("{given} backups --node n2 data $PWD/other"), "must not get the password")?;
+    let made = site.run("n1", "skep volume backup --node n2 data")?;
+    let snapshot = made.split_whitespace().nth(1).context("no snapshot")?;
 
     site.lose("n2")?;
     site.prints("n1", "skep volume backups data", "n2")?;
-    site.refuses("n1", "skep volume recover data", "Its content is of ")?;
+    site.refuses("n1", "skep volume recover data", "Its content is from ")?;
+    let mirrored = format!("cp -r all mirror; {given} recover --dry-run --repository $PWD/mirror data");
+    site.prints("n1", &mirrored, "mirror/volumes/data.")?;
+    // As after a recovery whose client was lost before the adoption.
+    site.prints("n1", "skep volume restore --node n1 data", snapshot)?;
+    eventually("the report", || site.prints("n1", "skep volume recover --dry-run data", "kept as data-former-"))?;
+    site.prints("n1", "skep volume recover --dry-run data", &format!("with snapshot {snapshot}"))?;
     site.prints("n1", "skep volume recover --yes data", "service db uses it there")?;
     site.prints("n1", "skep exec db cat /data/rows /data/skep.dump", "firstfirst")?;
     site.prints("n1", "skep volume ls", " ago")?;
+    site.prints("n1", "skep volume ls", "data-former-")?;
     fs::write(site.file("n1", "data/rows")?, "second")?;
     site.run("n1", "skep swarm backups now")?;
-    assert_eq!(fs::read_dir(site.directory.path().join("all/volumes/data/snapshots"))?.count(), 2, "one of each copy");
+    assert_eq!(
+        fs::read_dir(site.directory.path().join("all/volumes/data/snapshots"))?.count(),
+        3,
+        "two of the first copy"
+    );
 
     // The new machine has neither the image nor the secret, and finds the backups in another place.
     site.cluster.lab.kill("n1")?;
@@ -236,6 +252,8 @@ services:
             site.cluster.skep("n1", &["exec", "--detach", &format!("db_{name}"), "sh", "-c", &write])?;
             eventually("rows", || has_rows(name, sql))?;
         }
+        shell("mariadb", "touch /var/lib/mysql/.my-healthcheck.cnf")?;
+        shell("sqlite", "chown 7:8 /data/app.db && chmod 640 /data/app.db")?;
         site.run("n1", "skep swarm backups enable $PWD/all --secret backup")?;
         site.lose("n2")?;
         for [name, sql, check, verdict, load] in DATABASES {
@@ -245,6 +263,8 @@ services:
             shell(name, &format!("{sql} 'drop table t' && {load}"))?;
             has_rows(name, sql)?;
         }
+        shell("mariadb", "test -e /var/lib/mysql/.my-healthcheck.cnf")?;
+        assert_eq!(shell("sqlite", "stat -c '%u:%g %a' /data/app.db")?.trim(), "7:8 640");
         site.cluster.down()
     }
 

@@ -26,7 +26,7 @@ use crate::machine::Machine;
 use crate::plan::parse_env;
 use crate::repository::{BackupProgress, Context, Location, Repository, Snapshot, read_file};
 
-pub use restore::{Choice, Restored};
+pub use restore::{Choice, ExistingContent, Restored};
 pub use swarm::{SwarmContent, SwarmTarget};
 
 /// Maximum time that the daemon's stop waits for backups.

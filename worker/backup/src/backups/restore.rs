@@ -18,6 +18,17 @@ pub struct Choice {
     pub volume: String,
 }
 
+/// What a restore does if its volume has content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExistingContent {
+    /// It fails.
+    Refuse,
+    /// It removes that content.
+    Replace,
+    /// It gives that volume another name, and creates a new one.
+    Displace,
+}
+
 /// A snapshot that was restored.
 #[derive(Debug)]
 pub struct Restored {
@@ -38,7 +49,7 @@ impl Backups {
         plan: &BackupPlan,
         secrets: Option<Secrets>,
         choice: Choice,
-        force: bool,
+        existing: ExistingContent,
     ) -> Result<Work<Restored>> {
         let location = location(plan, secrets)?;
         let is_tmpfs = |kind: &String| ["tmpfs", "ramfs"].contains(&kind.as_str());
@@ -49,7 +60,7 @@ impl Backups {
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
-            let restored = this.restore_snapshot(volume, location, choice, force, context).await?;
+            let restored = this.restore_snapshot(volume, location, choice, existing, context).await?;
             this.0.engine.volumes().wait_until_reported().await;
             Ok(restored)
         }))
@@ -60,7 +71,7 @@ impl Backups {
         volume: &str,
         location: Location,
         choice: Choice,
-        force: bool,
+        existing: ExistingContent,
         context: Context,
     ) -> Result<Restored> {
         let inner = Arc::clone(&self.0);
@@ -75,6 +86,10 @@ impl Backups {
         };
         let (repository, snapshot) = spawn_blocking(open).await?.map_err(|error| failed(&error))?;
         let (volumes, name) = (self.0.engine.volumes().clone(), volume.to_owned());
+        if existing == ExistingContent::Displace && volumes.is_present(volume) {
+            let (volumes, name) = (volumes.clone(), name.clone());
+            spawn_blocking(move || volumes.displace(&name)).await??;
+        }
         // Managers must not learn of an empty volume: a task that waits for the data would start.
         if !volumes.mountpoint(volume).exists() && !volumes.is_present(volume) {
             let fill = move || -> Result<Restored> {
@@ -89,7 +104,7 @@ impl Backups {
         let (engine, volume) = (self.0.engine.clone(), volume.to_owned());
         let work = move || {
             let require_unused = || engine.containers().require_no_running_user(&volume);
-            let summary = content.replace(force, require_unused, |path| {
+            let summary = content.replace(existing == ExistingContent::Replace, require_unused, |path| {
                 repository.restore(&snapshot, path).map_err(|error| failed(&error))
             });
             summary.map(|summary| Restored { snapshot, summary })

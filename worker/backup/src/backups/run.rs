@@ -8,6 +8,7 @@ use std::time::Duration;
 use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
 use skep_engine::{Error, Result};
+use skep_image::Limits;
 use tokio::task::spawn_blocking;
 
 use super::{Backups, Busy, Secrets, Work, location, now_ns};
@@ -34,14 +35,20 @@ struct BackupTarget {
     location: Location,
     /// Whether a missing one is created.
     create: bool,
+    /// No user has asked for this backup.
+    is_scheduled: bool,
 }
+
+/// Stores the output of a command: see [`output`].
+type StoreOutput = fn(&mut dyn Read, &Path, &Path, &Limits) -> io::Result<()>;
 
 impl Backups {
     /// Backs up a volume. `secrets`: `None` if they are in the plan's file. `save`: if the backup succeeds, the
     /// volume's labels get this plan, and its schedule begins.
     ///
     /// # Errors
-    /// The volume does not exist or is busy, or the secrets are missing. All other errors are in [`Work::result`].
+    /// The volume does not exist, is busy or is outdated, or the secrets are missing. All other errors are in
+    /// [`Work::result`].
     pub fn back_up(&self, volume: &str, plan: BackupPlan, secrets: Option<Secrets>, save: bool) -> Result<Work<Run>> {
         let has_own_plan = BackupPlan::has_target(&self.0.engine.volumes().find(volume)?.labels);
         let is_second = has_own_plan && secrets.as_ref().is_some_and(|secrets| secrets.is_of_swarm);
@@ -56,8 +63,14 @@ impl Backups {
         occasion: Occasion,
     ) -> Result<Work<Run>> {
         let save = occasion == Occasion::Request { save: true };
-        self.0.engine.volumes().find(volume)?;
+        let own = BackupPlan::parse(&self.0.engine.volumes().find(volume)?.labels).ok().flatten();
         let location = location(&plan, secrets)?;
+        // A recovery would take the snapshot for the newest data, and `keep` would remove the last good one.
+        let is_own = own.is_some_and(|own| own.target.trim_end_matches('/') == plan.target.trim_end_matches('/'));
+        if (is_own || save || location.is_of_swarm) && self.0.engine.volumes().is_outdated(volume) {
+            let message = format!("volume {volume} has other or older data on this node than its tasks have last used");
+            return Err(Error::conflict(message, "back it up to another place; \"skep status\" shows your choices"));
+        }
         // The directory of a disk that is not mounted looks like the place for a new repository.
         let last_good = self.history(volume).and_then(|history| history.last_good);
         let on_other_node = || self.0.engine.volumes().claim(volume).used_backup_target;
@@ -67,7 +80,8 @@ impl Backups {
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
             let started_ns = now_ns();
-            let result = this.run_with_commands(volume, &plan, BackupTarget { location, create }, context).await;
+            let to = BackupTarget { location, create, is_scheduled: occasion == Occasion::Schedule };
+            let result = this.run_with_commands(volume, &plan, to, context).await;
             let run = this.note(volume, &plan.target, started_ns, occasion, result).await?;
             if save {
                 let mut labels = this.0.engine.volumes().find(volume)?.labels.clone();
@@ -202,12 +216,12 @@ impl Backups {
         volume: &str,
         plan: BackupPlan,
         container: Option<String>,
-        BackupTarget { location, create }: BackupTarget,
+        BackupTarget { location, create, is_scheduled }: BackupTarget,
         context: Context,
     ) -> Result<(Repository, Snapshot, Summary)> {
         let content = self.0.engine.volumes().content(volume).await?;
         let (name, inner) = (volume.to_owned(), Arc::clone(&self.0));
-        let created = self.created(volume);
+        let (created, stamp) = (self.created(volume), self.0.engine.volumes().find(volume)?.stamp);
         let work = move || {
             if is_within(Path::new(&location.target), content.path()) {
                 let message = format!("the repository {} is in volume {name} itself", location.target);
@@ -225,12 +239,18 @@ impl Backups {
                     "mount its disk, or give --schedule again to begin a new one",
                 ))
             })?;
-            repository.volume_created = created;
+            (repository.volume_created, repository.volume_stamp) = (created, stamp);
+            // A disk that was reset also has the claims of that time, until the node reaches a manager.
+            if is_scheduled {
+                repository.require_progress(&name)?;
+            }
             let time = rustic_core::jiff::Timestamp::now();
-            let collect = |what: &str, line: &str, store: fn(&mut dyn Read, &Path, &Path) -> io::Result<()>| {
+            let collect = |what: &str, line: &str, store: StoreOutput| {
                 let Some(container) = container.as_ref().filter(|_| !line.is_empty()) else { return Ok(None) };
                 let scratch = inner.scratch()?;
-                command::capture(&inner.engine, container, line, &stop, |it| store(it, content.path(), scratch.path()))
+                let limits = output::limits(scratch.path(), command::is_of_token(&inner.engine, container, &name))?;
+                let store = |it: &mut dyn Read| store(it, content.path(), scratch.path(), &limits);
+                command::capture(&inner.engine, container, line, &stop, store)
                     .map_err(|error| io::Error::other(format!("the command for its {what} failed: {error}")))?;
                 io::Result::Ok(Some(scratch))
             };

@@ -5,6 +5,7 @@ use std::io;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ring::pbkdf2;
 use rustic_core::jiff::Timestamp;
@@ -13,6 +14,7 @@ use skep_common::labels::BackupPlan;
 use skep_engine::{Error, Result};
 use skep_image::Store;
 use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
 
 use super::{Backups, Inner, PASSWORD, Secrets, failed, location};
 use crate::images;
@@ -23,6 +25,8 @@ use crate::repository::{Context, Location, Repository};
 const STATE: &str = "state";
 /// A worker knows a derived password, so each of its guesses of the user's password has to take long.
 const ITERATIONS: NonZeroU32 = NonZeroU32::MIN.saturating_add(600_000 - 1);
+/// How long a place may take to show that it has the backups of a swarm. Perhaps only other nodes can reach it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where the backups of a swarm are, with the user's password.
 #[derive(Debug, Clone)]
@@ -58,6 +62,23 @@ impl SwarmTarget {
     pub fn new(target: &str, secrets: Secrets) -> Result<Self> {
         let plan = BackupPlan { target: target.trim_end_matches('/').to_owned(), ..BackupPlan::default() };
         Ok(Self(location(&plan, Some(Secrets { is_of_swarm: true, ..secrets }))?))
+    }
+
+    /// Whether this node finds the backups of a swarm there.
+    pub async fn exists(&self) -> bool {
+        let (location, stop) = (self.of_state(), CancellationToken::new());
+        let _cancel = stop.clone().drop_guard();
+        let probe = spawn_blocking(move || Repository::exists(&location, stop));
+        matches!(tokio::time::timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(Ok(true))))
+    }
+
+    /// Whether the password of one opens the other.
+    pub fn has_same_password(&self, other: &Self) -> bool {
+        self.0.password == other.0.password
+    }
+
+    fn of_state(&self) -> Location {
+        Location { target: format!("{}/swarm", self.0.target), ..self.0.clone() }
     }
 
     /// The repository of the volume with this id, and all that a node needs to open it.
@@ -114,6 +135,9 @@ impl Backups {
     ) -> Result<Vec<String>> {
         let save = move |inner: &Inner, repository: &Repository| {
             require_own(repository, &content.id)?;
+            if let Err(error) = images::reinstall(&store, &content.images, repository, inner.scratch()?.path()) {
+                tracing::warn!(%error, "an image that no node has can't be taken from an earlier backup");
+            }
             let scratch = inner.scratch()?;
             std::fs::write(scratch.path().join(STATE), repository.seal(&content.state)?)?;
             let mut errors = images::save(&store, &content.images, scratch.path())?;
@@ -147,11 +171,11 @@ impl Backups {
     /// The work is cancelled when the future is dropped.
     async fn with_repository<T: Send + 'static>(
         &self,
-        SwarmTarget(top): &SwarmTarget,
+        target: &SwarmTarget,
         create: bool,
         work: impl FnOnce(&Inner, &Repository) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let location = Location { target: format!("{}/swarm", top.target), ..top.clone() };
+        let location = target.of_state();
         let (inner, stop) = (Arc::clone(&self.0), self.0.stop.child_token());
         let _cancel = stop.clone().drop_guard();
         let work = move || work(&inner, &Repository::open(&location, inner.machine()?, create, Context::new(stop))?);

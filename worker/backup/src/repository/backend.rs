@@ -161,6 +161,10 @@ impl ReadBackend for Backend {
         self.call(|| {
             let missing = || io::Error::new(io::ErrorKind::NotFound, format!("{path} is missing in the repository"));
             let sealed = self.store.read(&path)?.ok_or_else(missing)?;
+            // Managers record ids, and a node with the password could replace the file.
+            if kind == FileType::Snapshot && !id.blob_matches_reader(sealed.len() as u64, &mut sealed.as_slice()) {
+                return Err(invalid(format!("{path} of the repository is damaged")));
+            }
             self.check_size(&path, &sealed)?;
             Ok(sealed.into())
         })

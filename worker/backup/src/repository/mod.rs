@@ -34,6 +34,7 @@ use rustic_core::{
     BlobId, ConfigOptions, Credentials, IndexedFullStatus, KeyOptions, OpenStatus, RepositoryBackends,
     RepositoryOptions, RusticError, TreeId,
 };
+use skep_proto::v1::VolumeStamp;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -158,6 +159,8 @@ pub(crate) struct Repository {
     machine: Machine,
     /// When the volume that is backed up was created. Its snapshots record that.
     pub(crate) volume_created: Option<rustic_core::jiff::Timestamp>,
+    /// The stamp of that volume, which they record too.
+    pub(crate) volume_stamp: Option<VolumeStamp>,
     /// The directory with the dump that the next snapshot has as an additional file.
     pub(crate) dump_directory: Option<std::path::PathBuf>,
     /// See [`Location::is_of_swarm`].
@@ -176,20 +179,13 @@ impl Repository {
     /// # Errors
     /// The repository does not exist or can't be read, or the password is wrong.
     pub(crate) fn open(location: &Location, machine: Machine, create: bool, context: Context) -> io::Result<Self> {
-        let Location { target, password, settings, is_of_swarm } = location;
+        let Location { target, password, is_of_swarm, .. } = location;
         if password.is_empty() {
             return Err(invalid("the password of the repository is missing"));
         }
         // The library passes chunks through many threads, whose heaps would keep hundreds of megabytes after the work.
         skep_runtime::release_large_blocks();
-        let stop = context.stop.clone();
-        let store: Box<dyn FileStore> = match target.strip_prefix("s3://") {
-            Some(name) => Box::new(Bucket::new(name, settings, Handle::current(), stop)?),
-            None if Path::new(target).is_absolute() => Box::new(Directory { path: target.into(), stop }),
-            None => {
-                return Err(invalid(format!("{target:?}: use the absolute path of a directory, or s3://BUCKET/PATH")));
-            }
-        };
+        let store = file_store(location, context.stop.clone())?;
         let backend = Arc::new(Backend::new(store, target, context));
         for _ in 0..CREATE_ATTEMPTS {
             let key = if backend.store.read(CONFIG)?.is_some() {
@@ -209,11 +205,17 @@ impl Repository {
                 key,
                 machine,
                 volume_created: None,
+                volume_stamp: None,
                 dump_directory: None,
                 is_of_swarm: *is_of_swarm,
             });
         }
         Err(invalid(format!("{target} has files of a repository, but no file {CONFIG}; use another place")))
+    }
+
+    /// Whether there is a repository. Needs no password.
+    pub(crate) fn exists(location: &Location, stop: CancellationToken) -> io::Result<bool> {
+        Ok(file_store(location, stop)?.read(CONFIG)?.is_some())
     }
 
     /// Encrypts content with the key of the repository.
@@ -247,6 +249,14 @@ impl Repository {
         let result = catch_unwind(AssertUnwindSafe(|| pool.install(work))).unwrap_or_else(|_| Err(panicked()));
         // The library reports a consequence of the first error.
         result.map_err(|error| self.backend.check().err().unwrap_or(error))
+    }
+}
+
+fn file_store(Location { target, settings, .. }: &Location, stop: CancellationToken) -> io::Result<Box<dyn FileStore>> {
+    match target.strip_prefix("s3://") {
+        Some(name) => Ok(Box::new(Bucket::new(name, settings, Handle::current(), stop)?)),
+        None if Path::new(target).is_absolute() => Ok(Box::new(Directory { path: target.into(), stop })),
+        None => Err(invalid(format!("{target:?}: use the absolute path of a directory, or s3://BUCKET/PATH"))),
     }
 }
 

@@ -32,6 +32,8 @@ struct Restorer<'a> {
     library: &'a Indexed,
     backend: &'a Backend,
     into: &'a Root,
+    /// The only name that is restored in the top directory.
+    only: Option<&'a str>,
     /// The directory that is being restored.
     path: PathBuf,
     /// The first restored path of each file with several hard links.
@@ -44,6 +46,11 @@ impl Repository {
     /// # Errors
     /// A file that can't be read from the repository or written. Some files are restored then.
     pub(crate) fn restore(&self, snapshot: &Snapshot, into: &Path) -> io::Result<Summary> {
+        self.restore_part(snapshot, None, into)
+    }
+
+    /// Like [`Self::restore`]. `only`: the name of the one entry of that directory that is restored.
+    pub(crate) fn restore_part(&self, snapshot: &Snapshot, only: Option<&str>, into: &Path) -> io::Result<Summary> {
         let (into, backend) = (Root::open_path(into)?, &*self.backend);
         backend.context.count(|summary| *summary = Summary::default());
         backend.context.begin(snapshot.size);
@@ -64,7 +71,7 @@ impl Repository {
                 top = Some(nodes.find(|node| node.name().as_bytes() == name.as_bytes()).ok_or_else(missing)?);
             }
             let (path, links) = (PathBuf::new(), HashMap::new());
-            let mut restorer = Restorer { library: &library, backend, into: &into, path, links };
+            let mut restorer = Restorer { library: &library, backend, into: &into, only, path, links };
             restorer.directory(&top.ok_or_else(missing)?, into.as_fd(), 0)?;
             Ok(backend.context.summary())
         })
@@ -84,6 +91,9 @@ impl Restorer<'_> {
             if matches!(name.as_bytes(), b"" | b"." | b"..") || name.as_bytes().iter().any(|byte| b"/\0".contains(byte))
             {
                 return Err(invalid(format!("the snapshot has an invalid file name {:?}", name.display())));
+            }
+            if depth == 0 && self.only.is_some_and(|only| name != OsStr::new(only)) {
+                continue;
             }
             self.entry(&node, directory, name, depth).map_err(|error| root::at("restore", Path::new(name), error))?;
         }

@@ -7,6 +7,7 @@ use rustic_core::TreeId;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
 use skep_common::Hinted;
+use skep_proto::v1::VolumeStamp;
 
 use super::{Repository, invalid, library_error};
 
@@ -16,6 +17,8 @@ const MAX_NAMES: usize = 20;
 pub(super) const MACHINE_TAG: &str = "machine=";
 /// The start of the tag that says when the volume of a snapshot was created.
 pub(super) const CREATED_TAG: &str = "volume-created=";
+/// The start of the tag that has the stamp of that volume.
+const STAMP_TAG: &str = "volume-stamp=";
 
 /// A backup in a repository.
 #[derive(Debug, Clone)]
@@ -28,6 +31,8 @@ pub struct Snapshot {
     machine_id: Option<String>,
     /// Tells volumes with the same name apart. Earlier versions did not record it.
     volume_created: Option<Timestamp>,
+    /// Orders the snapshots of one volume by the age of their data.
+    volume_stamp: Option<VolumeStamp>,
     pub(super) id: SnapshotId,
     /// The newest snapshot of the same volume when this one was made.
     pub(super) parent: Option<SnapshotId>,
@@ -44,11 +49,13 @@ impl Snapshot {
         let machine_id = file.tags.iter().find_map(|tag| Some(tag.strip_prefix(MACHINE_TAG)?.to_owned()));
         let size = file.summary.as_ref().map(|summary| summary.total_bytes_processed);
         let volume_created = file.tags.iter().find_map(|tag| tag.strip_prefix(CREATED_TAG)?.parse().ok());
+        let volume_stamp = file.tags.iter().find_map(|tag| parse_stamp(tag));
         Self {
             time,
             hostname: file.hostname,
             machine_id,
             volume_created,
+            volume_stamp,
             id,
             parent: file.parent,
             tree: file.tree,
@@ -107,6 +114,17 @@ impl Repository {
                 && (self.is_of_swarm || self.machine.is(&snapshot.hostname, snapshot.machine_id.as_deref()))
         });
         Ok(all)
+    }
+
+    /// Fails if the volume has older data than at the last snapshot of `/NAME` of this machine.
+    pub(crate) fn require_progress(&self, name: &str) -> io::Result<()> {
+        let last = self.own_snapshots(name)?.pop().and_then(|last| last.volume_stamp);
+        if self.volume_stamp.zip(last).is_some_and(|(own, last)| own.identity == last.identity && !own.continues(last))
+        {
+            let hint = format!("restore that backup, or continue with this data: skep volume backup {name}");
+            return Err(invalid(Hinted::new("it has older data than its last backup", hint)));
+        }
+        Ok(())
     }
 
     /// Fails if `newest` may be the backup of an empty successor: after a volume was lost, its schedule backs up the
@@ -188,6 +206,16 @@ impl Repository {
             false => invalid(Hinted::new(missing, format!("choose with --from: {volumes}"))),
         })
     }
+}
+
+pub(super) fn stamp_tag(VolumeStamp { identity, epoch, generation }: VolumeStamp) -> String {
+    format!("{STAMP_TAG}{identity}.{epoch}.{generation}")
+}
+
+fn parse_stamp(tag: &str) -> Option<VolumeStamp> {
+    let mut numbers = tag.strip_prefix(STAMP_TAG)?.split('.');
+    let mut next = || numbers.next()?.parse::<u64>().ok();
+    Some(VolumeStamp { identity: next()?, epoch: next()?, generation: next()? })
 }
 
 /// Whether sorted snapshots are those of one volume that has moved: no machine has made one after its successor began.

@@ -53,6 +53,12 @@ impl Volumes {
         }
     }
 
+    /// Whether the managers expect other data under this name, or have chosen the copy of another node.
+    pub fn is_outdated(&self, name: &str) -> bool {
+        let claim = self.claim(name);
+        claim.superseded || self.find(name).is_ok_and(|volume| !admits(&claim, volume.stamp))
+    }
+
     /// Brings the stamps in line with the claims. `is_due`: those of the volumes in use advance.
     pub async fn advance_stamps(&self, is_due: bool) {
         let this = self.clone();

@@ -183,3 +183,21 @@ async fn an_anonymous_volume_with_data_outlives_its_task() {
         assert_eq!((volumes.list().len(), volumes.inventory().await.unwrap().left.len()), (left, left));
     }
 }
+
+#[test]
+fn a_volume_is_outdated_if_the_managers_expect_other_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let volumes = open(dir.path()).unwrap();
+    let own = volumes.insert(volume("data")).unwrap().0.stamp.unwrap();
+    for (stamp, superseded, expected) in [
+        (None, false, false),
+        (Some(own), false, false),
+        (Some(VolumeStamp { generation: own.generation + 1, ..own }), false, true),
+        (Some(VolumeStamp { identity: !own.identity, ..own }), false, true),
+        (None, true, true),
+    ] {
+        let claim = v1::VolumeClaim { stamp, superseded, ..v1::VolumeClaim::default() };
+        volumes.set_claims(Some([("data".to_owned(), claim)].into()));
+        assert_eq!(volumes.is_outdated("data"), expected, "{stamp:?}");
+    }
+}

@@ -28,8 +28,16 @@ pub(super) async fn recover_all(
     yes: bool,
 ) -> Result<()> {
     let request = RecoveryRequest { repository: Some(repository), ..RecoveryRequest::default() };
-    // Directories and the volumes of single replicas can't follow their services to another node.
+    // Directories and the volumes of single replicas or global services can't follow a service to another node.
     let (mut failed, names): (Vec<_>, Vec<_>) = restored.lost_volumes.iter().cloned().partition(|it| it.contains(':'));
+    for (id, (_, name)) in failed.iter().filter_map(|id| Some((id, id.split_once(':')?))) {
+        if !name.starts_with('/') {
+            warning(&format!(
+                "volume {id} is not restored; a global service starts with an empty one. Stop the tasks that use \
+                 {name} on a node, and run: skep volume restore --force --node NODE --from {id} {name}"
+            ));
+        }
+    }
     await_loss(client, &names).await?;
     let mut plans: Vec<(String, RecoveryPlan)> = Vec::new();
     let mut fail = |name: String, error: anyhow::Error| {

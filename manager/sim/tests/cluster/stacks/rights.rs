@@ -125,6 +125,9 @@ fn a_deploy_token_gets_nothing_of_a_node() {
         ("skep.backup.target", |it| {
             mount(it, "shop_x", VolumeOptions { labels: map(&[("skep.backup.target", "/etc")]), ..Default::default() })
         }),
+        ("skep.backup.after", |it| {
+            mount(it, "shop_x", VolumeOptions { labels: map(&[("skep.backup.after", "id")]), ..Default::default() })
+        }),
         ("8 placement preferences", |it| {
             it.task.get_or_insert_default().placement.get_or_insert_default().spread = vec!["node.id".into(); 9]
         }),
@@ -254,6 +257,17 @@ fn nothing_restores_what_a_grant_allowed() {
         grant(&mut shop, "shop", kind, value);
         shop.send(&rollback(1)).unwrap();
     }
+}
+
+#[test]
+fn a_token_sets_the_backup_commands_of_its_own_volumes_only() {
+    fn dump(spec: &mut ServiceSpec, name: &str) {
+        mount(spec, name, VolumeOptions { labels: map(&[("skep.backup.dump", "pg_dumpall")]), ..Default::default() });
+    }
+    let mut shop = Shop::new();
+    grant(&mut shop, "shop", GrantKind::Volume, "media");
+    assert_denied(&mut shop, &limited(web(|it| dump(it, "media"))), "granted volume media");
+    shop.send(&limited(web(|it| dump(it, "shop_data")))).unwrap();
 }
 
 #[test]

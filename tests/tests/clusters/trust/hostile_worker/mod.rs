@@ -459,6 +459,7 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
     }
     let mut images = ImagesClient::new(scene.channel_to("n2")?);
     let mut volumes = v1::volume_transfer_client::VolumeTransferClient::new(scene.channel_to("n2")?);
+    let mut leases = v1::floating_leases_client::FloatingLeasesClient::new(scene.channel_to("n2")?);
     let accepted = scene.impostor.call(|mut client| async move {
         let (huge, foreign) = (|| "a".repeat(1 << 20), || format!("sha256:{}", "1".repeat(64)));
         let locate = v1::LocateImageRequest {
@@ -492,6 +493,7 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
             volumes.copy_volume(futures::stream::iter([copy])).await.is_ok(),
             volumes.copy_snapshot(v1::SnapshotRequest::default()).await.is_ok(),
             volumes.hash_snapshot(v1::SnapshotRequest::default()).await.is_ok(),
+            leases.vote(v1::FloatingVoteRequest { version: u64::MAX, ..Default::default() }).await.is_ok(),
             volumes.renew_lease(v1::LeaseRequest::default()).await.is_ok(),
         ]
     });

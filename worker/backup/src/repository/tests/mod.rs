@@ -63,6 +63,55 @@ fn machines_with_one_host_name_keep_their_own_snapshots() -> io::Result<()> {
     Ok(())
 }
 
+#[test]
+fn data_that_is_older_than_the_last_snapshot_is_noticed() -> io::Result<()> {
+    let (_temp, source, target) = directories();
+    let mut repository = open(&target, true)?;
+    let stamp = |(identity, epoch, generation)| Some(VolumeStamp { identity, epoch, generation });
+    repository.volume_stamp = stamp((1, 2, 5));
+    back_up(&repository, &source);
+    for (what, own, expected) in [
+        ("at rest", (1, 2, 5), true),
+        ("a reset disk", (1, 2, 4), false),
+        ("from before a move", (1, 1, 9), false),
+        ("adopted", (1, 3, 1), true),
+        ("another volume", (2, 0, 1), true),
+    ] {
+        repository.volume_stamp = stamp(own);
+        assert_eq!(repository.require_progress("data").is_ok(), expected, "{what}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_id_names_no_other_snapshot() -> io::Result<()> {
+    let (_temp, source, target) = directories();
+    let repository = open(&target, true)?;
+    let [recorded, forged] = [(); 2].map(|()| back_up(&repository, &source).id());
+    fs::rename(target.join("snapshots").join(forged), target.join("snapshots").join(&recorded))?;
+    assert!(repository.find("data", &recorded).unwrap_err().to_string().contains("is damaged"));
+    Ok(())
+}
+
+#[test]
+fn an_image_is_found_behind_a_snapshot_that_lacks_it() -> io::Result<()> {
+    let (temp, source, target) = directories();
+    let (repository, digest) = (open(&target, true)?, skep_image::Digest::of(b""));
+    let image = |name: &&str| {
+        let manifest = (&digest, "");
+        serde_json::json!({ "name": name, "is_tagged": true, "indexes": [], "manifest": manifest, "config": digest })
+    };
+    let mut ids = Vec::new();
+    for names in [&["a", "b"][..], &["a"], &[]] {
+        fs::write(source.join("images.json"), serde_json::to_vec(&names.iter().map(image).collect::<Vec<_>>())?)?;
+        ids.push(back_up(&repository, &source).id());
+    }
+    let found = crate::images::find_saved(&repository, vec!["a", "b", "c"], temp.path())?;
+    let found: Vec<_> = found.into_iter().map(|(snapshot, names)| (snapshot.id(), names.concat())).collect();
+    assert_eq!(found, [(ids[1].clone(), "a".to_owned()), (ids[0].clone(), "b".to_owned())]);
+    Ok(())
+}
+
 /// Creates one file of each kind.
 fn fill(directory: &Path) {
     let inner = directory.join("inner");
