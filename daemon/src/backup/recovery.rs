@@ -64,13 +64,16 @@ impl Coordinator {
             return Err(ApiError::conflict(format!("the copies of volume {name} have changed meanwhile; try again")));
         }
         let node = &recovery.node;
-        for (name, copy) in &recovery.copies {
+        // A restore prepares the place of the empty volumes, too.
+        let (empty, others): (Vec<_>, Vec<_>) = recovery.copies.iter().partition(|it| it.1.source == CopySource::Empty);
+        for (name, copy) in others.into_iter().chain(empty) {
             match &copy.source {
                 CopySource::Backup { target, snapshot, .. } => {
                     let access = accesses.iter().find(|(volume, access)| *volume == name && access.target == *target);
                     let (_, access) = access.ok_or_else(|| ApiError::internal("the snapshot has no repository"))?;
                     let (snapshot, displace) = (snapshot.clone(), recovery.displaced.contains(name));
-                    let restore = json!(BackupRequest { snapshot, displace, ..access.clone() });
+                    let together = recovery.copies.keys().filter(|_| recovery.to_subvolume).cloned().collect();
+                    let restore = json!(BackupRequest { snapshot, displace, together, ..access.clone() });
                     let answer = self.api.post(&node.id, &format!("/volumes/{name}/restore"), &restore).await?;
                     requests::result::<RestoredVolume>(answer, |now| drop(progress.send_replace(now))).await?;
                 }
@@ -155,7 +158,7 @@ async fn repositories(
     found
 }
 
-fn plan_out(Recovery { node, copies, displaced, warnings }: &Recovery) -> RecoveryPlan {
+fn plan_out(Recovery { node, copies, displaced, warnings, .. }: &Recovery) -> RecoveryPlan {
     let copy_out = |(name, copy): (&String, &CandidateCopy)| RecoveredCopy {
         volume: name.clone(),
         source: match &copy.source {

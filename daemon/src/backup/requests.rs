@@ -116,8 +116,8 @@ pub(crate) async fn complete(
 fn redirect(request: &mut BackupRequest, id: &str, known: BackupRequest) {
     // The id of a replica's volume ends with its name.
     let from = id.rsplit(':').next().unwrap_or_default().to_owned();
-    let BackupRequest { snapshot, force, displace, .. } = std::mem::take(request);
-    *request = BackupRequest { snapshot, force, displace, from, ..known };
+    let BackupRequest { snapshot, force, displace, together, .. } = std::mem::take(request);
+    *request = BackupRequest { snapshot, force, displace, together, from, ..known };
 }
 
 /// Checks a request with a user's password. That for the backups of a swarm opens the key of its CA, so a node gets

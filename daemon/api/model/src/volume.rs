@@ -104,6 +104,8 @@ pub struct BackupRequest {
     pub force: bool,
     /// For a restore: an existing volume with this name is kept as `NAME-former-TIME`.
     pub displace: bool,
+    /// For a restore: those of these volumes that are new get into one subvolume, as a standby copy needs it.
+    pub together: Vec<String>,
 }
 
 /// A line in the answer to a backup or restore: the progress every second, and at the end the result or an error.

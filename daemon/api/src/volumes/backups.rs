@@ -193,14 +193,14 @@ pub(crate) async fn restore(swarm: Swarm, job: Job) -> Result<Response, ApiError
     let plan = plan(&job)?;
     let is_unclaimed = super::swarm::is_unclaimed(&swarm, &job.engine, &job.volume).await;
     let secrets = secrets(&job.request);
-    let BackupRequest { snapshot, from, force, displace, .. } = job.request;
+    let BackupRequest { snapshot, from, force, displace, together, .. } = job.request;
     let existing = match (displace, force) {
         (true, _) => ExistingContent::Displace,
         (false, true) => ExistingContent::Replace,
         (false, false) => ExistingContent::Refuse,
     };
     let choice = Choice { id: snapshot, volume: if from.is_empty() { job.volume.clone() } else { from } };
-    let work = job.backups.restore(&job.volume, &plan, secrets, choice, existing)?;
+    let work = job.backups.restore(&job.volume, &plan, secrets, choice, existing, together)?;
     Ok(respond(work, future::ready(None), move |restored| RestoredVolume {
         is_unclaimed,
         snapshot: snapshot_out(&restored.snapshot),

@@ -18,7 +18,7 @@ use skep_state::State;
 use super::error::MoveError;
 use super::group::{VolumeGroup, locate};
 use super::records::node_name;
-use super::request::{MoveMode, put, require_usable, start};
+use super::request::{MoveMode, needs_subvolume, put, require_usable, start};
 use crate::nodes::node_state;
 use crate::schedule::{NoVacancy, Vacancies};
 use crate::standby::Pair;
@@ -95,6 +95,8 @@ pub struct Recovery {
     pub copies: BTreeMap<String, CandidateCopy>,
     /// The names under which that node has other data. It gets another name.
     pub displaced: BTreeSet<String>,
+    /// Restored volumes get into one subvolume at once. A conversion would interrupt a database during its recovery.
+    pub to_subvolume: bool,
     /// What the user has to know before the recovery.
     pub warnings: Vec<String>,
 }
@@ -161,7 +163,7 @@ impl<'a> LostVolumes<'a> {
             let is_allowed = |node: &Node| node_state(node) == NodeState::Ready && is_allowed(node);
             Vacancies::of(state, &group.slots()).take(&group.slots(), is_allowed)
         };
-        let is_free = |node: &Node| names.iter().all(|name| volumes::copy_on(state, &node.id, name).is_none());
+        let is_free = |node: &Node| names.iter().all(|name| !has_data_as(state, node, name));
         take(&is_free).or_else(|_| take(&|_| true)).map_err(|NoVacancy { service, reason }| {
             let hint = "add a node, change the constraints of the service, or name a node with --to";
             Hinted::new(format!("no node can run service {service}: {reason}"), hint)
@@ -212,7 +214,7 @@ impl<'a> LostVolumes<'a> {
                         format!("use it there, and move it later: skep volume move --adopt --force {name} {holder}"),
                     ));
                 }
-                None if volumes::copy_on(state, &node.id, name).is_some() => {
+                None if has_data_as(state, &node, name) => {
                     require_displaceable(state, &node, name, copy)?;
                     warnings.push(format!("node {place} has other data as {name}; it is kept as {name}-former-TIME"));
                     displaced.insert(name.clone());
@@ -224,7 +226,9 @@ impl<'a> LostVolumes<'a> {
         warnings.extend(owners.find(|owner| node_state(owner) == NodeState::Down).map(|owner| {
             format!("if node {} is only cut off, its tasks may still write to their copy; switch it off", owner.name())
         }));
-        Ok(Recovery { node, copies, displaced, warnings })
+        let group = VolumeGroup::exactly(state, &Mounters::new(state), &Vec::from_iter(copies.keys().cloned()));
+        let to_subvolume = needs_subvolume(state, &group, &node.id);
+        Ok(Recovery { node, copies, displaced, to_subvolume, warnings })
     }
 
     /// The volumes of a standby copy can only be adopted together.
@@ -394,7 +398,7 @@ fn newest(
     let other = other.map(|(id, at_ns)| {
         let (node, time) = (node_name(state, &id), utc(at_ns));
         let doubt = if is_ready(&id) { "its origin is unknown" } else { "that node is away" };
-        format!("node {node} reports a copy of {time}, but {doubt}; to use it: skep volume move --adopt --force {name} {node}")
+        format!("node {node} reports a newer copy, from {time}, but {doubt}; to use it: skep volume move --adopt --force {name} {node}")
     });
     warnings.extend(other.iter().chain(&unrecorded).cloned());
     let empty =
@@ -408,6 +412,10 @@ fn newest(
             other.or(unrecorded).unwrap_or(hint),
         )
     })
+}
+
+fn has_data_as(state: &State, node: &Node, name: &str) -> bool {
+    volumes::copy_on(state, &node.id, name).is_some() || volumes::kept_on(state, &node.id, name).is_some()
 }
 
 /// The copies on nodes to which the managers have given the data.

@@ -164,13 +164,17 @@ pub(crate) fn for_group(state: &State, group: &VolumeGroup, mut record: VolumeMo
 
 /// Adds to a record where its target stores the volumes, and whether it has their standby copy to begin with.
 pub(super) fn with_storage(state: &State, group: &VolumeGroup, record: VolumeMove) -> VolumeMove {
-    let target = state.node(NodeId::new(&record.target_node_id));
-    let to_subvolume = state.knows(STANDBY)
-        && failover_of(group.volumes.values()).is_some()
-        && group.slots().iter().all(|(service, _)| require_eligible(state, Consumer::of(service)).is_ok())
-        && target.is_some_and(|target| unsupported_reason(state, &target).is_none());
+    let to_subvolume = needs_subvolume(state, group, &record.target_node_id);
     let standby = current_standby(state, group).filter(|standby| standby.node_id == record.target_node_id);
     VolumeMove { to_subvolume, standby_id: standby.map(|standby| standby.id.clone()).unwrap_or_default(), ..record }
+}
+
+/// Whether a node is to store a group where it can take snapshots.
+pub(super) fn needs_subvolume(state: &State, group: &VolumeGroup, node_id: &str) -> bool {
+    state.knows(STANDBY)
+        && failover_of(group.volumes.values()).is_some()
+        && group.slots().iter().all(|(service, _)| require_eligible(state, Consumer::of(service)).is_ok())
+        && state.node(NodeId::new(node_id)).is_some_and(|node| unsupported_reason(state, &node).is_none())
 }
 
 /// The standby to which a group can move without a whole copy.

@@ -122,6 +122,14 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
     site.prints("n1", "skep volume ls", " ago")?;
     site.prints("n1", "skep volume ls", "data-former-")?;
     fs::write(site.file("n1", "data/rows")?, "second")?;
+    let has_btrfs = fs::exists("/sys/fs/btrfs")?;
+    let subvolume = |node, name| Ok(fs::read_link(site.cluster.lab.data_dir(node).join("engine/volumes").join(name))?);
+    if has_btrfs {
+        let labels = "volume-label=skep.volume.standby=manual,volume-label=skep.backup.dump=cat /data/rows";
+        site.run("n1", &format!("skep service update --mount-add 'source=data,target=/data,{labels}' db"))?;
+        eventually("the conversion", || site.prints("n1", "skep status --all || true", "no other node is active"))?;
+        eventually("the task", || site.run("n1", "skep exec db true"))?;
+    }
     site.run("n1", "skep swarm backups now")?;
     assert_eq!(
         fs::read_dir(site.directory.path().join("all/volumes/data/snapshots"))?.count(),
@@ -136,6 +144,11 @@ fn one_command_recovers_a_volume_and_one_the_whole_swarm() -> Result<()> {
         format!("mv all moved; RESTIC_PASSWORD=sesame skep swarm restore --yes --advertise-addr {address} $PWD/moved");
     site.prints("n3", &restore, "The services run")?;
     site.prints("n3", "skep exec db cat /data/rows /data/skep.dump", "secondsecond")?;
+    if has_btrfs {
+        // A conversion would have left a kept copy.
+        let [data, cache]: [Result<std::path::PathBuf>; 2] = [subvolume("n3", "data"), subvolume("n3", "cache")];
+        ensure!(data?.parent() == cache?.parent() && !site.run("n3", "skep volume ls --all")?.contains("kept"));
+    }
     site.refuses("n3", "skep swarm backups now", "not enabled")?;
 
     site.run(

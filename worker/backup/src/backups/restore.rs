@@ -39,7 +39,8 @@ pub struct Restored {
 }
 
 impl Backups {
-    /// Restores a snapshot into a volume, which is created if it is missing.
+    /// Restores a snapshot into a volume, which is created if it is missing. `together`: the volumes that are to be in
+    /// one subvolume, for a standby copy.
     ///
     /// # Errors
     /// See [`Backups::back_up`].
@@ -50,6 +51,7 @@ impl Backups {
         secrets: Option<Secrets>,
         choice: Choice,
         existing: ExistingContent,
+        together: Vec<String>,
     ) -> Result<Work<Restored>> {
         let location = location(plan, secrets)?;
         let is_tmpfs = |kind: &String| ["tmpfs", "ramfs"].contains(&kind.as_str());
@@ -60,7 +62,7 @@ impl Backups {
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
-            let restored = this.restore_snapshot(volume, location, choice, existing, context).await?;
+            let restored = this.restore_snapshot(volume, location, choice, existing, together, context).await?;
             this.0.engine.volumes().wait_until_reported().await;
             Ok(restored)
         }))
@@ -72,6 +74,7 @@ impl Backups {
         location: Location,
         choice: Choice,
         existing: ExistingContent,
+        together: Vec<String>,
         context: Context,
     ) -> Result<Restored> {
         let inner = Arc::clone(&self.0);
@@ -86,9 +89,12 @@ impl Backups {
         };
         let (repository, snapshot) = spawn_blocking(open).await?.map_err(|error| failed(&error))?;
         let (volumes, name) = (self.0.engine.volumes().clone(), volume.to_owned());
-        if existing == ExistingContent::Displace && volumes.is_present(volume) {
+        if existing == ExistingContent::Displace && (volumes.is_present(volume) || volumes.is_kept(volume)) {
             let (volumes, name) = (volumes.clone(), name.clone());
             spawn_blocking(move || volumes.displace(&name)).await??;
+        }
+        if !together.is_empty() {
+            volumes.place_together(together).await;
         }
         // Managers must not learn of an empty volume: a task that waits for the data would start.
         if !volumes.mountpoint(volume).exists() && !volumes.is_present(volume) {

@@ -530,6 +530,18 @@ mod tests {
     }
 
     #[test]
+    fn kept_content_that_is_displaced_becomes_a_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = open(dir.path()).unwrap();
+        volumes.insert(volume("data")).unwrap();
+        fs::write(volumes.mountpoint("data").join("file"), "rows").unwrap();
+        volumes.freeze("data").and_then(|()| volumes.retire("data")).and_then(|()| volumes.displace("data")).unwrap();
+        let volumes = open(dir.path()).unwrap();
+        let former = volumes.open_for("c", &volumes.list()[0].name).unwrap();
+        assert!(volumes.kept().is_empty() && former.join("file").exists());
+    }
+
+    #[test]
     fn the_copy_of_a_failed_move_stays_while_it_may_be_the_last_data() {
         let dir = tempfile::tempdir().unwrap();
         let volumes = open(dir.path()).unwrap();

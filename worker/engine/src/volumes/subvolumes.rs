@@ -3,15 +3,16 @@
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use skep_common::file;
+use skep_proto::time::unix_ns;
 use skep_proto::v1::{LocalVolume, Mount};
 use skep_runtime::btrfs;
 use tokio::task::spawn_blocking;
 
-use super::moves::{COPY_DIRECTORIES, create_private, failed};
+use super::moves::{COPY_DIRECTORIES, FROZEN, KEPT, create_private, failed};
 use super::pool::POOL;
 use super::{Volumes, missing, wanted};
 use crate::error::{Error, Result};
@@ -59,29 +60,34 @@ impl Volumes {
         }
     }
 
-    /// Puts the new volumes of a task into one subvolume if it asks for a standby copy. That spares it the restart of a
-    /// conversion, which the managers order after a failure.
+    /// Puts the new volumes of a task into one subvolume if it asks for a standby copy.
     pub(crate) async fn place_new_volumes(&self, mounts: &[Mount]) {
         if mounts.iter().any(|mount| mount.wanted_failover().is_some()) {
-            let (this, mounts) = (self.clone(), Vec::from_iter(mounts.iter().filter(|it| it.is_of_node()).cloned()));
-            if let Ok(Err(error)) = spawn_blocking(move || this.place(&mounts)).await {
-                tracing::warn!(%error, "a new volume can't be in a subvolume");
-            }
+            let plain = mounts.iter().filter(|mount| mount.is_of_node() && wanted(mount).options.is_empty());
+            let is_placeable = |name: &String| {
+                let claim = self.claim(name);
+                claim.named && (!claim.has_data || self.is_present(name))
+            };
+            self.place_together(plain.map(|mount| mount.source.clone()).filter(is_placeable).collect()).await;
         }
     }
 
-    fn place(&self, mounts: &[Mount]) -> io::Result<()> {
-        if let Some(reason) = self.why_no_snapshots() {
-            return Err(io::Error::other(format!("this node {reason}")));
-        }
-        let subvolume = mounts.iter().find_map(|mount| self.subvolume_of(&mount.source)).unwrap_or_else(new_id);
-        for name in mounts.iter().filter(|mount| wanted(mount).options.is_empty()).map(|mount| &mount.source) {
-            let (claim, own) = (self.claim(name), self.0.dir.join(name));
-            if claim.named && !claim.has_data && names::check("volume", name).is_ok() && !own.exists() {
-                self.create_in(&subvolume, name, &own)?;
+    /// Makes those of these volumes that do not exist yet appear in one subvolume with the others. That spares their
+    /// services the restart of a conversion, which the managers order if this fails.
+    pub async fn place_together(&self, names: Vec<String>) {
+        let this = self.clone();
+        let place = move || {
+            if let Some(reason) = this.why_no_snapshots() {
+                return Err(io::Error::other(format!("this node {reason}")));
             }
+            let names = Vec::from_iter(names.iter().filter(|name| names::check("volume", name).is_ok()));
+            let subvolume = names.iter().find_map(|name| this.subvolume_of(name)).unwrap_or_else(new_id);
+            let mut new = names.into_iter().filter(|name| !this.0.dir.join(name).exists());
+            new.try_for_each(|name| this.create_in(&subvolume, name, &this.0.dir.join(name)))
+        };
+        if let Ok(Err(error)) = spawn_blocking(place).await {
+            tracing::warn!(%error, "a new volume can't be in a subvolume");
         }
-        Ok(())
     }
 
     /// Creates the directory of a volume in a subvolume, and a link to it.
@@ -117,24 +123,32 @@ impl Volumes {
         skep_tree::remove(path)
     }
 
-    /// Gives a volume another name, because its standby has taken over. It may have writes that this one lacks, so
-    /// only a user removes it.
+    /// Gives a volume or its kept content another name, because another copy takes over. It may have writes which that
+    /// one lacks, so only a user removes it.
     ///
     /// # Errors
     /// A container has it open, or the disk fails.
     pub fn displace(&self, name: &str) -> Result<()> {
+        let is_kept = !self.is_present(name) && self.is_kept(name);
         let mut table = self.0.table.lock();
         if table.running.values().any(|names| names.contains(name)) {
             return Err(Error::Conflict(format!("another volume {name} is in use on this node")));
         }
-        let LocalVolume { created_ns, mut labels, options, .. } =
-            LocalVolume::clone(table.volumes.get(name).ok_or_else(|| missing(name))?);
+        let (LocalVolume { created_ns, mut labels, options, .. }, directory) = match table.volumes.get(name) {
+            _ if is_kept => {
+                let kept = self.0.dir.join(KEPT).join(name);
+                file::remove_durably(&kept.join(FROZEN)).map_err(failed(name, "renamed"))?;
+                (LocalVolume { created_ns: unix_ns(SystemTime::now()), ..LocalVolume::default() }, kept)
+            }
+            Some(record) => (LocalVolume::clone(record), self.0.dir.join(name)),
+            None => return Err(missing(name)),
+        };
         labels.retain(|label, _| label == skep_proto::STACK_LABEL);
         let new = format!("{name:.200}-former-{}", jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S"));
         let renamed = LocalVolume { name: new.clone(), created_ns, labels, options, ..LocalVolume::default() };
         self.0.records.save(&new, &renamed)?;
         let path = self.0.dir.join(&new);
-        fs::rename(self.0.dir.join(name), &path).map_err(failed(name, "renamed"))?;
+        fs::rename(directory, &path).map_err(failed(name, "renamed"))?;
         table.volumes.remove(name);
         table.volumes.insert(new.clone(), renamed.into());
         drop(table);
