@@ -107,6 +107,7 @@ pub(crate) fn plan(
     for node in state.nodes().filter(|node| !is_kept(node)) {
         backup.remove_node(node.id()).map_err(invalid)?;
     }
+    backup.take_floating_address(&own.node_id, |id| survey.contains_key(id)).map_err(invalid)?;
     debug_assert_eq!(backup.state.node_count(), kept.len() + 1, "the kept nodes and the new manager remain");
     Ok(RestorePlan { backup, warnings: warnings(&state, own, &predecessors, &kept, survey) })
 }

@@ -156,6 +156,18 @@ impl Backup {
         Ok(self)
     }
 
+    /// Lets the manager hold the floating address alone, unless one of the former voters `answers`.
+    ///
+    /// # Errors
+    /// The state refuses the change.
+    pub fn take_floating_address(
+        &mut self,
+        manager: &NodeId,
+        answers: impl Fn(&str) -> bool,
+    ) -> Result<(), ChangeError> {
+        self.apply(Vec::from_iter(skep_plan::routing::with_sole_voter(&self.state, manager, answers)))
+    }
+
     /// Suspends the backups of the swarm. `target`: the repository from which this backup was read.
     ///
     /// # Errors

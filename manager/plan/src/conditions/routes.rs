@@ -35,7 +35,7 @@ fn of_floating_address(state: &State) -> Option<Finding> {
     let (why, hint) = match holder.or_else(|| reports.iter().find(|(_, report)| !report.error.is_empty())) {
         Some((_, report)) if report.error.is_empty() => return None,
         Some((node, report)) => (format!("on node {}, {}", node.name(), report.error), "skep route settings"),
-        None => ("no node with a router has its lease".to_owned(), "skep node ls"),
+        None => ("no node with a router has its lease".to_owned(), "start or remove the nodes that are down"),
     };
     let swarm = ConditionSubject { id: address.clone(), name: address.clone(), ..ConditionSubject::default() };
     let message = format!("the floating address {address} does not answer: {why}");

@@ -11,7 +11,7 @@ use ipnet::Ipv4Net;
 use skep_proto::formats::FLOATING;
 use skep_proto::id::{NodeFactsId, NodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{FloatingAddress, FloatingReport, FloatingVoter, Node, NodeState, Routing};
+use skep_proto::v1::{Action, FloatingAddress, FloatingReport, FloatingVoter, Node, NodeState, Routing};
 use skep_state::State;
 
 use super::record::stored;
@@ -47,6 +47,15 @@ pub(crate) fn holder(state: &State) -> Option<String> {
     let floating = of(state)?;
     let (node, _) = reports(state, &floating).into_iter().find(|(_, it)| it.held_address == floating.address)?;
     Some(node.name().to_owned())
+}
+
+/// For a restored state: makes its manager the only voter, unless one of the others `answers`. Lost voters could never
+/// confirm a change.
+pub fn with_sole_voter(state: &State, manager: &NodeId, answers: impl Fn(&str) -> bool) -> Option<Action> {
+    let floating = of(state).filter(|floating| !floating.voters.iter().any(|voter| answers(&voter.node_id)))?;
+    let voters = vec![voter(state, &*state.node(manager)?)];
+    let floating = FloatingAddress { voters, version: floating.version + 1, confirmed_ns: 0, ..floating };
+    Some(Action::put(Routing { floating: Some(floating), ..Arc::unwrap_or_clone(stored(state)) }))
 }
 
 /// Moves the list of voters one step towards the best one.

@@ -15,5 +15,6 @@ pub mod settings;
 mod table;
 pub(crate) mod traefik;
 
+pub use floating::with_sole_voter;
 pub use table::{AppliedRoutes, acknowledgements};
 pub(crate) use table::{RouteTable, router_fails_since, runs_router, unattended_routers};

@@ -62,6 +62,11 @@ fn voters_change_one_by_one_and_only_with_a_majority() {
     w.cut_off("node1", PortAnswer::None);
     w.cut_off("node2", PortAnswer::None);
     w.rest(10);
+    // A restore gives them up, if no voter answers.
+    let restored = |answering: &str| {
+        skep_plan::routing::with_sole_voter(&w.state, skep_proto::id::NodeId::new("node0"), |id| id == answering)
+    };
+    assert!(restored("node1").is_none() && restored("other").is_some());
     (3..6).for_each(|n| w.add_node(&format!("node{n}")));
     assert_eq!(later(&mut w), first);
 
