@@ -114,7 +114,7 @@ pub(super) fn derive(state: &State, observed: &Observations, findings: &mut Find
         state.networks().flat_map(|it| subnets_of(it).map(move |subnet| (subnet, it.name()))).collect();
     for stored in state.nodes() {
         let node = observed.listed_nodes.get(stored.id()).unwrap_or(stored);
-        if let Some((found, danger)) = absence(node) {
+        if let Some((found, danger)) = absence(state, node) {
             causes.add_harm(node, found, danger, findings);
         } else {
             let mut has_clock_fault = false;
@@ -156,7 +156,7 @@ fn on(node: &Node, command: &str) -> String {
 }
 
 /// Finds that a node sends no heartbeats.
-fn absence(node: &Node) -> Option<(Finding, Option<Danger>)> {
+fn absence(state: &State, node: &Node) -> Option<(Finding, Option<Danger>)> {
     let (status, name) = (node.status(), node.name());
     let (found, danger) = match status.state() {
         NodeState::Ready if status.machine_answers => {
@@ -179,14 +179,18 @@ fn absence(node: &Node) -> Option<(Finding, Option<Danger>)> {
                 _ => ConditionKind::Down,
             };
             let is_drained = node.spec().availability() == Availability::Drain;
+            // A new machine may have got the name.
+            let unique = if state.find_node(name).is_ok() { name } else { &node.id };
             let hint = match &node.manager {
                 // The message says what to do.
                 _ if down_cause(node) == DownCause::OtherSwarm => String::new(),
                 _ if has_left(node) => format!("skep node rm {}", node.id),
                 _ if status.machine_answers => on(node, "systemctl status skep; skep info"),
                 _ if is_drained => format!("start {name} when its maintenance is over"),
-                Some(_) => format!("start {name}; only if it is lost: skep node demote {name}; skep node rm {name}"),
-                None => format!("start {name}; only if it is lost: skep node rm {name}"),
+                Some(_) => {
+                    format!("start {name}; only if it is lost: skep node demote {unique}; skep node rm {unique}")
+                }
+                None => format!("start {name}; only if it is lost: skep node rm {unique}"),
             };
             (
                 finding(node, kind, &explained("is down", &status.message))
@@ -243,7 +247,7 @@ fn unusable_address(state: &State, node: &Node) -> Option<Finding> {
     let address: IpAddr = text.parse().ok()?;
     // A node that connects from its address owns it.
     let is_rival =
-        |other: &&Arc<Node>| other.id != node.id && absence(other).is_none() && node.status().address != *text;
+        |other: &&Arc<Node>| other.id != node.id && absence(state, other).is_none() && node.status().address != *text;
     let problem = match state.nodes_at(text).find(is_rival) {
         Some(other) => format!("node {} has it too", other.name()),
         None => family_conflict(state, address)?,
@@ -433,7 +437,7 @@ fn overlay(state: &State, node: &Node, fault: &OverlayFault, peers: &[Arc<Node>]
     let (networks, port) = if is_plain { ("overlay", port) } else { ("encrypted", port.saturating_add(1)) };
     let predicate =
         format!("gets few or no answers over {networks} networks from {}", names(peers.iter().map(|peer| peer.name())));
-    let hint = match peers.first().filter(|_| peers.iter().all(|peer| absence(peer).is_some())) {
+    let hint = match peers.first().filter(|_| peers.iter().all(|peer| absence(state, peer).is_some())) {
         // Without its daemon, a node does not learn of new nodes on its networks.
         Some(peer) => format!("{} sends no heartbeats; {}", peer.name(), on(peer, "systemctl status skep")),
         None => format!("open {port}/udp between the nodes; {}", on(node, "skep doctor")),
@@ -452,7 +456,7 @@ fn isolated_nodes(state: &State) -> BTreeSet<&NodeId> {
     let says_so = |fault: &NodeFault| matches!(&fault.kind, Some(Fault::Overlay(overlay)) if overlay.isolated && !silent_peers(state, overlay).is_empty());
     let is_isolated = |node: &&Arc<Node>| {
         matches!(report(state, node), NodeReport::Stored(facts) if facts.faults.iter().any(says_so))
-            && absence(node).is_none()
+            && absence(state, node).is_none()
     };
     state.nodes().filter(is_isolated).map(|node| node.id()).collect()
 }

@@ -20,6 +20,8 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILED_MOVE_SHOWN: Duration = Duration::from_hours(1);
 /// How long a failover is mentioned. It may have happened at night.
 const FAILOVER_SHOWN: Duration = Duration::from_hours(24);
+/// How long that is a warning, which is notified. Nothing is left to repair.
+const FAILOVER_WARNING: Duration = Duration::from_mins(10);
 
 /// The findings for which tasks can't use their volumes.
 #[derive(Debug, Default)]
@@ -69,7 +71,10 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
                 Finding::new(&subjects::volume(state, &volume.id), kind, message)
             };
             if node.status().state() == NodeState::Down {
-                let hint = format!("skep volume recover {}", volume.id);
+                let hint = match volume.moving.as_ref().is_some_and(|it| it.is_failover) {
+                    true => "wait for its standby".to_owned(),
+                    false => format!("skep volume recover {}", volume.id),
+                };
                 findings.add(finding(ConditionKind::Unavailable, "is not available").caused_by(obstacle).hint(hint));
             }
             if let Some((cause, _)) = nodes.dangers(node.id()).iter().find(|(_, danger)| *danger == Danger::Disk) {
@@ -145,7 +150,8 @@ fn last_move(
         let predicate = format!("has taken over from {source}; writes {interval} may be lost");
         let hint = format!("{source} keeps its copy under another name when it is back: skep volume ls --all");
         let found = finding(ConditionKind::FailedOver, &predicate).hint(hint).since(last.checked_at());
-        return (now.since(last.checked_at()) < FAILOVER_SHOWN).then_some(found);
+        let age = now.since(last.checked_at());
+        return (age < FAILOVER_SHOWN).then(|| if age < FAILOVER_WARNING { found } else { found.notice() });
     }
     let failed = volume.last_move.as_ref().filter(|last| last.phase() == MovePhase::Failed)?;
     let at = UnixTime::from_ns(failed.checked_ns);

@@ -85,7 +85,16 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
             spec.task().container().mounts.iter().filter_map(|it| backup_note(state, &mounters, consumer, it));
         findings.notes.extend(of_backups.map(finding));
         for mount in &spec.task().container().mounts {
-            let Some(failover) = mount.wanted_failover() else { continue };
+            let Some(failover) = mount.wanted_failover() else {
+                let had_one =
+                    state.volume(VolumeId::new(&mount.source)).is_some_and(|it| it.wanted_failover().is_some());
+                if had_one && mounters.of(&mount.source).iter().all(|user| user.mount.wanted_failover().is_none()) {
+                    let loss = finding(format!("volume {} loses its standby copy, with a short restart", mount.source));
+                    findings.notes.push(loss.clone());
+                    findings.warnings.push(loss);
+                }
+                continue;
+            };
             let obstacle = standby_obstacle(state, consumer, mount, failover).map(finding);
             let price = "has a standby copy: commits are slower, and a failover loses the last seconds";
             findings
