@@ -41,8 +41,10 @@ pub(super) const POSTGRESQL: Product = (
 pub(super) const MARIADB: Product = (
     "mariadb",
     r#"serve() {
-        mkdir -p /data/app
-        exec mariadbd --no-defaults --datadir=/data --socket=/tmp/sock --skip-grant-tables --innodb-log-file-size=4M --innodb-use-native-aio=0
+        server='mariadbd --no-defaults --datadir=/data --innodb-log-file-size=4M --innodb-use-native-aio=0'
+        # Until their first shutdown, its files survive no crash.
+        [ -d /data/app ] || { $server --bootstrap < /dev/null && mkdir /data/app; }
+        exec $server --socket=/tmp/sock --skip-grant-tables
     }
     sql() { mariadb --no-defaults -S /tmp/sock -N app -e "$1"; }
     check() { sql 'check table written extended'; }"#,
