@@ -76,9 +76,9 @@ impl Error {
 
 /// The connection to the other node, from its first use on.
 #[derive(Default)]
-pub(crate) struct Peer(Option<Channel>);
+pub(crate) struct TransferPeer(Option<Channel>);
 
-impl Peer {
+impl TransferPeer {
     /// `address`: without port.
     pub(crate) fn client(
         &mut self,

@@ -36,7 +36,7 @@ const LOOP_ATTEMPTS: usize = 100;
 
 /// Whether a snapshot can be changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
+pub enum SnapshotMode {
     /// As [`send_changes`] needs it.
     ReadOnly,
     /// Like any subvolume.
@@ -106,8 +106,9 @@ pub fn remove_subvolume(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// `path` exists, or the disk fails.
-pub fn snapshot(subvolume: &Path, path: &Path, access: Access) -> io::Result<()> {
-    let (source, flags) = (File::open(subvolume)?, if access == Access::ReadOnly { SNAPSHOT_READ_ONLY } else { 0 });
+pub fn snapshot(subvolume: &Path, path: &Path, access: SnapshotMode) -> io::Result<()> {
+    let (source, flags) =
+        (File::open(subvolume)?, if access == SnapshotMode::ReadOnly { SNAPSHOT_READ_ONLY } else { 0 });
     let arguments = Arguments::ZERO.with(0, i64::from(source.as_raw_fd()).to_ne_bytes()).with(16, flags.to_ne_bytes());
     arguments.call_for(path, 56, CREATE_SNAPSHOT)
 }

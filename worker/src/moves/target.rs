@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{Moves, RETRY_DELAY};
-use crate::transfer::{Error, Peer, next_piece};
+use crate::transfer::{Error, TransferPeer, next_piece};
 
 /// The pauses after broken connections. Together they last as long as a daemon may be away before its node is down.
 const RECONNECT: ExponentialBuilder = ExponentialBuilder::new()
@@ -180,7 +180,8 @@ impl IncomingMove {
     /// Opens a call for each volume, and checks that all of them fit on the disk.
     async fn connect(&mut self, order: &MoveOrder) -> Result<(), Error> {
         let failed = |error: &dyn std::error::Error| Error::Connection(error.to_string());
-        let mut client = Peer::default().client(&*self.moves.connector, &order.peer_node_id, &order.peer_address)?;
+        let mut client =
+            TransferPeer::default().client(&*self.moves.connector, &order.peer_node_id, &order.peer_address)?;
         let is_conversion = self.moves.orders.borrow().outgoing.iter().any(|outgoing| outgoing.id == order.id);
         let mut total_bytes = 0_u64;
         for volume in &order.volumes {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Streaming;
 
 use super::{Standbys, now, source};
-use crate::transfer::{Error, Peer, describe, next_piece};
+use crate::transfer::{Error, TransferPeer, describe, next_piece};
 
 /// The time between two requests for a snapshot, and between two looks at the report.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ pub(crate) struct StandbyCopy {
 
 #[derive(Default)]
 struct CopyProgress {
-    peer: Peer,
+    peer: TransferPeer,
     /// The snapshot that the next pass changes; 0: it copies everything.
     base: u64,
     /// The subvolume that the last pass has completed. A failed or cancelled pass removes it.
@@ -206,7 +206,8 @@ impl StandbyCopy {
 
     async fn is_equal(&self, standbys: &Standbys) -> Result<bool, Error> {
         let (order, progress) = (self.order(standbys).unwrap_or_default(), self.progress.lock().await);
-        let mut client = Peer::default().client(&*standbys.connector, &order.peer_node_id, &order.peer_address)?;
+        let mut client =
+            TransferPeer::default().client(&*standbys.connector, &order.peer_node_id, &order.peer_address)?;
         let request = SnapshotRequest { standby_id: self.id.clone(), base: progress.base, last: false };
         let own = source::hash(self.store.clone(), order.volumes, progress.base);
         // Passes pause while both nodes make a temporary snapshot.

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{RETRY_DELAY, Standbys, orders_in};
 use crate::assignments::Assignments;
-use crate::transfer::{Error, Peer};
+use crate::transfer::{Error, TransferPeer};
 
 /// The pause after a request without a grant.
 const REPEAT_DELAY: Duration = Duration::from_millis(250);
@@ -81,12 +81,12 @@ impl Standbys {
 
     /// Asks for leases of one term, until it is aborted. A complaint stays until the managers have ended the term.
     async fn renew(self: Arc<Self>, order: StandbyOrder) {
-        let mut peer = Peer::default();
+        let mut peer = TransferPeer::default();
         loop {
             let mut granted = std::pin::pin!(async {
                 while let Err(error) = self.ask(&order, &mut peer).await {
                     tracing::debug!(standby = order.id, %error, "the lease is not renewed");
-                    peer = Peer::default();
+                    peer = TransferPeer::default();
                     sleep(REPEAT_DELAY).await;
                 }
             });
@@ -102,7 +102,7 @@ impl Standbys {
         }
     }
 
-    async fn ask(&self, order: &StandbyOrder, peer: &mut Peer) -> Result<(), Error> {
+    async fn ask(&self, order: &StandbyOrder, peer: &mut TransferPeer) -> Result<(), Error> {
         let mut client = peer.client(&*self.connector, &order.peer_node_id, &order.peer_address)?;
         let (request, asked) = (LeaseRequest { standby_id: order.id.clone(), term: order.term }, Fence::now());
         timeout(LEASE / 2, client.renew_lease(request)).await??;

@@ -38,10 +38,11 @@ use skep_proto::id::NodeId;
 use skep_proto::v1::{MovePhase, NodeChange, Task, Volume, VolumeMove};
 use skep_state::State;
 
+use crate::defaults;
 use crate::nodes::node_state;
 use crate::round::draft::Draft;
+use crate::standby::answers;
 use crate::volumes::{self, Mounters};
-use crate::{defaults, standby};
 pub(crate) use arrivals::arrivals;
 pub use drain::{forecast, start_drain};
 pub use error::MoveError;
@@ -100,7 +101,7 @@ fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> Mo
     MoveSituation {
         source: party(&active.record.source_node_id),
         target: party(&active.record.target_node_id),
-        source_answers: state.node(NodeId::new(&active.record.source_node_id)).is_some_and(|it| standby::answers(&it)),
+        source_answers: state.node(NodeId::new(&active.record.source_node_id)).is_some_and(|it| answers(&it)),
         has_all_volumes: active.volumes.len() == active.record.volumes.len(),
         user: users.first().map(|task| task.name.clone()),
         stop_grace: services.map(|service| defaults::stop_grace(&service)).max().unwrap_or_default(),

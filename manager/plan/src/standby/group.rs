@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_common::labels::{Failover, PID};
+use skep_common::labels::Failover;
 use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Availability, MovePhase, Node, QuotaKind, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
+use skep_proto::v1::{Availability, MovePhase, Node, Standby, Volume, VolumeFacts, VolumeMove, VolumeState};
 use skep_state::State;
 
+use super::eligibility::{Ineligible, require_eligible};
 use super::pair::{Pair, answers, failover_of, unsupported_reason};
 use crate::facts::{Hindrance, hindrance};
 use crate::moves::{self, MoveError, VolumeGroup};
@@ -42,10 +43,8 @@ pub(crate) enum Unprotected {
     Unsupported(String, String),
     #[error("volume {0} has driver options")]
     DriverOptions(String),
-    #[error("service {0} shares a PID namespace")]
-    SharedProcesses(String),
-    #[error("the disk usage of tokens can't be limited on btrfs; to allow it: skep quota set {0} --disk unlimited")]
-    LimitedDisk(String),
+    #[error("{0}")]
+    Ineligible(#[from] Ineligible),
     #[error("it is not converted to a subvolume yet; that restarts its services once")]
     Unconverted,
     #[error("no other node is active, has btrfs and enough space, and suits its services")]
@@ -86,16 +85,6 @@ pub(crate) fn groups<'a>(
         }
     }
     groups
-}
-
-/// Checks that the volumes of a service may be in a subvolume.
-pub(crate) fn require_eligible(state: &State, service: Consumer<'_>) -> Result<(), Unprotected> {
-    if PID.read(&service.container().labels).is_some() {
-        return Err(Unprotected::SharedProcesses(service.name().to_owned()));
-    }
-    let grants = state.all_stack_grants().find(|grants| grants.of_tokens && service.stack() == Some(&grants.id));
-    let limited = grants.filter(|grants| grants.quota(QuotaKind::Disk) != Some(u64::MAX));
-    limited.map_or(Ok(()), |grants| Err(Unprotected::LimitedDisk(grants.id.clone())))
 }
 
 impl<'a> StandbyGroup<'a> {
@@ -172,7 +161,7 @@ impl<'a> StandbyGroup<'a> {
         with_options.map_or(Ok(()), |(volume, _)| Err(Unprotected::DriverOptions(volume.id.clone())))
     }
 
-    fn require_eligible(&self) -> Result<(), Unprotected> {
+    fn require_eligible(&self) -> Result<(), Ineligible> {
         self.group.slots().iter().try_for_each(|(service, _)| require_eligible(self.state, Consumer::of(service)))
     }
 

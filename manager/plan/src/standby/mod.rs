@@ -17,6 +17,7 @@
 //!    when the last one has ended (`worker/lifecycle/src/standby.rs`). The return of the owner cancels the move.
 //! 6. The former owner learns from its stamp that its copy is superseded, and gives it another name.
 
+mod eligibility;
 mod group;
 mod orders;
 mod pair;
@@ -29,8 +30,9 @@ use skep_state::State;
 use crate::moves::with_record;
 use crate::round::draft::Draft;
 use crate::volumes::Mounters;
+pub(crate) use eligibility::require_eligible;
 use group::StandbyStep;
-pub(crate) use group::{Unprotected, groups, require_eligible};
+pub(crate) use group::{Unprotected, groups};
 pub(crate) use orders::{affected_nodes, needs_image, orders};
 pub(crate) use pair::{Pair, answers, failover_of, is_dispensable, unsupported_reason};
 

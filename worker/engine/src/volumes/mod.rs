@@ -86,7 +86,7 @@ struct Inner {
     table: Mutex<VolumeTable>,
     observer: Arc<dyn Observer>,
     swarm: swarm::SwarmSide,
-    pool: pool::Pool,
+    pool: pool::SubvolumePool,
     leases: leases::Leases,
 }
 
@@ -110,7 +110,7 @@ impl Volumes {
         let (records, stored) = Records::<LocalVolume>::open(data_dir.join("volume-records"), |volume| &volume.name)?;
         let leases = leases::Leases::open(run_dir, stored.found.iter().map(|volume| (&volume.name, volume.lease_term)));
         let leases = leases.map_err(|error| Error::failed("the leases of volumes can't be read", &error))?;
-        let pool = pool::Pool::open(&dir);
+        let pool = pool::SubvolumePool::open(&dir);
         let volumes = stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
         let table = Mutex::new(VolumeTable { volumes, ..VolumeTable::default() });
         let all =

@@ -34,7 +34,7 @@ const RELEASE: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::fro
 const PROGRAM_DIRECTORIES: &str = "/usr/local/sbin:/usr/sbin:/sbin";
 
 #[derive(Debug)]
-pub(super) struct Pool {
+pub(super) struct SubvolumePool {
     root: PathBuf,
     image: PathBuf,
     /// Held while subvolumes appear, disappear or get another name.
@@ -43,7 +43,7 @@ pub(super) struct Pool {
     pub(super) exists: watch::Sender<bool>,
 }
 
-impl Pool {
+impl SubvolumePool {
     /// Mounts the image, if there is one. After a failure, its volumes are missing.
     pub(super) fn open(volumes: &Path) -> Self {
         let (root, (names, growth, exists)) = (volumes.join(POOL), Default::default());

@@ -14,7 +14,7 @@ use skep_common::file;
 use skep_lifecycle::volume::admits;
 use skep_proto::time::unix_ns;
 use skep_proto::v1::MovedVolume;
-use skep_runtime::btrfs::{self, Access};
+use skep_runtime::btrfs::{self, SnapshotMode};
 
 use super::Volumes;
 use super::moves::{CONTENT, FROZEN, IncomingVolume, KEPT, create_private, discard, entries, failed};
@@ -108,7 +108,7 @@ impl StandbyStore {
             return Err(io::Error::other("its disk is too full for a snapshot"));
         }
         let new = self.snapshot(SENT, unix_ns(SystemTime::now()).unsigned_abs().max(known + 1));
-        btrfs::snapshot(&pool.path(subvolume), &new.path, Access::ReadOnly)?;
+        btrfs::snapshot(&pool.path(subvolume), &new.path, SnapshotMode::ReadOnly)?;
         Ok((base, new))
     }
 
@@ -145,7 +145,7 @@ impl StandbyStore {
             return Err(io::Error::other("the copy has ended"));
         }
         create_private(&self.mark(""))?;
-        btrfs::snapshot(&branch.path, &self.snapshot(COMPLETE, branch.number).path, Access::Writable)?;
+        btrfs::snapshot(&branch.path, &self.snapshot(COMPLETE, branch.number).path, SnapshotMode::Writable)?;
         self.remove(|role, number| role == COMPLETE && number != branch.number)
     }
 
@@ -278,7 +278,7 @@ impl Volumes {
     pub(super) fn temporary(&self, source: Option<&Path>) -> io::Result<VolumeSnapshot> {
         let (_pool, path) = (self.0.pool.lock()?, self.0.pool.path(&format!("{}.{TEMPORARY}.0", crate::new_id())));
         match source {
-            Some(source) => btrfs::snapshot(source, &path, Access::Writable)?,
+            Some(source) => btrfs::snapshot(source, &path, SnapshotMode::Writable)?,
             None => btrfs::create_subvolume(&path)?,
         }
         Ok(VolumeSnapshot { number: 0, path, is_temporary: true })
