@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use skep_tests::{Cluster, api, client, retry};
+use skep_tests::{Cluster, api, client, program, retry};
 use tempfile::TempDir;
 
 /// Process 1 changes its user, as in most images, and so loses its parent-death signal.
@@ -79,7 +79,12 @@ pub(super) fn build(cluster: &Cluster, (name, functions): Product) -> Result<boo
                       RUN echo db:x:70:70::/:/bin/sh > /etc/passwd && mkdir -p /tmp && chmod 1777 /tmp";
     fs::write(context.path().join("Dockerfile"), dockerfile)?;
     cluster.load_shell("n1")?;
-    skep(cluster, &format!("build --quiet --tag {name} {}", context.path().display())).map(|_| true)
+    // In a virtual machine, this takes longer than the lab lets a command run.
+    let mut build = Command::new(program("skep")?);
+    build.env("SKEP_HOST", format!("unix://{}", cluster.lab.socket("n1").display()));
+    let built = build.args(["build", "--quiet", "--tag", name]).arg(context.path()).output()?;
+    ensure!(built.status.success(), "the image {name}: {}", String::from_utf8_lossy(&built.stderr));
+    Ok(true)
 }
 
 /// A row, and when its client was told that it is stored, in Unix seconds.
