@@ -13,6 +13,8 @@ use crate::report::publish;
 use crate::volumes::{away, filled, skep, start_load};
 
 const LABEL: &str = "volume-label=skep.volume.standby=auto";
+/// Keeps volumes and standbys off the node of the client, which never fails.
+const PAUSE: &str = "node update --availability pause n1";
 const DISK_BYTES: u64 = 16 << 30;
 /// How long the load runs before a drain or a failure, and how long idle daemons are watched.
 const PERIOD: Duration = Duration::from_secs(30);
@@ -28,14 +30,12 @@ pub(crate) fn measure() -> Result<()> {
         let plan =
             Plan { name, nodes: 3, managers: 3, stage: Stage::Swarm, disk: Some(DISK_BYTES), virtual_machines: false };
         let lab = Lab::up(&plan, &released("skep")?, &mut |_| {})?;
-        // The client is on n1, which never fails.
-        let measured =
-            packages.build(&lab).and_then(|()| skep(&lab, "node update --availability pause n1")).and_then(|_| {
-                part(&lab, &mut |what, result, budget| {
-                    eprintln!("{what}: {result}");
-                    rows.push(format!("| {what} | {result} | {budget} |\n"));
-                })
-            });
+        let measured = packages.build(&lab).and_then(|()| {
+            part(&lab, &mut |what, result, budget| {
+                eprintln!("{what}: {result}");
+                rows.push(format!("| {what} | {result} | {budget} |\n"));
+            })
+        });
         Lab::down(&plan.name)?;
         measured?;
     }
@@ -49,6 +49,7 @@ pub(crate) fn measure() -> Result<()> {
 
 fn database(lab: &Lab, row: &mut dyn FnMut(&str, String, &str)) -> Result<()> {
     let database = filled(lab)?;
+    skep(lab, PAUSE)?;
     let plain = [rate(lab, 1)?, rate(lab, 8)?];
     let converted = away(&database, || {
         skep(lab, &format!("service update --detach --mount-add source=db,target=/data,{LABEL} db"))?;
@@ -84,6 +85,7 @@ fn rate(lab: &Lab, clients: u32) -> Result<f64> {
 }
 
 fn idle(lab: &Lab, row: &mut dyn FnMut(&str, String, &str)) -> Result<()> {
+    skep(lab, PAUSE)?;
     let create = "service create --quiet --name files --stop-signal KILL";
     skep(lab, &format!("{create} --mount source=plain,target=/data busybox sleep 10000"))?;
     let before = idle_percent(lab)?;
