@@ -231,7 +231,7 @@ impl Control {
     }
 
     /// Proposes the actions that `plan` computes from the newest state, and returns its answer. Repeats this if an
-    /// object was changed at the same time.
+    /// object was created or changed at the same time.
     async fn change_current<T: Message>(
         &self,
         call: &Call,
@@ -244,7 +244,8 @@ impl Control {
                 return Ok(answer);
             }
             match self.change(call, actions, answer).await {
-                Err(status) if status.code() == Code::Aborted && attempts < MAX_ATTEMPTS => {}
+                Err(status)
+                    if matches!(status.code(), Code::Aborted | Code::AlreadyExists) && attempts < MAX_ATTEMPTS => {}
                 result => return result,
             }
             attempts += 1;
@@ -665,16 +666,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_is_repeated_if_its_object_was_changed_at_the_same_time() {
+    async fn a_call_is_repeated_if_its_object_was_created_or_changed_at_the_same_time() {
         let (_dir, manager) = start_single_manager(vec![Action::put(Node { id: "n".into(), ..Node::default() })]).await;
         let control = manager.control();
         for (conflicts, expected) in [(0, Ok(())), (3, Ok(())), (MAX_ATTEMPTS, Err(Code::Aborted))] {
             let attempts = Cell::new(0);
             let plan = |state: &State| {
                 let mut next = state.node(NodeId::new("n")).unwrap().as_ref().clone();
-                // An old version, as if the object had been changed since it was read.
-                let is_conflict = u64::from(attempts.get() < conflicts);
-                next.meta.as_mut().unwrap().version -= is_conflict;
+                if attempts.get() < conflicts {
+                    // As if the object had been created, and then changed, since the state was read.
+                    let version = &mut next.meta.as_mut().unwrap().version;
+                    *version = if attempts.get() == 0 { 0 } else { *version - 1 };
+                }
                 attempts.set(attempts.get() + 1);
                 Ok((vec![Action::put(next)], Empty {}))
             };
