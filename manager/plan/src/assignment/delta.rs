@@ -76,6 +76,7 @@ impl Delta {
                 || difference.has_replaced_files()
                 || difference.networks.iter().any(|(_, new)| new.is_none())
                 || is_small(old) != is_small(new)
+                || !difference.stack_grants.is_empty() && confinement::is_in_use(old) != confinement::is_in_use(new)
                 || record::stored(old) != record::stored(new),
             machines,
             audience: None,
