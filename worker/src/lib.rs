@@ -42,12 +42,14 @@ mod connector;
 mod facts;
 mod floating;
 pub mod images;
+mod leave;
 mod leftovers;
 mod logs;
 mod moves;
 pub mod network_config;
 mod network_loop;
 pub mod pace;
+mod peer_calls;
 mod peers;
 mod ports;
 mod program;
@@ -78,9 +80,8 @@ use skep_engine::{Engine, listeners};
 use skep_net_plan::{Ipv4Net, Underlay};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{
-    BackupFault, Empty, FindImageResponse, FindPortOwnersRequest, FindPortOwnersResponse, ImageHolder, NodeDescription,
+    BackupFault, FindImageResponse, FindPortOwnersRequest, FindPortOwnersResponse, ImageHolder, NodeDescription,
     Protocol, Role, TaskAssignment, TaskStatus, node_fault,
 };
 use tokio::sync::watch;
@@ -113,8 +114,6 @@ pub use skep_netdrv as netdrv;
 
 /// How long the tasks' supervisors may take to end with the daemon.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a node that leaves waits for a session. Longer than the pause between two attempts in a small cluster.
-const LAST_SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The file in the run directory that stores the assignments.
 const ASSIGNMENTS: &str = "assignments";
@@ -416,62 +415,9 @@ impl Worker {
         &self.0.link.instance_id
     }
 
-    /// The image with this [`images::store_key`], if this node is receiving it. Waits for its documents.
-    pub async fn arriving_image(&self, key: &str) -> Option<images::ArrivingImage> {
-        self.0.images.arriving(key).await
-    }
-
-    /// Asks a manager whether another node may get an image from this one.
-    pub async fn authorize_image(&self, node_id: &NodeId, digest: &str) -> Result<(), Status> {
-        self.0.images.authorize(node_id, digest).await
-    }
-
-    /// Answers the call of a node to which a volume of this node moves.
-    ///
-    /// # Errors
-    /// The managers have assigned no such move to this node.
-    pub async fn send_volume(
-        &self,
-        caller: OwnedNodeId,
-        requests: tonic::Streaming<skep_proto::v1::CopyVolumeRequest>,
-    ) -> Result<tokio_stream::wrappers::ReceiverStream<Result<skep_proto::v1::TreePiece, Status>>, Status> {
-        let (answers, work) = Arc::clone(&self.0.moves).send(caller, requests).await?;
-        self.0.background.spawn(self.0.stop.clone().run_until_cancelled_owned(work));
-        Ok(answers.into())
-    }
-
-    /// Answers the call of a standby for a snapshot.
-    ///
-    /// # Errors
-    /// The caller is no standby of this node.
-    pub fn send_snapshot(
-        &self,
-        caller: &NodeId,
-        request: skep_proto::v1::SnapshotRequest,
-    ) -> Result<tokio_stream::wrappers::ReceiverStream<Result<skep_proto::v1::TreePiece, Status>>, Status> {
-        let (answers, work) = Arc::clone(&self.0.moves.standbys).send(caller, request)?;
-        self.0.background.spawn(self.0.stop.clone().run_until_cancelled_owned(work));
-        Ok(answers.into())
-    }
-
     /// The standby copies from and to this node.
     pub fn standbys(&self) -> &Standbys {
         &self.0.moves.standbys
-    }
-
-    /// Asks a manager whether another node is a manager now.
-    ///
-    /// # Errors
-    /// The node is not a manager, or no manager answers.
-    pub async fn confirm_manager(&self, node_id: &NodeId) -> Result<(), Status> {
-        // Only a manager may get an image that no task uses. Managers of all versions answer this question.
-        let unused = skep_image::Digest::of(skep_proto::id::new().as_bytes()).to_string();
-        self.authorize_image(node_id, &unused).await.map_err(|status| match status.code() {
-            tonic::Code::PermissionDenied => {
-                Status::permission_denied(format!("node {node_id} is no longer a manager"))
-            }
-            _ => status,
-        })
     }
 
     /// The programs and containers that use one of these ports of this node, and the addresses and paths that it does
@@ -548,32 +494,6 @@ impl Worker {
         });
     }
 
-    /// Accepts VXLAN packets from the address from which a node has called, while that node is on a network of this
-    /// one.
-    pub fn set_peer_source(&self, node_id: &NodeId, source: IpAddr) {
-        self.0.peer_sources.set(node_id, source);
-    }
-
-    /// Answers a node that wants the floating address. Returns whether this node promises it the lease.
-    ///
-    /// # Errors
-    /// The caller may not have the address, or its list of voters is outdated.
-    pub fn vote(&self, caller: &NodeId, request: skep_proto::v1::FloatingVoteRequest) -> Result<bool, Status> {
-        self.0.voter.vote(self.assignments().floating(), caller, request)
-    }
-
-    /// Answers a node that has booted without managers: the tasks here that it can reach, and whether each is ready.
-    ///
-    /// # Errors
-    /// This node has no assignments yet.
-    pub fn confirm_tasks(&self, caller: &NodeId) -> Result<BTreeMap<String, bool>, Status> {
-        let assignments = self.assignments();
-        if assignments.generation == 0 {
-            return Err(Status::unavailable("this node does not know its tasks yet"));
-        }
-        Ok(boot::to_confirm(&assignments, caller, |id| self.0.statuses.get(id)))
-    }
-
     /// Whether a node was removed from the cluster, as far as the managers have told this node.
     pub fn was_removed(&self, node_id: &NodeId) -> bool {
         self.0.removed_nodes.contains(node_id)
@@ -606,58 +526,5 @@ impl Worker {
     /// next daemon has only the lifetime of the address to take over.
     pub async fn stop_floating(&self) {
         self.0.floating.stop().await;
-    }
-
-    /// Removes the swarm's networks from this node. Called after [`Worker::shutdown`] when the node leaves its swarm.
-    pub async fn remove_network_config(&self) {
-        leftovers::remove_networks(self.0.engine.network()).await;
-        standby::leave(self.0.engine.volumes().clone()).await;
-    }
-
-    /// Has the managers take this node's tasks out of the balancers and stop them. Does nothing without a session.
-    pub async fn prepare_leave(&self, within: Duration) {
-        let address = self.0.link.connected.borrow().clone();
-        let Some(channel) = address.and_then(|address| self.0.connector.channel(&address).ok()) else { return };
-        let mut manager = DispatcherClient::new(channel);
-        let answer = tokio::time::timeout(within, Box::pin(manager.prepare_leave(Empty {}))).await;
-        if !matches!(answer, Ok(Ok(_))) {
-            tracing::warn!("no manager has taken this node's tasks out of the balancers; their requests may fail");
-        }
-    }
-
-    /// Tells a manager that this node leaves, so that the managers don't wait for it, and ends the session. Without a
-    /// session, it waits only briefly for one: people also leave because the managers are gone. Returns whether a
-    /// manager has acknowledged it.
-    pub async fn announce_leave(&self, within: Duration) -> bool {
-        let within = if self.0.link.connected.borrow().is_some() { within } else { within.min(LAST_SESSION_TIMEOUT) };
-        self.0.link.leave_requested.cancel();
-        if tokio::time::timeout(within, self.0.link.leave_acknowledged.cancelled()).await.is_err() {
-            tracing::info!("no manager acknowledged that this node leaves; the managers will report it as down");
-        }
-        self.0.link.session.cancel();
-        self.0.link.leave_acknowledged.is_cancelled()
-    }
-
-    /// Asks all tasks of this node to end, and disconnects them from the swarm's networks, where other tasks may soon
-    /// get their addresses. Called when the node leaves its swarm. [`Worker::tasks_removed`] waits for the tasks.
-    pub async fn dismiss_tasks(&self, within: Duration) {
-        let after_leaving = Arc::new(Assignments::after_leaving());
-        let mut applied = self.0.applied.clone();
-        let cut_off = applied.wait_for(|generation| *generation == after_leaving.generation);
-        self.0.assigned.send_replace(Arc::clone(&after_leaving));
-        let file = self.0.file.lock().take();
-        if let Some(file) = file {
-            let _ = std::fs::remove_file(file);
-        }
-        if tokio::time::timeout(within, cut_off).await.is_err() {
-            tracing::warn!("the node's tasks are still attached to the swarm's networks");
-        }
-    }
-
-    /// Waits until all tasks of [`Worker::dismiss_tasks`] are removed. Each has its own grace period.
-    pub async fn tasks_removed(&self) {
-        while !(self.0.adopted.load(Ordering::Acquire) && self.0.containers.idle()) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
     }
 }
