@@ -242,7 +242,8 @@ async fn checkout(
 ) -> io::Result<String> {
     let token = client.secret(GIT_TOKEN).await?.and_then(|token| String::from_utf8(token).ok());
     let scratch = workspace.directory().map_err(io::Error::other)?;
-    git::checkout(repository, token.as_deref(), &scratch, to).await.map_err(io::Error::other)
+    let access = git::GitAccess::of_build(token.as_deref());
+    git::checkout(repository, access, &scratch, to).await.map_err(io::Error::other)
 }
 
 /// The node's facilities for builds.

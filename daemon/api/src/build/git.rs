@@ -1,5 +1,5 @@
-//! Fetches the files of one commit from a Git repository and its submodules, for builds. The server is untrusted: it
-//! can't make the daemon use much memory, and no file gets out of the directory.
+//! Fetches the files of one commit from a Git repository and its submodules, for builds and for stacks that follow it.
+//! The server is untrusted: it can't make the daemon use much memory, and no file gets out of the directory.
 
 mod errors;
 mod http;
@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use super::download::client;
 use errors::{failed, invalid, too_large};
 use http::HttpBackend;
+pub(crate) use http::Login;
 use pack::{HASH, Pack};
 use remote::Remote;
 
@@ -46,9 +47,26 @@ const MAX_ENTRIES: usize = 1_000_000;
 /// A repository can't be fetched.
 #[derive(Debug, thiserror::Error)]
 #[error("repository {url}: {why}")]
-pub(super) struct Error {
+pub(crate) struct Error {
     url: String,
-    why: io::Error,
+    pub(crate) why: io::Error,
+}
+
+/// What a fetch may use and reach.
+pub(crate) struct GitAccess {
+    /// For the server of the repository, also for its submodules there.
+    pub(crate) login: Option<Login>,
+    /// Without this, the directories of submodules stay empty, and a commit can't lead this node to other addresses.
+    pub(crate) submodules: bool,
+    /// The most bytes of all files together. A small pack can describe any amount.
+    pub(crate) max_bytes: u64,
+}
+
+impl GitAccess {
+    /// For the build of an administrator.
+    pub(super) fn of_build(token: Option<&str>) -> Self {
+        Self { login: token.map(Login::of_token), submodules: true, max_bytes: u64::MAX }
+    }
 }
 
 /// A submodule whose files are to be fetched.
@@ -59,39 +77,58 @@ struct Submodule {
 }
 
 /// Writes the files of a repository's commit and of its submodules to an empty directory, and returns the id of the
-/// commit. `token`: for private repositories on the same server. `scratch`: an empty directory for temporary files.
-/// Dropping the future stops the work.
-pub(super) async fn checkout(
+/// commit. `scratch`: an empty directory for temporary files. Dropping the future stops the work.
+pub(crate) async fn checkout(
     repository: &Repository,
-    token: Option<&str>,
+    access: GitAccess,
     scratch: &Path,
     to: &Path,
 ) -> Result<String, Error> {
+    let (pack, to) = (scratch.join("pack"), to.to_owned());
+    blocking(repository, access, move |fetch| fetch.all(&pack, &to)).await
+}
+
+/// The id of the commit that a checkout would get now. Dropping the future stops the work.
+pub(crate) async fn resolve(repository: &Repository, access: GitAccess) -> Result<String, Error> {
+    blocking(repository, access, |fetch| {
+        let commit = fetch.open(&fetch.root).and_then(|mut remote| remote.resolve(&fetch.root.reference));
+        commit.map(|id| id.to_string()).map_err(|why| Error { url: fetch.root.url.clone(), why })
+    })
+    .await
+}
+
+async fn blocking(
+    repository: &Repository,
+    access: GitAccess,
+    work: impl FnOnce(Fetch) -> Result<String, Error> + Send + 'static,
+) -> Result<String, Error> {
     let stop = CancellationToken::new();
     let _stop_on_drop = stop.clone().drop_guard();
-    let fetch = Fetch { root: repository.clone(), token: token.map(str::to_owned), pack: scratch.join("pack"), stop };
-    let to = to.to_owned();
-    let done = tokio::task::spawn_blocking(move || fetch.all(&to)).await;
+    let fetch = Fetch { root: repository.clone(), access, stop };
+    let done = tokio::task::spawn_blocking(move || work(fetch)).await;
     done.map_err(|error| Error { url: repository.url.clone(), why: error.into() })?
 }
+
+/// An empty directory, and the bytes that files may still take.
+type Destination<'a> = (&'a Path, &'a mut u64);
 
 /// Fetches a repository and its submodules. Blocks.
 struct Fetch {
     root: Repository,
-    token: Option<String>,
-    /// The temporary file for each pack.
-    pack: PathBuf,
+    access: GitAccess,
     stop: CancellationToken,
 }
 
 impl Fetch {
-    fn all(&self, to: &Path) -> Result<String, Error> {
-        let one = |repository: &Repository, to: &Path| {
-            self.one(repository, to).map_err(|why| Error { url: repository.url.clone(), why })
+    /// `pack`: the temporary file for each pack.
+    fn all(&self, pack: &Path, to: &Path) -> Result<String, Error> {
+        let mut bytes_left = self.access.max_bytes;
+        let mut one = |repository: &Repository, to: &Path| {
+            self.one(repository, pack, (to, &mut bytes_left)).map_err(|why| Error { url: repository.url.clone(), why })
         };
         let (commit, mut left) = one(&self.root, to)?;
         let mut fetched = 0;
-        while let Some(module) = left.pop() {
+        while let Some(module) = left.pop().filter(|_| self.access.submodules) {
             fetched += 1;
             if fetched + left.len() > MAX_SUBMODULES {
                 return Err(Error { url: self.root.url.clone(), why: too_many_submodules() });
@@ -102,7 +139,16 @@ impl Fetch {
     }
 
     /// Checks out one repository without the files of submodules, whose directories stay empty.
-    fn one(&self, repository: &Repository, to: &Path) -> io::Result<(ObjectId, Vec<Submodule>)> {
+    fn one(&self, repository: &Repository, pack: &Path, to: Destination<'_>) -> io::Result<(ObjectId, Vec<Submodule>)> {
+        let mut remote = self.open(repository)?;
+        let commit = remote.resolve(&repository.reference)?;
+        remote.fetch(commit, &File::create_new(pack)?, *to.1)?;
+        let submodules = write_commit(&Pack::open(pack, self.stop.clone())?, commit, repository, to)?;
+        std::fs::remove_file(pack)?;
+        Ok((commit, submodules))
+    }
+
+    fn open(&self, repository: &Repository) -> io::Result<Remote> {
         let url = Url::parse(&repository.url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
         let url = url.ok_or_else(|| {
             invalid(
@@ -111,14 +157,8 @@ impl Fetch {
             )
         })?;
         let is_own = Url::parse(&self.root.url).is_ok_and(|root| is_same_server(&root, &url));
-        let token = self.token.as_deref().filter(|_| is_own);
-        let backend = HttpBackend::new(client()?, url.clone(), token, self.stop.clone());
-        let mut remote = Remote::open(url, backend)?;
-        let commit = remote.resolve(&repository.reference)?;
-        remote.fetch(commit, &File::create_new(&self.pack)?)?;
-        let submodules = write_commit(&Pack::open(&self.pack, self.stop.clone())?, commit, repository, to)?;
-        std::fs::remove_file(&self.pack)?;
-        Ok((commit, submodules))
+        let login = self.access.login.clone().filter(|_| is_own);
+        Remote::open(url.clone(), HttpBackend::new(client()?, url, login, self.stop.clone()))
     }
 }
 
@@ -135,7 +175,12 @@ fn find(pack: &Pack, tree: ObjectId, name: &str, kind: EntryKind) -> io::Result<
 }
 
 /// Writes the files below the repository's directory in a commit. Returns the submodules there.
-fn write_commit(pack: &Pack, commit: ObjectId, repository: &Repository, to: &Path) -> io::Result<Vec<Submodule>> {
+fn write_commit(
+    pack: &Pack,
+    commit: ObjectId,
+    repository: &Repository,
+    (to, bytes_left): Destination<'_>,
+) -> io::Result<Vec<Submodule>> {
     let root =
         CommitRefIter::from_bytes(&pack.read(&commit, Kind::Commit, MAX_LIST)?, HASH).tree_id().map_err(failed)?;
     let (directory, mut tree) = (&repository.directory, root);
@@ -144,7 +189,7 @@ fn write_commit(pack: &Pack, commit: ObjectId, repository: &Repository, to: &Pat
         let found = find(pack, tree, part, EntryKind::Tree)?;
         tree = found.ok_or_else(|| invalid(format!("it has no directory {directory}")))?;
     }
-    let submodules = write_tree(pack, tree, to)?;
+    let submodules = write_tree(pack, tree, (to, bytes_left))?;
     if submodules.is_empty() {
         return Ok(Vec::new());
     }
@@ -162,7 +207,7 @@ fn write_commit(pack: &Pack, commit: ObjectId, repository: &Repository, to: &Pat
 }
 
 /// Writes a directory with all that it contains. Returns the paths and commits of its submodules.
-fn write_tree(pack: &Pack, tree: ObjectId, to: &Path) -> io::Result<Vec<(PathBuf, ObjectId)>> {
+fn write_tree(pack: &Pack, tree: ObjectId, (to, bytes_left): Destination<'_>) -> io::Result<Vec<(PathBuf, ObjectId)>> {
     let modified_ns = skep_proto::time::unix_ns(SystemTime::now());
     let (mut incoming, mut open) = (Incoming::new(to)?, vec![(PathBuf::new(), tree)]);
     let (mut submodules, mut directory_memory, mut entries) = (Vec::new(), 0, 0);
@@ -201,7 +246,11 @@ fn write_tree(pack: &Pack, tree: ObjectId, to: &Path) -> io::Result<Vec<(PathBuf
             };
             let (path, link) = (path.to_string_lossy().into_owned(), String::from_utf8_lossy(&link).into_owned());
             if let Some(number) = incoming.entry(Entry { path, mode, modified_ns, link })? {
-                pack.stream(entry.oid, Kind::Blob, &mut |piece| incoming.content(number, piece))?;
+                pack.stream(entry.oid, Kind::Blob, &mut |piece| {
+                    let left = bytes_left.checked_sub(piece.len() as u64);
+                    *bytes_left = left.ok_or_else(|| too_large("its files are too large"))?;
+                    incoming.content(number, piece)
+                })?;
                 incoming.content(number, b"")?;
             }
         }

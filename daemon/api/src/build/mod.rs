@@ -3,7 +3,7 @@
 pub(crate) mod builder;
 pub(crate) mod client;
 mod download;
-mod git;
+pub(crate) mod git;
 pub(super) mod options;
 mod owner;
 mod transcript;

@@ -7,7 +7,7 @@ pub(super) fn invalid(why: impl Into<String>) -> io::Error {
 }
 
 pub(super) fn too_large(why: &str) -> io::Error {
-    invalid(format!("{why}; clone the repository, and build in its directory"))
+    invalid(format!("{why}; clone the repository, and work in its directory"))
 }
 
 pub(super) fn cancelled() -> io::Error {

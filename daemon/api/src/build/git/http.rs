@@ -22,15 +22,31 @@ const MAX_BEFORE_PACK: u64 = 16 << 20;
 /// The end of the address of the first request. The repository has moved if that request is redirected.
 const FIRST_REQUEST: &str = "/info/refs";
 
+/// A user with a password or token. It has no `Debug`.
+#[derive(Clone)]
+pub(crate) struct Login(String, String);
+
+impl Login {
+    /// A token with the name of a user that most servers accept.
+    pub(crate) fn of_token(token: &str) -> Self {
+        Self("x-access-token".to_owned(), token.trim().to_owned())
+    }
+
+    /// Reads `USER:TOKEN` or `TOKEN`.
+    pub(crate) fn parse(text: &str) -> Self {
+        text.split_once(':').map_or_else(|| Self::of_token(text), |(user, token)| Self(user.into(), token.into()))
+    }
+}
+
 /// The requests for one repository. Blocks; clones share their state.
 #[derive(Clone)]
 pub(super) struct HttpBackend(Rc<Inner>);
 
 struct Inner {
     client: Client,
-    /// The address that the user gave. Only its server gets the token.
+    /// The address that the user gave. Only its server gets the login.
     server: Url,
-    token: Option<String>,
+    login: Option<Login>,
     runtime: Handle,
     stop: CancellationToken,
     moved_to: RefCell<Option<String>>,
@@ -39,14 +55,13 @@ struct Inner {
 }
 
 impl HttpBackend {
-    pub(super) fn new(client: Client, mut server: Url, token: Option<&str>, stop: CancellationToken) -> Self {
-        if token.is_some() {
+    pub(super) fn new(client: Client, mut server: Url, login: Option<Login>, stop: CancellationToken) -> Self {
+        if login.is_some() {
             // A request has only one login. Fails only for addresses without a host.
             let _ = (server.set_username(""), server.set_password(None));
         }
-        let (token, runtime) = (token.map(|token| token.trim().to_owned()), Handle::current());
-        let (moved_to, allowance) = (RefCell::default(), Cell::new(MAX_BEFORE_PACK));
-        Self(Rc::new(Inner { client, server, token, runtime, stop, moved_to, allowance }))
+        let (runtime, moved_to, allowance) = (Handle::current(), RefCell::default(), Cell::new(MAX_BEFORE_PACK));
+        Self(Rc::new(Inner { client, server, login, runtime, stop, moved_to, allowance }))
     }
 
     /// Sets how many more bytes the server may send.
@@ -99,8 +114,8 @@ impl Exchange {
             for (name, value) in self.headers.iter().filter_map(|line| line.split_once(": ")) {
                 request = request.header(name, value);
             }
-            if let Some(token) = shared.token.as_ref().filter(|_| is_own) {
-                request = request.basic_auth("x-access-token", Some(token));
+            if let Some(Login(user, password)) = shared.login.as_ref().filter(|_| is_own) {
+                request = request.basic_auth(user, Some(password));
             }
             if self.method == Method::POST { request.body(self.body.clone()) } else { request }
         };

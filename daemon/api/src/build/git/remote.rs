@@ -77,7 +77,7 @@ impl Remote {
     }
 
     /// Writes the pack with the objects of a commit to a file.
-    pub(super) fn fetch(mut self, commit: ObjectId, mut to: &File) -> io::Result<()> {
+    pub(super) fn fetch(mut self, commit: ObjectId, mut to: &File, max_bytes: u64) -> io::Result<()> {
         let version = self.handshake.server_protocol_version;
         let mut features = Command::Fetch.default_features(version, &self.handshake.capabilities);
         // With this feature, the lines before the pack would have channel numbers, too.
@@ -93,7 +93,7 @@ impl Remote {
         if !Response::from_line_reader(version, &mut answer, true, false).map_err(failed)?.has_pack() {
             return Err(invalid(format!("the server has no commit {commit}")));
         }
-        self.backend.allow(MAX_PACK);
+        self.backend.allow(MAX_PACK.min(max_bytes));
         let server_error = Rc::new(RefCell::new(None));
         let reported = Rc::clone(&server_error);
         let on_message: HandleProgress<'_> = Box::new(move |is_error, text| {

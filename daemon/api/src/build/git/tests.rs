@@ -75,7 +75,8 @@ fn redirect(mut stream: &TcpStream, to: &str) -> io::Result<()> {
 
 async fn fetch_with(url: &str, token: Option<&str>) -> Result<tempfile::TempDir, String> {
     let (to, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let done = checkout(&Repository::parse(url).unwrap(), token, scratch.path(), to.path()).await;
+    let access = GitAccess::of_build(token);
+    let done = checkout(&Repository::parse(url).unwrap(), access, scratch.path(), to.path()).await;
     done.map(|_| to).map_err(|error| error.to_string())
 }
 
