@@ -4,6 +4,9 @@ use crate::v1::{ContainerSpec, ImageName, Mount, MountType, NamedImage};
 
 const DIGEST: &str = "@sha256:";
 
+/// The image without files, which each node makes itself. Registries reserve this name.
+pub const SCRATCH: &str = "scratch";
+
 /// The digest in the image's name, or else the one that was resolved when the specification was validated.
 pub fn digest(spec: &ContainerSpec) -> Option<&str> {
     match spec.image.find(DIGEST) {

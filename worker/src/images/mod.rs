@@ -19,8 +19,9 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use skep_engine::Engine;
 use skep_image::reference::by_source;
-use skep_image::{Digest, Reference};
+use skep_image::{Digest, Limits, Platform, Reference};
 use skep_proto::id::NodeId;
+use skep_proto::image::SCRATCH;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::images_client::ImagesClient;
 use skep_proto::v1::{
@@ -100,6 +101,12 @@ impl Images {
         let _turn = self.turns.wait(&pinned).await;
         if self.has(&pinned).await {
             return Ok(());
+        }
+        if pinned == SCRATCH {
+            let (store, no_files) = (Arc::clone(self.registries.store()), [0; 1024]);
+            let import =
+                move || store.import(&no_files[..], Some(SCRATCH), (&[], None), &Platform::host(), &Limits::default());
+            return Ok(tokio::task::spawn_blocking(import).await?.map(drop)?);
         }
         let name = Reference::parse(&pinned)?;
         let credentials = Credentials::from_header(&spec.registry_auth)?;
