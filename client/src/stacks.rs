@@ -1,8 +1,9 @@
 //! Stacks.
 
+use skep_model::source::{FollowAnswer, FollowRequest, FollowerOrder, FollowerRefusal, SourceFilesQuery};
 use skep_model::stack::{DeployAnswer, DeployRequest, RollbackRequest, StackDetails, StackRemoval};
 
-use crate::{Client, Result, escape};
+use crate::{ByteStream, Client, Result, escape};
 
 /// The calls for stacks.
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +30,33 @@ impl Stacks<'_> {
     pub async fn rollback(self, stack: &str, request: &RollbackRequest) -> Result<DeployAnswer> {
         let answer = self.0.post(format!("{}/rollback", path(stack))).body(request).json().await;
         answer.map_err(|error| error.or_without_route("roll back stacks"))
+    }
+
+    /// Lets a stack follow a repository, or ends its pause. The newest commit is deployed after the call has returned.
+    pub async fn follow(self, stack: &str, request: &FollowRequest) -> Result<FollowAnswer> {
+        let answer = self.0.post(format!("{}/source", path(stack))).body(request).json().await;
+        answer.map_err(|error| error.or_without_route("follow repositories"))
+    }
+
+    /// Ends the following of a repository.
+    pub async fn unfollow(self, stack: &str) -> Result<()> {
+        let answer = self.0.delete(format!("{}/source", path(stack))).done().await;
+        answer.map_err(|error| error.or_without_route("follow repositories"))
+    }
+
+    /// For a follower: asks for a look.
+    pub async fn look(self, stack: &str) -> Result<FollowerOrder> {
+        self.0.post(format!("{}/source/look", path(stack))).json().await
+    }
+
+    /// For a follower: a tar archive with the files of an attempt.
+    pub async fn source_files(self, stack: &str, attempt: u64) -> Result<ByteStream> {
+        self.0.get(format!("{}/source/files", path(stack))).params(&SourceFilesQuery { attempt }).stream().await
+    }
+
+    /// For a follower: reports why a commit has got no revision.
+    pub async fn refuse(self, stack: &str, refusal: &FollowerRefusal) -> Result<()> {
+        self.0.post(format!("{}/source/refusal", path(stack))).body(refusal).done().await
     }
 
     /// Starts the removal of a stack. It is listed until its tasks have stopped.

@@ -15,6 +15,7 @@ pub mod names;
 pub mod phrases;
 pub mod reach;
 pub mod record;
+pub mod source;
 mod subnet;
 pub mod template;
 pub mod text;

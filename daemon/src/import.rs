@@ -179,6 +179,7 @@ fn name_of(object: &object::Kind) -> String {
         object::Kind::StackGrants(record) => record.id.clone(),
         object::Kind::AuditEntry(record) => record.id.clone(),
         object::Kind::NotificationTarget(record) => record.id.clone(),
+        object::Kind::StackSource(record) => record.id.clone(),
         object::Kind::NodeFacts(record) => record.id.clone(),
         object::Kind::ServiceFailures(record) => record.id.clone(),
     }

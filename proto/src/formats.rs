@@ -33,6 +33,9 @@ pub const STANDBY: u32 = 6;
 /// The wire version from which a swarm may have a floating address.
 pub const FLOATING: u32 = 6;
 
+/// The wire version from which a stack may follow a repository, and nodes have the image `scratch`.
+pub const SOURCES: u32 = 6;
+
 /// The oldest wire version that this program works with: that of commit 17684ca1.
 pub const OLDEST_WIRE: u32 = 5;
 

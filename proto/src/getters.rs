@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::id::{
     AccessTokenId, AuditEntryId, ConfigId, HostCertificateId, ImageNameId, NetworkId, NodeFactsId, NodeId,
     NotificationTargetId, RoutingId, SecretId, ServiceFailuresId, ServiceId, StackGrantsId, StackId, StackRevisionId,
-    TaskId, VolumeId,
+    StackSourceId, TaskId, VolumeId,
 };
 use crate::time::{UnixTime, duration};
 use crate::v1::{
@@ -23,9 +23,9 @@ use crate::v1::{
     NotificationTarget, OrderHistory, Placement, Platform, ProbeNodeRequest, RemovedNode, Replacement,
     ReportImageRequest, Resources, RestartHistory, RestartPolicy, Rights, RootCa, RootRotation, RouterSettings,
     Routing, RoutingSettings, Secret, SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceFailures,
-    ServiceSpec, Stack, StackDeployment, StackFile, StackGrants, StackNetwork, StackRevision, StackService, StackWork,
-    SwarmAttachment, Task, TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus,
-    VirtualIp, Volume, VolumeMove,
+    ServiceSpec, SourceAccess, SourceAttempt, SourceSettings, Stack, StackDeployment, StackFile, StackGrants,
+    StackNetwork, StackRevision, StackService, StackSource, StackWork, SwarmAttachment, Task, TaskChange, TaskNetwork,
+    TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus, VirtualIp, Volume, VolumeMove,
 };
 
 macro_rules! getters {
@@ -65,6 +65,8 @@ getters! {
     StackNetwork { spec: NetworkSpec }
     StackFile { annotations: Annotations }
     StackRevision { meta: Meta }
+    StackSource { meta: Meta, settings: SourceSettings, attempt: SourceAttempt }
+    SourceAccess { source: StackSource }
     Volume { meta: Meta }
     ImageName { meta: Meta }
     NodeFacts { meta: Meta }
@@ -109,6 +111,7 @@ ids! {
     Config { id: ConfigId }
     Stack { id: StackId }
     StackRevision { id: StackRevisionId }
+    StackSource { id: StackSourceId }
     Volume { id: VolumeId, node_id: NodeId }
     ImageName { id: ImageNameId }
     Routing { id: RoutingId }

@@ -18,7 +18,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::v1::{
     AccessToken, AuditEntry, Config, HostCertificate, ImageName, Network, Node, NodeFacts, NotificationTarget,
-    ObjectKind, ObjectRef, Routing, Secret, Service, ServiceFailures, Stack, StackGrants, StackRevision, Task, Volume,
+    ObjectKind, ObjectRef, Routing, Secret, Service, ServiceFailures, Stack, StackGrants, StackRevision, StackSource,
+    Task, Volume,
 };
 
 /// The id of an object of type `T`. Like `str`, it is used by reference; [`OwnedId`] is the owned form.
@@ -94,6 +95,7 @@ aliases! {
     StackGrants: StackGrantsId, OwnedStackGrantsId;
     AuditEntry: AuditEntryId, OwnedAuditEntryId;
     NotificationTarget: NotificationTargetId, OwnedNotificationTargetId;
+    StackSource: StackSourceId, OwnedStackSourceId;
     NodeFacts: NodeFactsId, OwnedNodeFactsId;
     ServiceFailures: ServiceFailuresId, OwnedServiceFailuresId;
 }

@@ -25,6 +25,7 @@ impl ObjectKind {
             Self::StackGrants => "list of grants",
             Self::AuditEntry => "entry of the audit log",
             Self::NotificationTarget => "target of notifications",
+            Self::StackSource => "repository of stack",
         }
     }
 }

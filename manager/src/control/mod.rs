@@ -447,6 +447,7 @@ control_calls! {
         get_config(GetRequest) -> Config = secrets::get_config;
         list_configs(ListConfigsRequest) -> ListConfigsResponse = secrets::list_configs;
         get_stack(GetRequest) -> StackView = stacks::get;
+        get_source_access(SourceAccessRequest) -> SourceAccess = stacks::source_access;
         list_stacks(ListStacksRequest) -> ListStacksResponse = stacks::list;
         list_routes(Empty) -> ListRoutesResponse = routes::list;
         get_routing(Empty) -> RoutingView = routes::get_settings;
@@ -494,6 +495,7 @@ control_calls! {
         remove_config(GetRequest) -> Empty = secrets::remove_config;
         deploy_stack(DeployStackRequest) -> DeployStackResponse = stacks::deploy;
         remove_stack(GetRequest) -> RemoveStackResponse = stacks::remove;
+        change_source(SourceChange) -> SourceChangeResponse = stacks::change_source;
         update_routing(UpdateRoutingRequest) -> Empty = routes::update_settings;
         renew_host_certificate(GetRequest) -> Empty = routes::renew;
         create_token(AccessToken) -> Empty = access::create_token;

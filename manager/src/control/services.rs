@@ -94,7 +94,9 @@ pub(super) async fn update(
             spec.update(&service, &call.author)
         };
         let answer = UpdateServiceResponse { warnings, revision: next.revision };
-        Ok((vec![Action::put(next)], answer))
+        let stack = service.spec().annotations().stack().filter(|_| request.rollback);
+        let pause = stack.and_then(|stack| skep_plan::stack::source::pause(state, stack));
+        Ok((std::iter::once(Action::put(next)).chain(pause).collect(), answer))
     };
     control.change_current(call, plan).await
 }

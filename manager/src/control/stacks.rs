@@ -6,10 +6,12 @@ use std::time::Instant;
 
 use skep_plan::conditions;
 use skep_plan::routing::report;
+use skep_plan::stack::source::{self, NewValues};
 use skep_plan::stack::{self, Prepared};
+use skep_proto::id::ServiceId;
 use skep_proto::v1::{
     DeployDecision, DeployStackRequest, DeployStackResponse, GetRequest, HealthRequest, ListStacksRequest,
-    ListStacksResponse, RemoveStackResponse, StackView,
+    ListStacksResponse, RemoveStackResponse, SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse, StackView,
 };
 use skep_state::State;
 use tonic::{Code, Status};
@@ -87,6 +89,26 @@ fn is_conflict(status: &Status) -> bool {
 /// Starts the removal of a stack.
 pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) -> Result<RemoveStackResponse, Status> {
     let plan = |state: &State| stack::remove(state, &request.reference, super::now()).map_err(errors::stack);
+    control.change_current(call, plan).await
+}
+
+/// The settings and secrets for a look at the repository of a stack.
+pub(super) async fn source_access(control: &Control, request: SourceAccessRequest) -> Result<SourceAccess, Status> {
+    source::access(&control.current().await?.state, request).map_err(errors::stack)
+}
+
+/// Lets a stack follow a repository, ends that, or stores what has happened there.
+pub(super) async fn change_source(
+    control: &Control,
+    call: &Call,
+    request: SourceChange,
+) -> Result<SourceChangeResponse, Status> {
+    if call.rights.is_some() {
+        return Err(Status::permission_denied("only an administrator can change the repository of a stack"));
+    }
+    let webhook_secret = &hex::encode(rand::random::<[u8; 24]>());
+    let new = NewValues { follower_id: ServiceId::new(&call.id), webhook_secret };
+    let plan = |state: &State| source::change(state, &request, &call.author, new, super::now()).map_err(errors::stack);
     control.change_current(call, plan).await
 }
 

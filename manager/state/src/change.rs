@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_proto::v1::{
     AccessToken, AuditEntry, Availability, Cluster, ClusterEvent, Config, EventAction, HostCertificate, ImageName,
     Network, Node, NodeFacts, NodeState, NotificationTarget, ObjectKind, Routing, Secret, Service, ServiceFailures,
-    Stack, StackGrants, StackRevision, Task, UpdateState, Volume, service_spec,
+    Stack, StackGrants, StackRevision, StackSource, Task, UpdateState, Volume, service_spec,
 };
 
 /// An object of any kind, shared with the tables.
@@ -30,6 +30,7 @@ pub enum Value {
     StackGrants(Arc<StackGrants>),
     AuditEntry(Arc<AuditEntry>),
     NotificationTarget(Arc<NotificationTarget>),
+    StackSource(Arc<StackSource>),
     NodeFacts(Arc<NodeFacts>),
     ServiceFailures(Arc<ServiceFailures>),
 }
@@ -107,6 +108,7 @@ impl Change {
             | Value::StackGrants(_)
             | Value::AuditEntry(_)
             | Value::NotificationTarget(_)
+            | Value::StackSource(_)
             | Value::NodeFacts(_)
             | Value::ServiceFailures(_) => return None,
             Value::Node(node) => node.description().hostname.as_str(),

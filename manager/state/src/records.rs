@@ -7,7 +7,7 @@ use std::sync::Arc;
 use skep_proto::id::{Id, Stored};
 use skep_proto::v1::{
     AccessToken, AuditEntry, HostCertificate, ImageName, Meta, NodeFacts, NotificationTarget, ObjectKind, Routing,
-    ServiceFailures, Stack, StackGrants, StackRevision, Volume, object,
+    ServiceFailures, Stack, StackGrants, StackRevision, StackSource, Volume, object,
 };
 
 use crate::change::Value;
@@ -105,6 +105,7 @@ macro_rules! records {
 records! {
     Stack: stack, stacks, "a name";
     StackRevision: stack_revision, stack_revisions, "a key `STACK/NUMBER`";
+    StackSource: stack_source, stack_sources, "a stack's name";
     Volume: volume, volumes, "a name";
     ImageName: image_name, image_names, "a normalised name with its tag";
     NodeFacts: node_facts, all_node_facts, "a node's id";

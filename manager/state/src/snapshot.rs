@@ -148,6 +148,7 @@ impl State {
             Some(object::Kind::StackGrants(record)) => drop(self.insert_record(Arc::new(record))),
             Some(object::Kind::AuditEntry(record)) => drop(self.insert_record(Arc::new(record))),
             Some(object::Kind::NotificationTarget(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::StackSource(record)) => drop(self.insert_record(Arc::new(record))),
             Some(object::Kind::NodeFacts(record)) => drop(self.insert_record(Arc::new(record))),
             Some(object::Kind::ServiceFailures(record)) => drop(self.insert_record(Arc::new(record))),
         }

@@ -126,6 +126,8 @@ pub enum ConditionKind {
     Deploying,
     HalfDeployed,
     RevisionFailed,
+    NotFollowing,
+    CommitRefused,
     Removing,
     Missing,
     Ambiguous,

@@ -18,6 +18,7 @@ pub mod program;
 pub mod recovery;
 pub mod routes;
 pub mod service;
+pub mod source;
 mod spec;
 pub mod stack;
 pub mod swarm;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::docker;
+use crate::source::SourceDetails;
 
 /// An application, with the names that its objects have in the cluster. It has only the objects that belong to the
 /// stack: any other network, secret or config that a service names has to exist. The managers add the label with the
@@ -117,6 +118,9 @@ pub struct DeployRequest {
     /// The id of the Git commit of the document's files, with `-dirty` if they differ from it. Empty: not known.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub commit: String,
+    /// For the follower of a repository: the number of the attempt that the document is for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attempt: Option<u64>,
     /// Without this, a request that would remove something only returns its plan.
     pub confirmed: bool,
     /// The settings that a rollback has too.
@@ -267,6 +271,9 @@ pub struct StackDetails {
     /// The services that each service depends on, in the newest revision. Not in a list.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub dependencies: BTreeMap<String, Vec<String>>,
+    /// The repository that it follows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<SourceDetails>,
 }
 
 /// A revision of a stack, and how its deployment has ended.

@@ -26,7 +26,7 @@ use crate::protocol::body::{self, JsonBody};
 use crate::protocol::caller::Caller;
 use crate::protocol::params::Params;
 use crate::protocol::query::{set_parameter, with_path};
-use crate::routes::route::{Forwarding, Merged, On, Reply};
+use crate::routes::route::{Access, Forwarding, Merged, On, Reply};
 use crate::routes::target::Target;
 
 /// The most processes that are remembered for a credential: twice its connections.
@@ -99,6 +99,10 @@ impl Limiter {
     /// Checks the right and the object of a request. Returns the URI with which it goes on.
     fn admit(&self, caller: &Caller, permit: &Permit, target: &Target, uri: &Uri) -> Result<Uri, ApiError> {
         let (right, on) = target.route.access.needs();
+        let is_follower = || caller.proof.as_deref().is_some_and(|(_, it)| it.is_follower_of(&target.name));
+        if target.route.access == Access::Following && is_follower() {
+            return Ok(uri.clone());
+        }
         match on {
             On::Machine => return Err(Denial::administration().into()),
             _ if !permit.has(right) => return Err(Denial::lacks(right, "").into()),

@@ -76,6 +76,7 @@ fn from_cluster(event: ClusterEvent) -> Event {
         | ObjectKind::StackGrants
         | ObjectKind::AuditEntry
         | ObjectKind::NotificationTarget
+        | ObjectKind::StackSource
         | ObjectKind::NodeFacts
         | ObjectKind::ServiceFailures => EventKind::Swarm,
         ObjectKind::Node => EventKind::Node,

@@ -45,6 +45,11 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm
         stacks::remove,
         stacks::deploy,
         stacks::rollback,
+        stacks::source::follow,
+        stacks::source::unfollow,
+        stacks::source::look,
+        stacks::source::files,
+        stacks::source::refuse,
         swarm::settings,
         swarm::backup::backup,
         swarm::backup::restore,
@@ -93,6 +98,7 @@ fn method(route: &Route) -> String {
 
 fn access(route: &Route) -> &'static str {
     match route.access.needs() {
+        _ if route.access == super::route::Access::Following => "admin, all stacks; the follower",
         (_, On::Machine) => "admin, all stacks",
         (Right::View, On::AllStacks) => "view, all stacks",
         (Right::View, _) => "view",

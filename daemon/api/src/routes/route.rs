@@ -64,6 +64,8 @@ pub(crate) enum Access {
     Administration,
     /// Manages tokens, or reads the audit log.
     Delegation,
+    /// Like `Administration`, and the follower of the stack in the path may use it too.
+    Following,
 }
 
 impl Access {
@@ -71,6 +73,7 @@ impl Access {
     pub(crate) fn needs(self) -> (Right, On) {
         match self {
             Self::Administration
+            | Self::Following
             | Self::Read(On::Machine)
             | Self::Logs(On::Machine)
             | Self::ExecAndFiles(On::Machine)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use super::context::{AccessContext, EngineContext, RecoveryContext, SharedContext, SwarmContext};
-use super::route::Access::{Administration, Change, Delegation, ExecAndFiles, Logs, Read};
+use super::route::Access::{Administration, Change, Delegation, ExecAndFiles, Following, Logs, Read};
 use super::route::Forwarding::{Container, ContainerInBody, Exec, Merged, Never, Node, OwnContainer, Volume};
 use super::route::Merged::{Containers, Events, History, Usage, Volumes};
 use super::route::Reply::{
@@ -148,6 +148,10 @@ pub(super) fn swarm() -> Vec<Row<SharedContext<SwarmContext>>> {
         // Also for a dry run, which tells whether a secret has some content.
         skep(Post, "/stacks/{name}/deploy", stacks::deploy, Change(On::Stack), Never),
         skep(Post, "/stacks/{name}/rollback", stacks::rollback, Change(On::Stack), Never),
+        skep(Post, "/stacks/{name}/source", stacks::source::follow, Administration, Never),
+        skep(Delete, "/stacks/{name}/source", stacks::source::unfollow, Administration, Never),
+        skep(Post, "/stacks/{name}/source/look", stacks::source::look, Following, Never),
+        skep(Post, "/stacks/{name}/source/refusal", stacks::source::refuse, Following, Never),
 
         docker(Get, "/tasks", tasks::list, Read(On::Swarm), Never),
         docker(Get, "/tasks/{id}", tasks::inspect, Read(On::Task), Never),
@@ -221,6 +225,7 @@ pub(super) fn engine() -> Vec<Row<SharedContext<EngineContext>>> {
         // The node connects to the registry. Clients ask this before they change a service.
         docker(Get, "/distribution/{*name}", registries::distribution, Change(On::Image), Never),
 
+        skep(Get, "/stacks/{name}/source/files", stacks::source::files, Following, Never),
         docker(Post, "/build", build::build, Change(On::Image), Never),
         docker(Post, "/build/cancel", buildkit::query::cancel, Change(On::Machine), Never),
         docker(Post, "/build/prune", build::prune, Change(On::Machine), Node(Json, Work)),

@@ -1,5 +1,6 @@
 //! Converts the requests and answers of stacks. Pure.
 
+use skep_model::source::{FollowSettings, SourceDetails};
 use skep_model::stack::{
     DependencyCondition, DeployAnswer, DeployDecision, DeployOptions, DeploymentResult, Document, RevisionDetails,
     ServiceDependency, StackAction, StackChange, StackDetails, StackObjectKind, StackProgress,
@@ -93,7 +94,7 @@ pub(super) fn change_out(change: v1::StackChange) -> StackChange {
 }
 
 pub(super) fn stack_out(view: v1::StackView) -> StackDetails {
-    let v1::StackView { name, services, removing, deployments, progress, mut logs, urls, dependencies } = view;
+    let v1::StackView { name, services, removing, deployments, progress, mut logs, urls, dependencies, source } = view;
     let revision = |deployment: v1::StackDeployment| {
         let failed_task_log = logs.remove(&deployment.number).unwrap_or_default().lines;
         RevisionDetails { failed_task_log, ..revision_out(deployment) }
@@ -103,7 +104,60 @@ pub(super) fn stack_out(view: v1::StackView) -> StackDetails {
     });
     let revisions = deployments.into_iter().map(revision).collect();
     let dependencies = dependencies.into_iter().map(|(service, all)| (service, all.services)).collect();
-    StackDetails { name, services, removing, revisions, progress: progress.collect(), urls, dependencies }
+    let source = source.as_ref().map(source_out);
+    StackDetails { name, services, removing, revisions, progress: progress.collect(), urls, dependencies, source }
+}
+
+pub(super) fn settings_in(settings: FollowSettings) -> v1::SourceSettings {
+    v1::SourceSettings {
+        url: settings.url,
+        branch: settings.branch,
+        paths: settings.paths,
+        profiles: settings.profiles,
+        interval_ns: settings.interval,
+        credentials: settings.credentials,
+        variables: settings.variables,
+        prune: settings.prune,
+        webhook_host: settings.webhook_host,
+        submodules: settings.submodules,
+        constraints: settings.constraints,
+    }
+}
+
+pub(super) fn settings_out(settings: v1::SourceSettings) -> FollowSettings {
+    FollowSettings {
+        url: settings.url,
+        branch: settings.branch,
+        paths: settings.paths,
+        profiles: settings.profiles,
+        interval: settings.interval_ns,
+        credentials: settings.credentials,
+        variables: settings.variables,
+        prune: settings.prune,
+        webhook_host: settings.webhook_host,
+        submodules: settings.submodules,
+        constraints: settings.constraints,
+    }
+}
+
+fn source_out(source: &v1::StackSource) -> SourceDetails {
+    let attempt = source.attempt();
+    SourceDetails {
+        follower: skep_common::source::follower_name(&source.id),
+        webhook_url: match source.settings().webhook_host.as_str() {
+            "" => String::new(),
+            host => format!("https://{}", skep_common::source::webhook_address(host, &source.id)),
+        },
+        settings: settings_out(source.settings().clone()),
+        paused: source.is_paused,
+        looked_at: rfc3339(source.looked_ns),
+        look_error: source.look_error.clone(),
+        commit: attempt.commit.clone(),
+        attempt: attempt.number,
+        revision: (attempt.revision != 0).then_some(attempt.revision),
+        refusal: attempt.refusal.clone(),
+        retry_at: (attempt.retry_ns != 0).then(|| rfc3339(attempt.retry_ns)),
+    }
 }
 
 fn revision_out(deployment: v1::StackDeployment) -> RevisionDetails {

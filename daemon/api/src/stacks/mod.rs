@@ -2,6 +2,7 @@
 
 mod anonymous;
 mod convert;
+pub(crate) mod source;
 mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +66,7 @@ pub(crate) async fn deploy(
     Path(name): Path,
     LargeJson(body): LargeJson<DeployRequest>,
 ) -> Result<SortedJson<DeployAnswer>, ApiError> {
-    let DeployRequest { mut document, prune, commit, confirmed, options } = body;
+    let DeployRequest { mut document, prune, commit, attempt, confirmed, options } = body;
     let resolver = resolver.for_caller(swarm.caller.permit());
     let views = swarm.list_services().await?;
     let running =
@@ -88,6 +89,7 @@ pub(crate) async fn deploy(
         surveys: specs.iter().map(|spec| spec.annotations().name.clone()).zip(surveys).collect(),
         prune,
         commit,
+        attempt: attempt.unwrap_or(0),
         confirmed,
         keeps_failure: document.on_failure == skep_model::stack::OnFailure::Keep,
         undoes_late_failure: document.on_late_failure == Some(skep_model::stack::OnFailure::Rollback),

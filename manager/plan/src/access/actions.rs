@@ -204,6 +204,8 @@ impl Permit {
             // The leader checks each step of the deployment.
             object::Kind::Stack(stack) => self.require(Right::Deploy, &stack.id),
             object::Kind::StackRevision(part) => self.require(Right::Deploy, &part.stack),
+            // Only a deployment or rollback changes it.
+            object::Kind::StackSource(source) => self.require(Right::Deploy, &source.id),
             // A request for a renewal.
             object::Kind::HostCertificate(certificate) => self.check_renewal(&certificate.id),
             object::Kind::AccessToken(token) => self.check_delegation(token.rights()),

@@ -95,6 +95,14 @@ pub struct Principal {
     pub expires_at: Option<UnixTime>,
 }
 
+impl Principal {
+    /// Whether this is the socket of the service that reads the repository of a stack.
+    pub fn is_follower_of(&self, stack: &str) -> bool {
+        self.name.strip_prefix(SOCKET_PREFIX) == Some(&skep_common::source::follower_name(stack))
+            && self.permit.require(super::Right::Deploy, stack).is_ok()
+    }
+}
+
 /// The caller with this credential. `None`: it is unknown, revoked or expired, or its task has ended.
 pub fn authenticate(state: &State, credential: &Credential, now: UnixTime) -> Option<Principal> {
     match credential {

@@ -35,6 +35,7 @@ macro_rules! whole {
 whole! {
     Empty: "object", |_, _| true;
     Node: "node", |_, _| true;
+    SourceAccess: "stack", |_, _| false;
     // It does not name its service. The Engine API has resolved that.
     ServiceProgress: "service", |_, _| true;
     // Only for images that have passed the allow-list; no route returns it.

@@ -27,6 +27,7 @@ mod requests;
 mod routes;
 mod select;
 mod services;
+mod sources;
 mod stacks;
 pub(crate) mod subjects;
 mod swarm;
@@ -102,6 +103,7 @@ fn derive(state: &State, observed: &Observations) -> Findings {
     services::derive(state, observed.now, &nodes, &volumes, &mut findings);
     requests::derive(state, &nodes, &mut findings);
     stacks::derive(state, observed.now, &mut findings);
+    sources::derive(state, observed.now, &mut findings);
     routes::derive(state, observed.now, &nodes, &mut findings);
     findings
 }

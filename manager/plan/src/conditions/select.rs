@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::id::{NodeId, ServiceId, StackId, VolumeId};
+use skep_proto::id::{NodeId, ServiceId, StackId, StackSourceId, VolumeId};
 use skep_proto::v1::{ConditionKind, ConditionSubject, ObjectState, SubjectKind};
 use skep_state::{FindError, State};
 
@@ -34,7 +34,8 @@ pub(super) fn find(state: &State, reference: &str) -> Result<Selected, FindError
     let mut subjects: Vec<_> = listed_services(state).map(|service| subjects::service(service)).collect();
     subjects.retain(|subject| subject.stack == reference);
     subjects.sort_by(|a, b| a.name.cmp(&b.name));
-    if subjects.is_empty() && state.stack(StackId::new(reference)).is_some() {
+    let is_followed = state.stack_source(StackSourceId::new(reference)).is_some();
+    if subjects.is_empty() && (is_followed || state.stack(StackId::new(reference)).is_some()) {
         subjects.push(subjects::stack(reference));
     }
     if !subjects.is_empty() {

@@ -5,6 +5,9 @@ use skep_proto::v1::StackObject;
 
 use crate::validate;
 
+/// Maximum length of the name of a stack, which is a part of the names of its services.
+const MAX_NAME: usize = 63;
+
 /// Why a request for a stack is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -44,4 +47,14 @@ impl Error {
     pub(super) fn cause(&self) -> String {
         self.to_string().lines().next().unwrap_or_default().to_owned()
     }
+}
+
+/// Refuses a name for a new stack that is not valid.
+pub(super) fn check_name(name: &str) -> Result<(), Error> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if name.len() > MAX_NAME || !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_allowed) {
+        let hint = format!("use at most {MAX_NAME} letters, digits, \"-\", \"_\" and \".\"");
+        return Err(Error::refused(format!("invalid name of a stack: {name:?}"), hint));
+    }
+    Ok(())
 }

@@ -42,6 +42,7 @@ mod preview;
 mod removal;
 mod request;
 mod routes;
+pub mod source;
 mod takeover;
 mod times;
 mod verdict;
@@ -107,6 +108,9 @@ pub fn plan(state: &State, times: RoundTimes, ids: &mut dyn FnMut() -> String) -
         round.continues |= batch.is_full();
         let (after, mut actions) = batch.finish();
         latest = after;
+        if stack.removing && stack.work.is_some() {
+            actions.extend(source::end(&latest, &stack.id));
+        }
         if next.deployments.is_empty() || !exists {
             let parts = state.stack_revisions().filter(|part| is_kept(stack, part));
             actions.extend(parts.map(|part| Action::remove(part.id(), part.meta().version)));

@@ -9,7 +9,7 @@ use skep_state::State;
 
 use super::batch::{StepBatch, Stop};
 use super::error::Error;
-use super::{apply, content, history, preview, routes};
+use super::{apply, content, history, preview, routes, source};
 
 /// The action that starts the removal of a stack, also of one that has only labels, and what the leader will remove.
 ///
@@ -17,7 +17,7 @@ use super::{apply, content, history, preview, routes};
 /// There is no such stack.
 pub fn remove(state: &State, name: &str, now: UnixTime) -> Result<(Vec<Action>, RemoveStackResponse), Error> {
     let (members, stored) = (content::members(state, name), state.stack(StackId::new(name)));
-    if members.is_empty() && stored.is_none() {
+    if members.is_empty() && stored.is_none() && source::view(state, name).is_none() {
         return Err(Error::NotFound(name.to_owned()));
     }
     let (mut batch, mut answer) = (StepBatch::of_dry_run(state.clone(), now), RemoveStackResponse::default());

@@ -12,14 +12,12 @@ use skep_state::State;
 
 use super::apply::Goal;
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
-use super::error::Error;
+use super::error::{Error, check_name};
 use super::preview::{self, Preview};
 use super::verdict::{self, Verdict, Watch};
-use super::{content, document, feasibility, history, takeover};
+use super::{content, document, feasibility, history, source, takeover};
 use crate::access::{Permit, Right, quotas};
 
-/// Maximum length of the name of a stack, which is a part of the names of its services.
-const MAX_NAME: usize = 63;
 /// The most characters of the note of a revision: it is one line in the history.
 const MAX_NOTE: usize = 200;
 /// The lengths of the id of a commit: from Git's usual abbreviation to a whole SHA-256.
@@ -86,14 +84,39 @@ pub fn prepare(
     if request.dry_run {
         answer.set_decision(DeployDecision::Planned);
     }
-    if answer.decision() != DeployDecision::Started {
-        return Ok(Prepared { answer: DeployStackResponse { revision: newest, ..answer }, ..Prepared::default() });
+    let starts = answer.decision() == DeployDecision::Started;
+    if answer.revision == 0 {
+        answer.revision = if starts { history::next_number(&stack) - 1 } else { newest };
     }
-    answer.revision = history::next_number(&stack) - 1;
+    let of_source = tell_source(state, request, &mut answer)?;
+    if !starts {
+        return Ok(Prepared { commit: Vec::from_iter(of_source), answer, ..Prepared::default() });
+    }
     let fits = staged.iter().map(Message::encoded_len).sum::<usize>() <= COMMAND_BYTES;
     let mut commit = if fits { std::mem::take(&mut staged) } else { Vec::new() };
     commit.push(Action::put(stack));
+    commit.extend(of_source);
     Ok(Prepared { staged, commit, answer })
+}
+
+/// What a request means for a stack that follows a repository. Returns the change of its source.
+fn tell_source(
+    state: &State,
+    request: &DeployStackRequest,
+    answer: &mut DeployStackResponse,
+) -> Result<Option<Action>, Error> {
+    let name = &request.name;
+    let changes = !matches!(answer.decision(), DeployDecision::Planned | DeployDecision::Unconfirmed);
+    if request.attempt != 0 {
+        return changes.then(|| source::accept(state, name, request.attempt, answer.revision)).transpose();
+    }
+    let Some(followed) = source::view(state, name).filter(|it| !it.is_paused) else { return Ok(None) };
+    let (url, is_rollback) = (&followed.settings().url, request.document.is_none());
+    answer.notes.push(match is_rollback {
+        true => format!("the stack does not follow {url} after this rollback, until: skep stack follow {name}"),
+        false => format!("the stack follows {url}, and its next commit replaces this revision"),
+    });
+    Ok(source::pause(state, name).filter(|_| is_rollback && changes))
 }
 
 /// Validates the commit of a request. `None`: it has none.
@@ -115,11 +138,7 @@ fn provenance(commit: &str) -> Result<Option<StackProvenance>, Error> {
 /// The stack with this name, or a new one.
 fn stored(state: &State, name: &str) -> Result<Stack, Error> {
     let Some(stack) = state.stack(StackId::new(name)) else {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        if name.len() > MAX_NAME || !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_allowed) {
-            let hint = format!("use at most {MAX_NAME} letters, digits, \"-\", \"_\" and \".\"");
-            return Err(Error::refused(format!("invalid name of a stack: {name:?}"), hint));
-        }
+        check_name(name)?;
         return Ok(Stack { id: name.to_owned(), ..Stack::default() });
     };
     match stack.removing {
@@ -197,12 +216,23 @@ fn deploy(
     for (service, given) in content.services.iter_mut().zip(&given.services) {
         service.depends_on.clone_from(&given.depends_on);
     }
+    if let Some(failed) = source::failed_revision(state, stack, request.attempt)
+        && has_content(state, failed, &content)
+    {
+        let notes = vec![format!("revision {} has this content, and has failed", failed.number)];
+        let decision = DeployDecision::Unchanged.into();
+        return Ok((
+            Vec::new(),
+            DeployStackResponse { decision, revision: failed.number, notes, ..Default::default() },
+        ));
+    }
     if let Some(decision) = repetition(state, stack, &deployment, &content, &preview) {
         let is_final = decision == DeployDecision::Unchanged;
         let problems = if is_final { problems(state, &content, now) } else { Vec::new() };
         return Ok((Vec::new(), DeployStackResponse { problems, ..answer(preview, decision) }));
     }
-    if (risks_data || !preview.removals.is_empty()) && !request.confirmed {
+    // The user who has told a follower to prune has agreed to removals, but to no risk for data.
+    if (risks_data || !preview.removals.is_empty() && request.attempt == 0) && !request.confirmed {
         return Ok((Vec::new(), answer(preview, DeployDecision::Unconfirmed)));
     }
     let has_services = members.iter().any(|object| object.kind() == Kind::Service);
@@ -291,13 +321,7 @@ fn repetition(
     preview: &Preview,
 ) -> Option<DeployDecision> {
     // After a rollback by the managers, a revision records that the user has accepted its result.
-    let newest = stack.newest().filter(|newest| newest.undoes == 0)?;
-    let stored = content::of(state, newest);
-    let leftovers = content::objects(&stored).into_iter().filter(|(_, is_leftover)| *is_leftover);
-    let leftovers: Vec<StackObject> = leftovers.map(|(object, _)| object).collect();
-    if !content::is_same(content::without(stored, &leftovers), content) {
-        return None;
-    }
+    let newest = stack.newest().filter(|newest| newest.undoes == 0 && has_content(state, newest, content))?;
     let work = stack.work();
     let is_covered = || {
         newest.restores == 0
@@ -310,6 +334,14 @@ fn repetition(
         DeploymentResult::Deploying if is_covered() => Some(DeployDecision::InProgress),
         _ => None,
     }
+}
+
+/// Whether the files of a revision had this content.
+fn has_content(state: &State, deployment: &StackDeployment, content: &StackRevision) -> bool {
+    let stored = content::of(state, deployment);
+    let leftovers = content::objects(&stored).into_iter().filter(|(_, is_leftover)| *is_leftover);
+    let leftovers: Vec<StackObject> = leftovers.map(|(object, _)| object).collect();
+    content::is_same(content::without(stored, &leftovers), content)
 }
 
 /// What is wrong with the services of an unchanged stack.

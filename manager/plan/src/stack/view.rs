@@ -10,7 +10,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::error::Error;
-use super::{content, jobs};
+use super::{content, jobs, source};
 use crate::{progress, routing};
 
 /// All stacks by name, each with its newest revision.
@@ -22,6 +22,9 @@ pub fn list(state: &State) -> Vec<StackView> {
     }
     for name in state.services().filter(|service| !service.removing).filter_map(|service| content::stack_of(service)) {
         stacks.entry(name).or_default().services += 1;
+    }
+    for followed in state.stack_sources() {
+        stacks.entry(&followed.id).or_default().source = source::view(state, &followed.id);
     }
     stacks.into_iter().map(|(name, view)| StackView { name: name.to_owned(), ..view }).collect()
 }
@@ -35,9 +38,10 @@ pub fn view(state: &State, name: &str) -> Result<StackView, Error> {
     let own = state.services().filter(|service| !service.removing && content::stack_of(service) == Some(name));
     let mut urls: Vec<String> = own.flat_map(|service| routing::report::urls(state, service)).collect();
     urls.sort();
-    let view = StackView { name: name.to_owned(), services, urls, ..StackView::default() };
+    let view =
+        StackView { name: name.to_owned(), services, urls, source: source::view(state, name), ..StackView::default() };
     match state.stack(StackId::new(name)) {
-        None if services == 0 => Err(Error::NotFound(name.to_owned())),
+        None if services == 0 && view.source.is_none() => Err(Error::NotFound(name.to_owned())),
         None => Ok(view),
         Some(stack) => Ok(StackView {
             removing: stack.removing,

@@ -54,6 +54,7 @@ impl State {
             Some(object::Kind::StackGrants(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::AuditEntry(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::NotificationTarget(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::StackSource(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::NodeFacts(record)) => self.put_record(now, record, record.meta()),
             Some(object::Kind::ServiceFailures(record)) => self.put_record(now, record, record.meta()),
             None => Err(invalid(ObjectKind::Cluster, "", "this version does not know the kind of the object")),

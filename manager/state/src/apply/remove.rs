@@ -40,6 +40,7 @@ impl State {
             | ObjectKind::StackGrants
             | ObjectKind::AuditEntry
             | ObjectKind::NotificationTarget
+            | ObjectKind::StackSource
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => self.record(kind, id),
         };
@@ -72,6 +73,7 @@ impl State {
             | ObjectKind::StackGrants
             | ObjectKind::AuditEntry
             | ObjectKind::NotificationTarget
+            | ObjectKind::StackSource
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => self.remove_record(kind, id),
         }
@@ -92,6 +94,7 @@ impl State {
             | ObjectKind::StackGrants
             | ObjectKind::AuditEntry
             | ObjectKind::NotificationTarget
+            | ObjectKind::StackSource
             | ObjectKind::NodeFacts
             | ObjectKind::ServiceFailures => Ok(()),
             ObjectKind::Node => match self.tasks_of_node(NodeId::new(id)).next() {

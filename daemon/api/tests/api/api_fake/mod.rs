@@ -233,6 +233,8 @@ control! {
     list_services(ListServicesRequest) -> ListServicesResponse;
     get_service_progress(GetRequest) -> ServiceProgress;
     get_service_failures(GetRequest) -> ServiceFailures;
+    get_source_access(SourceAccessRequest) -> SourceAccess;
+    change_source(SourceChange) -> SourceChangeResponse;
     list_routes(Empty) -> ListRoutesResponse;
     get_routing(Empty) -> RoutingView;
     update_routing(UpdateRoutingRequest) -> Empty;

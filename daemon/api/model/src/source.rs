@@ -1,0 +1,133 @@
+//! The Git repositories that stacks follow.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+/// Which files a stack follows, and how.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FollowSettings {
+    /// The address of the repository, with HTTPS or HTTP.
+    #[serde(rename = "URL")]
+    pub url: String,
+    /// Empty: the default branch.
+    pub branch: String,
+    /// Compose files in the repository, or one directory with a `compose.yaml`. Empty: its root.
+    pub paths: Vec<String>,
+    /// The profiles whose services are included.
+    pub profiles: Vec<String>,
+    /// The time between two looks, in nanoseconds.
+    pub interval: i64,
+    /// The name of a secret with `TOKEN` or `USER:TOKEN`. Empty: the repository is public.
+    pub credentials: String,
+    /// The name of a secret whose lines are added to the `.env` of the commit. Empty: there is none.
+    pub variables: String,
+    /// A commit removes the objects that its files do not have.
+    pub prune: bool,
+    /// The host name of the webhook. Empty: there is none.
+    pub webhook_host: String,
+    /// Submodules are fetched, from any server that a commit names.
+    pub submodules: bool,
+    /// Where the follower may run. Empty: on managers.
+    pub constraints: Vec<String>,
+}
+
+/// The body of `POST /stacks/{name}/source`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FollowRequest {
+    /// Absent: the stack keeps its settings.
+    pub settings: Option<FollowSettings>,
+}
+
+/// The answer to a [`FollowRequest`]. It has no `Debug`, because of the secret.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FollowAnswer {
+    /// The key for the signatures of the webhook. Empty: there is none.
+    pub webhook_secret: String,
+}
+
+/// The repository of a stack, and what has become of its newest commit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SourceDetails {
+    /// What the stack follows.
+    pub settings: FollowSettings,
+    /// The name of the service that reads the files.
+    pub follower: String,
+    /// Empty: there is no webhook.
+    #[serde(rename = "WebhookURL")]
+    pub webhook_url: String,
+    /// A rollback or removal by a user has paused the following.
+    pub paused: bool,
+    /// When a manager last asked the Git server.
+    pub looked_at: String,
+    /// Why that has failed. Empty: it has succeeded.
+    pub look_error: String,
+    /// The newest commit that a look has found.
+    pub commit: String,
+    /// Rises with each commit, each change of the variables, and each request to follow.
+    pub attempt: u64,
+    /// The revision with the content of that commit; an earlier one if it changes nothing. Absent: there is none yet.
+    pub revision: Option<u64>,
+    /// Why the commit has no revision. Empty: nothing has failed so far.
+    pub refusal: String,
+    /// When the commit is tried again after a refusal. Absent: never.
+    pub retry_at: Option<String>,
+}
+
+impl SourceDetails {
+    /// The repository with its branch: `URL#BRANCH`.
+    pub fn location(&self) -> String {
+        let FollowSettings { url, branch, .. } = &self.settings;
+        if branch.is_empty() { url.clone() } else { format!("{url}#{branch}") }
+    }
+
+    /// A few words about the newest commit.
+    pub fn summary(&self) -> String {
+        let state = match self.revision {
+            Some(revision) => format!("is revision {revision}"),
+            None if self.paused => "waits".to_owned(),
+            None if self.refusal.is_empty() => "is being read".to_owned(),
+            None => "is refused".to_owned(),
+        };
+        format!("{}commit {:.12} {state}", if self.paused { "paused; " } else { "" }, self.commit)
+    }
+}
+
+/// What a follower has to do after a look. It has no `Debug`, because variables are often passwords.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FollowerOrder {
+    /// The number of the attempt that is due. Absent: there is nothing to deploy.
+    pub attempt: Option<u64>,
+    /// The id of its commit.
+    pub commit: String,
+    /// Its lines for `.env`.
+    pub variables: String,
+    /// Which of its files count.
+    pub settings: FollowSettings,
+    /// The time until the next look, in nanoseconds.
+    pub pause: u64,
+}
+
+/// The query of `GET /stacks/{name}/source/files`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct SourceFilesQuery {
+    /// The number of the attempt.
+    pub attempt: u64,
+}
+
+/// The body of `POST /stacks/{name}/source/refusal`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FollowerRefusal {
+    /// The number of the attempt.
+    pub attempt: u64,
+    /// Why it has got no revision.
+    pub cause: String,
+    /// The files alone are the cause, so a repetition would fail too.
+    pub is_final: bool,
+}

@@ -1,0 +1,165 @@
+//! `/stacks/{name}/source`: the Git repository that a stack follows. This manager fetches its files, and reads none.
+
+use std::io::{self, Write as _};
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
+use http::{StatusCode, header};
+use skep_build::Repository;
+use skep_model::source::{FollowAnswer, FollowRequest, FollowerOrder, FollowerRefusal, SourceFilesQuery};
+use skep_plan::stack::source::is_open;
+use skep_proto::v1::source_change::Kind;
+use skep_proto::v1::{
+    SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse, SourceLook, SourceRefusal, SourceSettings,
+};
+use tokio::time::timeout;
+
+use super::convert;
+use crate::build::builder::Builder;
+use crate::build::git::{self, GitAccess, Login};
+use crate::protocol::body::{JsonBody, SortedJson};
+use crate::protocol::caller::Caller;
+use crate::protocol::params::{Params, Path};
+use crate::protocol::pipe;
+use crate::{ApiError, Swarm};
+
+/// How long a Git server may take to name the commit of a branch, and to send its files.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+const CHECKOUT_TIMEOUT: Duration = Duration::from_mins(15);
+/// The most bytes of a commit's files. The manager and the follower store them, and no quota counts them.
+const MAX_BYTES: u64 = 1 << 30;
+
+/// Lets a stack follow a repository, or ends a pause. The newest commit is then deployed, also if it has failed before.
+///
+/// The request is refused unless the Git server has the branch.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/stacks/{name}/source", operation_id = "StackFollow",
+    request_body = FollowRequest,
+    responses((status = 200, description = "The stack follows the repository.", body = FollowAnswer)),
+))]
+pub(crate) async fn follow(
+    swarm: Swarm,
+    Path(stack): Path,
+    JsonBody(FollowRequest { settings }): JsonBody<FollowRequest>,
+) -> Result<SortedJson<FollowAnswer>, ApiError> {
+    let access = access(&swarm, &stack, settings.map(convert::settings_in)).await?;
+    let look = look_at(&access).await;
+    if !look.error.is_empty() {
+        let url = &access.source().settings().url;
+        return Err(ApiError::bad_request(format!("stack {stack} can't follow {url}: {}", look.error)));
+    }
+    Ok(SortedJson(FollowAnswer { webhook_secret: change(&swarm, &stack, Kind::Follow(look)).await?.webhook_secret }))
+}
+
+/// Ends the following. The stack stays as it is.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/stacks/{name}/source", operation_id = "StackUnfollow",
+    responses((status = 204, description = "The stack follows no repository any more.")),
+))]
+pub(crate) async fn unfollow(swarm: Swarm, Path(stack): Path) -> Result<StatusCode, ApiError> {
+    change(&swarm, &stack, Kind::End(true)).await.map(|_| StatusCode::NO_CONTENT)
+}
+
+/// Asks the Git server for the newest commit, stores the result, and tells the follower what to do.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/stacks/{name}/source/look", operation_id = "StackSourceLook",
+    responses((status = 200, description = "The look is stored, also if it has failed.", body = FollowerOrder)),
+))]
+pub(crate) async fn look(swarm: Swarm, Path(stack): Path) -> Result<SortedJson<FollowerOrder>, ApiError> {
+    let swarm = for_follower(swarm);
+    let access = access(&swarm, &stack, None).await?;
+    let look = look_at(&access).await;
+    let (commit, settings) = (look.commit.clone(), convert::settings_out(access.source().settings().clone()));
+    let SourceChangeResponse { due_attempt, pause_ns, .. } = change(&swarm, &stack, Kind::Look(look)).await?;
+    let attempt = (due_attempt != 0).then_some(due_attempt);
+    let variables = attempt.map(|_| access.variables).unwrap_or_default();
+    Ok(SortedJson(FollowerOrder { attempt, commit, variables, settings, pause: pause_ns.unsigned_abs() }))
+}
+
+/// Fetches the commit of an attempt for the follower.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/stacks/{name}/source/files", operation_id = "StackSourceFiles", params(SourceFilesQuery),
+    responses((status = 200, description = "A tar archive with the files.")),
+))]
+pub(crate) async fn files(
+    swarm: Swarm,
+    State(builder): State<Builder>,
+    Path(stack): Path,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let (access, SourceFilesQuery { attempt }) = (access(&for_follower(swarm), &stack, None).await?, params.read()?);
+    if !is_open(access.source(), attempt) {
+        return Err(ApiError::conflict(format!("stack {stack} does not wait for this commit any more")));
+    }
+    let workspace = builder.workspace().await?;
+    let (scratch, files, (branch, git_access)) = (workspace.directory()?, workspace.directory()?, remote(&access));
+    let fetched = within(CHECKOUT_TIMEOUT, git::checkout(&branch, git_access, &scratch, &files)).await;
+    if fetched.map_err(ApiError::bad_request)? != access.source().attempt().commit {
+        return Err(ApiError::conflict("the branch has another commit now"));
+    }
+    let write = move |out: pipe::Writer| -> io::Result<()> {
+        // The workspace deletes the files when it is dropped.
+        let (_workspace, mut archive) = (workspace, tar::Builder::new(out));
+        archive.follow_symlinks(false);
+        archive.append_dir_all(".", files)?;
+        archive.into_inner()?.flush()
+    };
+    let body = pipe::download(|out| async { tokio::task::spawn_blocking(|| write(out)).await? });
+    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(body)).into_response())
+}
+
+/// Stores why the follower has got no revision for a commit.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/stacks/{name}/source/refusal", operation_id = "StackSourceRefusal",
+    request_body = FollowerRefusal,
+    responses((status = 204, description = "It is stored, or the attempt is over.")),
+))]
+pub(crate) async fn refuse(
+    swarm: Swarm,
+    Path(stack): Path,
+    JsonBody(FollowerRefusal { attempt, cause, is_final }): JsonBody<FollowerRefusal>,
+) -> Result<StatusCode, ApiError> {
+    let refusal = Kind::Refusal(SourceRefusal { attempt, cause, is_final });
+    change(&for_follower(swarm), &stack, refusal).await.map(|_| StatusCode::NO_CONTENT)
+}
+
+/// The gate has admitted the caller as the follower of the stack. This manager acts for it with its own rights.
+fn for_follower(swarm: Swarm) -> Swarm {
+    Swarm { caller: Caller::administrator(""), ..swarm }
+}
+
+async fn access(swarm: &Swarm, stack: &str, settings: Option<SourceSettings>) -> Result<SourceAccess, ApiError> {
+    let request = swarm.call(SourceAccessRequest { stack: stack.to_owned(), settings });
+    Ok(swarm.control().await?.get_source_access(request).await?.into_inner())
+}
+
+async fn change(swarm: &Swarm, stack: &str, kind: Kind) -> Result<SourceChangeResponse, ApiError> {
+    let (control, request) = (swarm.control().await?, SourceChange { stack: stack.to_owned(), kind: Some(kind) });
+    Ok(swarm.retry_during_removal(|| control.change_source(swarm.authored_call(request.clone()))).await?.into_inner())
+}
+
+async fn look_at(access: &SourceAccess) -> SourceLook {
+    let (branch, git_access) = remote(access);
+    let found = match access.error.as_str() {
+        "" => within(RESOLVE_TIMEOUT, git::resolve(&branch, git_access)).await,
+        error => Err(skep_common::inline_hints(error)),
+    };
+    let (commit, error) = found.map_or_else(|error| (String::new(), error), |commit| (commit, String::new()));
+    SourceLook { settings: access.source().settings.clone(), commit, variables_id: access.variables_id.clone(), error }
+}
+
+fn remote(access: &SourceAccess) -> (Repository, GitAccess) {
+    let SourceSettings { url, branch, submodules, .. } = access.source().settings().clone();
+    // With its prefix, a tag of the same name can't take the place of a protected branch.
+    let reference = if branch.is_empty() { branch } else { format!("refs/heads/{branch}") };
+    let login = Some(access.credentials.as_str()).filter(|text| !text.is_empty()).map(Login::parse);
+    (Repository { url, reference, directory: String::new() }, GitAccess { login, submodules, max_bytes: MAX_BYTES })
+}
+
+/// A commit, or the text of an error.
+async fn within(limit: Duration, work: impl Future<Output = Result<String, git::Error>>) -> Result<String, String> {
+    let late = |_| format!("the server has not answered within {} s", limit.as_secs());
+    timeout(limit, work).await.map_err(late)?.map_err(|error| error.why.to_string())
+}
