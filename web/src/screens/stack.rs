@@ -62,6 +62,10 @@ pub(crate) async fn show(
             @if !newest.commit.is_empty() { span { "commit " (newest.short_commit()) } }
             @if !newest.note.is_empty() { span { (newest.note) } }
         }
+        @if let Some(source) = &stack.source {
+            span { "Follows " (source.location()) }
+            span { "last look " (ago(&source.looked_at)) ": " (source.summary()) }
+        }
         @for url in stack.urls.iter().take(3) { span { (link::site(url)) } }
     };
     let buttons = html! {

@@ -11,7 +11,7 @@ use skep_client::services::ContainerSpecExt;
 use skep_common::Hinted;
 use skep_compose::Converted;
 use skep_model::stack::{
-    DeployAnswer, DeployDecision, DeployOptions, DeployRequest, OnFailure, RollbackRequest, StackAction,
+    DeployAnswer, DeployDecision, DeployOptions, DeployRequest, Document, OnFailure, RollbackRequest, StackAction,
 };
 
 use super::files::ComposeFlags;
@@ -126,27 +126,33 @@ pub(crate) struct RollbackFlags {
 impl DocumentFlags {
     /// Reads the files, and builds their images: the plan then shows changed code as another image.
     async fn request(&self, client: &Client) -> Result<DeployRequest> {
-        let (Converted { mut document, builds, .. }, directory) = self.source.read(&self.stack)?;
+        let (converted, directory) = self.source.read(&self.stack)?;
         let commit = git::commit(&directory).await.unwrap_or_default();
-        for build in &builds {
-            line(format!("Building {}", build.image))?;
-            let id = builder::run(client, builder::Args::of_service(&self.stack, build)).await?;
-            for service in document.services.iter_mut().filter(|service| service.spec.image() == build.image) {
-                // Several services may build different images under one name.
-                if service.built_image.is_empty() || service.spec.name.as_ref() == Some(&build.service) {
-                    service.built_image.clone_from(&id);
-                }
-            }
-        }
-        for service in &mut document.services {
-            let image = service.spec.image();
-            service.keep_image = self.resolve_image != "always" && service.built_image.is_empty();
-            if self.with_registry_auth {
-                service.registry_auth = credentials::for_image(image)?;
-            }
+        let mut document = build(client, &self.stack, converted, self.resolve_image != "always").await?;
+        for service in document.services.iter_mut().filter(|_| self.with_registry_auth) {
+            service.registry_auth = credentials::for_image(service.spec.image())?;
         }
         Ok(DeployRequest { document, prune: self.prune, commit, ..DeployRequest::default() })
     }
+}
+
+/// Builds the images of a document. `keep_images`: the other services keep their digests unless a name has changed.
+pub(super) async fn build(client: &Client, stack: &str, converted: Converted, keep_images: bool) -> Result<Document> {
+    let Converted { mut document, builds, .. } = converted;
+    for build in &builds {
+        line(format!("Building {}", build.image))?;
+        let id = builder::run(client, builder::Args::of_service(stack, build)).await?;
+        for service in document.services.iter_mut().filter(|service| service.spec.image() == build.image) {
+            // Several services may build different images under one name.
+            if service.built_image.is_empty() || service.spec.name.as_ref() == Some(&build.service) {
+                service.built_image.clone_from(&id);
+            }
+        }
+    }
+    for service in &mut document.services {
+        service.keep_image = keep_images && service.built_image.is_empty();
+    }
+    Ok(document)
 }
 
 pub(super) async fn diff(client: &Client, flags: &DocumentFlags) -> Result<()> {

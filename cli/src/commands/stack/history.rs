@@ -4,13 +4,14 @@ use anyhow::Result;
 use skep_client::Client;
 use skep_client::revisions::ServiceHistories;
 use skep_model::conditions::SubjectKind;
+use skep_model::source::SourceDetails;
 use skep_model::stack::{DeploymentResult, RevisionDetails, StackDetails};
 
 use super::plan;
-use crate::ui::changes;
 use crate::ui::output::{self, ListArgs};
 use crate::ui::style::Tone;
 use crate::ui::table::{self, HealthColumn, Table};
+use crate::ui::{changes, human};
 
 pub(super) async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
     let stacks = client.stacks().list().await?;
@@ -28,10 +29,18 @@ pub(super) async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
         .column("Note", "NOTE", |stack| stack.revisions.first().map(|newest| &newest.note))
         .shown_if(newest().any(|it| !it.note.is_empty()))
         .low_priority();
+    let follows = stacks.iter().any(|stack| stack.source.is_some());
+    table.column("Source", "FOLLOWS", |stack| stack.source.as_ref().map(SourceDetails::location)).shown_if(follows);
+    table.column("LastLook", "LAST LOOK", |stack| stack.source.as_ref().map(last_look)).shown_if(follows);
     if let Some(health) = HealthColumn::read(client, args).await {
         health.add_to(&mut table, SubjectKind::Stack, |stack| &stack.name);
     }
     table.print(args)
+}
+
+fn last_look(source: &SourceDetails) -> String {
+    let result = if source.look_error.is_empty() { source.summary() } else { "failed".to_owned() };
+    format!("{}: {result}", human::ago(&source.looked_at))
 }
 
 /// What the last deployment of a stack has left.
@@ -66,6 +75,9 @@ fn tone_of_state(state: &str) -> Tone {
 pub(super) async fn print(client: &Client, stack: &str, format: Option<&str>) -> Result<()> {
     let found = client.stacks().get(stack).await?;
     let revisions = &found.revisions;
+    if let Some(source) = found.source.as_ref().filter(|_| matches!(format, None | Some("table"))) {
+        output::line(format!("Follows {}; last look {}", source.location(), last_look(source)))?;
+    }
     match format {
         None | Some("table") if revisions.is_empty() => {
             output::line(format!("Stack {stack} has no revisions until \"skep stack deploy\" deploys it"))

@@ -2,6 +2,9 @@
 
 mod deploy;
 mod files;
+mod follow;
+#[cfg(target_os = "linux")]
+mod follower;
 mod git;
 mod history;
 mod plan;
@@ -70,6 +73,17 @@ pub(crate) enum Command {
     },
     /// Return a stack to an earlier revision: its services, networks, secrets and configs
     Rollback(deploy::RollbackFlags),
+    /// Deploy each new commit of a Git repository; without an address, end a pause or try the newest commit again
+    Follow(follow::FollowFlags),
+    /// Stop following a repository; the stack stays as it is
+    Unfollow {
+        /// Stack
+        stack: String,
+    },
+    /// The process of the service that `follow` creates
+    #[cfg(target_os = "linux")]
+    #[command(hide = true)]
+    Follower { stack: String },
     /// Remove stacks; their volumes stay
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
@@ -108,6 +122,10 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::History { format, stack } => history::print(client, &stack, format.as_deref()).await,
         Command::Wait { revision, stack } => wait(client, &stack, revision).await,
         Command::Rollback(flags) => deploy::rollback(client, &flags).await,
+        Command::Follow(flags) => Box::pin(follow::follow(client, flags)).await,
+        Command::Unfollow { stack } => follow::unfollow(client, &stack).await,
+        #[cfg(target_os = "linux")]
+        Command::Follower { stack } => Box::pin(follower::run(client, &stack)).await,
         Command::Rm { detach, stacks } => remove(client, &stacks, detach).await,
     }
 }

@@ -97,7 +97,7 @@ pub(super) async fn starting_tasks(client: &Client, stack: &str) {
 }
 
 /// Asks for a stack until the node answers. `None`: it does not exist.
-async fn read(client: &Client, stack: &str) -> Result<Option<StackDetails>> {
+pub(super) async fn read(client: &Client, stack: &str) -> Result<Option<StackDetails>> {
     let started = Instant::now();
     loop {
         match client.stacks().get(stack).await.or_none() {

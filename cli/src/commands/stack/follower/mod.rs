@@ -1,0 +1,87 @@
+//! `skep stack follower`: the process of a stack's follower. It asks for looks, and deploys the commits that the
+//! managers say are due. It has no credentials, and keeps nothing between two looks.
+
+mod commit;
+mod webhook;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use skep_client::Client;
+use skep_common::Hinted;
+use skep_model::source::{FollowerOrder, FollowerRefusal};
+use skep_model::stack::{DeployDecision, DeployRequest};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::deploy;
+use super::plan::{self, Detail};
+use crate::ui::output::{self, error_text, line, note};
+
+/// The shortest time between two looks, however many webhooks arrive.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+/// The pause after a request without an answer, so that a change of the leader loses no webhook.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long a manager may take for a look.
+const ANSWER_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long the files, the builds and the request of one commit may take.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_hours(2);
+/// The width of plans in the log.
+const WIDTH: usize = 120;
+
+/// Marks an error that the files alone have caused.
+#[derive(Debug, thiserror::Error)]
+#[error("its files are not valid")]
+struct InvalidFiles;
+
+/// Returns when the node has another program, with which the task then starts again.
+pub(super) async fn run(client: &Client, stack: &str) -> Result<()> {
+    let pushed = Arc::new(Notify::new());
+    let looks = async {
+        while !std::env::current_exe().is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)")) {
+            let pause = Box::pin(look(client, stack)).await.inspect_err(show).unwrap_or(RETRY_DELAY);
+            tokio::join!(sleep(MIN_PAUSE), async { drop(timeout(pause, pushed.notified()).await) });
+        }
+    };
+    tokio::select! {
+        () = looks => line("The node has another program"),
+        served = webhook::serve(Arc::clone(&pushed)) => served.context("the webhook fails"),
+    }
+}
+
+fn show(error: &anyhow::Error) {
+    note(format!("Error: {}", error_text(error)));
+}
+
+/// Returns the time until the next look.
+async fn look(client: &Client, stack: &str) -> Result<Duration> {
+    let order = timeout(ANSWER_TIMEOUT, client.stacks().look(stack)).await.context("no manager answers")??;
+    let Some(attempt) = order.attempt else { return Ok(Duration::from_nanos(order.pause)) };
+    let deployed = timeout(ATTEMPT_TIMEOUT, deploy(client, stack, attempt, order)).await;
+    if let Err(error) = deployed.context("it takes too long").flatten().inspect_err(show) {
+        let cause = error_text(&error).replace(&format!("{}/", commit::DIRECTORY), "");
+        let refusal = FollowerRefusal { attempt, cause, is_final: error.is::<InvalidFiles>() };
+        timeout(ANSWER_TIMEOUT, client.stacks().refuse(stack, &refusal)).await.context("no manager answers")??;
+    }
+    Ok(Duration::ZERO)
+}
+
+/// Returns when the managers have the content. They deploy it, and roll it back if it fails.
+async fn deploy(client: &Client, stack: &str, attempt: u64, order: FollowerOrder) -> Result<()> {
+    let FollowerOrder { commit, variables, settings, .. } = order;
+    line(format!("Reading commit {commit}"))?;
+    commit::unpack(client.stacks().source_files(stack, attempt).await?).await?;
+    let converted = commit::read(stack, &settings, &variables).context(InvalidFiles)?;
+    // A tag that has moved in its registry is no change of this commit.
+    let document = deploy::build(client, stack, converted, true).await?;
+    let request =
+        DeployRequest { document, prune: settings.prune, commit, attempt: Some(attempt), ..Default::default() };
+    let answer = client.stacks().deploy(stack, &request).await?;
+    output::text(&plan::text(&answer, Detail::Objects, WIDTH))?;
+    if answer.decision == DeployDecision::Unconfirmed {
+        let hint = format!("read the plan, and deploy this commit yourself: skep stack deploy {stack}");
+        bail!(Hinted::new("a service would leave its data, or share it with another stack", hint));
+    }
+    line(format!("Commit {} is revision {}", request.commit, answer.revision))
+}
