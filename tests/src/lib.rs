@@ -5,6 +5,7 @@
 pub mod clock;
 pub mod cost;
 pub mod documents;
+pub mod git;
 pub mod lookups;
 pub mod notes;
 pub mod peer;

@@ -9,6 +9,7 @@
 mod cluster;
 mod distribution;
 mod floor;
+mod git;
 mod growth;
 mod images;
 mod logs;
@@ -36,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Measures something, and publishes the results.
 type Part = fn() -> Result<()>;
 
-const PARTS: [(&str, Part); 15] = [
+const PARTS: [(&str, Part); 16] = [
     ("cluster", cluster::compare),
     ("many", cluster::compare_many),
     ("writes", writes::compare),
@@ -47,6 +48,7 @@ const PARTS: [(&str, Part); 15] = [
     ("networks", throughput::compare),
     ("volumes", volumes::measure),
     ("standby", standby::measure),
+    ("git", git::measure),
     ("page", page::measure),
     ("router", router::compare_speed),
     ("router-memory", router::compare_memory),

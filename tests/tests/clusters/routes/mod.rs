@@ -35,7 +35,7 @@ impl<'a> Visitor<'a> {
     }
 
     /// Writes a file, and returns its path.
-    fn write(&self, name: &str, content: &str) -> Result<String> {
+    pub(crate) fn write(&self, name: &str, content: &str) -> Result<String> {
         std::fs::write(self.path(name), content)?;
         Ok(self.path(name).display().to_string())
     }

@@ -3,6 +3,7 @@
 mod compose;
 mod conditions;
 pub(crate) mod deployments;
+mod git;
 pub(crate) mod health;
 pub(crate) mod images;
 mod logs_and_events;
