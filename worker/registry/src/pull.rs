@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use http::{Method, header};
+use reqwest::RequestBuilder;
 use serde::Deserialize;
 use skep_image::{Descriptor, Digest, Fetched, ImageConfig, Index, Limits, Platform, Proven, Reference, Source};
 use tokio::sync::{Semaphore, oneshot};
@@ -160,16 +161,29 @@ impl Registries {
         session.tags().await
     }
 
-    /// Fetches the manifest or index of a name. Tries the addresses of the registry one after the other.
+    /// The digest that a tag has now. No request is repeated, so the caller decides what follows a 429.
+    pub async fn tag_digest(&self, name: &Reference, credentials: &Credentials) -> Result<Digest> {
+        self.first_answer(name, credentials, |session| session.tag_digest(name)).await
+    }
+
+    /// Fetches the manifest or index of a name.
     async fn top(&self, name: &Reference, credentials: &Credentials) -> Result<(Arc<Session>, Document)> {
-        let wanted = name.digest().map(Digest::as_str).or(name.tag()).unwrap_or("latest");
+        self.first_answer(name, credentials, |session| session.top(name)).await
+    }
+
+    /// Tries the addresses of a name's registry one after the other.
+    async fn first_answer<T, F: Future<Output = Result<T>>>(
+        &self,
+        name: &Reference,
+        credentials: &Credentials,
+        ask: impl Fn(Arc<Session>) -> F,
+    ) -> Result<T> {
         let mut failure = None;
         for endpoint in endpoint::endpoints(name.domain(), &self.settings, true) {
             let mirror = endpoint.mirror;
             let answer = async {
-                let session = Session::open(endpoint, name.path(), Access::Pull, credentials, self).await?;
-                let document = session.manifest(name, wanted).await?;
-                Ok((Arc::new(session), document))
+                let session = Arc::new(Session::open(endpoint, name.path(), Access::Pull, credentials, self).await?);
+                ask(session).await
             };
             match answer.await {
                 Ok(found) => return Ok(found),
@@ -307,6 +321,29 @@ fn index(session: &Session, document: &Document) -> Result<Index> {
 }
 
 impl Session {
+    /// The manifest or index of a name, and the session for further requests.
+    async fn top(self: Arc<Self>, name: &Reference) -> Result<(Arc<Self>, Document)> {
+        let wanted = name.digest().map(Digest::as_str).or(name.tag()).unwrap_or("latest");
+        let document = self.manifest(name, wanted).await?;
+        Ok((self, document))
+    }
+
+    /// Asks with `HEAD`, which Docker Hub does not count as a pull. Only a registry whose answer lacks the digest sends
+    /// the manifest.
+    async fn tag_digest(self: Arc<Self>, name: &Reference) -> Result<Digest> {
+        let url = self.of_repository(&format!("manifests/{}", name.tag().unwrap_or("latest")))?;
+        let accept = |request: RequestBuilder| request.header(header::ACCEPT, ACCEPT);
+        let stated = match self.authorized(&Method::HEAD, &url, &accept).await {
+            Err(Error::Status { status: 404, .. }) => return Err(Error::NoManifest(name.familiar())),
+            other => other?.headers().get(DIGEST).and_then(|value| Digest::parse(value.to_str().ok()?).ok()),
+        };
+        if let Some(digest) = stated {
+            return Ok(digest);
+        }
+        let response = self.authorized(&Method::GET, &url, &accept).await?;
+        Ok(Digest::of(&self.document(response).await?))
+    }
+
     /// A manifest or index by tag or digest.
     async fn manifest(&self, name: &Reference, wanted: &str) -> Result<Document> {
         let url = self.of_repository(&format!("manifests/{wanted}"))?;

@@ -1,6 +1,6 @@
 //! Decides whether and when a failed request is repeated. Pure.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::error::Error;
 
@@ -26,9 +26,28 @@ pub(crate) fn pause(error: &Error, failed: u32) -> Option<Duration> {
     }
 }
 
+/// Reads the value of `Retry-After`: seconds, or a date.
+pub(crate) fn requested_pause(text: &str, now: SystemTime) -> Option<Duration> {
+    let until_date = || httpdate::parse_http_date(text).ok()?.duration_since(now).ok();
+    text.parse().ok().map(Duration::from_secs).or_else(until_date)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_registry_asks_for_a_pause_with_seconds_or_a_date() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(60);
+        for (text, seconds) in [
+            ("120", Some(120)),
+            ("Thu, 01 Jan 1970 00:03:00 GMT", Some(120)),
+            ("Thu, 01 Jan 1970 00:00:30 GMT", None),
+            ("soon", None),
+        ] {
+            assert_eq!(requested_pause(text, now), seconds.map(Duration::from_secs), "{text}");
+        }
+    }
 
     #[test]
     fn only_temporary_errors_are_repeated() {

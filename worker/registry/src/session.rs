@@ -1,6 +1,6 @@
 //! Sends requests for one repository to a registry: authenticates, and repeats requests after temporary errors.
 
-use std::time::Duration;
+use std::time::SystemTime;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -350,8 +350,8 @@ impl Session {
     /// Translates an error status into an error.
     async fn refused(&self, response: Response) -> Error {
         let status = response.status();
-        let after = response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-        let after = after.map(Duration::from_secs);
+        let after = response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
+        let after = after.and_then(|text| retry::requested_pause(text, SystemTime::now()));
         let registry = self.endpoint.host.clone();
         let why = self.reason(response).await;
         match (status, self.access) {
