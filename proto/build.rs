@@ -27,6 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".skep.v1.Task.replaces")
         .boxed(".skep.v1.Task.objection")
         // Few services have these.
+        .boxed(".skep.v1.Service.followed_tag")
         .boxed(".skep.v1.Task.http_listeners")
         .boxed(".skep.v1.ServiceEndpoint.http_listeners")
         .boxed(".skep.v1.TaskChange.objection")

@@ -11,6 +11,7 @@ pub mod config;
 mod data_dir;
 pub mod doctor;
 mod facilities;
+mod followed_tags;
 pub mod halt;
 mod host;
 pub mod identity;
@@ -177,6 +178,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let history = figures.meter.record(move |containers| usage.observe(containers));
     servers.spawn(stop.clone().run_until_cancelled_owned(history));
     servers.spawn(skep_api::follow_cluster(swarm, events));
+    servers.spawn(stop.clone().run_until_cancelled_owned(followed_tags::run(Arc::clone(&node), images.clone())));
     let cleaner = image_cleaner::run(node.config().images, Arc::clone(node.images()), images);
     servers.spawn(stop.clone().run_until_cancelled_owned(cleaner));
     servers.spawn(log_cleaner::run(engine.runtime().kept_logs(), node.config().kept_logs, stop.clone()));

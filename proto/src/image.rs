@@ -15,6 +15,14 @@ pub fn digest(spec: &ContainerSpec) -> Option<&str> {
     }
 }
 
+/// Replaces the [`digest`], in the name if that has one.
+pub fn set_digest(spec: &mut ContainerSpec, digest: &str) {
+    match spec.image.find(DIGEST) {
+        Some(at) => spec.image.replace_range(at + 1.., digest),
+        None => digest.clone_into(&mut spec.image_digest),
+    }
+}
+
 /// The image's name with its digest, if there is one.
 pub fn pinned(spec: &ContainerSpec) -> String {
     with_digest(&spec.image, &spec.image_digest)

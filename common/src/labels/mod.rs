@@ -40,8 +40,8 @@ pub use settings::{ContainerSettings, Permission, ServiceSettings, TaskSettings}
 pub use socket::{PROGRAM_PATH, SOCKET_PATH, SocketRights};
 pub use table::*;
 pub use value::{
-    CpuSet, Device, DrainOrder, Failover, Invalid, Missed, Namespace, Overlap, Period, ReadinessTimeout, Rebalance,
-    Size, UpdatePace, Value,
+    CpuSet, Device, DrainOrder, Failover, ImageDelay, Invalid, Missed, Namespace, Overlap, Period, ReadinessTimeout,
+    Rebalance, Size, UpdatePace, Value,
 };
 
 #[cfg(test)]

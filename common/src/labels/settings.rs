@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    Autoscaling, CPU_SHARES, CPUSET_CPUS, Callers, CpuSet, DEVICES, Device, GROUPS, HttpProbe, HttpSettings, IPC,
-    InvalidLabel, Labels, Namespace, PID, PRIVILEGED, READINESS_TIMEOUT, REBALANCE, Rebalance, SHM_SIZE, Schedule,
-    Size, UPDATE,
+    Autoscaling, CPU_SHARES, CPUSET_CPUS, Callers, CpuSet, DEVICES, Device, GROUPS, HttpProbe, HttpSettings,
+    IMAGE_FOLLOW, IPC, InvalidLabel, Labels, Namespace, PID, PRIVILEGED, READINESS_TIMEOUT, REBALANCE, Rebalance,
+    SHM_SIZE, Schedule, Size, UPDATE,
 };
 
 /// The settings of a service that managers apply.
@@ -21,6 +21,8 @@ pub struct ServiceSettings {
     pub autoscaling: Option<Autoscaling>,
     /// Whether an update begins with one task, and stops first where there is no room.
     pub has_automatic_updates: bool,
+    /// After how long it gets a new image of its tag; `None`: it does not follow the tag.
+    pub image_delay: Option<Duration>,
     /// The groups of callers that the service is in.
     pub groups: BTreeSet<String>,
     /// How routers treat its requests; `None`: they don't connect to it.
@@ -35,6 +37,7 @@ impl ServiceSettings {
             rebalance: REBALANCE.read(labels),
             autoscaling: Autoscaling::read(labels),
             has_automatic_updates: UPDATE.read(labels).is_some(),
+            image_delay: IMAGE_FOLLOW.read(labels).map(|delay| delay.0),
             groups: GROUPS.read(labels).unwrap_or_default().0,
             http: HttpSettings::read(labels).map(Arc::new),
         }

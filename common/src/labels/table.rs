@@ -7,9 +7,9 @@ use super::http::number;
 use super::ports::{Addresses, Subnets};
 use super::socket::SocketRights;
 use super::{
-    CpuSet, Cron, Definition, Device, DrainOrder, Failover, FieldName, HostName, HttpAddress, Label, LoadGoals, Missed,
-    Names, Namespace, Object, Overlap, Period, ProbePath, ReadinessTimeout, Rebalance, ReplicaRange, Size, UpdatePace,
-    Value, Verifier, Zone,
+    CpuSet, Cron, Definition, Device, DrainOrder, Failover, FieldName, HostName, HttpAddress, ImageDelay, Label,
+    LoadGoals, Missed, Names, Namespace, Object, Overlap, Period, ProbePath, ReadinessTimeout, Rebalance, ReplicaRange,
+    Size, UpdatePace, Value, Verifier, Zone,
 };
 
 /// Defines a [`Label`] for each row, and [`ALL`].
@@ -75,6 +75,9 @@ table! {
     /// With `auto`, an update proves one new task before it starts further ones, and a start-first update stops the old
     /// task first if no node can run both. `skep stack deploy` sets this label when it chooses start-first.
     UPDATE: Option<UpdatePace> = "skep.update", on [Service];
+    /// The managers deploy a new image of the service's tag when its registry has had it under that tag for this long.
+    /// With `0s`, they do so when they find it. Not for jobs.
+    IMAGE_FOLLOW: Option<ImageDelay> = "skep.image.follow", on [Service];
     /// How long balancers wait until a new task accepts connections on its published TCP ports, and answers at
     /// `skep.http.ready`. After this time the task gets traffic, unless it fails these probes and an update would
     /// replace tasks that work. With `off`, it gets traffic as soon as its process has started.

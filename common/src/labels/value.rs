@@ -102,6 +102,8 @@ values! {
     Vec<Device>: "paths or CDI names, such as /dev/fuse,/dev/net/tun:/dev/net/tun:rw,nvidia.com/gpu=all",
         |text| text.split(',').map(Device::parse).collect();
     ReadinessTimeout: "a duration of at most 1h, such as 30s, or off", ReadinessTimeout::from_text;
+    ImageDelay: "a duration or a number of days, such as 0s, 12h or 3d",
+        |text| units::long_duration(text).map(ImageDelay);
 }
 
 /// Defines enums whose values are written as words.
@@ -199,6 +201,10 @@ pub struct Size(pub i64);
 /// A set of processors in the kernel's syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CpuSet(pub String);
+
+/// How long a tag has to mean an image before that is deployed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ImageDelay(pub Duration);
 
 /// A duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

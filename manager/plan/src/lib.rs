@@ -38,6 +38,7 @@ mod schedule;
 pub mod stack;
 mod standby;
 pub mod swarm_backups;
+pub mod tags;
 pub mod untrusted;
 pub mod validate;
 pub mod versions;

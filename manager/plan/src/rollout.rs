@@ -4,7 +4,7 @@
 //! translates between the two.
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, ServiceRevision, ServiceSpec, UpdateConfig, UpdateState, UpdateStatus};
+use skep_proto::v1::{FailureAction, Service, ServiceRevision, ServiceSpec, UpdateConfig, UpdateState, UpdateStatus};
 
 use crate::defaults;
 
@@ -98,5 +98,9 @@ pub(crate) fn is_doubtful(service: &Service, spec: &ServiceSpec) -> bool {
 /// The settings with which the tasks of a service are replaced now, for any cause.
 pub(crate) fn config(service: &Service) -> UpdateConfig {
     let spec = service.spec();
-    defaults::update(if is_rollback(service) { spec.rollback.as_ref() } else { spec.update.as_ref() })
+    let mut config = defaults::update(if is_rollback(service) { spec.rollback.as_ref() } else { spec.update.as_ref() });
+    if service.undoes_failure && !is_rollback(service) && Rollout::of(service) != Rollout::Done {
+        config.set_failure_action(FailureAction::Rollback);
+    }
+    config
 }

@@ -11,7 +11,8 @@ use skep_plan::stack::{self, Prepared};
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
     DeployDecision, DeployStackRequest, DeployStackResponse, GetRequest, HealthRequest, ListStacksRequest,
-    ListStacksResponse, RemoveStackResponse, SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse, StackView,
+    ListStacksResponse, RemoveStackResponse, SourceAccess, SourceAccessRequest, SourceChange, SourceChangeResponse,
+    StackView,
 };
 use skep_state::State;
 use tonic::{Code, Status};
@@ -31,6 +32,13 @@ impl StackLocks {
     }
 }
 
+impl Control {
+    /// Hold the result from the preparation of a stack's revision until it is stored.
+    pub(crate) async fn lock_revisions(&self, stack: &str) -> tokio::sync::OwnedMutexGuard<()> {
+        self.storing_revision.of(stack).lock_owned().await
+    }
+}
+
 /// Validates a deployment or rollback, and stores its revision.
 pub(super) async fn deploy(
     control: &Control,
@@ -38,8 +46,7 @@ pub(super) async fn deploy(
     request: DeployStackRequest,
 ) -> Result<DeployStackResponse, Status> {
     let request = DeployStackRequest { rights: call.rights.clone(), ..request };
-    let storing =
-        if request.dry_run { None } else { Some(control.storing_revision.of(&request.name).lock_owned().await) };
+    let storing = if request.dry_run { None } else { Some(control.lock_revisions(&request.name).await) };
     let mut attempts = 1;
     loop {
         let state = control.store.view().state;

@@ -8,6 +8,7 @@
 mod autoscaling;
 pub(crate) mod channel;
 mod stacks;
+mod tags;
 mod task_log;
 
 use std::collections::BTreeMap;

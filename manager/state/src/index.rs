@@ -211,6 +211,9 @@ impl State {
         if self.settings(&service).http.is_some() {
             self.index.routed.insert(id.clone(), Arc::clone(&service));
         }
+        if !service.removing && self.settings(&service).image_delay.is_some() {
+            self.index.following.insert(id.clone(), Arc::clone(&service));
+        }
         let is_automatic = self.settings(&service).rebalance == Rebalance::Auto;
         if !service.removing && (service.rebalancing || !service.relocating.is_empty() || is_automatic) {
             self.index.spreading.insert(id.clone(), Arc::clone(&service));
@@ -246,6 +249,7 @@ impl State {
         release_name(&mut self.index.service_names, old.name(), id);
         self.index_mounts(old, |group| drop(group.remove(id)));
         self.index.routed.remove(id);
+        self.index.following.remove(id);
         self.index.spreading.remove(id);
         self.index.global.remove(id);
         if let Some(node_id) = old.attached_node() {

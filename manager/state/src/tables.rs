@@ -133,6 +133,8 @@ pub(crate) struct Indexes {
     pub(crate) spreading: Table<Service>,
     /// Services that have settings for routers.
     pub(crate) routed: Table<Service>,
+    /// Services that follow the tags of their images.
+    pub(crate) following: Table<Service>,
     /// Services with a task on each node.
     pub(crate) global: Table<Service>,
     /// Services that represent network attachments of a node's containers.
@@ -228,6 +230,11 @@ impl State {
     /// The services that have settings for routers, by id.
     pub fn routed_services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.index.routed.values()
+    }
+
+    /// The services that follow the tags of their images, by id.
+    pub fn following_services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.index.following.values()
     }
 
     /// The services and jobs with a task on each node, by id.

@@ -123,6 +123,8 @@ pub enum ConditionKind {
     OutOfProcesses,
     RequestsFail,
     TaskFails,
+    ImageWaits,
+    ImageNotFollowed,
     Deploying,
     HalfDeployed,
     RevisionFailed,

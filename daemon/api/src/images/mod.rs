@@ -6,6 +6,7 @@ pub(crate) mod disk_usage;
 pub(crate) mod registries;
 mod store;
 mod swarm;
+mod tags;
 mod transfer;
 
 use std::collections::BTreeMap;

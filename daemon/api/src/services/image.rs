@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use http::{HeaderMap, StatusCode};
 use skep_common::Hinted;
+use skep_common::labels::IMAGE_FOLLOW;
 use skep_image::Reference;
 use skep_model::service::Revision;
 use skep_proto::v1;
@@ -20,6 +21,8 @@ use crate::{ApiError, Swarm};
 pub(crate) struct NameLookup<'a> {
     /// An unchanged name is resolved too.
     pub(crate) again: bool,
+    /// That also holds for a tag that the service follows. Otherwise only the managers give it a new digest.
+    pub(crate) skips_delay: bool,
     /// No registry is asked, and a name that the managers do not know is an error.
     pub(crate) never_pull: bool,
     /// The id of the image that was built for this request. Empty: the newest image of the name counts.
@@ -34,12 +37,13 @@ pub(crate) async fn resolve(
     resolver: &dyn ImageResolver,
     spec: &mut v1::ServiceSpec,
     before: Option<&v1::ServiceSpec>,
-    NameLookup { again, never_pull, built_image }: NameLookup<'_>,
+    NameLookup { again, skips_delay, never_pull, built_image }: NameLookup<'_>,
     headers: &HeaderMap,
 ) -> Result<Option<String>, ApiError> {
     let (auth, credentials) = (registries::auth(headers), registries::credentials(headers)?);
     // A restart must not undo the rollback of a stack, nor run a build that was never deployed.
     let is_pinned = spec.annotations().stack().is_some();
+    let keeps_digest = !skips_delay && built_image.is_empty() && follows_tag(swarm, spec).await?;
     let Some(task) = &mut spec.task else { return Ok(None) };
     let before = before.and_then(|spec| spec.task.as_ref());
     let forced = again || (!is_pinned && before.is_some_and(|before| before.force_update != task.force_update));
@@ -53,7 +57,14 @@ pub(crate) async fn resolve(
     } else {
         auth.to_owned()
     };
-    let lookup = NameLookup { again: forced, never_pull, built_image };
+    // The `docker` client has stored the name with its digest.
+    let had_name = |before: &&v1::ContainerSpec| {
+        before.image.split_once('@').is_some_and(|(name, _)| is_same_reference(name, &container.image))
+    };
+    if let Some(before) = before.filter(|_| keeps_digest).filter(had_name) {
+        container.image.clone_from(&before.image);
+    }
+    let lookup = NameLookup { again: forced && !keeps_digest, skips_delay, never_pull, built_image };
     let mut warnings: Vec<String> = Vec::new();
     warnings.extend(resolve_name(swarm, resolver, container, before, lookup, auth).await?);
     let registry_auth = container.registry_auth.clone();
@@ -82,13 +93,32 @@ pub(crate) async fn resolve(
     Ok((!warnings.is_empty()).then(|| warnings.join("; ")))
 }
 
+/// Whether the managers follow the tag of a spec's image. They do not for a build of the swarm.
+async fn follows_tag(swarm: &Swarm, spec: &v1::ServiceSpec) -> Result<bool, ApiError> {
+    if IMAGE_FOLLOW.read(&spec.annotations().labels).is_none() {
+        return Ok(false);
+    }
+    let request = swarm.call(v1::GetRequest { reference: spec.task().container().image.clone() });
+    let name = swarm.control().await?.get_image_name(request).await?.into_inner();
+    Ok(name.newest.is_none_or(|newest| newest.in_registry))
+}
+
+/// Refuses a stack file that pins an image and follows its tag. Each deployment would return to the pinned digest.
+pub(crate) fn check_unpinned(spec: &v1::ServiceSpec) -> Result<(), ApiError> {
+    if IMAGE_FOLLOW.read(&spec.annotations().labels).is_some() && spec.task().container().image.contains('@') {
+        let message = format!("its image has a digest, so it can't follow the tag with {IMAGE_FOLLOW}");
+        return Err(ApiError::bad_request(Hinted::new(message, "remove the digest or the label")));
+    }
+    Ok(())
+}
+
 /// Sets the digest of one image, and returns its warning. `auth`: the credentials of the request.
 async fn resolve_name(
     swarm: &Swarm,
     resolver: &dyn ImageResolver,
     container: &mut v1::ContainerSpec,
     before: Option<&v1::ContainerSpec>,
-    NameLookup { again, never_pull, built_image }: NameLookup<'_>,
+    NameLookup { again, never_pull, built_image, .. }: NameLookup<'_>,
     auth: &str,
 ) -> Result<Option<String>, ApiError> {
     let same = before.filter(|before| is_same_reference(&before.image, &container.image));

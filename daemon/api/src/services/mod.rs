@@ -278,7 +278,8 @@ pub(crate) async fn update(
             _ => current.spec.as_ref(),
         };
         // `resolveImage` is an extension.
-        let lookup = NameLookup { again: params.flag("resolveImage"), ..NameLookup::default() };
+        let again = params.flag("resolveImage");
+        let lookup = NameLookup { again, skips_delay: again, ..NameLookup::default() };
         warning = service_image::resolve(&swarm, &*resolver, spec, before, lookup, &headers).await?;
         check_http_port(&*resolver, spec, current.spec.as_ref()).await?;
     }

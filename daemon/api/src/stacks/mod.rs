@@ -132,7 +132,9 @@ async fn complete(
     }
     admission::service(swarm, resolver, &mut spec, &headers).await.map_err(named)?;
     let of_ports = services::check_ports(swarm, &spec, before).await.map_err(named)?;
-    let lookup = services::image::NameLookup { again: !keep_image, never_pull, built_image: &built_image };
+    services::image::check_unpinned(&spec).map_err(named)?;
+    let lookup =
+        services::image::NameLookup { again: !keep_image, skips_delay: false, never_pull, built_image: &built_image };
     let of_image = services::image::resolve(swarm, resolver, &mut spec, before, lookup, &headers).await;
     let warnings = of_ports.into_iter().chain(of_image.map_err(named)?);
     let warnings = warnings.map(|warning| format!("service {name}: {warning}")).collect();

@@ -26,6 +26,7 @@ const LABELS: &[&str] = &[
     labels::REPLICAS.name,
     labels::SCALE_ON.name,
     labels::UPDATE.name,
+    labels::IMAGE_FOLLOW.name,
     labels::READINESS_TIMEOUT.name,
     labels::ALLOW_CALLERS.name,
     labels::DENY_CALLERS.name,

@@ -31,6 +31,7 @@ mod sources;
 mod stacks;
 pub(crate) mod subjects;
 mod swarm;
+mod tags;
 mod volumes;
 
 use skep_proto::time::UnixTime;
@@ -105,6 +106,8 @@ fn derive(state: &State, observed: &Observations) -> Findings {
     stacks::derive(state, observed.now, &mut findings);
     sources::derive(state, observed.now, &mut findings);
     routes::derive(state, observed.now, &nodes, &mut findings);
+    // After the stacks: these findings explain no deployment that does not go on.
+    tags::derive(state, observed.now, &mut findings);
     findings
 }
 

@@ -27,7 +27,7 @@ use crate::progress::change::STALL_TIMEOUT;
 use crate::proof::is_available;
 
 /// The author of what the managers do without a request.
-const MANAGERS: &str = "managers";
+pub(crate) const MANAGERS: &str = "managers";
 /// The most nodes that get the images of a service in advance. The stack stores their ids.
 const MAX_PREPARED_NODES: usize = 100;
 

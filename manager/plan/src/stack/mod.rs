@@ -29,6 +29,7 @@
 //! 5. A failure in the next five minutes still counts against the revision (`manager/plan/src/stack/watch.rs`).
 //! 6. The client polls the stack and prints its result (`cli/src/commands/stack/watch.rs`).
 
+mod amendment;
 mod apply;
 mod batch;
 mod content;
@@ -56,9 +57,11 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, DeploymentResult, Stack, StackRevision};
 use skep_state::State;
 
+pub(crate) use amendment::{Amendment, NewDigest, amend, defined_services};
 pub(crate) use apply::runs_with_deployments;
 use batch::StepBatch;
 pub(crate) use content::{keeps_version, missing_services};
+pub(crate) use deploy::MANAGERS;
 pub use deploy::watched_until;
 pub use error::Error;
 pub use removal::remove;
@@ -110,6 +113,8 @@ pub fn plan(state: &State, times: RoundTimes, ids: &mut dyn FnMut() -> String) -
         latest = after;
         if stack.removing && stack.work.is_some() {
             actions.extend(source::end(&latest, &stack.id));
+        } else if !stack.removing && !exists {
+            actions.extend(source::pause(&latest, &stack.id));
         }
         if next.deployments.is_empty() || !exists {
             let parts = state.stack_revisions().filter(|part| is_kept(stack, part));

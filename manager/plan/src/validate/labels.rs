@@ -2,9 +2,12 @@
 //! rest of a service.
 
 use skep_common::Hinted;
-use skep_common::labels::{self, Callers, Labels, Object, REBALANCE, Rebalance, SCHEDULE, ServiceSettings};
+use skep_common::labels::{
+    self, Callers, IMAGE_FOLLOW, Labels, Object, REBALANCE, Rebalance, SCHEDULE, ServiceSettings,
+};
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::{Service, ServiceSpec};
+use skep_state::State;
 
 use super::error::{Error, invalid};
 
@@ -70,4 +73,23 @@ pub(super) fn check_callers(spec: &ServiceSpec, on_host: bool) -> Result<(), Err
     let Some(callers) = Callers::read(&spec.annotations().labels).filter(|_| on_host) else { return Ok(()) };
     let why = format!("label {} has no effect on the network host", callers.label());
     Err(invalid("Labels", Hinted::new(why, "use an overlay network, or remove the label")))
+}
+
+/// Refuses to follow a tag where that is not possible. A digest after a tag is no obstacle: `docker` adds one to each
+/// name.
+pub(super) fn check_following(state: &State, spec: &ServiceSpec) -> Result<(), Error> {
+    if IMAGE_FOLLOW.read(&spec.annotations().labels).is_none() {
+        return Ok(());
+    }
+    let lacks_tag = |(name, _): (&str, &str)| name.rsplit('/').next().is_some_and(|last| !last.contains(':'));
+    let (why, hint) = if spec.is_job() {
+        ("nothing would try out the new image of a job, or roll it back", "remove the label")
+    } else if spec.task().container().image.split_once('@').is_some_and(lacks_tag) {
+        ("the image has a digest and no tag", "give it a tag, or remove the label")
+    } else if state.cluster().is_some() && !state.has_successors() {
+        ("a manager runs a version of Skep that does not know it", "complete the upgrade with `skep upgrade`")
+    } else {
+        return Ok(());
+    };
+    Err(invalid("Labels", Hinted::new(format!("{IMAGE_FOLLOW}: {why}"), hint)))
 }

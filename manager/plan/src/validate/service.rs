@@ -36,6 +36,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         socket::remove_copies(&mut spec, old);
     }
     labels::check_service(&spec, old)?;
+    labels::check_following(state, &spec)?;
     socket::apply(&mut spec)?;
     check_name("Name", &name, MAX_SERVICE_NAME, "-_")?;
     if spec.encoded_len() > MAX_SPEC_SIZE {

@@ -114,6 +114,7 @@ impl Valid<ServiceSpec> {
                 .clone()
                 .filter(|status| keeps_rollout || (is_same && rollout::is_completed_update(status))),
             failed_revision: 0,
+            undoes_failure: service.undoes_failure && continues,
             changed_by: if is_same { &service.changed_by } else { changed_by }.to_owned(),
             ..service.clone()
         }

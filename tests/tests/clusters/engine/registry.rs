@@ -1,5 +1,7 @@
 //! Pushes and pulls images with a real registry, and shares images between the nodes of a swarm.
 
+mod tags;
+
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};

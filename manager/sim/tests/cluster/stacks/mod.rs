@@ -7,6 +7,7 @@ mod quotas;
 mod revisions;
 mod rights;
 mod routes;
+mod tags;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,0 +1,145 @@
+//! The services that follow their tags, and what the last look means for each.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_proto::id::{ImageNameId, StackId};
+use skep_proto::image;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{AccessRole, FollowedTag, Rights, Service, ServiceSpec, Stack};
+use skep_state::State;
+
+use crate::access::registry_host;
+use crate::orchestrate::tasks_to_replace;
+use crate::rollout::{self, Rollout};
+use crate::stack::{StackState, missing_services, state_of};
+
+/// The most digests that a service remembers as used. A tag rarely returns to an older one.
+const MAX_USED: usize = 20;
+
+/// A question to a registry. All services with an equal one share a look. It has no `Debug`, because it has a login.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TagQuery {
+    /// The normalised name with its tag.
+    pub image: String,
+    /// The stored login of the services; empty: none.
+    pub auth: String,
+    /// The stack of the services, if a token has changed them. It may have chosen the registry, or set the label.
+    pub token_stack: Option<String>,
+}
+
+impl TagQuery {
+    /// The limits of the look and of the deployment: the least with which a token can change the services.
+    pub fn rights(&self) -> Option<Rights> {
+        let stack = self.token_stack.clone()?;
+        Some(Rights { role: AccessRole::Deploy.into(), stacks: vec![stack], ..Rights::default() })
+    }
+
+    /// `HOST[:PORT]`; empty: the default registry.
+    pub(super) fn registry(&self) -> &str {
+        registry_host(&self.image).and(self.image.split('/').next()).unwrap_or_default()
+    }
+}
+
+/// What the digest of a tag means for a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TagStatus {
+    /// The name means a build of the swarm. An image with that name in a registry may be a stranger's.
+    Built,
+    /// The service has the digest, or no look has succeeded yet.
+    Unchanged,
+    /// The digest has failed, or a user has replaced it.
+    Used,
+    /// The digest is deployed from this time on.
+    Waiting(UnixTime),
+}
+
+/// A service that follows its tag.
+pub(crate) struct FollowingService<'a> {
+    pub(crate) service: &'a Arc<Service>,
+    pub(crate) delay: Duration,
+    /// What is known about its present tag.
+    pub(crate) tag: FollowedTag,
+    pub(crate) status: TagStatus,
+}
+
+/// All services that follow their tags.
+pub(crate) fn all(state: &State) -> impl Iterator<Item = FollowingService<'_>> {
+    state.following_services().filter_map(move |service| FollowingService::of(state, service))
+}
+
+impl<'a> FollowingService<'a> {
+    fn of(state: &State, service: &'a Arc<Service>) -> Option<Self> {
+        let delay = state.settings(service).image_delay.filter(|_| state.has_successors() && !service.is_job())?;
+        let image = image::tagged_name(&service.spec().task().container().image);
+        let name = state.image_name(ImageNameId::new(&image));
+        let mut tag = service.followed_tag.as_deref().cloned().unwrap_or_default();
+        if tag.image != image {
+            let FollowedTag { used_digests, revision, .. } = tag;
+            tag = FollowedTag { image, used_digests, revision, ..FollowedTag::default() };
+        }
+        let status = if name.is_some_and(|name| name.newest.as_ref().is_some_and(|newest| !newest.in_registry)) {
+            TagStatus::Built
+        } else if tag.digest.is_empty() || has_digest(service.spec(), &tag.digest) {
+            TagStatus::Unchanged
+        } else if is_used(service, &tag) {
+            TagStatus::Used
+        } else {
+            TagStatus::Waiting(UnixTime::from_ns(tag.seen_ns) + delay)
+        };
+        Some(Self { service, delay, tag, status })
+    }
+
+    pub(super) fn query(&self) -> TagQuery {
+        let spec = self.service.spec();
+        TagQuery {
+            image: self.tag.image.clone(),
+            auth: spec.task().container().registry_auth.clone(),
+            token_stack: self.service.of_token.then(|| spec.annotations().stack().unwrap_or_default().to_owned()),
+        }
+    }
+
+    /// The service with another record.
+    pub(super) fn with_tag(&self, tag: FollowedTag) -> Service {
+        Service { followed_tag: Some(Box::new(tag)), ..self.service.as_ref().clone() }
+    }
+}
+
+/// Whether the service has had the digest of its tag. Revisions before the last digest of the managers do not count:
+/// the service has worked with the one that they have replaced, so the tag may return to it.
+pub(super) fn is_used(service: &Service, tag: &FollowedTag) -> bool {
+    let later = service.history.iter().filter(|earlier| earlier.revision >= tag.revision);
+    let mut specs = service.spec.iter().chain(later.flat_map(|earlier| &earlier.spec));
+    tag.used_digests.contains(&tag.digest) || specs.any(|spec| has_digest(spec, &tag.digest))
+}
+
+/// Remembers the digest of a tag for longer than the history of the service does.
+pub(super) fn mark_used(tag: &mut FollowedTag) {
+    if !tag.used_digests.contains(&tag.digest) {
+        tag.used_digests.insert(0, tag.digest.clone());
+        tag.used_digests.truncate(MAX_USED);
+    }
+}
+
+pub(super) fn has_digest(spec: &ServiceSpec, digest: &str) -> bool {
+    image::digest(spec.task().container()) == Some(digest)
+}
+
+/// The stack of a service, if that has revisions.
+pub(super) fn stack_of(state: &State, service: &Service) -> Option<Arc<Stack>> {
+    state.stack(StackId::new(service.spec().annotations().stack()?))
+}
+
+/// Whether no update or deployment of a service or its stack is in progress, or was left half done.
+pub(crate) fn is_settled(state: &State, service: &Service) -> bool {
+    let is_done = |service: &Service| {
+        // A rollout begins in the round after its update.
+        let is_pending = || !rollout::has_begun(service) && tasks_to_replace(state, service, service.spec()) > 0;
+        Rollout::of(service) == Rollout::Done && !service.is_yielding() && !is_pending()
+    };
+    let Some(stack) = stack_of(state, service) else { return is_done(service) };
+    let mut members = state.services().filter(|it| !it.removing && it.spec().annotations().stack() == Some(&*stack.id));
+    matches!(state_of(&stack), StackState::Deployed | StackState::RolledBack { .. })
+        && stack.newest().is_some_and(|newest| missing_services(state, newest).is_empty())
+        && members.all(|member| is_done(member))
+}

@@ -1,0 +1,142 @@
+//! Decides when a registry is asked about a tag, and stores its answers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::time::Duration;
+
+use skep_common::{inline_hints, text};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Action, FollowedTag};
+use skep_state::State;
+
+use super::following::{self, FollowingService, TagQuery, TagStatus};
+
+/// The time between two looks is the delay of the service, within these limits.
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INTERVAL: Duration = Duration::from_mins(5);
+/// That time without a delay, and while a digest is due. The services of tokens get no shorter one.
+const SHORT_INTERVAL: Duration = Duration::from_mins(1);
+/// The longest pause that a registry can ask for. A wrong header must not end the looks for good.
+const MAX_PAUSE: Duration = Duration::from_hours(24);
+/// The most looks at a time.
+const MAX_RUNNING: usize = 16;
+/// The most characters of a stored error. It may come from a registry.
+const MAX_ERROR_CHARS: usize = 400;
+
+/// Why a look has found no digest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LookFailure {
+    /// What has failed.
+    pub error: String,
+    /// For how long the registry wants no request.
+    pub pause: Option<Duration>,
+}
+
+impl LookFailure {
+    /// A failure without a pause.
+    pub fn because(error: impl Display) -> Self {
+        Self { error: error.to_string(), pause: None }
+    }
+}
+
+/// The looks of one leader. A new leader looks at each tag at once, unless its registry has asked for a pause.
+#[derive(Default)]
+pub struct TagLooks {
+    ended: BTreeMap<TagQuery, UnixTime>,
+    running: BTreeSet<TagQuery>,
+}
+
+impl TagLooks {
+    /// The looks that begin now, and when to call again if no look ends and the state does not change.
+    ///
+    /// A registry gets one look at a time, so that none follows its 429. So does the stack of a token, whose slow
+    /// registries would otherwise delay the others.
+    pub fn begin(&mut self, state: &State, now: UnixTime) -> (Vec<TagQuery>, Option<UnixTime>) {
+        let (mut times, mut pauses) = (BTreeMap::<TagQuery, UnixTime>::new(), BTreeMap::<String, UnixTime>::new());
+        for following in following::all(state).filter(|it| it.status != TagStatus::Built) {
+            let query = following.query();
+            // The clock may have been set back.
+            let last = self.ended.get(&query).filter(|last| **last <= now);
+            let at = last.map_or(UnixTime::EPOCH, |last| next_look(&following, *last));
+            let pause = pauses.entry(query.registry().to_owned()).or_default();
+            *pause = UnixTime::from_ns(following.tag.retry_ns).max(*pause);
+            times.entry(query).and_modify(|earliest| *earliest = at.min(*earliest)).or_insert(at);
+        }
+        self.ended.retain(|query, _| times.contains_key(query));
+        // The longest wait first, so that each tag of a registry has its turn between two pauses.
+        let queue: BTreeSet<(UnixTime, TagQuery)> = times.into_iter().map(|(query, at)| (at, query)).collect();
+        let (mut begun, mut next) = (Vec::new(), None::<UnixTime>);
+        for (at, query) in queue {
+            let at = at.max(pauses.get(query.registry()).copied().unwrap_or_default());
+            let competes = |other: &TagQuery| {
+                other.registry() == query.registry()
+                    || other.token_stack.is_some() && other.token_stack == query.token_stack
+            };
+            if at > now {
+                next = Some(next.map_or(at, |next| next.min(at)));
+            } else if self.running.len() < MAX_RUNNING && !self.running.iter().any(competes) {
+                self.running.insert(query.clone());
+                begun.push(query);
+            }
+        }
+        (begun, next)
+    }
+
+    /// Notes the end of a look, after its answer was stored.
+    pub fn end(&mut self, query: TagQuery, now: UnixTime) {
+        self.running.remove(&query);
+        self.ended.insert(query, now);
+    }
+}
+
+fn next_look(following: &FollowingService<'_>, last: UnixTime) -> UnixTime {
+    let FollowingService { service, delay, tag, status } = following;
+    let least = if delay.is_zero() || service.of_token { SHORT_INTERVAL } else { MIN_INTERVAL };
+    let regular = last + (*delay).clamp(least, MAX_INTERVAL);
+    match *status {
+        TagStatus::Waiting(due) if tag.error.is_empty() && tag.refusal.is_empty() => {
+            regular.min(due.max(last + SHORT_INTERVAL))
+        }
+        TagStatus::Waiting(_) | TagStatus::Built | TagStatus::Unchanged | TagStatus::Used => regular,
+    }
+}
+
+/// The actions that store the answer to a look: a digest, or a failure. There are none if it is no news.
+pub fn record(state: &State, query: &TagQuery, answer: &Result<String, LookFailure>, now: UnixTime) -> Vec<Action> {
+    let changed = following::all(state).filter(|it| it.query() == *query).filter_map(|following| {
+        let tag = match answer {
+            Ok(digest) => with_digest(&following, digest, now),
+            Err(failure) => with_failure(following.tag.clone(), failure, now),
+        };
+        (tag != following.tag).then(|| Action::put(following.with_tag(tag)))
+    });
+    changed.collect()
+}
+
+fn with_digest(following: &FollowingService<'_>, digest: &str, now: UnixTime) -> FollowedTag {
+    let mut tag = FollowedTag { error: String::new(), error_ns: 0, retry_ns: 0, ..following.tag.clone() };
+    if tag.digest != digest {
+        (tag.digest, tag.seen_ns, tag.refusal) = (digest.to_owned(), now.as_ns(), String::new());
+        if !matches!(following.status, TagStatus::Waiting(_)) {
+            tag.moving_ns = now.as_ns();
+        }
+    }
+    if following::is_used(following.service, &tag) {
+        following::mark_used(&mut tag);
+    }
+    tag
+}
+
+fn with_failure(tag: FollowedTag, failure: &LookFailure, now: UnixTime) -> FollowedTag {
+    FollowedTag {
+        error: stored_text(&failure.error),
+        error_ns: if tag.error.is_empty() { now.as_ns() } else { tag.error_ns },
+        retry_ns: failure.pause.map_or(0, |pause| (now + pause.min(MAX_PAUSE)).as_ns()),
+        ..tag
+    }
+}
+
+/// An error as it is stored.
+pub(super) fn stored_text(error: &str) -> String {
+    text::line(&inline_hints(error), MAX_ERROR_CHARS)
+}

@@ -1,0 +1,19 @@
+//! Decides when a service with the label `skep.image.follow` gets a new digest of its tag.
+//!
+//! # Walk: an image follows its tag
+//!
+//! 1. The leader asks [`TagLooks`] which tags are due for a look (`manager/src/leader/tags.rs`). Its daemon asks the
+//!    registry, within the limits of a token if one has changed the service (`daemon/api/src/images/tags.rs`).
+//! 2. [`record`] stores the answer in the services, if it is news. So a new leader knows since when a digest waits,
+//!    which ones are not deployed again, and how long a registry wants no request.
+//! 3. A digest is deployed right after a look that has confirmed it: [`deploy`] makes an update of the service, or a
+//!    revision of its stack (`manager/plan/src/stack/amendment.rs`). The same command marks the digest as used.
+//! 4. What waits or fails is a condition (`manager/plan/src/conditions/tags.rs`).
+
+mod deployment;
+pub(crate) mod following;
+mod looks;
+
+pub use deployment::{deploy, due};
+pub use following::TagQuery;
+pub use looks::{LookFailure, TagLooks, record};

@@ -1,0 +1,251 @@
+//! Services that follow the tags of their images, with and without a stack.
+
+use std::time::Duration;
+
+use skep_plan::tags::{self, LookFailure, TagLooks};
+
+use super::rights::{label, limited};
+use super::*;
+use crate::fixtures::{SECOND, scale};
+use crate::reports;
+
+const FOLLOW: &str = "skep.image.follow";
+const DELAY: i64 = 600 * SECOND;
+/// The number of the image whose tasks fail.
+const BAD: u8 = 9;
+
+fn digest(number: u8) -> String {
+    format!("sha256:{number:064}")
+}
+
+/// The name as `docker` writes it. The simulator selects faults by it.
+fn image(number: u8) -> String {
+    format!("web:1@{}", digest(number))
+}
+
+fn following(name: &str) -> StackService {
+    with(service(name, &image(1)), |spec| label(spec, FOLLOW, "10m"))
+}
+
+fn cluster() -> Shop {
+    let mut shop = Shop::new();
+    shop.w.image_faults.insert(image(BAD), ImageFault::Failing);
+    shop
+}
+
+/// A cluster with the service `web`, which belongs to no stack.
+fn without_stack() -> Shop {
+    let mut shop = cluster();
+    shop.w.start("web", following("web").spec.unwrap());
+    shop
+}
+
+/// A new leader makes all looks that it may, and gets this answer to each. Returns their number.
+fn answer(shop: &mut Shop, answer: &Result<String, LookFailure>) -> usize {
+    let (mut looks, now, mut count) = (TagLooks::default(), UnixTime::from_ns(shop.w.now), 0);
+    let commit = |shop: &mut Shop, actions: Vec<Action>| {
+        if !actions.is_empty() {
+            shop.commit(actions);
+        }
+    };
+    loop {
+        let (begun, _) = looks.begin(&shop.w.state, now);
+        if begun.is_empty() {
+            return count;
+        }
+        for query in begun {
+            let news = tags::record(&shop.w.state, &query, answer, now);
+            commit(shop, news);
+            if let Ok(digest) = answer {
+                for service in tags::due(&shop.w.state, &query, digest, now) {
+                    let mut ids = || Shop::next_id(&mut shop.ids);
+                    let prepared = tags::deploy(&shop.w.state, &service, &query, digest, now, &mut ids);
+                    commit(shop, prepared.commit);
+                }
+            }
+            looks.end(query, now);
+            count += 1;
+        }
+    }
+}
+
+/// Lets time pass, finds an image under the tag, and runs until all that follows has ended.
+fn find(shop: &mut Shop, after_ns: i64, number: u8) {
+    shop.w.skip(after_ns);
+    answer(shop, &Ok(digest(number)));
+    (0..60).for_each(|_| shop.turn(500));
+}
+
+/// The tag means an image for the whole delay.
+fn release(shop: &mut Shop, number: u8) {
+    find(shop, 0, number);
+    find(shop, DELAY, number);
+}
+
+#[test]
+fn a_digest_is_deployed_only_if_it_has_stayed_for_the_delay() {
+    // The time before a look, what it finds, what runs afterwards, and the condition.
+    let table = [
+        (0, 1, 1, ""),
+        (0, 2, 1, "gets the new image"),
+        (DELAY / 2, 2, 1, "gets the new image"),
+        (DELAY, 3, 1, "gets the new image"),
+        (DELAY / 2, 2, 1, "gets the new image"),
+        (DELAY, 2, 2, ""),
+        // The publisher withdraws the image, and releases it again.
+        (0, 1, 2, "gets the new image"),
+        (DELAY, 1, 1, ""),
+        (0, 2, 1, "gets the new image"),
+        (DELAY, 2, 2, ""),
+    ];
+    let mut shop = without_stack();
+    for (row, (after_ns, found, runs, condition)) in table.into_iter().enumerate() {
+        find(&mut shop, after_ns, found);
+        assert_eq!(shop.image("web"), image(runs), "row {row}");
+        assert_eq!(reports(&shop.w, "web:1"), !condition.is_empty(), "row {row}");
+        assert!(condition.is_empty() || reports(&shop.w, condition), "row {row}");
+        let index = shop.w.index;
+        answer(&mut shop, &Ok(digest(found)));
+        assert_eq!(shop.w.index, index, "row {row}: a look without news is stored");
+    }
+    (10..18).for_each(|number| find(&mut shop, DELAY / 2, number));
+    assert_eq!(shop.image("web"), image(2));
+    assert!(reports(&shop.w, "each image was replaced before it was deployed"));
+}
+
+#[test]
+fn an_update_that_fails_or_that_a_user_undoes_is_not_repeated() {
+    let mut shop = without_stack();
+    release(&mut shop, BAD);
+    let rolled_back = shop.w.service("web");
+    assert_eq!((shop.image("web"), rolled_back.failed_revision), (image(1), 1), "although its policy is to pause");
+    assert!(reports(&shop.w, "has failed, or a user has replaced it"));
+    // The history forgets the digest, and the tag leaves it for a while.
+    (1..13).for_each(|replicas| shop.w.update("web", |spec| scale(spec, replicas % 2 + 1)));
+    find(&mut shop, 0, 2);
+    release(&mut shop, BAD);
+    assert_eq!((shop.image("web"), shop.w.service("web").revision), (image(1), rolled_back.revision + 12));
+
+    // No look sees the service with this digest.
+    shop.w.update("web", |spec| container(spec).image = image(3));
+    shop.w.update("web", |spec| container(spec).image = image(1));
+    release(&mut shop, 3);
+    assert_eq!(shop.image("web"), image(1));
+
+    release(&mut shop, 4);
+    assert_eq!(shop.image("web"), image(4));
+    shop.w.update("web", |spec| container(spec).image = image(BAD));
+    release(&mut shop, 5);
+    assert_eq!(shop.image("web"), image(BAD), "the update of a user pauses, and is not continued with another image");
+    assert!(reports(&shop.w, "when the present deployment or update is complete"));
+}
+
+#[test]
+fn the_services_of_a_stack_get_a_digest_with_one_revision() {
+    let mut shop = cluster();
+    shop.deploy(with_objects(document([following("web"), following("worker"), service("db", "db")]), "x", "password"));
+    let db = shop.tasks("db");
+    release(&mut shop, 2);
+    let revision = shop.finish(2);
+    assert!(revision.is_good() && revision.note.contains("web:1") && revision.changes.len() == 2, "{revision:#?}");
+    assert_eq!((shop.image("web"), shop.image("worker"), shop.tasks("db")), (image(2), image(2), db));
+
+    // What a user has changed gets a revision first, so that the rollback keeps it.
+    let id = shop.id("db");
+    shop.w.update(&id, |spec| scale(spec, 2));
+    release(&mut shop, BAD);
+    assert!(shop.finish(3).changes.is_empty());
+    find(&mut shop, 0, BAD);
+    assert_eq!(shop.finish(4).result(), DeploymentResult::RolledBack);
+    assert_eq!((shop.image("web"), shop.tasks("db").len()), (image(2), 2));
+    release(&mut shop, BAD);
+    assert_eq!(shop.stack().newest().unwrap().number, 5, "it is not tried again");
+
+    release(&mut shop, 3);
+    assert!(shop.finish(6).is_good());
+    shop.run(&rollback(0));
+    release(&mut shop, 3);
+    assert_eq!((shop.image("web"), shop.stack().newest().unwrap().number), (image(2), 7));
+
+    let broken = request(document([following("web"), following("worker"), service("db", BROKEN)]));
+    shop.run(&DeployStackRequest { keeps_failure: true, ..broken });
+    release(&mut shop, 4);
+    assert_eq!(shop.stack().newest().unwrap().number, 8, "a stack that is half deployed waits for its user");
+}
+
+#[test]
+fn a_followed_tag_gives_a_token_no_more_rights() {
+    let mut shop = cluster();
+    shop.run(&limited(document([following("shop_web")])));
+    let now = UnixTime::from_ns(shop.w.now);
+    let mut looks = TagLooks::default();
+    let query = looks.begin(&shop.w.state, now).0.remove(0);
+    let rights = Rights { role: AccessRole::Deploy.into(), stacks: vec!["shop".to_owned()], ..Rights::default() };
+    assert_eq!(query.rights(), Some(rights));
+    release(&mut shop, 2);
+    assert_eq!((shop.finish(2).rights, shop.image("shop_web")), (query.rights(), image(2)));
+
+    // An administrator gives the service more than the token could.
+    let id = shop.id("shop_web");
+    shop.w.update(&id, |spec| container(spec).capability_add.push("CAP_NET_ADMIN".to_owned()));
+    release(&mut shop, 3);
+    assert_eq!(shop.image("shop_web"), image(2));
+    assert!(reports(&shop.w, "can't be deployed: access denied: the capability"));
+}
+
+#[test]
+fn a_registry_gets_one_look_for_each_tag_and_login_and_none_during_its_pause() {
+    let mut shop = without_stack();
+    let mut add = |name: &str, image: &str, auth: &str| {
+        let mut spec = following(name).spec.unwrap();
+        (container(&mut spec).image, container(&mut spec).registry_auth) = (image.to_owned(), auth.to_owned());
+        shop.w.create(name, spec).unwrap();
+    };
+    add("same", "docker.io/library/web:1", "");
+    add("login", "web:1", "e30=");
+    add("tag", "web:2", "");
+    add("elsewhere", "registry.example/web:1", "");
+    add("built", "shop-web", "");
+    let newest = Some(NamedImage { digest: digest(1), ..NamedImage::default() });
+    shop.commit(vec![Action::put(ImageName { id: "shop-web:latest".to_owned(), newest, ..ImageName::default() })]);
+    assert!(reports(&shop.w, "built or loaded in the swarm"));
+
+    assert_eq!(answer(&mut shop, &Err(LookFailure::because("it is down"))), 4);
+    assert!(reports(&shop.w, "service same does not follow web:1: it is down"));
+    let pause = Err(LookFailure { error: "429".to_owned(), pause: Some(Duration::from_secs(600)) });
+    assert_eq!(answer(&mut shop, &pause), 2, "one for each registry");
+    shop.w.skip(599 * SECOND);
+    assert_eq!(answer(&mut shop, &Ok(digest(1))), 0);
+    shop.w.skip(SECOND);
+    assert_eq!(answer(&mut shop, &Ok(digest(1))), 4);
+    assert!(!reports(&shop.w, "does not follow web"));
+}
+
+#[test]
+fn the_time_between_looks_follows_from_the_delay() {
+    for (delay, of_token, seconds) in
+        [("0s", false, 60), ("1ms", false, 1), ("20s", false, 20), ("20s", true, 60), ("3d", false, 300)]
+    {
+        let mut shop = without_stack();
+        shop.w.update("web", |spec| label(spec, FOLLOW, delay));
+        shop.commit(vec![Action::put(Service { of_token, ..shop.w.service("web").as_ref().clone() })]);
+        let (mut looks, now) = (TagLooks::default(), UnixTime::from_ns(shop.w.now));
+        let query = looks.begin(&shop.w.state, now).0.remove(0);
+        looks.end(query, now);
+        assert_eq!(looks.begin(&shop.w.state, now).1, Some(now + Duration::from_secs(seconds)), "{delay}");
+    }
+}
+
+#[test]
+fn the_label_is_refused_where_no_tag_can_be_followed() {
+    let pinned = format!("registry.example:5000/web@{}", digest(1));
+    for (given, delay, reason) in [
+        (job("web", "web:1"), "3d", "of a job"),
+        (service("web", &pinned), "3d", "no tag"),
+        (service("web", "web:1"), "soon", "such as 0s"),
+    ] {
+        let spec = with(given, |spec| label(spec, FOLLOW, delay)).spec.unwrap();
+        let error = Stepper::new(1).create("web", spec).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+}
