@@ -40,7 +40,6 @@ services:
     secrets: [db_password]
     volumes:
       - db:/var/lib/postgresql/data
-      - dumps:/dumps
     healthcheck:
       # Over TCP: while the image creates the database, a temporary server answers on the socket.
       test: pg_isready --host 127.0.0.1 --username shop
@@ -50,8 +49,9 @@ services:
 
 volumes:
   db:
-  # Back up this one. The files of a running database do not fit together.
-  dumps:
+    labels:
+      # What a backup stores. The files of a running database do not fit together.
+      skep.backup.archive: pg_basebackup -U shop -D - -F tar -X fetch -c fast
 
 # Created once, so neither the repository nor a pipeline has the values.
 secrets:

@@ -114,6 +114,20 @@ mod long {
         order("Wax")?;
         shop.run("rm orders/migrations/0002_broken.py; skep stack deploy site")?;
         ensure!(shop.visit("", "/", "<h1>Store</h1>")?.contains("Honey: confirmed"));
+
+        // As in the guide to production.
+        shop.run(
+            r#"for name in db_password secret_key; do openssl rand -hex 32 | skep secret create staging_$name -; done
+               skep stack deploy staging
+               echo RESTIC_PASSWORD=sesame | skep secret create backup -
+               unset RESTIC_PASSWORD; skep swarm backups enable ~/backups --secret backup
+               skep service scale staging_web=0 staging_worker=0 staging_db=0
+               skep volume restore staging_db --from site_db --force
+               skep service scale staging_db=1
+               skep exec staging_db sh -c 'echo "alter user shop password '\''$(cat /run/secrets/db_password)'\''" | psql -U shop'
+               skep stack deploy staging
+               curl -fsS --noproxy '*' --cacert ../ca.pem https://staging.localhost | grep 'Wax: confirmed'"#,
+        )?;
         shop.end()
     }
 
