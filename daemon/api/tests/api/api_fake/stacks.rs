@@ -16,6 +16,14 @@ impl Fake {
         Err(Status::unimplemented(""))
     }
 
+    pub(super) fn get_source_access(&self, _: v1::SourceAccessRequest) -> Result<v1::SourceAccess, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    pub(super) fn change_source(&self, _: v1::SourceChange) -> Result<v1::SourceChangeResponse, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     pub(super) fn get_stack(&self, request: v1::GetRequest) -> Result<v1::StackView, Status> {
         let mut stacks = self.list_stacks(v1::ListStacksRequest {})?.stacks.into_iter();
         let missing = || Status::not_found(format!("there is no stack {}", request.reference));
