@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use base64::Engine;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 use serde::{Deserialize, Serialize};
-use skep_image::reference::Parts;
+use skep_common::image_name::Parts;
 
 use crate::user_config::UserConfig;
 

@@ -1,4 +1,4 @@
-//! Parses durations, sizes and sets of processors in flags, labels and options.
+//! Parses durations, sizes and sets of processors in flags, labels and options, and formats ages.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -48,6 +48,23 @@ pub fn cpu_set(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
         (first <= last).then_some(first..=last)
     };
     text.split(',').filter(|_| !text.is_empty()).map(range).collect()
+}
+
+/// Formats a duration in seconds as `docker ps` does (`Up 5 minutes`).
+pub fn human_duration(seconds: i64) -> String {
+    match seconds {
+        i64::MIN..1 => "Less than a second".to_owned(),
+        1 => "1 second".to_owned(),
+        2..60 => format!("{seconds} seconds"),
+        60..120 => "About a minute".to_owned(),
+        120..3600 => format!("{} minutes", seconds / 60),
+        3600..5400 => "About an hour".to_owned(),
+        5400..172_800 => format!("{} hours", (seconds + 1800) / 3600),
+        172_800..1_209_600 => format!("{} days", seconds / 86_400),
+        1_209_600..5_184_000 => format!("{} weeks", seconds / 604_800),
+        5_184_000..63_072_000 => format!("{} months", seconds / 2_592_000),
+        _ => format!("{} years", seconds / 31_536_000),
+    }
 }
 
 #[cfg(test)]
@@ -100,6 +117,21 @@ mod tests {
             ("5é", None),
         ] {
             assert_eq!(size(text), bytes, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn ages_are_formatted_as_docker_does() {
+        for (seconds, text) in [
+            (0, "Less than a second"),
+            (59, "59 seconds"),
+            (60, "About a minute"),
+            (3599, "59 minutes"),
+            (3600, "About an hour"),
+            (86_400, "24 hours"),
+            (86_400 * 3, "3 days"),
+        ] {
+            assert_eq!(human_duration(seconds), text);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use skep_build::Excluded;
+use skep_patterns::Excluded;
 use walkdir::WalkDir;
 
 use crate::flags::input;

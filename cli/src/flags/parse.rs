@@ -11,8 +11,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use skep_common::image_name::Parts;
 use skep_common::{labels, units};
-use skep_image::reference::Parts;
 use skep_model::docker::{
     EndpointPortConfig, EndpointPortConfigProtocolEnum as Protocol, EndpointPortConfigPublishModeEnum as PublishMode,
     Mount, MountType, NetworkAttachmentConfig, ResourcesUlimits, RestartPolicy, TaskSpecContainerSpecFile,

@@ -12,7 +12,7 @@ pub(crate) fn ago(time: &str) -> String {
 
 /// Like [`ago`], for a time in Unix seconds.
 pub(crate) fn ago_unix(seconds: i64) -> String {
-    format!("{} ago", skep_api::human_duration(Timestamp::now().as_second().saturating_sub(seconds)))
+    format!("{} ago", skep_common::units::human_duration(Timestamp::now().as_second().saturating_sub(seconds)))
 }
 
 /// Formats a timestamp as Docker's lists do, `2026-12-24 03:00:00 +0000 UTC`; empty if it is not a valid time.

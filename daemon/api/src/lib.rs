@@ -49,7 +49,6 @@ pub use events::cluster::follow_cluster;
 pub use events::hub::{Event, EventHub, EventKind, Scope};
 pub use images::{Images, distribution as image_distribution};
 pub use protocol::caller::ClientOrigin;
-pub use protocol::clock::human_duration;
 pub use protocol::negotiate::{ApiVersion, MAX_VERSION, MIN_VERSION};
 pub use serve::{Api, serve, serve_metrics};
 pub use skep_model::history::{History, HistoryQuery, Series};

@@ -10,7 +10,7 @@ use std::path::Path;
 use rustix::fs::{FileType, OFlags, Stat, readlinkat};
 use skep_image::{Digest, Digester};
 
-use crate::patterns::Excluded;
+use skep_patterns::Excluded;
 use skep_tree::root::{self, Root};
 use skep_tree::{Owner, attributes};
 

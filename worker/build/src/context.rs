@@ -9,7 +9,7 @@ use std::path::Path;
 use rustix::fs::{FileType, OFlags};
 
 use crate::dockerfile::MAX_BYTES;
-use crate::patterns::Excluded;
+use skep_patterns::Excluded;
 use skep_tree::root::{self, Root, clean};
 
 /// Reads a small text file of a context. `None` if it does not exist.

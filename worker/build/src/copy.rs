@@ -12,8 +12,8 @@ use crate::content::CacheKey;
 use crate::dockerfile::Copy;
 use crate::files::CopyRules;
 use crate::mode::ModeChange;
-use crate::patterns::{Excluded, Pattern, has_wildcards};
 use crate::step_error::StepError;
+use skep_patterns::{Excluded, Pattern, has_wildcards};
 use skep_tree::root::{self, Root, clean, names};
 
 /// A source file or directory.

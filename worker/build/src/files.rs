@@ -11,7 +11,7 @@ use skep_tree::root::{self, Root};
 use skep_tree::{Owner, Rules};
 
 use crate::mode::ModeChange;
-use crate::patterns::Excluded;
+use skep_patterns::Excluded;
 
 /// Rules for copying files.
 #[derive(Debug, Clone, Default)]

@@ -35,7 +35,6 @@ mod incoming;
 mod mode;
 mod outgoing;
 mod outline;
-mod patterns;
 mod plan;
 mod progress;
 mod repository;
@@ -57,10 +56,10 @@ pub use facilities::{Directory, Execution, Facilities, LayerMount, Memory, Print
 pub use incoming::{Entry, Incoming};
 pub use outgoing::Outgoing;
 pub use outline::{Input, Outline};
-pub use patterns::{Excluded, InvalidPattern, Pattern};
 pub use plan::{Plan, PlannedStep};
 pub use progress::{Event, Output, Progress};
 pub use repository::Repository;
+pub use skep_patterns::{Excluded, InvalidPattern, Pattern};
 pub use solve::{Built, build};
 pub use step_error::StepError;
 

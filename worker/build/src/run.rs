@@ -10,11 +10,11 @@ use crate::content::CacheKey;
 use crate::dockerfile::{Mount, MountKind, Run, RunNetwork, Sharing};
 use crate::facilities::{Directory, LayerMount, Memory, SecretFile};
 use crate::image::Image;
-use crate::patterns::Excluded;
 use crate::plan::Origin;
 use crate::solve::{Context, Files, blocking};
 use crate::step_error::StepError;
 use crate::{Execution, Options, StepNetwork, dockerfile::CommandLine};
+use skep_patterns::Excluded;
 use skep_tree::root::{Root, clean};
 
 /// Directory in the container for scripts of here-documents.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::patterns::InvalidPattern;
+use skep_patterns::InvalidPattern;
 
 /// Why an instruction can't be carried out. The texts are BuildKit's where it has one.
 #[derive(Debug, thiserror::Error)]

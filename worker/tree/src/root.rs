@@ -10,6 +10,7 @@ use rustix::fs::{
     AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, chmod, chownat, mkdirat, openat, openat2, readlinkat, statat,
 };
 use rustix::io::Errno;
+pub use skep_common::path::clean;
 
 use crate::{MAX_DEPTH, Owner};
 
@@ -194,19 +195,6 @@ pub fn inner(path: &Path) -> PathBuf {
         }
     }
     if inner.as_os_str().is_empty() { PathBuf::from(".") } else { inner }
-}
-
-/// An absolute path without `.`, `..` and double slashes, by its text alone.
-pub fn clean(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
-        }
-    }
-    format!("/{}", parts.join("/"))
 }
 
 /// Looks up a directory entry without following symbolic links.

@@ -10,6 +10,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-budget", &[]),
     ("skep-common", &[]),
     ("skep-features", &[]),
+    ("skep-patterns", &["skep-budget"]),
     ("skep-proto", &[]),
     ("skep-state", &["skep-proto"]),
     ("skep-plan", &["skep-proto", "skep-state"]),
@@ -21,7 +22,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-transfer", &["skep-proto", "skep-tree"]),
     ("skep-image", &["skep-budget", "skep-tree"]),
     ("skep-registry", &["skep-image"]),
-    ("skep-build", &["skep-budget", "skep-image", "skep-tree"]),
+    ("skep-build", &["skep-budget", "skep-image", "skep-patterns", "skep-tree"]),
     ("skep-runtime", &["skep-budget", "skep-tree"]),
     ("skep-backup", &["skep-proto", "skep-engine", "skep-image", "skep-runtime", "skep-tree"]),
     (
@@ -111,9 +112,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-net-plan",
         ],
     ),
-    // The runtime for `skep shim`, which is the supervisor of one container; the tunnel, the resolver and the router
-    // for their processes; the builder for `.dockerignore` files.
     ("skep-compose", &["skep-model"]),
+    // The runtime for `skep shim`, which is the supervisor of one container; the tunnel, the resolver and the router
+    // for their processes.
     (
         "skep",
         &[
@@ -127,7 +128,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-image",
             "skep-lab",
             "skep-migrate",
-            "skep-build",
+            "skep-patterns",
             "skep-runtime",
             "skep-resolver",
             "skep-router",

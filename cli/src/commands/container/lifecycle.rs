@@ -8,7 +8,7 @@ use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
 use skep_client::Client;
 use skep_client::containers::{CommitOptions, RemoveOptions, WaitFor};
-use skep_image::reference::Parts;
+use skep_common::image_name::Parts;
 use skep_model::docker::{ChangeType, ContainerUpdateBody};
 
 use super::attach::{self, ExecArgs, RunArgs};

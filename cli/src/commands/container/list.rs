@@ -4,7 +4,7 @@ use anyhow::Result;
 use itertools::Itertools as _;
 use skep_client::containers::ListOptions;
 use skep_client::{Client, Filters};
-use skep_image::reference::Parts;
+use skep_common::image_name::Parts;
 use skep_model::docker::{ContainerSummary, PortSummary};
 
 use crate::ui::human;

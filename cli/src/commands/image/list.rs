@@ -3,7 +3,7 @@
 use anyhow::Result;
 use jiff::Timestamp;
 use skep_client::{Client, Filters};
-use skep_image::reference::Parts;
+use skep_common::image_name::Parts;
 use skep_model::docker::ImageSummary;
 
 use crate::ui::human;

@@ -14,7 +14,7 @@ use indicatif::ProgressBar;
 use skep_client::images::ImportOptions;
 use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
-use skep_image::reference::Parts;
+use skep_common::image_name::Parts;
 use skep_model::docker::ImageDeleteResponseItem;
 
 use crate::ui::bars::Bars;

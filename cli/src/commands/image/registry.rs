@@ -5,7 +5,7 @@ use std::io::Read;
 use anyhow::{Result, bail, ensure};
 use skep_client::images::PullOptions;
 use skep_client::{Client, Filters};
-use skep_image::reference::Parts;
+use skep_common::image_name::Parts;
 use skep_model::docker::{AuthConfig, ImageSearchResponseItem as Hit};
 
 use crate::credentials::{self, CredentialStore, DOCKER_HUB, Login, server_of};

@@ -200,7 +200,7 @@ fn state_name(state: ContainerState) -> &'static str {
 
 /// `Up 5 minutes`, `Exited (1) 3 seconds ago`.
 fn status_text(container: &Container, now_ns: i64) -> String {
-    let since = |ns: i64| clock::human_duration((now_ns - ns) / NS_PER_SECOND);
+    let since = |ns: i64| skep_common::units::human_duration((now_ns - ns) / NS_PER_SECOND);
     match container.status.state {
         ContainerState::Created => "Created".to_owned(),
         ContainerState::Paused => format!("Up {} (Paused)", since(container.status.started_ns)),

@@ -3,13 +3,14 @@
 
 use std::fmt;
 
+pub use skep_common::image_name::Parts;
+use skep_common::image_name::{DEFAULT_DOMAIN, looks_like_id, split_domain};
+
 use crate::digest::Digest;
 
 #[cfg(test)]
 mod tests;
 
-const DEFAULT_DOMAIN: &str = "docker.io";
-const LEGACY_DOMAIN: &str = "index.docker.io";
 const OFFICIAL: &str = "library/";
 const DEFAULT_TAG: &str = "latest";
 const NAME_MAX: usize = 255;
@@ -22,20 +23,6 @@ pub struct Reference {
     path: String,
     tag: Option<String>,
     digest: Option<Digest>,
-}
-
-/// The parts of a name as it is written, neither checked nor normalised: for what is shown, or passed on to a node that
-/// checks it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Parts<'a> {
-    /// Everything before the digest: `registry:5000/web:1`.
-    pub name: &'a str,
-    /// Everything before the tag: `registry:5000/web`.
-    pub repository: &'a str,
-    /// The tag, without its colon.
-    pub tag: Option<&'a str>,
-    /// The digest, without its `@`.
-    pub digest: Option<&'a str>,
 }
 
 /// Why a text is not a valid image name.
@@ -207,30 +194,6 @@ impl std::str::FromStr for Reference {
     }
 }
 
-impl<'a> Parts<'a> {
-    /// Splits a name.
-    #[must_use]
-    pub fn of(text: &'a str) -> Self {
-        let (name, digest) = text.split_once('@').map_or((text, None), |(name, digest)| (name, Some(digest)));
-        // A colon in the registry is that of its port.
-        let tag = split_domain(name).1.split_once(':').map(|(_, tag)| tag);
-        let repository = tag.map_or(name, |tag| &name[..name.len() - tag.len() - 1]);
-        Self { name, repository, tag, digest }
-    }
-
-    /// The registry; `docker.io` if the name has none.
-    #[must_use]
-    pub fn domain(&self) -> &'a str {
-        split_domain(self.repository).0
-    }
-
-    /// Whether the name means the tag `latest`: it has neither tag nor digest, and is not an id.
-    #[must_use]
-    pub fn needs_tag(&self) -> bool {
-        self.tag.is_none() && self.digest.is_none() && !self.name.is_empty() && !looks_like_id(self.name)
-    }
-}
-
 /// The digest of a name, or the name if it has none.
 #[must_use]
 pub fn by_content(name: &str) -> &str {
@@ -243,23 +206,6 @@ pub fn by_content(name: &str) -> &str {
 pub fn by_source(name: &str) -> &str {
     let is_short = Reference::parse(name).is_ok_and(|name| !name.familiar_repository().contains('/'));
     if is_short { by_content(name) } else { name }
-}
-
-/// Splits text into registry and repository. The first component is a registry if it can't be part of a repository
-/// name.
-fn split_domain(text: &str) -> (&str, &str) {
-    match text.split_once('/') {
-        Some((first, rest))
-            if first == "localhost" || first.contains(['.', ':']) || first.bytes().any(|b| b.is_ascii_uppercase()) =>
-        {
-            (if first == LEGACY_DOMAIN { DEFAULT_DOMAIN } else { first }, rest)
-        }
-        _ => (DEFAULT_DOMAIN, text),
-    }
-}
-
-fn looks_like_id(text: &str) -> bool {
-    text.len() == 64 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 fn valid_domain(domain: &str) -> bool {

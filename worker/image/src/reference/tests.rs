@@ -109,17 +109,3 @@ proptest! {
         prop_assert_eq!(&Reference::parse(&reference.familiar()).unwrap(), &reference);
     }
 }
-
-#[test]
-fn names_are_split_as_they_are_written() {
-    for (text, repository, tag, digest, domain) in [
-        ("web", "web", None, None, "docker.io"),
-        ("a/Web:1", "a/Web", Some("1"), None, "docker.io"),
-        ("localhost:5000/web", "localhost:5000/web", None, None, "localhost:5000"),
-        ("r.example:5000/a/web:1", "r.example:5000/a/web", Some("1"), None, "r.example:5000"),
-        ("index.docker.io/a/web:1@sha256:12", "index.docker.io/a/web", Some("1"), Some("sha256:12"), "docker.io"),
-    ] {
-        let parts = Parts::of(text);
-        assert_eq!((parts.repository, parts.tag, parts.digest, parts.domain()), (repository, tag, digest, domain));
-    }
-}

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail, ensure};
 use skep_client::Client;
 use skep_client::images::PullOptions;
-use skep_image::reference::Parts;
+use skep_common::image_name::Parts;
 use skep_model::docker::{ContainerCreateBody, HostConfigLogConfig};
 
 use crate::credentials;

@@ -1,5 +1,6 @@
 //! Patterns of file names: wildcards of `COPY` and `ADD`, `--exclude`, the lines of `.dockerignore`, and image filters.
-//! Pure.
+//! Pure. The builder and the client share them, so that both leave out the same files.
+#![forbid(unsafe_code)]
 
 /// A pattern that can't be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -135,7 +136,7 @@ impl Pattern {
 }
 
 /// Whether the text has wildcards.
-pub(crate) fn has_wildcards(text: &str) -> bool {
+pub fn has_wildcards(text: &str) -> bool {
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
         match c {
@@ -157,7 +158,7 @@ impl Excluded {
     pub fn lines(text: &str) -> Vec<String> {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::trim);
-        let clean = |text: &str| skep_tree::root::clean(text.trim()).trim_start_matches('/').to_owned();
+        let clean = |text: &str| skep_common::path::clean(text.trim()).trim_start_matches('/').to_owned();
         let lines =
             lines.map(|line| line.strip_prefix('!').map_or_else(|| clean(line), |rest| format!("!{}", clean(rest))));
         lines.filter(|line| !line.is_empty()).inspect(|_| skep_budget::checkpoint()).collect()
@@ -181,7 +182,7 @@ impl Excluded {
             let line = line.trim();
             let (text, exclude) = line.strip_prefix('!').map_or((line, true), |rest| (rest.trim(), false));
             // Relative to the root, without leading and trailing slashes.
-            let text = skep_tree::root::clean(text);
+            let text = skep_common::path::clean(text);
             let text = text.trim_start_matches('/');
             if line.is_empty() || (text.is_empty() && line != "!") {
                 continue;
@@ -211,7 +212,7 @@ impl Excluded {
     }
 
     /// Whether a walk can skip an entry. It must enter an excluded directory if there are exceptions.
-    pub(crate) fn leaves_out(&self, path: &str, is_directory: bool) -> bool {
+    pub fn leaves_out(&self, path: &str, is_directory: bool) -> bool {
         skep_budget::checkpoint();
         self.contains(path) && !(is_directory && self.has_exceptions())
     }
